@@ -17,6 +17,7 @@ from uuid import UUID
 
 from fencepost import connections, events, schemas
 from fencepost.connections import AnyConnection, Steps
+from fencepost.connections.server_errors import ServerError
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import WrappedKey
 from fencepost.encryption.references import seal_refs
@@ -72,8 +73,8 @@ def publish(
     encrypted before it leaves this process.
 
     Args:
-        connection: A psycopg connection, an SQLAlchemy Session or Connection on psycopg, or a
-            Django connection to PostgreSQL, in a transaction.
+        connection: A connection or cursor of psycopg, psycopg2 or Django, or an SQLAlchemy Session
+            or Connection, in a transaction.
         event_type: For example ``invoice.paid``, ``orders/create`` or ``pod-created``.
         payload: Bytes are delivered unchanged. Anything else is encoded as compact JSON.
         content_type: ``application/json`` and ``…+json`` are validated. Other types require bytes.
@@ -135,8 +136,8 @@ async def apublish(
 ) -> UUID:
     """Publish an event in the caller's transaction, on an asynchronous connection.
 
-    ``connection`` is an asynchronous psycopg connection, or an SQLAlchemy AsyncSession or
-    AsyncConnection on psycopg. The other arguments and the errors are the same as for ``publish``.
+    ``connection`` is one of asyncpg or asynchronous psycopg, or an SQLAlchemy AsyncSession or
+    AsyncConnection on either. The other arguments and the errors are the same as for ``publish``.
 
     Returns:
         The event id, which receivers see as ``webhook-id``.
@@ -297,20 +298,20 @@ def _translate_errors(schema: str) -> Iterator[None]:
     except Exception as error:
         if elsewhere := connections.wrong_node(error):
             raise elsewhere from error
-        # Only a tenant can hold characters outside ASCII.
-        match "22P05" if isinstance(error, UnicodeEncodeError) else connections.sqlstate(error):
-            case "22P05":
+        match connections.server_error(error) or error:
+            # Only a tenant can hold characters outside ASCII.
+            case UnicodeEncodeError() | ServerError("22P05"):
                 raise InvalidInputError(
                     "tenant", "tenant has a character that the database's encoding lacks"
                 ) from error
-            case "3F000" | "42883":  # no such schema, no such function
+            case ServerError("3F000" | "42883", context=None):  # no such schema or function
                 raise SchemaError(
                     f"The schema {schema!r} of this database has no Fencepost, or an older one. If"
                     " it is in another schema, set FENCEPOST_SCHEMA. Otherwise run"
                     " `fencepost migrate`, or in tests `fencepost.testing.install(connection)`."
                     " Nothing was published, and the transaction is aborted: roll it back."
                 ) from error
-            case "42501":
+            case ServerError("42501", context=None):
                 raise SettingsError(
                     "This login may not publish: as an administrator, run GRANT fencepost_producer"
                     " TO the login. The transaction is aborted: roll it back."

@@ -7,16 +7,21 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from fencepost import connections
+from fencepost.connections.on_django import STRICT
+from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import open_refs
+from fencepost.errors import SchemaError
 from fencepost.events import Id, as_text, check_tenant, is_json
 from fencepost.publish import Producer, _in_schema, _producer_of_this_process
 from fencepost.settings.producing import load_for_producer
+from fencepost.store import testing as store
 from fencepost.store.queries import load
 
 KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
@@ -39,24 +44,42 @@ class PublishedEvent(_Pair):
     subscription: UUID | None = None
 
 
-def install(connection: connections.AnyConnection) -> None:
+def install(connection: connections.AnyConnection, *, strict: bool = False) -> None:
     """Create Fencepost's schema in a test database and set test keys for this process.
 
     The schema is committed on a separate connection. Call this once per process, before publishing.
     Calling it again is harmless.
 
     Args:
-        connection: Any connection that ``publish`` accepts. Its login must be able to create roles.
+        connection: Any connection that ``publish`` accepts, or one of asyncpg or async psycopg.
+            Its login must be able to create roles.
+        strict: Do not count the transaction that Django's ``TestCase`` wraps around a test, so that
+            code without ``atomic()`` raises NotInTransactionError, as it would when served.
 
     Raises:
         SchemaError: The schema could not be created.
     """
-    from fencepost.store.schema import migrate  # noqa: PLC0415  # Alembic is optional
-
+    if find_spec("alembic") is None:
+        raise SchemaError("Creating the schema needs: pip install 'fencepost[server]'")
+    url = connections.address(connection)
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS
+    os.environ[STRICT] = "1" if strict else ""
     _producer_of_this_process.cache_clear()
-    migrate(connections.address(connection), load_for_producer().schema)
+    store.install(url, load_for_producer().schema)
+
+
+def reset(connection: connections.AnyConnection) -> None:
+    """Delete a test database's committed events, with their idempotency keys and deliveries.
+
+    This is committed on a separate connection. Subscriptions, tenants and event types stay.
+
+    Raises:
+        SettingsError: This is not a test database: one in which ``install`` created the schema, or
+            one with a name such as ``test_shop`` on which it was called.
+        ConflictError: An open transaction has locked some of the rows.
+    """
+    store.reset(connections.address(connection), load_for_producer().schema)
 
 
 def published(
@@ -76,22 +99,44 @@ def published(
         (event type, payload) pairs in publishing order. Each also has the attributes ``tenant``,
         ``refs`` and ``subscription``.
     """
-    producer = producer or _producer_of_this_process()
     run = connections.join(connection, in_transaction=False)
+    return connections.follow(_read_published(tenant, producer), run)
+
+
+async def apublished(
+    connection: connections.AnyConnection,
+    *,
+    tenant: Id | None = None,
+    producer: Producer | None = None,
+) -> list[PublishedEvent]:
+    """Like ``published``, for any connection that ``apublish`` accepts."""
+    run = await connections.join_async(connection, in_transaction=False)
+    return await connections.follow_async(_read_published(tenant, producer), run)
+
+
+def _read_published(
+    tenant: Id | None, producer: Producer | None
+) -> connections.Steps[list[PublishedEvent]]:
+    producer = producer or _producer_of_this_process()
     parameters = {"tenant": None if tenant is None else check_tenant(as_text(tenant))}
-    events = []
-    for row in run(_in_schema(_SQL.read_published, producer.schema), parameters):
-        event_type, content_type, event_id, payload, sealed, refs, sealed_refs = row[:7]
-        if sealed is not None:
-            payload = producer.keyring.open_payload(
-                sealed, event_id=event_id, content_type=content_type, event_type=event_type
-            )
-        decoded = json.loads(payload) if is_json(content_type) else payload
-        event = PublishedEvent(event_type, decoded)
-        event.tenant, event.subscription = row[7:]
-        if sealed_refs is None:
-            event.refs = json.loads(refs or "{}")
-        else:
-            event.refs = open_refs(producer.keyring, event_id, bytes(sealed_refs))
-        events.append(event)
-    return events
+    rows = yield _in_schema(_SQL.read_published, producer.schema), parameters
+    return [_open(row, producer.keyring) for row in rows]
+
+
+def _open(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
+    event_type, content_type, id_, clear, sealed, refs, sealed_refs, tenant, subscription = row
+    event_id = UUID(id_)
+    if sealed is None:
+        payload = bytes(clear)
+    else:
+        payload = keyring.open_payload(
+            bytes(sealed), event_id=event_id, content_type=content_type, event_type=event_type
+        )
+    event = PublishedEvent(event_type, json.loads(payload) if is_json(content_type) else payload)
+    event.tenant = tenant
+    event.subscription = None if subscription is None else UUID(subscription)
+    if sealed_refs is None:
+        event.refs = json.loads(refs or "{}")
+    else:
+        event.refs = open_refs(keyring, event_id, bytes(sealed_refs))
+    return event

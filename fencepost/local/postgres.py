@@ -39,7 +39,8 @@ from fencepost.settings import Settings
 from fencepost.settings.secrets import DATA_FOLDER, read_or_create
 
 DATABASE: Final = "fencepost"
-LOGIN: Final = "fencepost"  # owns the database; has CREATEROLE for migrations, but not SUPERUSER
+LOGIN: Final = "fencepost"
+"""Owns the database. It has CREATEROLE for migrations and CREATEDB for tests, but not SUPERUSER."""
 SUPERUSER: Final = "postgres"
 
 _log = logging.getLogger("fencepost.embedded")
@@ -55,7 +56,7 @@ _ACCESS_FILE: Final = "fencepost_hba.conf"
 _ACCESS: Final = f"""\
 # Written at each start by Fencepost. The socket's folder is private, but the port is not.
 local all all trust
-host {DATABASE} {LOGIN} {HOST}/32 scram-sha-256
+host all {LOGIN} {HOST}/32 scram-sha-256
 """
 _PORT_TAKEN: Final = "TCP/IP sockets"
 _START_SECONDS: Final = 300  # crash recovery after heavy load is slow and must not be cut short
@@ -266,9 +267,12 @@ def _make_private(home: Path) -> None:
 def _make_database(url: str) -> None:
     """Create the login and the database. An interrupted start may have created only one."""
     with psycopg.connect(url, autocommit=True, connect_timeout=30, client_encoding="utf8") as conn:
-        known = conn.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", [LOGIN]).fetchone()
+        query = "SELECT rolcreatedb FROM pg_roles WHERE rolname = %s"
+        known = conn.execute(query, [LOGIN]).fetchone()
         if known is None:
-            conn.execute(f"CREATE ROLE {LOGIN} LOGIN CREATEROLE NOSUPERUSER")
+            conn.execute(f"CREATE ROLE {LOGIN} LOGIN CREATEROLE CREATEDB NOSUPERUSER")
+        elif known == (False,):  # made by an earlier release
+            conn.execute(f"ALTER ROLE {LOGIN} CREATEDB")
         # A migration grants this to other roles: see fencepost/store/rights.py.
         conn.execute(f"GRANT pg_read_all_stats TO {LOGIN} WITH ADMIN OPTION")
         known = conn.execute("SELECT 1 FROM pg_database WHERE datname = %s", [DATABASE]).fetchone()
@@ -395,9 +399,9 @@ class Cluster:
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
         os.chown(draft, self.user.uid, self.user.gid)
-        locale = ["--locale=C"]
+        locale = ["--locale=C"]  # the only one that every system has
         if major >= _BUILTIN_LOCALES_SINCE:
-            locale = ["--locale-provider=builtin", "--locale=C.UTF-8"]
+            locale += ["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
         sync = ["--no-sync"] if self.configuration.get("fsync") == "off" else []
         program = [str(self.bin_dir / "initdb"), "-D", str(draft), "-U", "postgres", "--auth=trust"]
         self._run("create its files", [*program, "--encoding=UTF8", *locale, *sync])

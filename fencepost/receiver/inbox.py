@@ -19,8 +19,7 @@ class Inbox:
     together. A crash before the commit leaves nothing behind, and the retry counts as new.
 
     Args:
-        connection: A psycopg connection, an SQLAlchemy Session or Connection on psycopg, or a
-            Django connection to PostgreSQL. The inbox never commits.
+        connection: Any that ``publish`` or ``apublish`` accepts. The inbox never commits.
         endpoint: Distinguishes endpoints that share a database and must each process an event.
     """
 
@@ -56,7 +55,7 @@ class Inbox:
         return bool(is_first)
 
     async def aonce(self, headers: Headers) -> bool:
-        """Like ``once``, for an asynchronous psycopg or SQLAlchemy connection."""
+        """Like ``once``, for an asynchronous connection."""
         parameters = self._read(headers)
         run = await connections.join_async(self._connection)
         ((is_first,),) = await run(_SQL.record_request, parameters)
@@ -74,6 +73,12 @@ class Inbox:
         """
         run = connections.join(self._connection)
         ((count,),) = run(_SQL.purge, {"older_than": older_than, "limit": limit})
+        return int(count)
+
+    async def apurge(self, older_than: timedelta, *, limit: int = 10_000) -> int:
+        """Like ``purge``, for an asynchronous connection."""
+        run = await connections.join_async(self._connection)
+        ((count,),) = await run(_SQL.purge, {"older_than": older_than, "limit": limit})
         return int(count)
 
     def _read(self, headers: Headers) -> dict[str, object]:

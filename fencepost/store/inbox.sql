@@ -1,6 +1,7 @@
 -- Deduplication in the receiver's own database, in the transaction that handles the webhook.
 
 -- name: ddl
+DO $$ BEGIN   -- one statement, for drivers that prepare everything
 CREATE TABLE IF NOT EXISTS webhook_inbox (
     endpoint   text        NOT NULL,
     webhook_id text        NOT NULL,
@@ -11,10 +12,11 @@ CREATE TABLE IF NOT EXISTS webhook_inbox (
 );
 -- Used by purge.
 CREATE INDEX IF NOT EXISTS webhook_inbox_last_at ON webhook_inbox (last_at);
+END $$;
 
 -- name: record_request
 INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id)
-VALUES (convert_from(%(endpoint)s, 'UTF8'), %(webhook_id)s)   -- bytes: the client encoding may not cover it
+VALUES (convert_from(%(endpoint)s::bytea, 'UTF8'), %(webhook_id)s)   -- bytes: the client encoding may not cover it
     -- Waits for a concurrent transaction that inserted the same id, and inserts if that one rolls back.
     ON CONFLICT (endpoint, webhook_id) DO UPDATE
    SET requests = inbox.requests + 1, last_at = clock_timestamp()
@@ -24,9 +26,9 @@ RETURNING inbox.requests = 1 AS is_first;
 WITH old AS MATERIALIZED (
     SELECT endpoint, webhook_id
       FROM webhook_inbox
-     WHERE last_at < clock_timestamp() - %(older_than)s
+     WHERE last_at < clock_timestamp() - %(older_than)s::interval
      ORDER BY last_at
-     LIMIT %(limit)s
+     LIMIT %(limit)s::bigint
        FOR UPDATE SKIP LOCKED),   -- a locked row is in use by a request
 gone AS (
     DELETE FROM webhook_inbox USING old

@@ -1,4 +1,5 @@
 -- Publishing and its settings. Producers have their own search_path, so their statements name the schema.
+-- They return no uuid, json or bigint, which applications often decode in their own way.
 
 -- name: write_publish_settings
 UPDATE webhook_publish_settings
@@ -33,7 +34,7 @@ SELECT {schema}.webhook_is_key_used(%(key)s::text, %(tenant)s::text);
 
 -- name: publish_sealed
 -- The trace is passed as a transaction setting. The node argument depends on it so that it is set first.
-SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
+SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
   FROM (SELECT set_config('fencepost.traceparent',
                           coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
  CROSS JOIN LATERAL {schema}.webhook_publish_sealed(
@@ -43,7 +44,7 @@ SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
 
 -- name: publish_sealed_many
 -- Missing keys and MACs are sent as empty values: with array_nulls off, NULL would be parsed as a string.
-SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
+SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
   FROM (SELECT set_config('fencepost.traceparent',
                           coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
  CROSS JOIN LATERAL {schema}.webhook_publish_sealed_many(
@@ -53,7 +54,7 @@ SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac
            CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
 
 -- name: publish_sealed_for
-SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac, p.place, p.refusal
+SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
   FROM (SELECT set_config('fencepost.traceparent',
                           coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
  CROSS JOIN LATERAL {schema}.webhook_publish_sealed_for(
@@ -62,7 +63,7 @@ SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac, p.place, p.ref
            CASE WHEN t.set IS NOT NULL THEN %(node)s::text END, %(tenant)s::text, %(refs)s::bytea, %(subscription)s::uuid) p;
 
 -- name: publish_sealed_many_for
-SELECT p.first_event_id, p.is_duplicate, p.is_alike, p.first_mac, p.place, p.refusal
+SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
   FROM (SELECT set_config('fencepost.traceparent',
                           coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
  CROSS JOIN LATERAL {schema}.webhook_publish_sealed_many_for(
@@ -79,7 +80,7 @@ SELECT stamp, array_to_string(places, ' ')
            %(sizes)s, %(key_ids)s, %(payloads)s, %(macs)s, %(tenants)s, %(refs)s, %(traceparents)s);
 
 -- name: find_refusal
-SELECT r.place, r.refusal
+SELECT r.place::integer, r.refusal
   FROM {schema}.webhook_publish_refusal(
            array_replace(%(tenants)s::text[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) r;
 
@@ -95,7 +96,7 @@ SELECT {schema}.webhook_publish_own(
 
 -- name: read_published
 -- For tests. The outbox is in publishing order, but a worker may already have removed some rows.
-SELECT e.event_type, e.content_type, e.id, o.payload, p.sealed, r.clear::text, r.sealed, e.tenant, e.only_subscription_id
+SELECT e.event_type, e.content_type, e.id::text, o.payload, p.sealed, r.clear::text, r.sealed, e.tenant, e.only_subscription_id::text
   FROM {schema}.webhook_events e
   LEFT JOIN {schema}.webhook_outboxes o ON o.event_id = e.id
   LEFT JOIN {schema}.webhook_payloads p ON p.event_id = e.id

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import asyncpg
 import psycopg
 import pytest
 
@@ -49,7 +51,7 @@ def test_every_block_publishes_one_event_that_every_receiver_understands(
         start_receiver(fencepost, name, receivers_url)
     fencepost.start_worker("a")
     assert [language for language, _ in BLOCKS] == [
-        "python", "python", "python", "python", "sql", "js", "diff",
+        "python", "python", "python", "python", "python", "sql", "js", "diff",
     ]  # fmt: skip
     for number, (language, text) in enumerate(BLOCKS, start=1):
         match language:
@@ -69,7 +71,9 @@ def test_every_block_publishes_one_event_that_every_receiver_understands(
     with psycopg.connect(receivers_url) as conn:
         for name in COMMANDS:
             paid = conn.execute(f"SELECT invoice, amount FROM {name}.payments ORDER BY 1".encode())
-            assert [*paid] == [(invoice, 1999) for invoice in ("10", "7", "7", "7", "7", "8", "9")]
+            assert [*paid] == [
+                (invoice, 1999) for invoice in ("10", "7", "7", "7", "7", "7", "8", "9")
+            ]
 
 
 def start_receiver(fencepost: Fencepost, name: str, database_url: str) -> None:
@@ -89,11 +93,18 @@ def after(diff: str) -> str:
     return "\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-"))
 
 
+async def with_pool(function, url):
+    async with asyncpg.create_pool(url, min_size=1) as pool:
+        await function(pool)
+
+
 def run_python(text: str, url: str) -> None:
     names: dict[str, Any] = {}
     exec(text, names)  # noqa: S102 - our own page
     if "engine" in names:
         names["engine"].dispose()
+    if "bill" in names:
+        asyncio.run(with_pool(names["bill"], url))
     if "pay" in names:  # called as a view would, with something that saves itself
         with django_at(url):
             names["pay"](SimpleNamespace(pk=7, amount=1999, save=lambda: None))

@@ -19,7 +19,11 @@ def test_the_port_needs_the_password_and_moves_only_when_it_is_taken(environ, se
         url = fencepost.run("database-url").stdout.strip()
         for given in (url, server.url()):
             psycopg.connect(given).close()
-        for other in ({"password": "guess"}, {"user": "postgres"}, {"dbname": "postgres"}):
+        for other in (
+            {"password": "guess"},
+            {"user": "postgres"},
+            {"dbname": "postgres", "password": "guess"},
+        ):
             with pytest.raises(psycopg.OperationalError, match=r"authentication failed|no pg_hba"):
                 psycopg.connect(url, **other)
     assert stat.S_IMODE((home / "database_password").stat().st_mode) == 0o600

@@ -32,7 +32,7 @@ FOLDER = Path(__file__).parents[2] / "examples" / "producers"
 
 @pytest.fixture(scope="module")
 def up(tmp_path_factory, run):
-    """Return a function that runs a command beside ``fencepost up``, and acme's receiver."""
+    """Return a function that runs a command beside ``up``, acme's receiver and ``up``'s home."""
     folder = tmp_path_factory.mktemp("up")
     settings = {
         "FENCEPOST_BIND": f"127.0.0.1:{free_port()}",
@@ -49,7 +49,7 @@ def up(tmp_path_factory, run):
         with psycopg.connect(fencepost("database-url")) as conn:
             conn.execute((FOLDER / "tables.sql").read_bytes())
         fencepost("subscription", "add", "shop", receiver.url, "--tenant", "acme")
-        yield fencepost, receiver
+        yield fencepost, receiver, folder / ".fencepost"
         terminal.end()
 
 
@@ -60,16 +60,18 @@ def test_every_example_is_run():
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_the_event_is_committed_and_rolled_back_with_the_invoice(name, up, run, copy_of):
-    (fencepost, receiver), (language, *command) = up, EXAMPLES[name]
+    fencepost, receiver, home = up
+    language, *command = EXAMPLES[name]
     folder, before = copy_of(f"examples/producers/{language}"), len(receiver.requests)
     url = fencepost("database-url")
     given = fencepost("database-url", "--jdbc") if name == "java" else url
+    settings = {"DATABASE_URL": given, "FENCEPOST_HOME": str(home)}
     if name == "prisma":
         run("npx", "prisma", "generate", cwd=folder, CHECKPOINT_DISABLE="1")
 
-    refusal = run(*command, "too-high", "acme", 99_999, cwd=folder, fails=True, DATABASE_URL=given)
+    refusal = run(*command, "too-high", "acme", 99_999, cwd=folder, fails=True, **settings)
     for _ in range(2):
-        run(*command, name, "acme", 19, cwd=folder, DATABASE_URL=given)
+        run(*command, name, "acme", 19, cwd=folder, **settings)
 
     assert "invoices_amount_check" in refusal
     with psycopg.connect(url) as conn:

@@ -10,14 +10,19 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
+from importlib import import_module
 from typing import Any
+from unittest import mock
 from uuid import UUID
 
+import asyncpg
 import django  # type: ignore[import-untyped]
 import psycopg
+import psycopg2
+import psycopg2.extras
 import sqlalchemy
 from django.conf import settings as django_settings  # type: ignore[import-untyped]
 from django.db import connection as django_connection  # type: ignore[import-untyped]
@@ -99,8 +104,28 @@ def through_async_psycopg(url: str) -> Iterator[Transaction]:
 
 
 @contextmanager
-def through_session(url: str) -> Iterator[Transaction]:
-    with _engine(url) as engine, Session(engine) as session, session.begin():
+def through_psycopg2(url: str) -> Iterator[Transaction]:
+    conn = psycopg2.connect(url, cursor_factory=psycopg2.extras.RealDictCursor)
+    with closing(conn), conn, conn.cursor() as cursor:
+        yield Transaction(partial(publish, conn), cursor.execute, partial(_once, conn))
+
+
+@contextmanager
+def through_asyncpg(url: str) -> Iterator[Transaction]:
+    with asyncio.Runner() as runner:
+        conn = runner.run(asyncpg.connect(url))
+        try:
+            transaction = conn.transaction()
+            runner.run(transaction.start())
+            yield _awaited(runner, conn, conn.execute)
+            runner.run(transaction.commit())
+        finally:
+            runner.run(conn.close())
+
+
+@contextmanager
+def through_session(url: str, driver: str = "psycopg") -> Iterator[Transaction]:
+    with _engine(url, driver) as engine, Session(engine) as session, session.begin():
         yield _of_session(session)
 
 
@@ -123,9 +148,9 @@ def through_sqlalchemy_connection(url: str) -> Iterator[Transaction]:
 
 
 @contextmanager
-def through_async_session(url: str) -> Iterator[Transaction]:
+def through_async_session(url: str, driver: str = "psycopg") -> Iterator[Transaction]:
     with asyncio.Runner() as runner:
-        engine = create_async_engine(engine_url(url))
+        engine = create_async_engine(engine_url(url, driver))
         session = AsyncSession(engine)
         try:
             yield _awaited(runner, session, lambda text: session.execute(sqlalchemy.text(text)))
@@ -149,8 +174,8 @@ def through_async_connection(url: str) -> Iterator[Transaction]:
 
 
 @contextmanager
-def through_django(url: str) -> Iterator[Transaction]:
-    with django_at(url), django_transaction.atomic():
+def through_django(url: str, driver: str = "psycopg") -> Iterator[Transaction]:
+    with django_at(url, driver), django_transaction.atomic():
         yield Transaction(
             partial(publish, django_connection),
             _execute_in_django,
@@ -169,17 +194,22 @@ DOORS: Mapping[str, Door] = {
     "async session": through_async_session,
     "async sqlalchemy connection": through_async_connection,
     "django": through_django,
+    "psycopg2": through_psycopg2,
+    "session on psycopg2": partial(through_session, driver="psycopg2"),
+    "django on psycopg2": partial(through_django, driver="psycopg2"),
+    "asyncpg": through_asyncpg,
+    "async session on asyncpg": partial(through_async_session, driver="asyncpg"),
 }
 
 
-def engine_url(url: str) -> sqlalchemy.URL:
-    """Convert a libpq URL for SQLAlchemy's psycopg dialect."""
-    return sqlalchemy.make_url(url).set(drivername="postgresql+psycopg")
+def engine_url(url: str, driver: str = "psycopg") -> sqlalchemy.URL:
+    """Convert a libpq URL for SQLAlchemy."""
+    return sqlalchemy.make_url(url).set(drivername=f"postgresql+{driver}")
 
 
 @contextmanager
-def _engine(url: str) -> Iterator[sqlalchemy.Engine]:
-    engine = sqlalchemy.create_engine(engine_url(url))
+def _engine(url: str, driver: str = "psycopg") -> Iterator[sqlalchemy.Engine]:
+    engine = sqlalchemy.create_engine(engine_url(url, driver))
     try:
         yield engine
     finally:
@@ -187,7 +217,7 @@ def _engine(url: str) -> Iterator[sqlalchemy.Engine]:
 
 
 @contextmanager
-def django_at(url: str, **options: object) -> Iterator[None]:
+def django_at(url: str, driver: str = "psycopg", **options: object) -> Iterator[None]:
     """Point Django's default connection at a database, and close it afterwards."""
     if not django_settings.configured:
         django_settings.configure(
@@ -202,11 +232,27 @@ def django_at(url: str, **options: object) -> Iterator[None]:
         PORT=parts.get("port", ""),
         OPTIONS=options,
     )
+    if driver == "psycopg2":
+        django_connections["default"] = _backend_on_psycopg2()(
+            django_connections.settings["default"]
+        )
+    assert django_connection.Database.__name__ == driver
     try:
         yield
     finally:
         django_connections["default"].close()
         del django_connections["default"]
+
+
+@cache
+def _backend_on_psycopg2() -> Any:
+    """Import a second copy of Django's backend, which takes psycopg2 only if psycopg is missing."""
+    package = "django.db.backends.postgresql"
+    import_module(f"{package}.base")
+    with mock.patch.dict(sys.modules, psycopg=None):
+        for name in [name for name in sys.modules if name.startswith(f"{package}.")]:
+            del sys.modules[name]
+        return import_module(f"{package}.base").DatabaseWrapper
 
 
 def _of_session(session: Any) -> Transaction:

@@ -6,16 +6,16 @@ from contextlib import closing
 
 import psycopg2
 from psycopg2.extensions import connection
-from psycopg2.extras import Json
+
+from fencepost import publish
 
 
 def bill(conn: connection, invoice: str, customer: str, amount: int) -> None:
     """Commit an invoice and its event, or neither."""
     with conn, conn.cursor() as cur:
         event = {"type": "invoice.created", "invoice": invoice, "amount": amount}
-        cur.execute(
-            "SELECT webhook_publish_json(%s, %s::jsonb, tenant => %s, idempotency_key => %s)",
-            (event["type"], Json(event), customer, f"created-{invoice}"),
+        publish(
+            conn, "invoice.created", event, tenant=customer, idempotency_key=f"created-{invoice}"
         )
         cur.execute(
             "INSERT INTO invoices VALUES (%s, %s, %s) ON CONFLICT DO NOTHING",

@@ -111,10 +111,10 @@ def test_commit_and_the_event_is_there(url: str, door: doors.Door, keyring: Keyr
     assert event_id.version == 7
 
 
-SEALING_DOORS = [door for name, door in doors.DOORS.items() if name != "sql"]
+SEALING_DOORS = sorted(doors.DOORS.keys() - {"sql"})
 
 
-@pytest.mark.parametrize("door", SEALING_DOORS, ids=lambda door: door.__name__)
+@pytest.mark.parametrize("door", SEALING_DOORS, indirect=True)
 def test_what_no_worker_could_open_is_refused_and_the_transaction_goes_on(
     url: str, door: doors.Door, keyring: Keyring
 ) -> None:
@@ -248,8 +248,11 @@ def test_async_psycopg_in_autocommit_has_no_transaction(url: str) -> None:
     assert len(rows(url, "SELECT FROM webhook_events")) == 1
 
 
-def test_sqlalchemy_in_autocommit_has_no_transaction(url: str) -> None:
-    engine = sqlalchemy.create_engine(doors.engine_url(url))
+@pytest.mark.parametrize(
+    ("driver", "async_driver"), [("psycopg", "psycopg"), ("psycopg2", "asyncpg")]
+)
+def test_sqlalchemy_in_autocommit_has_no_transaction(url, driver, async_driver):
+    engine = sqlalchemy.create_engine(doors.engine_url(url, driver))
     autocommit = engine.execution_options(isolation_level="AUTOCOMMIT")
     for bound in (autocommit.connect(), Session(autocommit)):
         with bound, pytest.raises(NotInTransactionError, match="AUTOCOMMIT"):
@@ -262,7 +265,9 @@ def test_sqlalchemy_in_autocommit_has_no_transaction(url: str) -> None:
     engine.dispose()
 
     async def attempt() -> None:
-        async_engine = create_async_engine(doors.engine_url(url), isolation_level="AUTOCOMMIT")
+        async_engine = create_async_engine(
+            doors.engine_url(url, async_driver), isolation_level="AUTOCOMMIT"
+        )
         async with async_engine.connect() as conn:
             with pytest.raises(NotInTransactionError, match="AUTOCOMMIT"):
                 await apublish(conn, "order.paid", {})
@@ -272,8 +277,9 @@ def test_sqlalchemy_in_autocommit_has_no_transaction(url: str) -> None:
     assert rows(url, "SELECT FROM webhook_events") == []
 
 
-def test_django_outside_atomic_has_no_transaction(url: str) -> None:
-    with doors.django_at(url):
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_django_outside_atomic_has_no_transaction(url, driver):
+    with doors.django_at(url, driver):
         with pytest.raises(NotInTransactionError, match="atomic"):
             publish(django_connection, "order.paid", {})
         django_connection.set_autocommit(False)

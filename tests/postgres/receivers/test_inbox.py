@@ -232,7 +232,14 @@ def in_psycopg(url: str, statement: str) -> None:
         transaction.execute(statement)
 
 
-@pytest.mark.parametrize("execute", [in_django, in_psycopg, in_sqlalchemy])
+def in_sqlalchemy_on_asyncpg(url: str, statement: str) -> None:
+    with doors.through_async_session(url, "asyncpg") as transaction:
+        transaction.execute(statement)
+
+
+@pytest.mark.parametrize(
+    "execute", [in_django, in_psycopg, in_sqlalchemy, in_sqlalchemy_on_asyncpg]
+)
 def test_a_migration_makes_the_table_once(
     receivers_url: str, execute: Callable[[str, str], None]
 ) -> None:

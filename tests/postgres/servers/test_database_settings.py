@@ -12,6 +12,7 @@ from psycopg.rows import dict_row
 
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
+from fencepost.errors import InvalidInputError
 from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
 from fencepost.receiver import Inbox
 from fencepost.store import queries
@@ -124,13 +125,33 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
         url = f"{receiver.url}/hooks?token=secret"
         fencepost.run("subscription", "add", "Käse", url, "--backoff-base-seconds", "0.1")
         eventually(lambda: owner.execute("SELECT 1 FROM webhook_workers").fetchone())
-        for door in (doors.through_psycopg, doors.through_async_psycopg, doors.through_django):
+        for door in (
+            doors.through_psycopg,
+            doors.through_async_psycopg,
+            doors.through_django,
+            doors.through_psycopg2,
+            doors.through_asyncpg,
+        ):
             with door(empty_url) as transaction:
                 producer = Producer.of(settings(empty_url))
                 transaction.publish("a.b", payload, producer=producer, idempotency_key="once")
         assert [request.body for request in receiver.wait_for(2)] == [payload, payload]
         assert owner.execute("SELECT %s", [queries.jsonbs(["Käse"])]).fetchone() == (["Käse"],)
     assert fencepost.json("subscription", "show", "Käse")["name"] == "Käse"
+
+
+@pytest.mark.parametrize("empty_url", ["LATIN1"], indirect=True)
+def test_every_library_refuses_a_tenant_that_the_encoding_lacks(empty_url, keyring):
+    migrate(empty_url)
+    producer = Producer(keyring)
+    for name in sorted(doors.DOORS.keys() - {"sql"}):
+        with doors.DOORS[name](empty_url) as transaction:
+            transaction.publish("a.b", {}, tenant="Käse", producer=producer)
+        with (
+            pytest.raises(InvalidInputError, match="encoding"),
+            doors.DOORS[name](empty_url) as transaction,
+        ):
+            transaction.publish("a.b", {}, tenant="🧀", producer=producer)
 
 
 def test_all_ddl_runs_with_our_settings_and_without_citus_propagation(empty_url, server):

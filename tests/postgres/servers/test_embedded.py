@@ -421,3 +421,26 @@ def test_settings_without_a_url_get_the_embedded_one_and_its_keys(home: Path) ->
         assert given.keyring().key_ids == settings.keyring().key_ids
         assert mode(home / "keys") == 0o600
     assert not runs(home)
+
+
+def test_a_new_cluster_needs_no_locale_of_the_system(make):
+    with psycopg.connect(make().start()) as conn:
+        locales = conn.execute(
+            "SELECT unnest(ARRAY[datcollate, datctype]) FROM pg_database"
+            " UNION SELECT setting FROM pg_settings WHERE starts_with(name, 'lc_')"
+        )
+        assert locales.fetchall() == [("C",)]
+        if conn.info.server_version >= 170000:
+            assert conn.execute("SELECT 'KÄSE' ILIKE 'käse'").fetchone() == (True,)
+
+
+def test_an_application_may_create_its_test_database_also_in_an_earlier_releases_folder(home):
+    server = Embedded(home, bin_dir(), configuration=FAST, listens=True)
+    for name in ("test_new", "test_upgraded"):
+        with server:
+            url = server.url_for_drivers()
+            with psycopg.connect(url, dbname="postgres", autocommit=True) as conn:  # as Django does
+                conn.execute(f"CREATE DATABASE {name}")
+            psycopg.connect(url, dbname=name).close()
+            with psycopg.connect(server.superuser_url()) as conn:
+                conn.execute("ALTER ROLE fencepost NOCREATEDB")

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from typing import Any
 
+import asyncpg
 import psycopg
+import psycopg2
 import pytest
 import sqlalchemy
 from django.db import connection as django_connection  # type: ignore[import-untyped]
@@ -175,8 +177,8 @@ def of_sqlalchemy(url: str) -> Iterator[Act]:
 
 
 @contextmanager
-def of_async_sqlalchemy(url: str) -> Iterator[Act]:
-    engine = create_async_engine(doors.engine_url(url), pool_size=1)
+def of_async_sqlalchemy(url: str, driver: str = "psycopg", **options: object) -> Iterator[Act]:
+    engine = create_async_engine(doors.engine_url(url, driver), pool_size=1, connect_args=options)
 
     async def act(step: Callable[[Any], Awaitable[object]]) -> None:
         async with AsyncSession(engine) as session, session.begin():
@@ -185,6 +187,41 @@ def of_async_sqlalchemy(url: str) -> Iterator[Act]:
     with asyncio.Runner() as runner:
         yield lambda step: runner.run(act(step))
         runner.run(engine.dispose())
+
+
+@contextmanager
+def of_psycopg2(url: str) -> Iterator[Act]:
+    def act(step: Callable[[Any], object]) -> None:
+        with conn:
+            step(conn)
+
+    with closing(psycopg2.connect(url)) as conn:
+        yield act
+
+
+# On asyncpg, an application needs these options for its own statements.
+
+
+@contextmanager
+def of_asyncpg(url: str) -> Iterator[Act]:
+    async def act(step: Callable[[Any], Awaitable[object]]) -> None:
+        async with conn.transaction():
+            await step(conn)
+
+    with asyncio.Runner() as runner:
+        conn = runner.run(asyncpg.connect(url, statement_cache_size=0))
+        yield lambda step: runner.run(act(step))
+        runner.run(conn.close())
+
+
+def of_sqlalchemy_on_asyncpg(url: str) -> AbstractContextManager[Act]:
+    return of_async_sqlalchemy(
+        url,
+        "asyncpg",
+        statement_cache_size=0,
+        prepared_statement_cache_size=0,
+        prepared_statement_name_func=lambda: "",
+    )
 
 
 @contextmanager
@@ -201,7 +238,17 @@ def of_django(url: str) -> Iterator[Act]:
 
 @pytest.mark.programs
 @pytest.mark.parametrize(
-    "library", [of_psycopg, of_async_psycopg, of_sqlalchemy, of_async_sqlalchemy, of_django]
+    "library",
+    [
+        of_psycopg,
+        of_async_psycopg,
+        of_sqlalchemy,
+        of_async_sqlalchemy,
+        of_django,
+        of_psycopg2,
+        of_asyncpg,
+        of_sqlalchemy_on_asyncpg,
+    ],
 )
 def test_producers_and_receivers_need_no_settings_for_it(
     library: Callable[[str], AbstractContextManager[Act]],

@@ -29,12 +29,13 @@ def test_a_database_without_our_schema_is_named_with_what_to_do(
                 transaction.publish("a.b", {}, producer=Producer(keyring, schema))
 
 
+@pytest.mark.parametrize("library", ["psycopg", "psycopg2", "asyncpg", "async session on asyncpg"])
 def test_a_login_without_the_producers_role_is_told_how_to_get_it(
-    superuser_url: str, keyring: Keyring
+    library: str, superuser_url: str, keyring: Keyring
 ) -> None:
     with (
         psycopg.connect(superuser_url) as conn,
-        doors.through_psycopg(superuser_url) as transaction,
+        doors.DOORS[library](superuser_url) as transaction,
     ):
         name = f"{conn.info.dbname}_shop"
         conn.execute(f"CREATE ROLE {name}")

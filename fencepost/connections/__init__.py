@@ -1,0 +1,191 @@
+"""Runs statements in the caller's transaction, whichever library the connection is from.
+
+Libraries are recognised by the modules of their classes, so only psycopg has to be installed.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+import psycopg
+
+from fencepost.connections import on_asyncpg, on_django, on_psycopg, on_psycopg2, on_sqlalchemy
+from fencepost.connections.server_errors import server_error, wrong_node
+from fencepost.connections.statements import (
+    AnyConnection,
+    AsyncRun,
+    Parameters,
+    Rows,
+    Run,
+    Steps,
+    follow,
+    follow_async,
+)
+
+__all__ = [
+    "AnyConnection",
+    "AsyncRun",
+    "Parameters",
+    "Rows",
+    "Run",
+    "Steps",
+    "address",
+    "database_of",
+    "follow",
+    "follow_async",
+    "join",
+    "join_async",
+    "server_error",
+    "wrong_node",
+]
+
+_LIBRARIES: Final = frozenset(
+    {"psycopg", "psycopg_pool", "psycopg2", "asyncpg", "sqlalchemy", "django"}
+)
+
+
+def join(connection: AnyConnection, *, advice: str = "", in_transaction: bool = True) -> Run:
+    """Return a function that runs statements in the caller's transaction and never commits.
+
+    Read-only callers can pass ``in_transaction=False``.
+
+    Raises:
+        NotInTransactionError: No transaction is open.
+        TypeError: The connection is asynchronous or unsupported. The latter includes ``advice``.
+    """
+    library, connection = _recognise(connection, advice)
+    match library:
+        case "psycopg":
+            return on_psycopg.join(connection, in_transaction=in_transaction)
+        case "psycopg2":
+            return on_psycopg2.join(connection, in_transaction=in_transaction)
+        case "sqlalchemy":
+            return on_sqlalchemy.join(connection, advice, in_transaction=in_transaction)
+        case "django":
+            return on_django.join(connection, in_transaction=in_transaction)
+        case _:
+            raise TypeError(
+                "this connection is asynchronous: await apublish(…), testing.apublished(…), or an"
+                " Inbox's aonce(…) or apurge(…) instead"
+            )
+
+
+async def join_async(
+    connection: AnyConnection, *, advice: str = "", in_transaction: bool = True
+) -> AsyncRun:
+    """Like ``join``, for an asynchronous connection."""
+    library, connection = _recognise(connection, advice)
+    match library:
+        case "async psycopg":
+            return on_psycopg.join_async(connection, in_transaction=in_transaction)
+        case "asyncpg":
+            return on_asyncpg.join(connection, in_transaction=in_transaction)
+        case "async sqlalchemy":
+            return await on_sqlalchemy.join_async(connection, advice, in_transaction=in_transaction)
+        case "django":
+            raise TypeError(
+                "Django's transactions are not asynchronous: put `with transaction.atomic():` and"
+                " publish(…) or once(…) into a function, and await sync_to_async(function)()"
+            )
+        case _:
+            raise TypeError(
+                "this connection is not asynchronous: call publish(…), testing.published(…), or an"
+                " Inbox's once(…) or purge(…) instead"
+            )
+
+
+def address(connection: AnyConnection) -> str:
+    """Return a connection's connection string, including the password."""
+    library, connection = _recognise(connection)
+    match library:
+        case "django":
+            return address(on_django.driver_of(connection))
+        case "sqlalchemy":
+            return address(on_sqlalchemy.driver_of(connection))
+        case "async sqlalchemy":
+            raise TypeError(
+                "pass this function to run_sync(), as in: await conn.run_sync(testing.install)"
+            )
+        case "asyncpg":
+            return on_asyncpg.address(connection)
+        case "psycopg2":
+            return on_psycopg2.address(connection)
+        case _:
+            return on_psycopg.address(connection)
+
+
+def database_of(connection: AnyConnection) -> object:
+    """Return a hashable value that identifies a connection's database."""
+    library, connection = _recognise(connection)
+    match library:
+        case "sqlalchemy" | "async sqlalchemy":
+            return on_sqlalchemy.database_of(connection)
+        case "django":
+            return on_django.database_of(connection)
+        case "asyncpg":
+            return on_asyncpg.database_of(connection)
+        case _:
+            info = connection.info
+            return info.host, info.port, info.dbname
+
+
+def _recognise(given: AnyConnection, advice: str = "") -> tuple[str, AnyConnection]:
+    """Return the library and the connection that a value stands for, or raise TypeError."""
+    connection = _unwrap(given)
+    if isinstance(connection, psycopg.Connection):
+        return "psycopg", connection
+    if isinstance(connection, psycopg.AsyncConnection):
+        return "async psycopg", connection
+    library = _library_of(connection.__class__)
+    if library is None or not _is_connection(library, connection):
+        raise _unsupported(given, advice)
+    if library == "sqlalchemy" and hasattr(connection, "run_sync"):
+        return "async sqlalchemy", connection
+    return library, connection
+
+
+def _unwrap(given: AnyConnection) -> AnyConnection:
+    """Return the connection behind a cursor, a scoped session or a pool's proxy."""
+    match _library_of(given.__class__):
+        case "psycopg" | "psycopg2" if hasattr(given, "fetchall"):
+            return given.connection
+        case "django" if hasattr(given, "fetchall"):
+            return given.db
+        case "sqlalchemy" if hasattr(given, "registry") and callable(given):
+            return given()
+        case "sqlalchemy" if hasattr(given, "dbapi_connection"):
+            return given.dbapi_connection
+        case _:
+            return given
+
+
+def _is_connection(library: str, value: AnyConnection) -> bool:
+    match library:
+        case "psycopg2":
+            return hasattr(value, "get_transaction_status") and not value.async_
+        case "asyncpg":
+            return hasattr(value, "is_in_transaction")
+        case "sqlalchemy":
+            return hasattr(value, "in_transaction")
+        case "django":
+            return hasattr(value, "in_atomic_block")
+        case _:
+            return False
+
+
+@lru_cache(maxsize=256)
+def _library_of(kind: type) -> str | None:
+    """Return the library of a class or its bases. Pass ``__class__``, which proxies forward."""
+    packages = (base.__module__.partition(".")[0] for base in kind.__mro__)
+    return next((package for package in packages if package in _LIBRARIES), None)
+
+
+def _unsupported(value: AnyConnection, advice: str) -> TypeError:
+    kind = value.__class__
+    if _library_of(kind) is not None:
+        advice = ". Pass the connection or session that makes your change, not a pool or an engine"
+    return TypeError(
+        "expected a connection of psycopg, psycopg2, asyncpg or Django, or an SQLAlchemy session or"
+        f" connection, not {kind.__module__}.{kind.__qualname__}{advice}"
+    )

@@ -1,0 +1,58 @@
+"""Connections of asyncpg, and the proxies that its pools lend.
+
+Statements are prepared if the application's own are, so its settings for a pooler apply to ours.
+"""
+
+from __future__ import annotations
+
+from pathlib import PurePath
+
+from psycopg.conninfo import make_conninfo
+
+from fencepost.connections.statements import AnyConnection, AsyncRun, Parameters, Rows, for_asyncpg
+from fencepost.errors import NotInTransactionError
+
+
+def join(connection: AnyConnection, *, in_transaction: bool) -> AsyncRun:
+    """Return a function that runs statements on the connection."""
+    from asyncpg import Record  # noqa: PLC0415 - not a dependency
+
+    if in_transaction and not connection.is_in_transaction():
+        raise NotInTransactionError(
+            "the connection is in autocommit: call this inside `async with conn.transaction():`"
+        )
+
+    async def run(statement: str, parameters: Parameters) -> Rows:
+        text, arguments = for_asyncpg(statement, parameters)
+        rows: Rows = await connection.fetch(text, *arguments, record_class=Record)
+        return rows
+
+    return run
+
+
+# asyncpg has no public way to ask where a connection leads.
+
+
+def database_of(connection: AnyConnection) -> object:
+    """Return a hashable value that identifies the connection's database."""
+    try:
+        return connection._addr, connection._params.database  # noqa: SLF001
+    except AttributeError:  # publishing goes on, with keys cached for each connection
+        return connection.get_settings()
+
+
+def address(connection: AnyConnection) -> str:
+    """Return the connection string, including the password."""
+    server = connection._addr  # noqa: SLF001
+    login = connection._params  # noqa: SLF001
+    if isinstance(server, str):  # such as /run/postgresql/.s.PGSQL.5432
+        path = PurePath(server)
+        server = str(path.parent), path.suffix.removeprefix(".")
+    host, port = server
+    return make_conninfo(
+        host=host,
+        port=port,
+        dbname=login.database,
+        user=login.user,
+        password=login.password() if callable(login.password) else login.password,
+    )

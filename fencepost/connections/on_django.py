@@ -1,0 +1,74 @@
+"""Connections of Django, on psycopg or psycopg2."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+import psycopg
+
+from fencepost.connections.on_psycopg import nothing_prepared
+from fencepost.connections.statements import AnyConnection, Parameters, Rows, Run, for_psycopg2
+from fencepost.errors import NotInTransactionError
+
+STRICT: Final = "_FENCEPOST_STRICT_TESTS"
+"""Set by ``testing.install``. It is in the environment so that parallel tests inherit it."""
+
+
+def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
+    """Return a function that runs statements through Django's cursors."""
+    _require_postgresql(connection)
+    if in_transaction:
+        _require_transaction(connection)
+
+    def run(statement: str, parameters: Parameters) -> Rows:
+        with connection.cursor() as cursor:
+            if connection.Database is psycopg:
+                with nothing_prepared(connection.connection):
+                    cursor.execute(statement, parameters)
+            else:
+                cursor.execute(*for_psycopg2(statement, parameters))
+            rows: Rows = cursor.fetchall()
+            return rows
+
+    return run
+
+
+def driver_of(connection: AnyConnection) -> AnyConnection:
+    """Return the driver's connection, which this opens if necessary."""
+    _require_postgresql(connection)
+    connection.ensure_connection()
+    return connection.connection
+
+
+def database_of(connection: AnyConnection) -> object:
+    """Return a hashable value that identifies the connection's database."""
+    settings = connection.settings_dict
+    return settings["HOST"], settings["PORT"], settings["NAME"]
+
+
+def _require_postgresql(connection: AnyConnection) -> None:
+    if connection.vendor != "postgresql":
+        raise TypeError(
+            f"this needs Django on PostgreSQL, not on {connection.vendor}: in DATABASES, set ENGINE"
+            ' to "django.db.backends.postgresql"'
+        )
+
+
+def _require_transaction(connection: AnyConnection) -> None:
+    if not connection.in_atomic_block and connection.get_autocommit():
+        raise NotInTransactionError(
+            "Django has no transaction here: call this inside `with transaction.atomic():`"
+        )
+    if _has_only_test_transaction(connection) and os.environ.get(STRICT):
+        raise NotInTransactionError(
+            "Django has no transaction here but that of the TestCase, so this would fail when"
+            " served: call it inside `with transaction.atomic():`"
+        )
+
+
+def _has_only_test_transaction(connection: AnyConnection) -> bool:
+    # Django marks a TestCase's blocks for the sake of atomic(durable=True).
+    blocks = getattr(connection, "atomic_blocks", ())
+    is_of_test = blocks and getattr(blocks[-1], "_from_testcase", False)
+    return bool(is_of_test and connection.settings_dict["AUTOCOMMIT"])

@@ -1,0 +1,86 @@
+"""Connections of psycopg 3.
+
+Statements are not prepared, because behind a pooler the next transaction may get a different
+server connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, TypeAlias
+
+import psycopg
+from psycopg.abc import Buffer
+from psycopg.adapt import Loader
+from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
+
+from fencepost.connections.statements import AsyncRun, Parameters, Rows, Run
+from fencepost.errors import NotInTransactionError
+
+_Connection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
+
+
+def join(connection: psycopg.Connection[Any], *, in_transaction: bool) -> Run:
+    """Return a function that runs statements on the connection."""
+    if in_transaction:
+        _require_transaction(connection, "with")
+
+    def run(statement: str, parameters: Parameters) -> Rows:
+        # Not connection.cursor(): the caller may have set other cursor and row factories.
+        with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
+            _decode_text(cursor)
+            return cursor.execute(statement.encode(), parameters, prepare=False).fetchall()
+
+    return run
+
+
+def join_async(connection: psycopg.AsyncConnection[Any], *, in_transaction: bool) -> AsyncRun:
+    """Like ``join``, for an asynchronous connection."""
+    if in_transaction:
+        _require_transaction(connection, "async with")
+
+    async def run(statement: str, parameters: Parameters) -> Rows:
+        async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
+            _decode_text(cursor)
+            await cursor.execute(statement.encode(), parameters, prepare=False)
+            return await cursor.fetchall()
+
+    return run
+
+
+def address(connection: _Connection) -> str:
+    """Return the connection string, including the password."""
+    info = connection.info
+    return psycopg.conninfo.make_conninfo(**info.get_parameters() | {"password": info.password})
+
+
+@contextmanager
+def nothing_prepared(connection: _Connection) -> Iterator[None]:
+    """Emulate ``prepare=False`` for the cursors of SQLAlchemy and Django, which lack it."""
+    threshold = connection.prepare_threshold
+    connection.prepare_threshold = None
+    try:
+        yield
+    finally:
+        connection.prepare_threshold = threshold
+
+
+class _Utf8Loader(Loader):
+    def load(self, data: Buffer) -> str:
+        return bytes(data).decode()
+
+
+def _decode_text(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
+    """Make this cursor return text as ``str``: under SQL_ASCII psycopg would return bytes."""
+    if cursor.connection.info.encoding == "ascii":
+        cursor.adapters.register_loader("text", _Utf8Loader)
+
+
+def _require_transaction(connection: _Connection, keyword: str) -> None:
+    # Without autocommit, psycopg begins a transaction implicitly.
+    if connection.autocommit and connection.info.transaction_status is TransactionStatus.IDLE:
+        raise NotInTransactionError(
+            f"the connection is in autocommit: call this inside `{keyword} conn.transaction():`"
+        )

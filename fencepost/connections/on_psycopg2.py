@@ -1,0 +1,41 @@
+"""Connections of psycopg2."""
+
+from __future__ import annotations
+
+from psycopg.conninfo import make_conninfo
+from psycopg.pq import Conninfo, TransactionStatus
+
+from fencepost.connections.statements import AnyConnection, Parameters, Rows, Run, for_psycopg2
+from fencepost.errors import NotInTransactionError
+
+
+def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
+    """Return a function that runs statements on the connection."""
+    from psycopg2 import extensions  # noqa: PLC0415 - not a dependency
+
+    def run(statement: str, parameters: Parameters) -> Rows:
+        # The caller may have chosen cursors that return dictionaries.
+        with connection.cursor(cursor_factory=extensions.cursor) as cursor:
+            cursor.execute(*for_psycopg2(statement, parameters))
+            rows: Rows = cursor.fetchall()
+            return rows
+
+    if in_transaction and connection.autocommit and _is_idle(connection):
+        run("SELECT 1", {})  # inside `with conn:`, the first statement sends BEGIN
+        if _is_idle(connection):
+            raise NotInTransactionError(
+                "the connection is in autocommit: call this inside `with conn:`"
+            )
+    return run
+
+
+def address(connection: AnyConnection) -> str:
+    """Return the connection string, including the password."""
+    # psycopg2 has its own libpq, which may know more options than that of psycopg.
+    known = {option.keyword.decode() for option in Conninfo.get_defaults()}
+    given = connection.info.dsn_parameters | {"password": connection.info.password}
+    return make_conninfo(**{name: value for name, value in given.items() if name in known})
+
+
+def _is_idle(connection: AnyConnection) -> bool:
+    return bool(connection.get_transaction_status() == TransactionStatus.IDLE)

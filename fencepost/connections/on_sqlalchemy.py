@@ -1,0 +1,90 @@
+"""Sessions and connections of SQLAlchemy.
+
+Statements go through SQLAlchemy and never straight to its driver: on asyncpg, it sends BEGIN only
+with the first statement that it runs itself.
+"""
+
+from __future__ import annotations
+
+from fencepost.connections.on_psycopg import nothing_prepared
+from fencepost.connections.statements import (
+    AnyConnection,
+    AsyncRun,
+    Parameters,
+    Rows,
+    Run,
+    for_asyncpg,
+    for_psycopg2,
+)
+from fencepost.errors import NotInTransactionError
+
+
+def join(bound: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
+    """Return a function that runs statements on a Session or Connection."""
+    connection = _connection_of(bound)
+
+    def execute(statement: str, arguments: object) -> Rows:
+        rows: Rows = connection.exec_driver_sql(statement, arguments).fetchall()
+        return rows
+
+    def on_psycopg(statement: str, parameters: Parameters) -> Rows:
+        with nothing_prepared(connection.connection.driver_connection):
+            return execute(statement, parameters)
+
+    def on_another(statement: str, parameters: Parameters) -> Rows:
+        translate = for_asyncpg if dialect.driver == "asyncpg" else for_psycopg2
+        text, arguments = translate(statement, parameters)
+        return execute(text, [arguments])  # alone, a leading array would be read as several rows
+
+    dialect = connection.dialect
+    if dialect.name != "postgresql" or dialect.paramstyle not in {"pyformat", "numeric_dollar"}:
+        raise TypeError(
+            "this needs SQLAlchemy 2 on psycopg, psycopg2 or asyncpg, and got"
+            f" {dialect.name}+{dialect.driver}{advice}"
+        )
+    if in_transaction:
+        _require_transaction(connection)
+    return on_psycopg if dialect.driver == "psycopg" else on_another
+
+
+async def join_async(bound: AnyConnection, advice: str, *, in_transaction: bool) -> AsyncRun:
+    """Like ``join``, for an AsyncSession or AsyncConnection."""
+    run = await bound.run_sync(join, advice, in_transaction=in_transaction)
+
+    async def run_bridged(statement: str, parameters: Parameters) -> Rows:
+        rows: Rows = await bound.run_sync(lambda _: run(statement, parameters))
+        return rows
+
+    return run_bridged
+
+
+def driver_of(bound: AnyConnection) -> AnyConnection:
+    """Return the driver's connection under a Session or Connection."""
+    return _connection_of(bound).connection.driver_connection
+
+
+def database_of(bound: AnyConnection) -> object:
+    """Return a hashable value that identifies the database."""
+    if hasattr(bound, "get_bind"):
+        bound = bound.get_bind()
+    return bound.engine.url
+
+
+def _connection_of(bound: AnyConnection) -> AnyConnection:
+    if not hasattr(bound, "get_bind"):
+        return bound
+    if not bound.in_transaction() and not getattr(bound, "autobegin", True):
+        raise NotInTransactionError("the session has no transaction: call session.begin()")
+    return bound.connection()
+
+
+def _require_transaction(connection: AnyConnection) -> None:
+    if connection.connection.dbapi_connection.autocommit:
+        raise NotInTransactionError(
+            "the engine is in AUTOCOMMIT: use a connection with another isolation level"
+        )
+    # Outside begin(), SQLAlchemy 1.4 commits each write by itself, but would never commit ours.
+    if not hasattr(connection, "commit") and not connection.in_transaction():
+        raise NotInTransactionError(
+            "there is no transaction: call this inside `with conn.begin():`"
+        )

@@ -1,0 +1,40 @@
+"""What PostgreSQL said, whichever library has wrapped it in an exception."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from fencepost.errors import WrongNodeError
+
+
+class ServerError(NamedTuple):
+    """The fields of PostgreSQL's error message."""
+
+    sqlstate: str
+    message: str
+    detail: str | None
+    context: str | None
+    """Set if the error arose inside a function, or while reading a parameter."""
+
+
+def server_error(error: BaseException) -> ServerError | None:
+    """Return the server's error behind a driver's, SQLAlchemy's or Django's, if there is one."""
+    cause: Any = error
+    while cause is not None:
+        diag: Any = getattr(cause, "diag", None)  # psycopg and psycopg2
+        if getattr(diag, "sqlstate", None):
+            return ServerError(
+                diag.sqlstate, diag.message_primary, diag.message_detail, diag.context
+            )
+        if hasattr(cause, "sqlstate") and hasattr(cause, "context"):  # asyncpg
+            return ServerError(cause.sqlstate, cause.message, cause.detail, cause.context)
+        cause = getattr(cause, "orig", None) or cause.__cause__
+    return None
+
+
+def wrong_node(error: BaseException) -> WrongNodeError | None:
+    """Return our error if a node refused something that belongs on another."""
+    found = server_error(error)
+    if found is None or found.sqlstate != "WN001":
+        return None
+    return WrongNodeError(found.detail or "", found.message)

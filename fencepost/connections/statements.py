@@ -1,0 +1,87 @@
+"""Statements as we write them for psycopg, and their translation for psycopg2 and asyncpg.
+
+Those two get every parameter as text, so it does not matter which adapters or codecs the
+application has registered. A statement must cast each parameter that is not text.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from datetime import timedelta
+from functools import cache
+from typing import Any, Final, TypeAlias, TypeVar, cast
+
+AnyConnection: TypeAlias = Any  # may come from a library that we do not import
+Parameters: TypeAlias = Mapping[str, object]
+Rows: TypeAlias = Sequence[Sequence[Any]]
+Run: TypeAlias = Callable[[str, Parameters], Rows]
+AsyncRun: TypeAlias = Callable[[str, Parameters], Awaitable[Rows]]
+_T = TypeVar("_T")
+Steps: TypeAlias = Generator[tuple[str, Parameters], Rows, _T]
+"""Yields statements and is sent their rows, so the same code serves both kinds of connection."""
+
+_PLACEHOLDER: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
+
+
+def follow(steps: Steps[_T], run: Run) -> _T:
+    """Run the statements that ``steps`` yields, and return its result."""
+    try:
+        call = next(steps)
+        while True:
+            call = steps.send(run(*call))
+    except StopIteration as end:
+        return cast("_T", end.value)
+
+
+async def follow_async(steps: Steps[_T], run: AsyncRun) -> _T:
+    """Like ``follow``, for an asynchronous connection."""
+    try:
+        call = next(steps)
+        while True:
+            call = steps.send(await run(*call))
+    except StopIteration as end:
+        return cast("_T", end.value)
+
+
+def for_psycopg2(statement: str, parameters: Parameters) -> tuple[str, tuple[object, ...]]:
+    """Return the statement with ``%s`` placeholders, and its arguments."""
+    text, names = _positional(statement, "%s")
+    return text, tuple(_as_text(parameters[name]) for name in names)
+
+
+def for_asyncpg(statement: str, parameters: Parameters) -> tuple[str, tuple[object, ...]]:
+    """Return the statement with ``$1`` placeholders, and its arguments."""
+    text, names = _positional(statement, "${number}")
+    return text, tuple(_as_text(parameters[name]) for name in names)
+
+
+@cache
+def _positional(statement: str, placeholder: str) -> tuple[str, Sequence[str]]:
+    names: list[str] = []
+
+    def replace(match: re.Match[str]) -> str:
+        if match["name"] is None:
+            return match[0]
+        names.append(match["name"])
+        casts = f"::text[]{match['array']}" if match["array"] else "::text"
+        return placeholder.format(number=len(names)) + casts
+
+    text = _PLACEHOLDER.sub(replace, statement)
+    if placeholder == "%s" and names:  # only then does the driver unescape percent signs
+        return text, names
+    return text.replace("%%", "%"), names
+
+
+def _as_text(value: object) -> object:
+    match value:
+        case None:
+            return None
+        case bytes():
+            return "\\x" + value.hex()
+        case list():
+            return [_as_text(item) for item in value]
+        case timedelta():
+            return f"{value.total_seconds():f} seconds"
+        case _:
+            return str(value)

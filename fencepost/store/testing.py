@@ -1,0 +1,51 @@
+"""Preparing and emptying the database of an application's tests."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import psycopg
+from psycopg import sql
+
+from fencepost.errors import ConflictError, SettingsError
+from fencepost.store.connections import connect, connect_as_login
+from fencepost.store.lists import fetch_value
+from fencepost.store.queries import load
+from fencepost.store.schema import migrate
+
+_SQL: Final = load("testing.sql")
+_TEST_NAME: Final = re.compile(r"(?<![a-z])(py)?test(s|ing|db)?(?![a-z])", re.IGNORECASE)
+
+
+def install(url: str, schema: str) -> None:
+    """Migrate, and mark the database as one for tests unless it may hold real events."""
+    with connect_as_login(url) as conn:
+        is_new = not fetch_value(conn, _SQL.is_installed, {"schema": schema})
+        is_for_tests = is_new or _TEST_NAME.search(conn.info.dbname)
+    migrate(url, schema)
+    if is_for_tests:
+        with connect(url, role="owner", schema=schema) as conn:
+            conn.execute(_SQL.mark)
+
+
+def reset(url: str, schema: str) -> None:
+    """Delete all events of a marked database, and every row that refers to one or its delivery."""
+    with connect_as_login(url) as conn:
+        if not fetch_value(conn, _SQL.is_marked, {"schema": schema}):
+            raise SettingsError(
+                f"{conn.info.dbname} is not a test database, so nothing was deleted. Call"
+                " testing.install(connection) first, on a database that has no Fencepost yet or"
+                " has a name such as test_shop."
+            )
+    try:
+        with connect(url, role="owner", schema=schema) as conn, conn.transaction():
+            conn.execute("SET LOCAL lock_timeout = '5s'")
+            conn.execute(_SQL.disable_guards)
+            for (table,) in conn.execute(_SQL.list_tables_of_events).fetchall():
+                conn.execute(sql.SQL(_SQL.empty_table).format(table=sql.Identifier(table)))
+            conn.execute(_SQL.enable_guards)
+    except psycopg.errors.LockNotAvailable as error:
+        raise ConflictError(
+            "An open transaction is using the events: end it before testing.reset()."
+        ) from error

@@ -1,0 +1,33 @@
+-- For applications' tests. The mark of a test database is a comment, so that copies of the database have it too.
+
+-- name: is_installed
+SELECT to_regclass(quote_ident(%(schema)s) || '.fencepost_schema_version') IS NOT NULL;
+
+-- name: mark
+COMMENT ON TABLE fencepost_schema_version IS 'fencepost.testing';
+
+-- name: is_marked
+SELECT obj_description(c.oid, 'pg_class') = 'fencepost.testing'
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE n.nspname = %(schema)s AND c.relname = 'fencepost_schema_version';
+
+-- name: list_tables_of_events
+SELECT c.relname::text
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE n.nspname = current_schema() AND c.relkind IN ('r', 'p') AND NOT c.relispartition
+   AND c.relowner = 'fencepost_owner'::regrole   -- the application may have tables in this schema
+   AND (c.relname = 'webhook_events'
+        OR EXISTS (SELECT FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attname IN ('event_id', 'delivery_id')))
+ ORDER BY c.relname = 'webhook_erasures', c.relname;   -- emptying an outbox can queue erasures
+
+-- name: disable_guards
+ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_end;
+ALTER TABLE webhook_delivery_attempts DISABLE TRIGGER webhook_trail_append_only;
+
+-- name: enable_guards
+ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_end;
+ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append_only;
+
+-- name: empty_table
+-- TRUNCATE would wait for a test's open transaction, even if that has only read.
+DELETE FROM {table};

@@ -1,0 +1,180 @@
+"""What is particular to psycopg2 and asyncpg. ``test_publish_doors.py`` has what all share."""
+
+import asyncio
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from datetime import timedelta
+from unittest.mock import Mock
+from uuid import UUID, uuid4
+
+import asyncpg
+import psycopg
+import psycopg2
+import pytest
+import sqlalchemy
+from django.db import connection as django_connection
+from psycopg2.extras import RealDictCursor
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session
+
+from fencepost import (
+    InvalidInputError,
+    NotInTransactionError,
+    WrongNodeError,
+    apublish,
+    connections,
+    publish,
+    testing,
+)
+from fencepost.publish import NewEvent, Producer, publish_sealed_many
+from fencepost.receiver import Inbox
+from support import doors
+
+AWKWARD = 'Kä\'se \\ "{a,b}" %s $1'
+BATCH = [
+    NewEvent("a.b", b"[1]", idempotency_key="NULL", tenant=AWKWARD, refs={"order": "7"}),
+    NewEvent("a.b", b"\0\\", content_type="application/octet-stream"),
+]
+
+
+@pytest.fixture
+def producer(keyring):
+    return Producer(keyring)
+
+
+def committed(url):
+    with psycopg.connect(url) as conn:
+        return conn.execute("SELECT count(*) FROM webhook_events").fetchone()[0]
+
+
+def use_everything(conn, producer):
+    """Call each synchronous function that takes an application's connection."""
+    results = publish_sealed_many(conn, [*BATCH, BATCH[0]], producer=producer)
+    assert [result.duplicate for result in results] == [False, False, True]
+    publish_sealed_many(conn, BATCH[1:], producer=producer)
+    with pytest.raises(InvalidInputError, match="event 1001: subscription"):
+        publish_sealed_many(
+            conn, [*BATCH * 500, NewEvent("a", b"1", subscription=uuid4())], producer=producer
+        )
+    (event,) = testing.published(conn, tenant=AWKWARD, producer=producer)
+    assert (event.payload, event.tenant, event.refs) == ([1], AWKWARD, {"order": "7"})
+    assert testing.published(conn, producer=producer).count(("a.b", b"\0\\")) == 2
+    inbox = Inbox(conn, endpoint=AWKWARD)
+    assert inbox.once({"webhook-id": "1"})
+    assert [inbox.purge(timedelta(days=days)) for days in (1, 0)] == [0, 1]
+    assert committed(connections.address(conn)) == 0
+
+
+@pytest.fixture
+def url(db_url):
+    with psycopg.connect(db_url) as conn:
+        conn.execute(Inbox.ddl)
+    return db_url
+
+
+@pytest.mark.parametrize("driver", [psycopg, psycopg2], ids=lambda driver: driver.__name__)
+def test_cursors_and_proxies_stand_for_their_connections(url, producer, driver):
+    with closing(driver.connect(url)) as conn, conn.cursor() as cursor:
+        use_everything(cursor, producer)
+    with ExitStack() as stack:
+        engine = sqlalchemy.create_engine(doors.engine_url(url, driver.__name__))
+        stack.callback(engine.dispose)
+        for connect in (engine.connect, engine.raw_connection, lambda: Session(engine)):
+            with closing(connect()) as conn:
+                use_everything(conn, producer)
+    with doors.through_django(url, driver.__name__), django_connection.cursor() as cursor:
+        use_everything(cursor, producer)
+
+
+def test_the_rows_of_the_callers_cursor_are_left_alone(url, producer):
+    with closing(psycopg2.connect(url)) as conn, conn.cursor(cursor_factory=RealDictCursor) as cur:
+        cur.execute("SELECT 7 AS invoice")
+        publish(cur, "a.b", {}, producer=producer)
+        assert cur.fetchall() == [{"invoice": 7}]
+
+
+def test_psycopg2_in_autocommit_has_a_transaction_only_inside_with(url, producer):
+    with closing(psycopg2.connect(url)) as conn:
+        conn.autocommit = True
+        with pytest.raises(NotInTransactionError, match="with conn:"):
+            publish(conn, "a.b", {}, producer=producer)
+        with conn:
+            publish(conn, "a.b", {}, producer=producer)
+            assert committed(url) == 0
+    assert committed(url) == 1
+
+
+def test_sqlalchemy_on_asyncpg_begins_before_an_event_that_is_its_first_statement(url, producer):
+    async def attempt():
+        engine = create_async_engine(doors.engine_url(url, "asyncpg"))
+        session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+        await apublish(session, "a.b", {}, producer=producer)
+        await session.remove()
+        async with engine.connect() as conn:
+            await apublish(conn, "a.b", {}, producer=producer)
+            await conn.rollback()
+            await conn.run_sync(use_everything, producer)
+        await engine.dispose()
+
+    asyncio.run(attempt())
+    assert committed(url) == 0
+
+
+class ByName(asyncpg.Record):
+    def __iter__(self):
+        return iter(self.keys())
+
+
+def test_a_pool_of_asyncpg_may_have_codecs_and_records_of_its_own(url, producer):
+    async def set_codecs(conn):
+        unusable = Mock(side_effect=AssertionError)
+        for name in ("uuid", "json", "jsonb", "interval"):
+            await conn.set_type_codec(name, schema="pg_catalog", encoder=unusable, decoder=unusable)
+        await conn.set_type_codec("int8", schema="pg_catalog", encoder=unusable, decoder=str)
+
+    async def attempt():
+        async with (
+            asyncpg.create_pool(url, min_size=1, init=set_codecs, record_class=ByName) as pool,
+            pool.acquire() as conn,
+        ):
+            with pytest.raises(TypeError, match="not a pool"):
+                await apublish(pool, "a.b", {}, producer=producer)
+            with pytest.raises(TypeError, match="await apublish"):
+                publish(conn, "a.b", {}, producer=producer)
+            with pytest.raises(NotInTransactionError, match=r"async with conn\.transaction"):
+                await apublish(conn, "a.b", {}, producer=producer)
+            async with conn.transaction():
+                with pytest.raises(InvalidInputError, match="subscription"):
+                    await apublish(conn, "a.b", {}, subscription=uuid4(), producer=producer)
+                assert type(await apublish(conn, "a.b", [1], producer=producer)) is UUID
+                assert await Inbox(conn).aonce({"webhook-id": "1"})
+                assert await Inbox(conn).apurge(timedelta(0)) == 1
+            assert await testing.apublished(conn, producer=producer) == [("a.b", [1])]
+            assert committed(connections.address(conn)) == 1
+
+    asyncio.run(attempt())
+
+
+def test_every_library_names_the_node_that_a_tenant_lives_on(url, producer):
+    with psycopg.connect(url) as conn:
+        conn.execute("""
+            CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
+            AS $$ BEGIN RAISE 'elsewhere' USING ERRCODE = 'WN001', DETAIL = 'b'; END $$;
+            CREATE TRIGGER refuse BEFORE INSERT ON webhook_events EXECUTE FUNCTION refuse()""")
+    for name in sorted(doors.DOORS.keys() - {"sql"}):
+        with pytest.raises(WrongNodeError) as raised, doors.DOORS[name](url) as transaction:
+            transaction.publish("a.b", {}, producer=producer)
+        assert (raised.value.node, str(raised.value)) == ("b", "elsewhere")
+
+
+def test_an_async_view_of_django_is_told_what_to_call(url, producer):
+    with doors.django_at(url), pytest.raises(TypeError, match="sync_to_async"):
+        asyncio.run(apublish(django_connection, "a.b", {}, producer=producer))
+
+
+@pytest.mark.slow
+def test_no_library_is_imported_that_the_application_does_not_use():
+    code = "import sys, fencepost.testing, fencepost.receiver.inbox; print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert not {"asyncpg", "psycopg2", "django", "sqlalchemy", "alembic", "urllib3"} & set(imported)
