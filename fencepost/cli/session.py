@@ -33,7 +33,7 @@ from fencepost.local.postgres import database
 from fencepost.operations.context import Caller, Context
 from fencepost.publish import Producer
 from fencepost.settings import Settings
-from fencepost.settings.secrets import has_database
+from fencepost.settings.secrets import has_database, point_to_home
 from fencepost.store.connections import Role, connect, errors_as_ours, is_outage
 from fencepost.store.fleet import Fleet, Node, edits, nodes_of, read_fleet
 from fencepost.store.fleet.nodes import Reached, reach
@@ -255,8 +255,8 @@ def require_database(settings: Settings) -> None:
     """Refuse to make an embedded database in whatever folder a command happens to run."""
     if settings.is_embedded and not has_database(settings.home):
         raise NotFoundError(
-            f"there is no database in {settings.home} yet; set FENCEPOST_DATABASE_URL or"
-            " FENCEPOST_HOME to yours, or start one with: fencepost up"
+            f"there is no database in {settings.home} yet; {point_to_home(settings.home)};"
+            " otherwise set FENCEPOST_DATABASE_URL to yours, or start one with: fencepost up"
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import stat
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +23,32 @@ def has_database(home: Path) -> bool:
     return (home / DATA_FOLDER).is_dir()
 
 
+def point_to_home(home: Path) -> str:
+    """Say what to type so that a program finds the embedded database, which is not in ``home``."""
+    nearby = (folder / ".fencepost" for folder in home.absolute().parents)
+    if found := next(filter(_is_usable, nearby), None):
+        return f"to use that of `fencepost up`: export FENCEPOST_HOME={shlex.quote(str(found))}"
+    return "if `fencepost up` runs in another DIRECTORY: export FENCEPOST_HOME=DIRECTORY/.fencepost"
+
+
+def not_set(name: str, home: Path | None, *, is_embedded: bool) -> str:
+    """Say how to get a missing secret. A new key is no use where workers already have theirs."""
+    setting = f"FENCEPOST_{name.upper()}"
+    if home is not None and is_embedded:
+        return (
+            f"{setting}: is not set, and there is no embedded database in {home};"
+            f" {point_to_home(home)}; with your own database, copy the setting from the workers"
+        )
+    if name == "secret_key":
+        advice = "make one with: openssl rand -hex 32"
+    else:
+        example = 'echo "key1:$(openssl rand -base64 32)"'
+        advice = f"copy it from the workers, or make the first with: {example}"
+    if home is not None and _is_usable(home):
+        advice = f"to use the database in {home}: unset FENCEPOST_DATABASE_URL; otherwise {advice}"
+    return f"{setting}: is not set; {advice}"
+
+
 def read_or_create(path: Path, make: Callable[[], str]) -> str:
     """Read a secret from a private file, creating it if necessary, or raise SettingsError.
 
@@ -33,6 +60,13 @@ def read_or_create(path: Path, make: Callable[[], str]) -> str:
         return _read(path)
     except OSError as error:
         raise SettingsError(f"{path}: {error.strerror}") from error
+
+
+def _is_usable(home: Path) -> bool:
+    try:
+        return has_database(home)
+    except PermissionError:  # another user's
+        return False
 
 
 def _create(path: Path, text: str) -> None:
