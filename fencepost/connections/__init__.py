@@ -186,6 +186,6 @@ def _unsupported(value: AnyConnection, advice: str) -> TypeError:
     if _library_of(kind) is not None:
         advice = ". Pass the connection or session that makes your change, not a pool or an engine"
     return TypeError(
-        "expected a connection of psycopg, psycopg2, asyncpg or Django, or an SQLAlchemy session or"
+        "expected a psycopg, psycopg2, asyncpg or Django connection, or an SQLAlchemy session or"
         f" connection, not {kind.__module__}.{kind.__qualname__}{advice}"
     )
