@@ -7,25 +7,22 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import psycopg
 import pytest
 from flask import Flask
 from playwright.sync_api import Browser, BrowserContext, Page
-from psycopg import sql
 
 from fencepost.dashboard import create_app
-from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
 from fencepost.resources import resource
 from fencepost.settings import Settings
-from support.browser import CHECKS, ELSEWHERE, TELL_VIOLATIONS, Watched
-from support.dashboard import Site, portal_link, start, stop
+from support.browser import CHECKS, TELL_VIOLATIONS, Watched
+from support.dashboard import Site, portal_link
 from support.live_site import LiveSite
-from support.ports import free_port
+from support.make_site import make_site
 from support.programs import Program, wait_for_workers
 from support.receiver import Receiver, in_turn
-from support.records import Records
 from support.tour import FOR_STRANGERS, TENANT, Tour, portal_tour, tour
+
+__all__ = ["make_site"]  # a fixture
 
 _CHECK = "check"
 
@@ -51,53 +48,6 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     for number, promise in CHECKS.items():
         found = ", ".join(f"{count} {outcome}" for outcome, count in told[number].items())
         terminalreporter.line(f"{number:2}  {found or 'not run':10}  {promise}")
-
-
-@pytest.fixture(scope="session")
-def make_site(
-    server: Embedded, template: str, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Callable[..., Site]]:
-    """Dashboards as they are shipped: gunicorn with its threads and pool.
-
-    ``make_site("empty")`` has a database of that name, migrated and empty; settings are named
-    as in the environment.
-    """
-    made: list[Site] = []
-
-    def make(name: str, **settings: str) -> Site:
-        folder = tmp_path_factory.mktemp(name)
-        database = f"fencepost_{name}"
-        with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
-            statement = sql.SQL("CREATE DATABASE {} TEMPLATE {} OWNER fencepost STRATEGY FILE_COPY")
-            conn.execute(statement.format(sql.Identifier(database), sql.Identifier(template)))
-        keys, endpoint_keys, port = Keyring.generate(), Keyring.generate(), free_port()
-        environ = {
-            # The import path too: the programs under test are those of this checkout.
-            **{each: os.environ[each] for each in ("PATH", "PYTHONPATH") if each in os.environ},
-            "FENCEPOST_DATABASE_URL": server.url().replace("/fencepost?", f"/{database}?"),
-            "FENCEPOST_HOME": str(folder / "home"),
-            "FENCEPOST_KEYS": keys,
-            "FENCEPOST_ENDPOINT_KEYS": endpoint_keys,
-            "FENCEPOST_SECRET_KEY": "signs the cookies and cursors of tests",
-            "FENCEPOST_ENVIRONMENT": "tests",
-            "FENCEPOST_BIND": f"127.0.0.1:{port}",
-            "FENCEPOST_TRUSTED_HOSTS": f"127.0.0.1,{ELSEWHERE}",
-            **settings,
-        }
-        records = Records(
-            server.superuser_url(database), Keyring.parse(endpoint_keys), Keyring.parse(keys)
-        )
-        log = folder / "log"
-        url = f"http://127.0.0.1:{port}"
-        made.append(Site(url, records, environ, start(environ, log, url), log))
-        return made[-1]
-
-    yield make
-    for site in made:
-        stop(site.process)
-        site.records.close()
-    for site in made:
-        assert "Traceback" not in site.log.read_text()
 
 
 @pytest.fixture(scope="session")
