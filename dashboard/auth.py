@@ -49,6 +49,8 @@ _BEARER: Final = "bearer "
 _READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _DEVICE_COOKIE: Final = "device"
 _DEVICE_SECONDS: Final = 365 * 24 * 3600
+_PROBE_COOKIE: Final = "probe"
+_PROBE_SECONDS: Final = 10 * 60
 _SSO_COOKIE: Final = "sso"
 _SSO_SECONDS: Final = 15 * 60
 _SSO_BYTES: Final = 3000  # browsers drop a cookie above 4 kB
@@ -222,7 +224,11 @@ def _lead_to_own_address() -> Response | None:
 def page_url() -> str:
     """Return the path and query of this request."""
     query = request.full_path.removeprefix(request.path).removesuffix("?")
-    return request.script_root + quote(request.path, safe="/*") + query
+    return _page_path() + query
+
+
+def _page_path() -> str:
+    return request.script_root + quote(request.path, safe="/*")
 
 
 def authorize() -> None:
@@ -401,6 +407,19 @@ def way_back() -> str | None:
     guest = g.actor.guest if "actor" in g else None
     url = guest.return_url if guest else request.cookies.get(cookie_name("return"))
     return url if url and is_on(url, ctx.settings.portal_origins) else None
+
+
+def set_probe(response: Response) -> None:
+    """Set a cookie for this link alone, which shows whether a frame can store new cookies.
+
+    WebKit sends the cookies of earlier tabs from a frame on another site, but stores none there.
+    """
+    _set_cookie(response, _PROBE_COOKIE, "1", _PROBE_SECONDS, path=_page_path())
+
+
+def has_lost_probe() -> bool:
+    """Return whether the form's page came with a probe cookie that the browser did not keep."""
+    return "probe" in request.form and cookie_name(_PROBE_COOKIE) not in request.cookies
 
 
 def _set_own_cookie(response: Response, token: str) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar, cast
 from uuid import uuid4
 
-from flask import Response, current_app, g, has_request_context, request
+from flask import Flask, Response, current_app, g, has_request_context, request
 
 from fencepost.dashboard.access.cursors import TenantCursors
 from fencepost.dashboard.db.database import Replica
@@ -22,6 +22,7 @@ from fencepost.settings import Settings
 
 PORTAL: Final = "/portal"
 IN_PORTAL: Final = "fencepost.portal"  # in the WSGI environment, with the portal's path
+_CROSS_SITE_ATTRIBUTES: Final = frozenset({"Secure", "SameSite=None", "Partitioned"})
 _LOOPBACK: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
 _WORDS: Final = {
     "subscription": "endpoint",
@@ -144,7 +145,7 @@ def cookie_options() -> dict[str, Any]:
     """Return the attributes of login cookies, which other applications on the host do not get.
 
     A frame on another site keeps only partitioned cookies. Those must be ``Secure``, which over
-    plain HTTP is accepted from this machine alone, and not by every browser.
+    plain HTTP is accepted from this machine alone, and not by WebKit: see ``add_plain_cookies``.
     """
     is_partitioned = is_portal() and (request.is_secure or _is_framed_locally())
     return {
@@ -153,6 +154,20 @@ def cookie_options() -> dict[str, Any]:
         "samesite": "None" if is_partitioned else "Lax",
         "partitioned": is_partitioned,
     }
+
+
+def add_plain_cookies(_app: Flask, response: Response) -> None:
+    """Over plain HTTP, repeat each partitioned cookie as an ordinary one, which WebKit accepts.
+
+    A request does not show which kind its browser takes. One that takes both gets one value twice.
+    """
+    if request.is_secure:
+        return
+    for cookie in response.headers.getlist("Set-Cookie"):
+        parts = cookie.split("; ")
+        if "Partitioned" in parts:
+            kept = [part for part in parts if part not in _CROSS_SITE_ATTRIBUTES]
+            response.headers.add("Set-Cookie", "; ".join([*kept, "SameSite=Lax"]))
 
 
 def _is_framed_locally() -> bool:

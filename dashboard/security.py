@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from flask import Flask, Response, request, session
+from flask import Flask, Response, request, request_finished, session
 from flask.sessions import SecureCookieSessionInterface
 from flask_wtf.csrf import CSRFError, CSRFProtect, generate_csrf, validate_csrf
 from werkzeug.exceptions import Forbidden, SecurityError
@@ -23,6 +23,7 @@ from fencepost.dashboard import auth
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.runtime import (
     PORTAL,
+    add_plain_cookies,
     cookie_name,
     cookie_options,
     is_below,
@@ -122,7 +123,7 @@ def _check_token() -> None:
         return
     if _uses_portal_link():
         # The link is the secret. Frames that load at once overwrite each other's tokens.
-        if not session:
+        if not session or auth.has_lost_probe():
             raise CSRFError
         return
     token = request.headers.get("X-CSRF-Token", "")
@@ -145,7 +146,7 @@ def _uses_portal_link() -> bool:
 def refuse_token(_error: CSRFError) -> Response:
     """Answer a request whose CSRF token is missing, or belongs to another login."""
     if _uses_portal_link():
-        return entrance("blocked", 403)
+        return entrance("blocked", 403, link=auth.page_url())
     if is_portal() or request.method in _SAFE_METHODS:
         return answer(403, "This page is from an earlier login, so nothing changed. Reload it.")
     return answer(403, "This form is out of date, so nothing changed. Go back and reload it.")
@@ -154,6 +155,7 @@ def refuse_token(_error: CSRFError) -> Response:
 def add_headers(app: Flask) -> None:
     """Add security headers to every response, including errors."""
     app.after_request(_protect)
+    request_finished.connect(add_plain_cookies, app)  # Flask has set the form cookie by then
 
 
 def _policy() -> str:

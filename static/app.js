@@ -11,10 +11,14 @@
     root.dataset[name] = value;
     store(name, value);
   };
+  /* The attributes match cookie_options and add_plain_cookies in dashboard/runtime.py. */
   const store = (name, value) => {
     const path = root.dataset.site ?? "/";
-    const site = root.dataset.portal ? "none; secure; partitioned" : "lax";
-    document.cookie = `${root.dataset.cookies}${name}=${value}; path=${path}; max-age=31536000; samesite=${site}`;
+    const cookie = `${root.dataset.cookies}${name}=${value}; path=${path}; max-age=31536000`;
+    const isPartitioned = root.dataset.portal === "partitioned";
+    if (isPartitioned) document.cookie = `${cookie}; samesite=none; secure; partitioned`;
+    if (location.protocol === "http:") document.cookie = `${cookie}; samesite=lax`;
+    else if (!isPartitioned) document.cookie = `${cookie}; samesite=lax; secure`;
   };
 
   /* ---- times: by the server's clock, in the user's format ---- */

@@ -8,7 +8,8 @@
     event?.preventDefault();
     form.querySelector("button").disabled = true;
     try {
-      const response = await fetch(location.href, { method: "POST", headers: { Accept: "application/json" } });
+      const body = new URLSearchParams(new FormData(form));
+      const response = await fetch(location.href, { method: "POST", body, headers: { Accept: "application/json" } });
       location.replace(response.redirected ? response.url : (await response.json()).url);
     } catch {
       form.submit(); // the server's page says what is wrong

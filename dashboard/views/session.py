@@ -27,7 +27,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.db.pools import current_node
-from fencepost.dashboard.runtime import cookie_options, is_portal, portal_root, runtime
+from fencepost.dashboard.runtime import cookie_options, is_framed, is_portal, portal_root, runtime
 from fencepost.dashboard.security import refuse_token
 from fencepost.dashboard.ui import layout
 from fencepost.dashboard.ui.errors import answer, entrance, safe_next
@@ -137,9 +137,14 @@ def finish_sso() -> BaseResponse:
 @in_portal
 def link(token: str) -> BaseResponse:
     """Ask before using a one-time link, so that previews do not. In a frame, a script answers."""
-    if is_portal():
-        return entrance("ready") if logins.is_portal_link(connection(), token) else _gone(token)
-    return make_response(render_template("session/link.html"))
+    if not is_portal():
+        return make_response(render_template("session/link.html"))
+    if not logins.is_portal_link(connection(), token):
+        return _gone(token)
+    response = entrance("ready")
+    if is_framed():
+        auth.set_probe(response)
+    return response
 
 
 @blueprint.post("/login/<token>")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import re
+from collections import defaultdict
 from datetime import datetime, timedelta
 from itertools import product
 
@@ -22,6 +23,8 @@ from support.tour import INSIDE, pages, portal_tour
 pytestmark = pytest.mark.slow
 
 PRODUCT = "https://app.example.test"
+PARTITIONED = {"Secure", "SameSite=None", "Partitioned"}
+PLAIN = {"SameSite=Lax"}
 HOME = "/portal/subscriptions"
 OWN_HOME = r"/portal/s/\w+/subscriptions"
 
@@ -158,16 +161,38 @@ def test_only_the_portal_can_be_framed(make_app, records):
     assert client.post("/portal/logout", headers={"Origin": PRODUCT}).status_code == 403
 
 
-def test_cookies_are_partitioned_where_browsers_accept_that(make_app, records):
+@pytest.mark.parametrize(
+    ("base", "kinds"),
+    [
+        ("https://hooks.test", [PARTITIONED]),
+        ("http://hooks.test", [PLAIN]),
+        ("http://127.0.0.1:8080", [PARTITIONED, PLAIN]),
+        ("http://localhost:8080", [PARTITIONED, PLAIN]),
+    ],
+)
+def test_cookies_are_partitioned_where_browsers_accept_that(make_app, records, base, kinds):
     app = make_app(portal_origins=PRODUCT, public_url="https://hooks.test")
-    for base in ("https://hooks.test", "http://127.0.0.1:8080", "http://hooks.test"):
-        answer = use(app.test_client(), portal_link(records) + "?theme=dark", base_url=base)
-        cookies = answer.headers.getlist("Set-Cookie")
-        assert len(cookies) == 4
-        for cookie in cookies:
-            assert re.match(r"(__Secure-)?fencepost_portal_.*; Path=/portal(/s/\w+)?;", cookie)
-            found = {each in cookie for each in ("; Partitioned", "; Secure", "; SameSite=None")}
-            assert found == {base != "http://hooks.test"}
+    link = portal_link(records, return_url=PRODUCT, origins=[PRODUCT]) + "?theme=dark"
+    found = defaultdict(list)
+    for cookie in use(app.test_client(), link, base_url=base).headers.getlist("Set-Cookie"):
+        assert re.match(r"(__Secure-)?fencepost_portal_.*; Path=/portal(/s/\w+)?;", cookie)
+        parts = frozenset(cookie.split("; "))
+        kind = parts & (PARTITIONED | PLAIN)
+        found[parts - kind].append(kind)
+    assert list(found.values()) == [kinds] * 5
+
+
+def test_a_frame_that_cannot_store_cookies_uses_no_link_up(app, records):
+    client = portal_client(app, records)  # it has the cookies of an earlier login
+    client.environ_base["HTTP_SEC_FETCH_DEST"] = "iframe"
+    client.get(portal_link(records))  # and the probe of another link
+    link = portal_link(records) + "?theme=dark"
+    refusal = client.post(link, data={"probe": ""})
+    assert outside(refusal) == (403, "blocked")
+    assert f'href="{link}"' in refusal.text
+    assert 'name="probe"' in client.get(link).text
+    assert client.post(link, data={"probe": ""}).status_code == 303
+    assert client.post(portal_link(records)).status_code == 303  # 0.4.0's page has no probe
 
 
 def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, records):
