@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import shutil
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -11,7 +11,7 @@ from local_run import running
 from playwright.sync_api import Page, sync_playwright
 
 FOLDER: Final = Path(__file__).resolve().parents[1] / "docs/pictures"
-BROWSERS: Final = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
+FIND_CHROMIUM: Final = Path(__file__).with_name("chromium.sh")
 
 
 def of_the_dashboard(page: Page, login: str, fenced: str) -> None:
@@ -45,7 +45,7 @@ def main() -> None:
     """Run a demo until its frozen worker was fenced, and take the pictures."""
     with running("demo") as demo, sync_playwright() as playwright:
         login, fenced = demo.read(r"Log in +(\S+)"), demo.read(r"was fenced:\n +(\S+)\n")
-        program = next(filter(None, map(shutil.which, BROWSERS)))
+        program = subprocess.check_output(["/bin/sh", FIND_CHROMIUM], text=True).strip()  # noqa: S603
         browser = playwright.chromium.launch(executable_path=program)
         of_the_dashboard(browser.new_page(viewport={"width": 1440, "height": 960}), login, fenced)
         link = json.loads(demo.command("tenant", "link", "globex"))["url"]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from importlib.resources import files
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 from urllib.parse import quote_plus
@@ -23,7 +25,7 @@ TELL_VIOLATIONS = (
 """A script for every page: what the policy blocks is said on the console, whatever it is."""
 ELSEWHERE = "fencepost.test"
 """A name of this machine that is no loopback address to the browser: it trusts those alone."""
-PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
+_FIND_CHROMIUM = Path(__file__).resolve().parents[2] / "scripts/chromium.sh"
 SHELL = "chromium-headless-shell"
 """The same engine without a browser's windows and settings. It takes half the processor time."""
 
@@ -62,20 +64,24 @@ def playwright() -> Iterator[Playwright]:
         yield found
 
 
-def launch_options(programs=PROGRAMS) -> dict[str, Any]:
-    program = next(filter(None, map(shutil.which, programs)), None)
-    if program is None:
-        pytest.fail("There is no Chromium on this machine: apt-get install chromium")
+def find_chromium() -> str:
+    found = subprocess.run(["/bin/sh", _FIND_CHROMIUM], capture_output=True, text=True, check=False)
+    if found.returncode:
+        pytest.fail("The tests need Chromium or Chrome, and neither is installed.")
+    return found.stdout.strip()
+
+
+def launch_options(program: str | None = None) -> dict[str, Any]:
     expect.set_options(timeout=LIMIT * 1000)
     # /dev/shm is small in containers; root needs the sandbox off, and loads nothing but our pages.
     arguments = ["--disable-dev-shm-usage", f"--host-resolver-rules=MAP {ELSEWHERE} 127.0.0.1"]
     arguments += ["--no-sandbox"] if os.getuid() == 0 else []
-    return {"executable_path": program, "args": arguments}
+    return {"executable_path": program or find_chromium(), "args": arguments}
 
 
 @pytest.fixture(scope="session")
 def browser(playwright: Playwright) -> Iterator[Browser]:
-    found = playwright.chromium.launch(**launch_options((SHELL, *PROGRAMS)))
+    found = playwright.chromium.launch(**launch_options(shutil.which(SHELL)))
     yield found
     found.close()
 
