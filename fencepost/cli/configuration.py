@@ -15,7 +15,7 @@ from fencepost.cli.session import UndoError, connected, reading, require_own_nam
 from fencepost.cli.subscription_fields import warn_about
 from fencepost.cli.terminal import json_option, print_json, say, tenant_option
 from fencepost.encryption.transfer import Recipient, unseal
-from fencepost.operations.configuration.applying import Plan
+from fencepost.operations.configuration.applying import Plan, check_expressions_ahead
 from fencepost.operations.configuration.exporting import dump, read_sections
 from fencepost.operations.configuration.reading import MAX_BYTES, File
 from fencepost.subscriptions.spec import read_tenant
@@ -80,6 +80,7 @@ def apply_command(
         require_own_name(db)
         name = "stdin" if path == "-" else path
         file = File(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
+        check_expressions_ahead(file)
         # A dry run makes the changes too, so that it meets every refusal of a real one.
         with suppress(UndoError), db.acting("configuration.apply"):
             plan = Plan(db, file, prune=prune, tenant=tenant)

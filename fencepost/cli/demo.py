@@ -145,8 +145,9 @@ def _fill(targets: Receivers, settings: Settings) -> None:
     """Write the subscriptions, the catalogue and the history."""
     keys, who = DatabaseKeyStore(settings, "dashboard"), actor()
     keyring = settings.endpoint_keyring(keys)
+    specs = setup.read_specs(settings.endpoint_rules, targets.url)
     with open_connection(settings, "dashboard") as conn, conn.transaction():
-        ids = setup.subscribe(conn, keyring, settings.endpoint_rules, targets.url, actor=who)
+        ids = setup.subscribe(conn, keyring, settings.endpoint_rules, targets.url, specs, actor=who)
         setup.describe_event_types(conn, actor=who)
         is_fleet = bool(read_fleet(conn))
     targets.back_url = f"{base_url(settings)}/dlq?sub={ids[DOWN]}"
@@ -157,7 +158,7 @@ def _fill(targets: Receivers, settings: Settings) -> None:
     ours = Installation(
         ids, targets.url, settings.keyring(keys), keyring, settings.lease_seconds, targets.is_down
     )
-    with open_connection(settings, "owner") as conn, conn.transaction():
+    with open_connection(settings, "owner") as conn:
         write_history(conn, ours)
 
 

@@ -33,6 +33,7 @@ GENERATED: Final = "generated"
 LENGTH: Final = timedelta(days=1)
 
 _SQL: Final = load("demo.sql")
+_BATCH: Final = 1000
 _JSON: Final = "application/json"
 _HOUR: Final = timedelta(hours=1)
 _MS: Final = timedelta(milliseconds=1)
@@ -56,23 +57,37 @@ class Installation:
 
 
 def write_history(conn: Connection[Any], installation: Installation) -> None:
-    """Fill the time since the last event, at most a day. Needs the owner and a transaction."""
-    now, since, *_ = next(conn.execute(_SQL.begin_history, {"length": LENGTH}))
-    history, random = _History(installation, now), Random(now.timestamp())  # noqa: S311 - no secret
+    """Fill the time since the last event, at most a day. Needs the owner, and no transaction.
+
+    The rows are generated first: on a busy machine that takes longer than a transaction may idle.
+    """
+    now, since = next(conn.execute(_SQL.read_gap, {"length": LENGTH}))
+    history = _History(installation, now)
+    random = Random(now.timestamp())  # noqa: S311 - no secret
     for at, tenant in zip(_times(since, now, random), tenants(), strict=False):
         history.add_event(Event.at(at, tenant, random), at, random)
-    for table, rows in history.rows.items():
-        with conn.cursor() as cur, cur.copy(getattr(_SQL, table)) as copy:
-            for row in rows:
-                copy.write_row(row)
-    index_refs(conn, installation.keyring, [row[0] for row in history.rows["events"]])
     params = {
         "since": since,
         "subs": [id_ for one, id_ in installation.subscriptions.items() if not one.expressions],
         "failing": list(history.failing),
         "failing_since": list(history.failing.values()),
     }
-    conn.execute(_SQL.end_history, params)
+    with conn.transaction():
+        conn.execute(_SQL.begin_history)
+        for table, rows in history.rows.items():
+            for batch in _batches(rows):
+                with conn.cursor() as cur, cur.copy(getattr(_SQL, table)) as copy:
+                    for row in batch:
+                        copy.write_row(row)
+        for batch in _batches(history.rows["events"]):
+            index_refs(conn, installation.keyring, [row[0] for row in batch])
+        conn.execute(_SQL.end_history, params)
+
+
+def _batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
+    """Split rows, so that no statement and no pause between two comes near its time limit."""
+    for start in range(0, len(rows), _BATCH):
+        yield rows[start : start + _BATCH]
 
 
 def _times(since: datetime, now: datetime, random: Random) -> Iterator[datetime]:

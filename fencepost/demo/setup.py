@@ -16,7 +16,7 @@ from fencepost.models import Subscription
 from fencepost.store import subscriptions as store
 from fencepost.store.event_types import import_event_types, list_event_types
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.spec import read_change, read_spec
+from fencepost.subscriptions.spec import SubscriptionSpec, read_change, read_spec
 
 _RETIRED: Final = frozenset({  # the demos of versions 0.2 and 0.3
     "demo-well", "demo-flaky", "demo-down",
@@ -24,8 +24,28 @@ _RETIRED: Final = frozenset({  # the demos of versions 0.2 and 0.3
 })  # fmt: skip
 
 
+def read_specs(rules: EndpointRules, url: str) -> dict[Endpoint, SubscriptionSpec]:
+    """Validate the subscriptions. That starts the evaluator, so call it outside a transaction."""
+    specs = {}
+    for endpoint in ENDPOINTS:
+        fields = {
+            "name": endpoint.name,
+            "url": url + endpoint.path,
+            "tenant": endpoint.tenant,
+            "event_types": [endpoint.event_types],
+        }
+        specs[endpoint] = read_spec({**fields, **SCHEDULE, **endpoint.expressions}, rules)
+    return specs
+
+
 def subscribe(
-    conn: Connection[Any], keyring: Keyring, rules: EndpointRules, url: str, *, actor: str
+    conn: Connection[Any],
+    keyring: Keyring,
+    rules: EndpointRules,
+    url: str,
+    specs: dict[Endpoint, SubscriptionSpec],
+    *,
+    actor: str,
 ) -> dict[Endpoint, UUID]:
     """Subscribe the receivers at ``url``, or point an earlier run's subscriptions at them.
 
@@ -46,20 +66,13 @@ def subscribe(
     for one in retired:
         store.remove_subscription(conn, one.id, actor=actor)
     ids = {}
-    for endpoint in ENDPOINTS:
+    for endpoint, spec in specs.items():
         if endpoint in ours:
             current = store.lock_subscription(conn, ours[endpoint].id)
             change = read_change({"url": url + endpoint.path}, current, rules)
             store.update_subscription(conn, keyring, current.id, change, actor=actor)
             ids[endpoint] = current.id
             continue
-        fields = {
-            "name": endpoint.name,
-            "url": url + endpoint.path,
-            "tenant": endpoint.tenant,
-            "event_types": [endpoint.event_types],
-        }
-        spec = read_spec({**fields, **SCHEDULE, **endpoint.expressions}, rules)
         ids[endpoint] = store.add_subscription(conn, keyring, spec, actor=actor)[0].id
     return ids
 

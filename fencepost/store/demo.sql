@@ -1,10 +1,13 @@
 -- The demo's generated history, which the owner writes.
 
--- name: begin_history
--- It continues an earlier run. The setting lets finished deliveries be inserted, as when a tenant moves here.
+-- name: read_gap
+-- The history continues that of an earlier run.
 SELECT fencepost_now(),
-       greatest(fencepost_now() - %(length)s, (SELECT e.created_at FROM webhook_events e ORDER BY e.id DESC LIMIT 1)),
-       webhook_ensure_partitions(), set_config('fencepost.moving', 'on', true)
+       greatest(fencepost_now() - %(length)s, (SELECT e.created_at FROM webhook_events e ORDER BY e.id DESC LIMIT 1))
+
+-- name: begin_history
+-- The setting lets finished deliveries be inserted, as when a tenant moves here.
+SELECT webhook_ensure_partitions(), set_config('fencepost.moving', 'on', true)
 
 -- name: events
 COPY webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at, tenant) FROM STDIN

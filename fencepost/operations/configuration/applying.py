@@ -26,6 +26,7 @@ from fencepost.subscriptions.options import OPTIONS, Terms
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
+    check_expressions,
     read_spec,
 )
 from fencepost.text import mask_url
@@ -75,6 +76,14 @@ class _Hidden:
 def section_of(patterns: Iterable[str]) -> str:
     """Return the section that a subscription with these event types belongs in."""
     return "alerts" if all(each.startswith("fencepost.") for each in patterns) else "subscriptions"
+
+
+def check_expressions_ahead(file: File) -> None:
+    """Do the slow part of planning, before the transaction. The plan reports what is invalid."""
+    for section in ("subscriptions", "alerts"):
+        for entry in file.sections.get(section, ()):
+            with suppress(InvalidInputError):
+                entry.fields.update(check_expressions(entry.fields))
 
 
 class Plan:
