@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
 THREADS: Final = 480  # started on demand; streams and pages leave 80 to publishing and probes
 STREAMS: Final = 80  # per process, leaving the other threads free for requests
+GUNICORN_BELOW: Final = (27, 1)  # as in pyproject.toml
 
 _CONNECTIONS: Final = range(900, 10_001)  # per process, as far as the limit on open files allows
 _OTHER_FILES: Final = 124  # database connections, pipes and the like
@@ -55,10 +56,6 @@ _OPTIONS: Final[Mapping[str, object]] = {
     "proc_name": "fencepost dashboard",
     "control_socket_disable": True,
 }
-_NEWEST_GUNICORN: Final = (
-    27,
-    0,
-)  # raise it when tests/api/test_short_path.py passes on a newer one
 _ENDING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _SINGLE: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
 
@@ -156,15 +153,14 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         super().murder_keepalived(*args, **options)
 
 
-def choose_worker(version: tuple[int, ...]) -> object:
-    """Return the worker class for a version of gunicorn, whose internals the short path uses."""
-    if version[:2] <= _NEWEST_GUNICORN:
-        return Worker
-    logging.getLogger("fencepost.dashboard").warning(
-        "Single events are published more slowly with this gunicorn: install gunicorn==%d.%d.*",
-        *_NEWEST_GUNICORN,
-    )
-    return ThreadWorker
+def check_gunicorn(version: tuple[int, ...]) -> None:
+    """Refuse a gunicorn whose internals we do not know, as one installed despite our cap.
+
+    Its own worker would run, but without the waiting room that keeps tenants from blocking others.
+    """
+    if version[:2] >= GUNICORN_BELOW:
+        cap = ".".join(map(str, GUNICORN_BELOW))
+        raise SettingsError(f"this gunicorn is too new; run: pip install 'gunicorn<{cap}'")
 
 
 def allow_connections() -> int:
@@ -228,7 +224,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     def load_config(self) -> None:
         """Set what gunicorn would read from its command line."""
         hooks = {
-            "worker_class": choose_worker(gunicorn.version_info),
+            "worker_class": Worker,
             "logger_class": ServerLog,
             "pre_request": join_repeated,
             "worker_exit": close_pool,
@@ -347,6 +343,7 @@ def main() -> int:
     """Serve until signalled. Return 2 for invalid settings and 1 if there is no database."""
     logs.install(logging.INFO)
     try:
+        check_gunicorn(gunicorn.version_info)
         plan = read_plan()
         logs.set_format(plan.log_format)
         logs.warn_of_settings(plan.warnings)

@@ -11,7 +11,6 @@ import pytest
 from werkzeug.test import EnvironBuilder, run_wsgi_app
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.__main__ import Worker, choose_worker
 from fencepost.dashboard.server.shared_commits import Committer
 from fencepost.dashboard.server.short_path import COMPARED, UNUSUAL, read_head
 from fencepost.encryption.keyring import Keyring
@@ -249,11 +248,6 @@ def test_the_short_path_knows_every_header_that_the_view_reads(environment, role
     headers = {name[5:].lower().replace("_", "-") for name in asked if name.startswith("HTTP_")}
     handled = {*COMPARED, *UNUSUAL, "connection", "idempotency-key", "traceparent"}
     assert headers - handled <= {"cookie", "x-forwarded-for", "x-forwarded-port"}  # no effect here
-
-
-def test_an_unknown_gunicorn_keeps_its_own_worker():
-    assert choose_worker((25, 1, 0)) is Worker
-    assert choose_worker((99, 0, 0)) is Worker.__base__
 
 
 # Shared commits
