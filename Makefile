@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest
 BY_FILE := --dist loadfile --no-loadscope-reorder
 CODE := fencepost worker dashboard migrations tests scripts benchmarks examples
 # What `make test` runs; `make test-slow` runs the rest.
-QUICK := (quick or not (slow or programs))
+QUICK := (quick or not (slow or programs or linux))
 # Playwright keeps an event loop running, so its tests get their own processes.
 BROWSER := tests/browser tests/acceptance/test_real_input.py
 # These measure timing, so nothing runs beside them.
@@ -129,7 +129,7 @@ $(NODE_PACKAGES): examples/receivers/package.json | setup
 	@touch $@
 
 test-wire: needs.wire setup ## both transports and curl against nginx, Apache, HAProxy, Node, gunicorn and uvicorn
-	$(PYTEST) -n 2 $(WIRE)
+	$(PYTEST) -n 2 --dist worksteal $(WIRE)
 
 test-browsers: needs.browsers setup ## the main jobs of dashboard and portal in Firefox and WebKit; needs Debian
 	@sh scripts/browsers.sh $(VENV)

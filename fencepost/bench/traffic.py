@@ -117,6 +117,8 @@ class _Receivers:
 
 @contextmanager
 def _receivers(traffic: Traffic, folder: Path) -> Iterator[_Receivers]:
+    if sys.platform != "linux":
+        raise ReceiverError("this part needs Linux, which has a loopback address for every tenant")
     port, root = free_port(), folder / "root.pem"
     addresses = [str(_FIRST_ADDRESS + n) for n in range(traffic.tenants)]
     files = _certify(addresses, root) if traffic.is_tls else {}

@@ -9,15 +9,35 @@ import ctypes
 import os
 import signal
 import sys
+import threading
 from typing import NoReturn
 
 _PR_SET_PDEATHSIG = 1
+_POLL_SECONDS = 0.2
+
+
+def _fork_watcher(parent: int) -> None:
+    """Do what Linux's prctl does, in a child that ends with the program."""
+    program = os.getpid()
+    if os.fork():
+        return
+    try:
+        os.closerange(0, 3)  # whoever reads the program's output must not wait for us
+        while os.getppid() == program:
+            os.kill(parent, 0)
+            threading.Event().wait(_POLL_SECONDS)
+    except OSError:  # the parent is gone
+        os.kill(program, signal.SIGTERM)
+    finally:
+        os._exit(0)
 
 
 def main(parent: int, argv: list[str]) -> NoReturn:
-    """Request SIGTERM on the parent's death (Linux only), then exec the program."""
+    """Request SIGTERM on the parent's death, then exec the program."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
+    else:
+        _fork_watcher(parent)
     if os.getppid() != parent:  # the parent died before prctl
         sys.exit(1)
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell

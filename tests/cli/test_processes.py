@@ -10,8 +10,10 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
+from fencepost.local import tether
 from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
 from support.programs import is_alive
 from support.waiting import eventually
@@ -161,3 +163,23 @@ def test_our_programs_are_not_shadowed_by_the_current_folder(tmp_path: Path) -> 
     (tmp_path / "worker.py").write_text("raise SystemExit(77)")
     argv = module_argv("fencepost.worker", "--help")
     assert subprocess.run(argv, cwd=tmp_path, check=False, capture_output=True).returncode != 77
+
+
+@pytest.mark.parametrize("killed", ["parent", "program"])
+def test_without_prctl_a_watcher_ends_the_program_and_ends_with_it(killed: str) -> None:
+    as_on_macos = (
+        "import os, runpy, sys; main = runpy.run_path(sys.argv[1])['main'];"
+        " sys.platform = 'darwin'; main(os.getppid(), sys.argv[2:])"
+    )
+    program = [sys.executable, "-c", SAYS_ITS_ID + "signal.pause()"]
+    tethered = [sys.executable, "-c", as_on_macos, tether.__file__, *program]
+    command = ["sh", "-c", '"$@" & exec cat', "sh", *tethered]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        pid = int(parent.stdout.readline())
+        (watcher,) = psutil.Process(pid).children()
+        if killed == "parent":
+            parent.kill()
+            parent.wait()
+        else:
+            os.kill(pid, signal.SIGKILL)
+        eventually(lambda: not is_alive(pid) and not is_alive(watcher.pid))

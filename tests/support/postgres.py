@@ -18,6 +18,7 @@ from typing import Any, Final, Self
 from urllib.parse import quote
 from uuid import UUID
 
+import psutil
 import psycopg
 import pytest
 from psycopg import Connection
@@ -84,7 +85,7 @@ def halt(server: Embedded, mode: signal.Signals) -> None:
     """
     pid = int((data_folder(server) / "postmaster.pid").read_text().split()[0])
     os.kill(pid, mode)
-    eventually(lambda: not Path(f"/proc/{pid}").exists())
+    eventually(lambda: not psutil.pid_exists(pid))
 
 
 # Streaming standbys
@@ -150,7 +151,7 @@ def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
     host = str(psycopg.conninfo.conninfo_to_dict(primary.superuser_url())["host"])
     data = data_folder(primary)
     pid = (data / "postmaster.pid").read_text().split()[0]
-    programs = Path(f"/proc/{pid}/exe").readlink().parent
+    programs = Path(psutil.Process(int(pid)).exe()).parent
     folder.mkdir(mode=0o711)
     copy, user = folder / "data", server_user(data)
     os.chown(folder, user.uid, user.gid)
@@ -187,7 +188,7 @@ def restore_dump(url: str, server: Embedded) -> None:
     source = psycopg.conninfo.conninfo_to_dict(url)
     data = data_folder(server)
     pid = (data / "postmaster.pid").read_text().split()[0]
-    programs = Path(f"/proc/{pid}/exe").readlink().parent
+    programs = Path(psutil.Process(int(pid)).exe()).parent
     of = ["-h", str(source["host"]), "-U", "postgres"]
     into = shlex.join([
         str(programs / "psql"), "-q", "-h", _host(server), "-U", "postgres", "-d", "fencepost"

@@ -41,6 +41,7 @@ def test_lines_arrive_together(manager: socket.socket) -> None:
     assert heard(manager) == ["READY=1\nSTATUS=Delivering"]
 
 
+@pytest.mark.linux
 def test_an_abstract_address_works() -> None:
     name = f"fencepost-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

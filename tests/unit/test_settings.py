@@ -251,6 +251,7 @@ def test_a_secret_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
     assert "others can read" in told
 
 
+@pytest.mark.linux
 def test_a_secret_file_as_platforms_mount_it_is_read_and_the_doctor_warns(tmp_path: Path) -> None:
     """Kubernetes mounts a link to a file that belongs to root and that all can read."""
     mounted = "/proc/sys/kernel/random/boot_id"  # just like that
