@@ -8,6 +8,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -249,10 +250,11 @@ class Worker:
         Raises:
             SchemaError: the database schema does not match this version.
         """
+        at_exit = ExitStack()
         try:
             if not self._check_schema(stop):
                 return 0
-            self._start()
+            self._start(at_exit)
             # Python runs a signal's handler only when this thread wakes, and after SIGCONT the
             # kernel may hand a pending SIGTERM to another.
             while not stop.wait(1):
@@ -265,12 +267,15 @@ class Worker:
             self._checks.close()
             for db in self._connections:
                 db.close()
+            at_exit.close()
 
-    def _start(self) -> None:
+    def _start(self, at_exit: ExitStack) -> None:
         metrics.IN_FLIGHT.set_function(lambda: self.in_flight.slots_used)
         if self._settings.worker_bind is not None:
             bind = self._settings.worker_bind
-            metrics.serve(bind.host, bind.port, is_healthy=lambda: self.is_well)
+            server = metrics.serve(bind.host, bind.port, is_healthy=lambda: self.is_well)
+            at_exit.callback(server.server_close)
+            at_exit.callback(server.shutdown)
         self._service.show(self._status.line(), "READY=1")
         for loop in (self._stalls_loop, self._heartbeat_loop, self._settle_loop, *self._intake):
             loop.start()

@@ -17,6 +17,13 @@ class SystemTrust(HTTPAdapter):
         super().__init__(**options)
         self._contexts: dict[tuple[str, str | None], ssl.SSLContext] = {}
 
+    def close(self) -> None:
+        """Close the connections now. urllib3 would wait until no response refers to their pool."""
+        for manager in (self.poolmanager, *self.proxy_manager.values()):
+            for key in manager.pools.keys():  # noqa: SIM118 - it cannot be iterated
+                manager.pools[key].close()
+        super().close()
+
     def build_connection_pool_key_attributes(self, *args: Any) -> Any:  # noqa: ANN401
         """Give the pool our context."""
         target, options = super().build_connection_pool_key_attributes(*args)
