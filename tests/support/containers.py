@@ -123,8 +123,8 @@ def bootstrap(suite: str, root: Path) -> Image:
     return Image(root)
 
 
-def run_step(image: Image, script: str, arguments: Mapping[str, str]) -> None:
-    """Run a build step with this machine's DNS, proxy, package index and CA certificates."""
+def online(image: Image) -> Image:
+    """Give an image this machine's DNS, proxy, package index and CA certificates."""
     pip = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
     env = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")}
     for name, value in re.findall(r"\.(index-url|trusted-host|proxy)='(.*)'", pip):
@@ -133,8 +133,13 @@ def run_step(image: Image, script: str, arguments: Mapping[str, str]) -> None:
     if authorities := os.environ.get("PIP_CERT") or ssl.get_default_verify_paths().cafile:
         env["PIP_CERT"] = "/run/mirror.pem"
         mounts[env["PIP_CERT"]] = Path(authorities)
-    online = replace(image, env={**env, **arguments, **image.env}, mounts=mounts)
-    download(online.argv(["sh", "-c", script]))
+    return replace(image, env={**env, **image.env}, mounts={**mounts, **image.mounts})
+
+
+def run_step(image: Image, script: str, arguments: Mapping[str, str]) -> None:
+    """Run a build step, which may download."""
+    building = replace(image, env={**arguments, **image.env})
+    download(online(building).argv(["sh", "-c", script]))
 
 
 def instructions(containerfile: Path) -> Iterator[list[str]]:

@@ -1,0 +1,97 @@
+"""The README's two commands work in a bare Debian 12, for a user who is not root."""
+
+import os
+import re
+import signal
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+import pytest
+import requests
+
+from support.containers import PATH, Image, bootstrap, online, run_step
+from support.manual import ROOT
+from support.ports import free_port
+from support.programs import Running
+from support.waiting import eventually
+
+HOME = "/home/newcomer"
+CLONE = f"{HOME}/fencepost"
+
+
+def install(debian: Image, packages: str) -> None:
+    script = f"apt-get update && apt-get install -y --no-install-recommends {packages}"
+    run_step(debian, script, {"DEBIAN_FRONTEND": "noninteractive"})
+
+
+def named_in_readme(command: str) -> str:
+    """Return the packages in the command's row of the README's table."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    return re.search(rf"\| `{command}` \|.*`sudo apt install ([^`]+)`", readme)[1]
+
+
+def prepare(root: Path) -> Image:
+    """Create a Debian with Python, make, a user and a clone of the last commit."""
+    debian = bootstrap("bookworm", root)
+    install(debian, "make python3")
+    debian.output("useradd", "--create-home", "--uid", "1000", "newcomer")
+    # With hard links, chown would also change the files of this repository.
+    subprocess.run(["git", "clone", "-q", "--no-hardlinks", ROOT, debian.at(CLONE)], check=True)
+    debian.output("chown", "-R", "newcomer:", CLONE)
+    return debian
+
+
+def as_newcomer(debian: Image, **variables: str) -> Image:
+    env = {"PATH": "/usr/local/bin:/usr/bin:/bin", "HOME": HOME, **variables}
+    terminals = {"/dev/pts": Path("/dev/pts")}
+    return online(replace(debian, user="1000:1000", workdir=CLONE, env=env, mounts=terminals))
+
+
+def make(user: Image, target: str, log: Path) -> Running:
+    # The shell stays as process 1, to reap orphans.
+    return Running(user.argv(["sh", "-c", f"make {target}; exit"]), {"PATH": PATH}, log)
+
+
+@pytest.fixture(scope="module")
+def untouched(tmp_path_factory):
+    assert os.geteuid() == 0, "a Debian root needs root: run `make test-bare`"
+    return prepare(tmp_path_factory.mktemp("bare") / "root")
+
+
+@pytest.fixture
+def debian(untouched, tmp_path):
+    return untouched.copy(tmp_path / "root")
+
+
+@pytest.mark.parametrize(
+    ("target", "packages"), [("demo", "python3.11-venv"), ("test", "python3.11-venv chromium")]
+)
+def test_what_is_missing_is_named_in_one_line_before_anything_else(untouched, target, packages):
+    done = as_newcomer(untouched).run("make", target)
+    assert done.returncode != 0
+    ours, _of_make = (done.stdout + done.stderr).splitlines()
+    assert ours == f"Missing: packages (sudo apt install {packages})"
+    assert not untouched.at(f"{CLONE}/.venv").exists()
+
+
+def test_make_demo_runs_until_it_is_interrupted(debian, tmp_path):
+    install(debian, named_in_readme("make demo"))
+    address = f"127.0.0.1:{free_port()}"
+    with make(as_newcomer(debian, FENCEPOST_BIND=address), "demo", tmp_path / "log") as demo:
+        eventually(lambda: "Ctrl-C" in demo.log.read_text() or not demo.is_running, within=900)
+        assert f"http://{address}/login/" in demo.log.read_text()
+        assert requests.get(f"http://{address}/readyz", timeout=60).ok
+        descendants = psutil.Process(demo.pid).children(recursive=True)
+        (program,) = next(each for each in descendants if each.name() == "make").children()
+        program.send_signal(signal.SIGINT)
+        assert demo.wait(120) == 0
+        assert "Traceback" not in demo.log.read_text()
+
+
+def test_make_test_passes(debian, tmp_path):
+    install(debian, named_in_readme("make demo"))
+    install(debian, named_in_readme("make test"))
+    with make(as_newcomer(debian), "--keep-going test", tmp_path / "log") as tests:
+        assert tests.wait(3600) == 0
