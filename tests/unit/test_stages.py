@@ -1,0 +1,86 @@
+"""CI goes on after a failure, and lists them all at its end."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+import yaml
+
+from support.manual import ROOT
+
+# Without the flags of the make that runs these tests.
+ENVIRON = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+MAKEFILE = f"""
+lint: lint.first lint.second
+lint.first lint.second:
+\tfalse
+test:
+\t{sys.executable} -m pytest -ra
+good:
+\ttouch reached
+"""
+TESTS = """
+def test_good(): pass
+def test_bad(): print("ERROR in a log"); assert 0
+def test_broken(no_such_fixture): pass
+"""
+
+
+def run(*command, cwd):
+    return subprocess.run(
+        command, cwd=cwd, env=ENVIRON, capture_output=True, text=True, check=False
+    )
+
+
+@pytest.fixture
+def stages(tmp_path):
+    (tmp_path / "Makefile").write_text(MAKEFILE)
+    (tmp_path / "test_it.py").write_text(TESTS)
+    return lambda *names: run("bash", ROOT / "scripts/stages.sh", *names, cwd=tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("second", ["test", "test good"])
+def test_every_failure_is_listed_by_stage_and_test(stages, tmp_path, second):
+    done = stages("lint", second, "good")
+    assert done.returncode == 1
+    assert (tmp_path / "reached").exists()
+    assert done.stdout.partition("=== Failures\n")[2].splitlines() == [
+        "lint",
+        "  lint.first: Error 1",
+        "  lint.second: Error 1",
+        second,
+        "  test: Error 1",
+        "    ERROR test_it.py::test_broken",
+        "    FAILED test_it.py::test_bad - assert 0",
+    ]
+
+
+def test_stages_that_pass_leave_no_list(stages):
+    done = stages("good")
+    assert done.returncode == 0
+    assert "Failures" not in done.stdout
+
+
+def test_a_stage_that_does_not_exist_fails(stages):
+    done = stages("mistyped", "good")
+    assert done.returncode == 1
+    assert "mistyped" in done.stdout.partition("=== Failures")[2]
+
+
+@pytest.mark.parametrize("target", ["lint", "test", "test-slow"])
+def test_a_failed_command_does_not_hide_the_rest_of_its_target(target):
+    installed = ["-o", "setup", "-o", "needs.test", "-o", "needs.slow", "NODE_PACKAGES="]
+    failing = ["make", *installed, "BIN=/nonexistent", "AS_ROOT=", target]
+    planned = run(*failing, "--dry-run", cwd=ROOT).stdout
+    assert planned.count("/nonexistent/") > 1
+    assert run(*failing, "--keep-going", cwd=ROOT).stdout == planned
+
+
+def test_github_runs_the_stages_of_ci():
+    stages = re.search(r"^CI_STAGES := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]
+    jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
+    targets = " ".join(jobs["debian"]["strategy"]["matrix"]["targets"])
+    assert set(targets.split()) == set(stages.replace("'", "").split())
