@@ -11,6 +11,7 @@ from __future__ import annotations
 import gc
 import ipaddress
 import os
+import resource
 import shutil
 import subprocess
 import sys
@@ -43,6 +44,7 @@ from support.fleet import Servers, make_template
 from support.records import Records
 
 __all__ = ["browser", "playwright"]  # fixtures; one process can have one Playwright
+pytest_plugins = ["support.leftovers", "support.evaluators"]
 
 KEYS = Keyring.generate()
 ENDPOINT_KEYS = Keyring.generate()
@@ -76,6 +78,12 @@ _OWN_FOLDER = pytest.StashKey[str]()
 # What a developer has set for a Fencepost of their own is no business of the tests.
 for _name in [name for name in os.environ if name.startswith("FENCEPOST_")]:
     del os.environ[_name]
+
+if sys.platform == "darwin":
+    # The usual folder's path leaves no room for a socket's name, and a shell allows only 256 files.
+    os.environ["TMPDIR"] = tempfile.tempdir = "/private/tmp"
+    _, _max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(10_240, _max_files), _max_files))
 
 # How long an example takes says more of the machine than of the code.
 examples.register_profile(
@@ -125,6 +133,10 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.slow)
         if any(item.path.match(pattern) for pattern in DEPEND_ON_VERSIONS):
             item.add_marker(pytest.mark.versions)
+
+
+def pytest_collection_finish():
+    gc.freeze()  # or each full collection would walk thousands of tests and modules
 
 
 class Environ(Protocol):

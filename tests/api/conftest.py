@@ -26,6 +26,7 @@ from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
 from fencepost.store import fanout, people
 from fencepost.store.connections import connect
+from support import leftovers
 from support.dashboard import Api, Role, start, stop
 from support.ports import free_port
 from support.records import Records
@@ -112,7 +113,7 @@ class MakeSite(Protocol):
 
 @pytest.fixture(scope="module")
 def make_site(
-    environment: dict[str, str], tmp_path_factory: pytest.TempPathFactory
+    environment: dict[str, str], tmp_path_factory: pytest.TempPathFactory, request
 ) -> Iterator[MakeSite]:
     started: list[subprocess.Popen[bytes]] = []
     log = tmp_path_factory.mktemp("sites") / "log"
@@ -120,9 +121,10 @@ def make_site(
     def make(*program: str) -> str:
         address = f"127.0.0.1:{free_port()}"
         environ = {**os.environ, **environment, "FENCEPOST_BIND": address}
-        started.append(
-            start(environ, log, f"http://{address}", program or ("-m", "fencepost.dashboard"))
-        )
+        with leftovers.owned_by(request.node):
+            started.append(
+                start(environ, log, f"http://{address}", program or ("-m", "fencepost.dashboard"))
+            )
         return f"http://{address}"
 
     yield make

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from playwright.sync_api import expect
 
+from support.dashboard import stop
 from support.openid import run_provider
 
 
@@ -14,7 +15,9 @@ def sso_site(make_site):
         provider.person("u1", preferred_username="dana", groups=["sre"])
         settings = provider.register("http://127.0.0.1:") | {"oidc_name": "Okta"}
         environ = {f"FENCEPOST_{name.upper()}": value for name, value in settings.items()}
-        yield make_site("sso", **environ)
+        site = make_site("sso", **environ)
+        yield site
+        stop(site.process)
 
 
 @pytest.mark.parametrize("has_scripts", [True, False])

@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from support.browser import ELSEWHERE, log_out
-from support.dashboard import portal_link
+from support.dashboard import portal_link, stop
 from support.receiver import Answer, Receiver, in_turn
 
 pytestmark = pytest.mark.check(13)
@@ -21,7 +21,9 @@ def product():
 
 @pytest.fixture(scope="module")
 def sender(make_site, product):
-    return make_site("tabs", FENCEPOST_PORTAL_ORIGINS=product[1])
+    site = make_site("tabs", FENCEPOST_PORTAL_ORIGINS=product[1])
+    yield site
+    stop(site.process)
 
 
 def press(frame, name, role="button"):

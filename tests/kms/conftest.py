@@ -21,12 +21,13 @@ def _kms() -> Iterator[AwsKms]:
 
 
 @pytest.fixture(autouse=True)
-def kms(_kms: AwsKms, monkeypatch: pytest.MonkeyPatch) -> AwsKms:
+def kms(_kms: AwsKms, monkeypatch: pytest.MonkeyPatch) -> Iterator[AwsKms]:
     """Has ``alias/one`` and ``alias/two``, and was not asked for anything yet."""
     for name, value in _kms.environ.items():
         monkeypatch.setenv(name, value)
     _kms.mend()
-    return _kms
+    yield _kms
+    _kms.stop()
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, LiteralString, Protocol, Self
@@ -174,7 +175,7 @@ class Terminal:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
-        if not self._has_ended():
+        with suppress(ProcessLookupError):  # background jobs may outlive the shell
             os.killpg(self._shell.pid, signal.SIGKILL)
         assert self._shell.stdin is not None
         self._shell.stdin.close()

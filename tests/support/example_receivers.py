@@ -14,7 +14,6 @@ from types import MappingProxyType
 from typing import Final, Self
 
 import psycopg
-import pytest
 
 from support.ports import free_port
 from support.waiting import eventually
@@ -97,17 +96,13 @@ _PACKAGES: Final = Path(sys.prefix) / "node"
 
 
 def node_environ() -> Mapping[str, str]:
-    """Return an environment in which ``node`` finds its packages, installing them on first use.
-
-    Skips the test if they are unavailable.
-    """
+    """Return an environment in which ``node`` finds its packages, installed on first use."""
     _PACKAGES.mkdir(exist_ok=True)
     with (_PACKAGES / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (_PACKAGES / "node_modules" / ".package-lock.json").exists():  # npm writes it last
             fetch = ["/bin/sh", str(ROOT / "scripts" / "node.sh"), str(_PACKAGES)]
-            if status := subprocess.run(fetch, check=False).returncode:
-                pytest.skip(f"no packages for Node: scripts/node.sh ended with {status}")
+            subprocess.run(fetch, check=True)
     own = Path(sys.prefix) / "bin"  # has Node if the system does not
     return {
         "PATH": f"{os.environ['PATH']}{os.pathsep}{own}",

@@ -17,6 +17,7 @@ from fencepost.settings.secrets import DATA_FOLDER
 from fencepost.store import fleet
 from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
+from support import leftovers
 from support.postgres import halt
 from support.records import Records
 from support.waiting import LIMIT, eventually
@@ -49,6 +50,7 @@ class Node:
     def __init__(self, name, server, keyrings):
         self.name = name
         self.server = server
+        self._started_by = leftovers.current_owner()
         self.url = server.start()
         self.superuser_url = server.superuser_url()
         self._keyrings = keyrings
@@ -84,7 +86,8 @@ class Node:
         halt(self.server, signal.SIGQUIT)
 
     def start(self):
-        self.server.start()
+        with leftovers.owned_by(self._started_by):
+            self.server.start()
 
     def close(self):
         if self._records is not None:

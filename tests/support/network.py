@@ -211,6 +211,6 @@ class Line:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._listener.close()
+        self._end(self._listener)  # closing it would not wake the thread in accept()
         self._end_all()
         self._folder.cleanup()

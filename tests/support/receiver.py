@@ -21,6 +21,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from http import HTTPStatus
 from pathlib import Path
@@ -168,11 +169,12 @@ class Receiver(socketserver.ThreadingTCPServer):
     def get_request(self) -> tuple[socket.socket, Any]:
         connection, address = super().get_request()
         self.connections += 1
+        if self._tls:  # the first read does the handshake, in the connection's own thread
+            connection = self._tls.wrap_socket(
+                connection, server_side=True, do_handshake_on_connect=False
+            )
         self._open.add(connection)
         return connection, address
-
-    def wrap(self, connection: socket.socket) -> socket.socket:
-        return self._tls.wrap_socket(connection, server_side=True) if self._tls else connection
 
     def shutdown_request(self, request: Any) -> None:
         self._open.discard(request)
@@ -186,7 +188,8 @@ class Receiver(socketserver.ThreadingTCPServer):
         self.shutdown()
         self.server_close()
         for connection in list(self._open):
-            self.shutdown_request(connection)
+            with suppress(OSError):  # ends the read that its thread waits in
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)
         if self._log:
             self._log.close()
 
@@ -198,7 +201,7 @@ class _Connection(socketserver.BaseRequestHandler):
     server: Receiver
 
     def handle(self) -> None:
-        connection = self.server.wrap(self.request)
+        connection = self.request
         with connection, connection.makefile("rb") as stream:
             while received := self._read(stream):
                 if received.target.startswith("/-/"):

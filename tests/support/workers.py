@@ -118,6 +118,11 @@ class SteppedWorker(Worker):
         ):
             super().__init__(settings, name=name, transport=self.desk)
 
+    def close(self) -> None:
+        """End the evaluators that its steps have started."""
+        self._lanes.close()
+        self._checks.close()
+
     def stop_claiming(self) -> None:
         """Act on a signal that arrives during a step."""
         self._state = "draining"

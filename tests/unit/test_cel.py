@@ -4,7 +4,6 @@
 """
 
 import json
-from contextlib import closing
 from datetime import UTC, datetime
 from uuid import UUID
 
@@ -12,7 +11,7 @@ import pytest
 
 from fencepost.errors import InvalidInputError
 from fencepost.expressions.functions import FUNCTIONS
-from fencepost.expressions.sandbox import Failed, Job, Matched, Sandbox, Subject
+from fencepost.expressions.sandbox import Failed, Job, Matched, Subject
 from fencepost.expressions.signatures import SIGNATURES
 from fencepost.subscriptions.spec import read_expression
 
@@ -29,12 +28,11 @@ EVENT = Subject(
 
 
 @pytest.fixture(scope="module")
-def run():
+def run(sandbox):
     """Save an expression, and evaluate it."""
-    with closing(Sandbox()) as sandbox:
-        yield lambda purpose, text, event=EVENT: sandbox.run(
-            [Job(purpose, read_expression(purpose, text), event)]
-        )[0]
+    return lambda purpose, text, event=EVENT: sandbox.run(
+        [Job(purpose, read_expression(purpose, text), event)]
+    )[0]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fencepost.expressions.comparisons import decide
-from fencepost.expressions.sandbox import MATCHED, Job, Rejected, Sandbox, Subject
+from fencepost.expressions.sandbox import MATCHED, Job, Rejected, Subject
 
 VALUES = [
     0,
@@ -44,13 +44,6 @@ payloads = values | st.fixed_dictionaries(
 def job(text, payload=b"{}", *, event_type="invoice.paid", tenant="a"):
     at = datetime(2026, 1, 1, tzinfo=UTC)
     return Job("filter", text, Subject(UUID(int=1), event_type, tenant, at, payload))
-
-
-@pytest.fixture(scope="module")
-def sandbox():
-    made = Sandbox()
-    yield made
-    made.close()
 
 
 def disagreements(sandbox, jobs):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -37,12 +38,6 @@ NUMBERS = {"n": list(range(1000))}
 def subject(payload=INVOICE, event_type="invoice.paid"):
     raw = payload if isinstance(payload, bytes) else json.dumps(payload).encode()
     return Subject(UUID(int=7), event_type, "acme", datetime(2026, 1, 2, tzinfo=UTC), raw)
-
-
-@pytest.fixture(scope="module")
-def sandbox():
-    with closing(Sandbox()) as one:
-        yield one
 
 
 @pytest.fixture
@@ -185,6 +180,7 @@ def test_saving_tidies_what_forms_and_editors_add():
     assert read_expression("transform", "payload") == "payload"
 
 
+@pytest.mark.linux  # elsewhere, nothing limits its ten gigabytes
 def test_an_expression_that_takes_too_much_fails_alone(sandbox):
     huge = "payload.s.replace('x', payload.s) == ''"  # ten gigabytes
     wide = "payload.s.replace('x', '12345678901')"
@@ -254,7 +250,7 @@ def test_a_fork_that_is_killed_from_outside_fails_no_expression():
 
 
 def test_without_its_process_nothing_fails_for_good(monkeypatch):
-    monkeypatch.setattr(sandboxes.sys, "executable", "/bin/false")
+    monkeypatch.setattr(sandboxes.sys, "executable", shutil.which("false"))
     with closing(Sandbox()) as sandbox:
         assert {type(one) for one in sandbox.run([Job("filter", "true", subject())] * 2)} == {
             Postponed

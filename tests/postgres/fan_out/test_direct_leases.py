@@ -173,6 +173,7 @@ def worker(db, db_url, settings, sent):
         )
         worker.steps["heartbeat"]()
         yield worker
+        worker.close()
 
 
 def deliver(worker):

@@ -58,6 +58,7 @@ def worker(db_url, settings, clock):
             on_request=lambda _: None,
         )
         yield worker
+        worker.close()
 
 
 @pytest.fixture

@@ -54,6 +54,7 @@ def fan_out(db, keyring):
     check = schema_checks.SchemaChecks(link, keyring=keyring, clock=time.monotonic)
     while check() == 0:
         pass
+    check.close()
     db.execute("RESET ROLE")
 
 

@@ -1,0 +1,25 @@
+"""Evaluators of expressions that tests share, since starting one takes a while."""
+
+from contextlib import closing
+
+import pytest
+
+from fencepost.expressions import lanes
+from fencepost.expressions.sandbox import Sandbox
+from support import leftovers
+
+
+@pytest.fixture(scope="session")
+def sandbox():
+    with closing(Sandbox()) as shared, closing(lanes.shared):
+        yield shared
+
+
+@pytest.fixture(autouse=True)
+def _keep_shared_evaluators(request, sandbox):
+    """These start in the first test that needs them, but end with the session."""
+    yield
+    of_the_process = [lane.sandbox for lane in lanes.shared._lanes.values()]  # noqa: SLF001
+    for each in (sandbox, *of_the_process):
+        for child in each._running:  # noqa: SLF001
+            leftovers.hand_over(child._process.pid, request.session)  # noqa: SLF001
