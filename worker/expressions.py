@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
 
+import psycopg
 from psycopg import Connection
 
 from fencepost.deliveries.retry import clean_text
@@ -19,10 +20,11 @@ from fencepost.expressions.sandbox import Body, Failed, Postponed, Rejected
 from fencepost.models import ErrorClass
 from fencepost.store import bodies
 from fencepost.store.leases import read_endpoints
+from fencepost.store.refused import is_transient
 from fencepost.store.settlements import Settlement
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import StepConnection
-from fencepost.worker.prepare import POSTPONED, Prepared, filtered, refusal, release
+from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
+from fencepost.worker.prepare import POSTPONED, Prepared, filtered, refusal, release, timed_out
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +36,13 @@ CROWDED_SECONDS: Final = 1.0
 
 LONGEST_SECONDS: Final = 30.0
 """After a wait this long a delivery is released. Its lease is renewed for four times as long."""
+
+RETRY_SECONDS: Final = 0.02
+LOCKED_SECONDS: Final = 0.5
+"""How often the body of a locked delivery is stored again, and after what wait it is released.
+
+Such a lock is ordinary: a claim that loses the race for a row keeps it locked until it commits.
+"""
 
 IDLE_SECONDS: Final = 60.0
 
@@ -71,6 +80,7 @@ class Expressions:
         self._on_done = on_done
         self._clock = clock
         self._held: dict[Task, _Held] = {}  # whoever removes an entry decides about its delivery
+        self._locked: dict[bool, list[Task]] = {False: [], True: []}  # to store again, by lane
         self._done: list[Prepared | Settlement] = []
         self._lock = threading.Lock()
 
@@ -116,16 +126,19 @@ class Expressions:
 
     def step(self, db: StepConnection, *, is_slow: bool) -> float:
         """Evaluate one turn of a lane, and return the seconds until the next."""
-        tasks = self._lanes.step(is_slow=is_slow)
+        tasks = [*self._locked[is_slow], *self._lanes.step(is_slow=is_slow)]
         with self._lock:
             finished = self._advance(tasks) | self._overdue()
         self._wake_lanes()
-        if finished:
-            outcomes = self._conclude(db, finished)
+        outcomes = self._conclude(db, finished)
+        self._locked[is_slow] = [task for task in finished if task not in outcomes]
+        if outcomes:
             with self._lock:
                 self._done += (one for task, one in outcomes.items() if self._held.pop(task, None))
             self._on_done()
-        return 0 if self._lanes.has_tasks(is_slow=is_slow) else IDLE_SECONDS
+        if self._lanes.has_tasks(is_slow=is_slow):
+            return 0
+        return RETRY_SECONDS if self._locked[is_slow] else IDLE_SECONDS
 
     def _submit(self, held: Sequence[_Held]) -> None:
         tasks = {Task(one.prepared.jobs.pop(0)): one for one in held}
@@ -159,9 +172,14 @@ class Expressions:
     def _conclude(
         self, db: StepConnection, finished: dict[Task, _Held]
     ) -> dict[Task, Prepared | Settlement]:
-        """Return each delivery ready to send, or its settlement."""
+        """Return each delivery ready to send, or its settlement. Leave out those to store again."""
         now = self._clock()
-        outcomes = {task: _ending(task, held) or held.prepared for task, held in finished.items()}
+        made = {task: held for task, held in finished.items() if isinstance(task.result, Body)}
+        outcomes = {
+            task: _ending(task, held) or held.prepared
+            for task, held in finished.items()
+            if task not in made
+        }
         for held in finished.values():
             if now - held.since > CROWDED_SECONDS:
                 claimed = held.prepared.claimed
@@ -169,7 +187,6 @@ class Expressions:
         stale = {
             t: held.prepared for t, held in finished.items() if now - held.since > STALE_SECONDS
         }
-        made = {t: finished[t].prepared for t in finished if isinstance(t.result, Body)}
         if not (stale or made):
             return outcomes
         try:
@@ -177,29 +194,43 @@ class Expressions:
                 changed = _changed(conn, stale) if stale else {}
                 made = {task: one for task, one in made.items() if task not in changed}
                 return outcomes | changed | self._store(conn, made)
-        except DatabaseUnavailableError:
-            delay, why = timedelta(seconds=1), "the database went away"
-        except Exception:  # the deliveries must not be held forever
-            log.exception("expressions.unfinished count=%d", len(stale | made))
-            delay, why = None, "its body could not be stored"
-        failed = stale | made
-        return outcomes | {
-            t: release(one.claimed, "unstored", why, delay) for t, one in failed.items()
-        }
+        except Exception as error:
+            failed = {*stale, *made}
+            if not isinstance(error, DatabaseUnavailableError):
+                log.exception("expressions.unfinished count=%d", len(failed))
+            return outcomes | {task: _unstored(finished[task].prepared, error) for task in failed}
 
-    def _store(self, conn: Connection[Any], made: dict[Task, Prepared]) -> dict[Task, Settlement]:
-        """Store the bodies and put them in place. Return settlements where that failed."""
+    def _store(
+        self, conn: Connection[Any], made: dict[Task, _Held]
+    ) -> dict[Task, Prepared | Settlement]:
+        """Store the bodies and put them in place. A delivery that is locked has no outcome yet."""
         pairs = []
-        for task, one in made.items():
+        for task, held in made.items():
             if isinstance(body := task.result, Body):
-                one.content_type, one.body = body.content_type, body.data
-                pairs.append((one.claimed, body))
-        stored = bodies.store_bodies(conn, self._keyring, pairs)
-        return {
-            task: release(one.claimed, "unstored", "its body could not be stored")
-            for task, one in made.items()
-            if one.claimed.lease.delivery_id not in stored
-        }
+                held.prepared.content_type = body.content_type
+                held.prepared.body = body.data
+                pairs.append((held.prepared.claimed, body))
+        stored, errors = bodies.store_bodies(conn, self._keyring, pairs)
+        outcomes: dict[Task, Prepared | Settlement] = {}
+        for task, held in made.items():
+            claimed = held.prepared.claimed
+            if claimed.lease.delivery_id in stored:
+                outcomes[task] = held.prepared
+            elif error := errors.get(claimed.lease.delivery_id):
+                outcomes[task] = _unstored(held.prepared, error)
+            elif self._clock() - held.since > LOCKED_SECONDS:
+                # The release is written once the lock is gone, so it needs no delay.
+                outcomes[task] = release(claimed, "locked", delay=timedelta())
+        return outcomes
+
+
+def _unstored(one: Prepared, error: Exception) -> Settlement:
+    """Return the release after an error, with a delay that fits how long its cause may last."""
+    if isinstance(error, (DatabaseUnavailableError, *NEEDS_RECONNECT)):
+        return release(one.claimed, "unstored", "the database went away", timedelta(seconds=1))
+    if isinstance(error, psycopg.Error) and is_transient(error):
+        return timed_out(one.claimed)
+    return release(one.claimed, "unstored", "its body could not be stored")
 
 
 def _ending(task: Task, held: _Held) -> Settlement | None:

@@ -28,6 +28,7 @@ from fencepost.store.leases import (
     read_endpoints,
     read_payloads,
 )
+from fencepost.store.refused import wait_after_timeouts
 from fencepost.store.schema import head
 from fencepost.store.settlements import Settlement
 from fencepost.store.subscriptions import open_certificate, open_headers, open_oauth2
@@ -114,6 +115,12 @@ def release(
         message=message,
         reason=reason,
     )
+
+
+def timed_out(claimed: Claimed) -> Settlement:
+    """Return the release of a delivery whose statement gave up waiting for a lock."""
+    leases_without_attempt = claimed.lease.fencing_token - claimed.attempt_count
+    return release(claimed, "locked", delay=wait_after_timeouts(leases_without_attempt))
 
 
 def filtered(claimed: Claimed, condition: str) -> Settlement:

@@ -17,7 +17,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause
 from fencepost.models import Lease
-from fencepost.store.refused import note_refused, write_batch
+from fencepost.store.refused import is_transient, note_refused, wait_after_timeouts, write_batch
 from fencepost.store.settlements import (
     Settled,
     Settlement,
@@ -54,6 +54,7 @@ class Deferred(NamedTuple):
 
     item: Settlement
     retry_at: float
+    errors: int  # how often in a row the database has refused it
 
 
 class Settle:
@@ -88,6 +89,7 @@ class Settle:
         self._evict_at = 0.0
         self._releases = ReleaseNotes(clock)
         self._still_to_pause: set[UUID] = set()
+        self._still_to_clear: set[UUID] = set()  # ended failing streaks whose rows were locked
         self.is_well = True
         """Whether the last batch was written. Nothing is claimed while this is False."""
 
@@ -122,6 +124,11 @@ class Settle:
                 self._still_to_pause = pause_gone(
                     conn, self._still_to_pause, worker_id=self._worker_id
                 )
+        if self._still_to_clear:
+            with self._db.use() as conn:
+                self._still_to_clear = note_health(
+                    conn, failing=(), succeeding=self._still_to_clear
+                )
         return 0
 
     def _write(self, batch: Sequence[Settlement]) -> None:
@@ -148,7 +155,8 @@ class Settle:
         if not health:
             return
         failing = [id_ for id_, is_failing in health.items() if is_failing]
-        note_health(conn, failing=failing, succeeding=health.keys() - set(failing))
+        locked = note_health(conn, failing=failing, succeeding=health.keys() - set(failing))
+        self._still_to_clear |= locked.difference(failing)
         if failing:
             for subscription_id in pause_failing(conn, failing, worker_id=self._worker_id):
                 log.warning("subscription.paused reason=failing subscription=%s", subscription_id)
@@ -159,6 +167,8 @@ class Settle:
             self._health = {id_: known for id_, known in self._health.items() if known[1] > now}
             self._evict_at = until
         self._health.update((id_, (is_failing, until)) for id_, is_failing in health.items())
+        for id_ in locked | self._still_to_clear:  # the database does not say so yet
+            self._health.pop(id_, None)
 
     def _settle(
         self, conn: Connection[Any], batch: Sequence[Settlement]
@@ -168,15 +178,24 @@ class Settle:
         A refused row is tried once more without the receiver's response.
         """
         settled, refused = self._try(conn, batch)
-        if bare := [_without_answer(item) for item, error in refused if not _has_stalled(error)]:
+        if bare := [_without_answer(item) for item, error in refused if not is_transient(error)]:
             more, still_refused = self._try(conn, bare)
             settled += more
-            refused = [one for one in refused if _has_stalled(one[1])] + still_refused
-        waits = {item.lease: REFUSED_SECONDS for item, _ in refused}
+            refused = [one for one in refused if is_transient(one[1])] + still_refused
+        waits = {item.lease: self._wait_after(item.lease, error) for item, error in refused}
         for row in settled:
             if row.locked:
                 waits[Lease(row.id, self._worker_id, row.token)] = LOCKED_SECONDS
         return settled, waits
+
+    def _wait_after(self, lease: Lease, error: psycopg.Error) -> float:
+        if is_transient(error):
+            return wait_after_timeouts(self._errors(lease) + 1).total_seconds()
+        return REFUSED_SECONDS
+
+    def _errors(self, lease: Lease) -> int:
+        earlier = self._deferred.get(lease)
+        return earlier.errors if earlier else 0
 
     def _try(
         self, conn: Connection[Any], batch: Sequence[Settlement]
@@ -192,11 +211,13 @@ class Settle:
         """Schedule the unwritten outcomes for a retry and return the written ones."""
         now, done = self._clock(), []
         for item in batch:
+            errors = self._errors(item.lease)
             self._deferred.pop(item.lease, None)  # reinserted at the end, for fairness
             if (wait := waits.get(item.lease)) is None:
                 done.append(item)
             else:
-                self._deferred[item.lease] = Deferred(item, now + wait)
+                errors = errors + 1 if wait > LOCKED_SECONDS else 0
+                self._deferred[item.lease] = Deferred(item, now + wait, errors)
         self._in_flight.set_deferred(len(self._deferred))
         return done
 
@@ -228,11 +249,6 @@ class Settle:
 def _without_answer(item: Settlement) -> Settlement:
     """Return the outcome without what the receiver sent."""
     return replace(item, message="not recorded", detail={}, response=None)
-
-
-def _has_stalled(error: psycopg.Error) -> bool:
-    """Return whether a write only waited too long, for example in a trigger for a locked row."""
-    return isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.QueryCanceled)
 
 
 class BatchQueue(Generic[_T]):

@@ -28,7 +28,14 @@ from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 from fencepost.worker.oauth import Tokens
 from fencepost.worker.payloads import SMALL_BYTES, Payloads
-from fencepost.worker.prepare import MOST_OPENED, UNSUPPORTED_MESSAGE, Prepared, Preparer, release
+from fencepost.worker.prepare import (
+    MOST_OPENED,
+    UNSUPPORTED_MESSAGE,
+    Prepared,
+    Preparer,
+    release,
+    timed_out,
+)
 from fencepost.worker.send import Sender, unsent
 
 
@@ -232,6 +239,8 @@ class Starter:
                 self._in_flight.drop([one.claimed.lease])  # the lease was lost
             elif row.is_repeat:
                 self._end([unsent(one, "the database went away")])
+            elif row.has_timed_out:
+                self._end([timed_out(one.claimed)])
             elif is_late:
                 self._end([unsent(one, "the lease ran out")])
             else:

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
+import psycopg
 from psycopg import Connection
 from psycopg.rows import args_row, scalar_row, tuple_row
 
@@ -56,8 +57,13 @@ def read_contexts(conn: Connection[Any], delivery_ids: Collection[UUID]) -> dict
 
 def store_bodies(
     conn: Connection[Any], keyring: Keyring, made: Sequence[tuple[Claimed, Body]]
-) -> set[UUID]:
-    """Store bodies under their leases. Return the deliveries for which that succeeded."""
+) -> tuple[set[UUID], dict[UUID, psycopg.Error]]:
+    """Store bodies under their leases. Return the deliveries with a stored body, and the errors.
+
+    A delivery that is in neither is locked, or has lost its lease.
+    """
+    if not made:
+        return set(), {}
 
     def write(some: Sequence[tuple[Claimed, Body]]) -> list[UUID]:
         leases = [claimed.lease for claimed, _ in some]
@@ -73,7 +79,8 @@ def store_bodies(
         }
         return run(conn, _SQL.store_bodies, params, scalar_row)
 
-    return set(write_batch(conn, made, write)[0]) if made else set()
+    stored, refused = write_batch(conn, made, write)
+    return set(stored), {claimed.lease.delivery_id: error for (claimed, _), error in refused}
 
 
 def drop_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:

@@ -33,7 +33,7 @@ from fencepost.store.queries import (
     texts,
     uuids,
 )
-from fencepost.store.refused import is_about_no_row, note_refused, write_batch
+from fencepost.store.refused import is_about_no_row, is_transient, note_refused, write_batch
 from fencepost.store.schema import head
 from fencepost.subscriptions.options import Sending
 
@@ -418,6 +418,7 @@ class Attempted:
         is_repeat: an earlier try wrote the row, but its result was lost. Refund the attempt.
         is_locked: another session has locked the delivery. Release the lease.
         is_refused: the database refused the row. Release the lease.
+        has_timed_out: it was refused only because of a lock on something else.
     """
 
     id: UUID
@@ -427,6 +428,7 @@ class Attempted:
     is_repeat: bool
     is_locked: bool = False
     is_refused: bool = False
+    has_timed_out: bool = False
 
 
 def attempt_many(
@@ -466,7 +468,18 @@ def attempt_many(
         errors = {lease_.delivery_id: error for (lease_, _, _), error in refused}
         note_refused(conn, "attempt", errors)
         _, now = read_server_start(conn)
-        missed += [Attempted(id_, 0, now, now, is_repeat=False, is_refused=True) for id_ in errors]
+        missed += [
+            Attempted(
+                id_,
+                0,
+                now,
+                now,
+                is_repeat=False,
+                is_refused=True,
+                has_timed_out=is_transient(error),
+            )
+            for id_, error in errors.items()
+        ]
     return {row.id: row for row in missed + rows}  # the check takes written rows for repeats
 
 

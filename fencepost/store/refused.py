@@ -106,6 +106,14 @@ def is_transient(error: psycopg.Error) -> bool:
     return error.sqlstate in {"55P03", "57014", "40P01", "40001"}
 
 
+def wait_after_timeouts(count: int) -> timedelta:
+    """Return the delay after ``count`` transient errors: a second, doubling up to about 30.
+
+    Most locks are soon gone. One that lasts holds up its step at every try, so tries get rarer.
+    """
+    return timedelta(seconds=2 ** min(count - 1, 5))
+
+
 def limit_lock_waits(conn: Connection[Any]) -> None:
     """Wait only briefly for locks until the transaction ends."""
     conn.execute("SELECT set_config('lock_timeout', %s, true)", (_LOCK_LIMIT,))

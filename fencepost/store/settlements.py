@@ -16,6 +16,7 @@ from fencepost.deliveries.states import Cause, Fact, State, move
 from fencepost.models import COUNT_CAP, ErrorClass, Keyless, Lease
 from fencepost.stats.health import RECENT
 from fencepost.store import queries
+from fencepost.store.lists import fetch_column
 from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, run, texts, uuids
 from fencepost.store.refused import write_batch
 
@@ -165,12 +166,17 @@ def pause_gone(conn: Connection[Any], ids: Collection[UUID], *, worker_id: str) 
 
 def note_health(
     conn: Connection[Any], *, failing: Iterable[UUID], succeeding: Iterable[UUID]
-) -> None:
-    """Record when subscriptions started failing, and clear that at their first success."""
+) -> set[UUID]:
+    """Record when subscriptions started failing, and clear that at their first success.
+
+    Returns the subscriptions for which a lock prevented it.
+    """
+    locked: set[UUID] = set()
     if ids := list(failing):
-        conn.execute(_SQL.note_failing, {"ids": ids})
+        locked.update(fetch_column(conn, _SQL.note_failing, {"ids": ids}))
     if ids := list(succeeding):
-        conn.execute(_SQL.note_succeeding, {"ids": ids, "long": RECENT})
+        locked.update(fetch_column(conn, _SQL.note_succeeding, {"ids": ids, "long": RECENT}))
+    return locked
 
 
 def pause_failing(

@@ -170,11 +170,16 @@ SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked), (i.id, i
 
 -- name: note_failing
 -- A locked subscription is skipped until its next failure: a resume may be clearing its record.
-INSERT INTO webhook_failing_subscriptions (subscription_id, since)
-SELECT s.id, fencepost_now()
-  FROM (SELECT s.id FROM webhook_subscriptions s WHERE s.id = ANY (%(ids)s)
-         ORDER BY s.id FOR NO KEY UPDATE SKIP LOCKED) s
-ON CONFLICT (subscription_id) DO NOTHING;
+WITH
+free AS MATERIALIZED (
+    SELECT s.id FROM webhook_subscriptions s WHERE s.id = ANY (%(ids)s) ORDER BY s.id FOR NO KEY UPDATE SKIP LOCKED
+),
+noted AS (
+    INSERT INTO webhook_failing_subscriptions (subscription_id, since)
+    SELECT s.id, fencepost_now() FROM free s
+    ON CONFLICT (subscription_id) DO NOTHING
+)
+SELECT unnest(%(ids)s) EXCEPT SELECT id FROM free;
 
 -- name: note_succeeding
 WITH ended AS (
@@ -183,10 +188,14 @@ WITH ended AS (
              WHERE f.subscription_id = ANY (%(ids)s) ORDER BY f.subscription_id FOR UPDATE SKIP LOCKED) g
      WHERE f.subscription_id = g.subscription_id
     RETURNING f.subscription_id, f.since
+),
+recovered AS (
+    INSERT INTO webhook_recoveries (subscription_id, at)
+    SELECT e.subscription_id, fencepost_now() FROM ended e WHERE e.since <= fencepost_now() - %(long)s::interval
+    ON CONFLICT (subscription_id) DO UPDATE SET at = excluded.at
 )
-INSERT INTO webhook_recoveries (subscription_id, at)
-SELECT e.subscription_id, fencepost_now() FROM ended e WHERE e.since <= fencepost_now() - %(long)s::interval
-ON CONFLICT (subscription_id) DO UPDATE SET at = excluded.at;
+SELECT f.subscription_id FROM webhook_failing_subscriptions f WHERE f.subscription_id = ANY (%(ids)s)
+EXCEPT SELECT subscription_id FROM ended;
 
 -- name: pause_gone
 -- Retries the subscriptions that settle_many found locked, and returns those that still are.

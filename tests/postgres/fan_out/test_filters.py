@@ -348,10 +348,11 @@ def test_only_the_holder_of_the_lease_stores_a_body(db, add, send, keyring):
     fan_out_unfiltered(db)
     (claimed,) = claim_due(db, worker_id="w", lease=LEASE, room=Room(slots=1, share=1)).claimed
     id_, sent = claimed.lease.delivery_id, Body("text/plain", b"sent")
-    assert bodies.store_bodies(db, keyring, [(claimed, sent)]) == {id_}
+    assert bodies.store_bodies(db, keyring, [(claimed, sent)]) == ({id_}, {})
     for stale in ({"fencing_token": 0}, {"worker_id": "other"}):
         late = replace(claimed, lease=claimed.lease._replace(**stale))
-        assert not bodies.store_bodies(db, keyring, [(late, Body("text/plain", b"late"))])
+        stored, _ = bodies.store_bodies(db, keyring, [(late, Body("text/plain", b"late"))])
+        assert not stored
     assert bodies.read_body(db, keyring, id_) == sent
 
 

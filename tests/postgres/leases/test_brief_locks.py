@@ -1,0 +1,152 @@
+"""A lock delays a delivery for about as long as it lasts, whichever write meets it."""
+
+import random
+from contextlib import closing
+
+import psycopg
+import pytest
+
+from fencepost.models import Reply
+from fencepost.worker.loop import StepConnection
+from support.factories import pass_time, publish, subscribe
+from support.invariants import check
+from support.waiting import Clock
+from support.workers import SteppedWorker
+
+pytestmark = pytest.mark.slow
+
+LOCK_DELIVERY = "SELECT FROM webhook_deliveries FOR NO KEY UPDATE"
+FAILING = "SELECT count(*) FROM webhook_failing_subscriptions"
+
+
+class Scene:
+    """A stepped worker, and another session that takes locks."""
+
+    def __init__(self, records, other, settings, link):
+        self.records = records
+        self.other = other
+        self.requests = []
+        self._clock = Clock()
+        self._worker = SteppedWorker(
+            settings, link, name="w", clock=self._clock, rng=random.Random(1),
+            on_request=self.requests.append,
+        )  # fmt: skip
+
+    def step(self, *names):
+        return [self._worker.steps[name]() for name in names]
+
+    def lease(self):
+        publish(self.records.conn, "a.b")
+        self.step("heartbeat", "fanout", "claim")
+
+    def work(self, *, after=0, status=200):
+        """Let some seconds pass, then do all that is due."""
+        self._clock.now += after
+        pass_time(self.records.conn, self._clock.now - Clock().now)
+        for _ in range(3):
+            self.step("heartbeat", "claim", "quick_lane", "slow_lane", "claim")
+            for lease in list(self._worker.desk.open):
+                self._worker.desk.answer(lease, Reply(status))
+            self.step("settle")
+
+    def releases(self):
+        query = "SELECT detail ->> 'reason' FROM webhook_delivery_attempts WHERE state = 'RELEASED'"
+        return [reason for (reason,) in self.records.conn.execute(query)]
+
+    def check_delivered_once(self):
+        assert self.records.value("SELECT current_state FROM webhook_deliveries") == "DELIVERED"
+        assert len(self.requests) == 1
+        check(self.records.conn)
+
+    def block_move_to(self, state):
+        """Make a move wait in a trigger for the other session."""
+        self.records.conn.execute(
+            "CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS"
+            " $$ BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NEW; END $$;"
+            " CREATE TRIGGER odd BEFORE UPDATE OF current_state ON webhook_deliveries FOR EACH ROW"
+            f" WHEN (NEW.current_state = '{state}') EXECUTE FUNCTION wait()"
+        )
+        self.other.execute("SELECT pg_advisory_xact_lock(1)")
+
+
+@pytest.fixture
+def scene(records, db_url, superuser_url, settings, endpoint_keyring, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)
+    terms = {"transform": '{"a": 1}', "max_attempts": 1}
+    subscribe(records.conn, endpoint_keyring, "https://example.com/", **terms)
+    with closing(StepConnection(db_url, name="w")) as link, psycopg.connect(superuser_url) as other:
+        with link.use() as conn:
+            conn.execute("SET lock_timeout = '20ms'")
+        yield Scene(records, other, settings(db_url), link)
+
+
+def test_a_body_is_stored_under_the_same_lease_after_another_workers_claim(scene):
+    scene.lease()
+    scene.other.execute(LOCK_DELIVERY)
+    scene.work()
+    assert not scene.requests
+    assert min(scene.step("quick_lane", "slow_lane")) < 0.1
+    scene.other.rollback()
+    scene.work()
+    scene.check_delivered_once()
+    assert scene.requests[0].body == b'{"a":1}'
+    assert scene.releases() == []
+
+
+@pytest.mark.parametrize(
+    "lock",
+    [
+        LOCK_DELIVERY,
+        "SELECT FROM webhook_payloads FOR UPDATE",
+        "LOCK TABLE webhook_bodies IN SHARE MODE",
+    ],
+)
+def test_a_transformed_delivery_is_sent_within_seconds_of_a_lock(scene, lock):
+    scene.lease()
+    scene.other.execute(lock)
+    scene.work(after=1)
+    assert not scene.requests
+    scene.other.rollback()
+    scene.work(after=2)
+    scene.check_delivered_once()
+    assert set(scene.releases()) == {"locked"}
+
+
+@pytest.mark.parametrize("state", ["ATTEMPTED", "DELIVERED"])
+def test_a_move_that_timed_out_on_a_lock_is_repeated_within_seconds(scene, state):
+    scene.block_move_to(state)
+    scene.lease()
+    scene.work()
+    assert scene.records.value("SELECT count(*) FROM webhook_refused_rows") == 1
+    scene.other.rollback()
+    scene.work(after=2)
+    scene.check_delivered_once()
+
+
+@pytest.mark.parametrize("state", ["ATTEMPTED", "DELIVERED"])
+def test_a_lock_that_lasts_is_tried_less_and_less_often(scene, state, caplog):
+    scene.block_move_to(state)
+    scene.lease()
+    for _ in range(12):
+        scene.work(after=1)
+    assert 3 <= caplog.text.count("row.refused") <= 6
+
+
+def test_a_success_ends_a_failing_streak_whose_row_was_locked(scene):
+    scene.lease()
+    scene.work(status=503)
+    assert scene.other.execute("SELECT FROM webhook_failing_subscriptions FOR UPDATE").rowcount
+    scene.lease()
+    scene.work()
+    scene.other.rollback()
+    scene.work()
+    assert scene.records.value(FAILING) == 0
+
+
+def test_the_next_failure_begins_a_streak_that_a_lock_prevented(scene):
+    scene.other.execute("SELECT FROM webhook_subscriptions FOR NO KEY UPDATE")
+    for streaks in (0, 1):
+        scene.lease()
+        scene.work(status=503)
+        assert scene.records.value(FAILING) == streaks
+        scene.other.rollback()
