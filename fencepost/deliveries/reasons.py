@@ -68,8 +68,9 @@ class Reason:
         if self.code not in REFUSED_URL:
             return self.advice
         return (
-            f"{self.advice}; if the URL is right, check the workers' FENCEPOST_ALLOW_HTTP,"
-            " FENCEPOST_ALLOW_NETWORKS and FENCEPOST_TENANT_ALLOW_NETWORKS"
+            f"{self.advice}; if the URL is right, restart the workers with"
+            " FENCEPOST_ALLOW_HTTP=1 for plain http, and for a private address with"
+            " FENCEPOST_ALLOW_NETWORKS=ADDRESS/32 (a tenant's: FENCEPOST_TENANT_ALLOW_NETWORKS)"
         )
 
 

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cache
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
 from fencepost.events import EVERY_TENANT
@@ -76,6 +76,9 @@ _METADATA: Final = frozenset(
         "fd00:ec2::23",
         "fd20:ce::254",
     )
+)
+_OF_RECEIVERS: Final = frozenset(
+    {"a loopback address", "a private address", "a carrier-grade NAT address"}
 )
 _ANYWHERE: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - it is compared, not bound to
 
@@ -164,6 +167,13 @@ class EndpointRules:
             return why
         ours = (host for host, listening in self.own if listening == port)
         return "Fencepost's own" if any(_leads_to(host, address) for host in ours) else None
+
+    def setting_to_allow(self, address: str) -> str | None:
+        """Return the ``NAME=value`` that exempts a blocked address, if a receiver may be there."""
+        if refusal(address, allow_networks=self.allow_networks) not in _OF_RECEIVERS:
+            return None
+        networks = (*self.allow_networks, ip_network(address))
+        return f"{self.setting}={','.join(map(str, networks))}"
 
 
 def _leads_to(host: str, address: str) -> bool:

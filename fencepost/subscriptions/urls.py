@@ -81,9 +81,7 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     if scheme not in _DEFAULT_PORTS:
         raise _invalid("a URL must begin with https://")
     if scheme == "http" and not rules.allow_http:
-        allowed = "accepted only by programs that were started with FENCEPOST_ALLOW_HTTP=1"
-        when = "not accepted" if rules.is_discreet else allowed
-        raise _invalid(f"use https (plain http is {when})")
+        raise _invalid(_plain_http_message(split.hostname or "", rules))
     host, port = _check_authority(split.netloc)
     if host != (split.hostname or "") or host != (parsed.host or "").strip("[]").lower():
         raise _invalid("the host can be read in two ways")
@@ -182,7 +180,7 @@ def _check_host(host: str, port: int, rules: EndpointRules) -> None:
     for address in known:
         why = rules.refusal(address, port)
         if why is not None:
-            in_full = f"{host} is {why} (see {rules.setting})"
+            in_full = f"{host} is {why}{_how_to_allow(rules.setting_to_allow(address))}"
             raise _invalid(NOT_PUBLIC.format(host=host) if rules.is_discreet else in_full)
     if known:
         return
@@ -196,6 +194,24 @@ def _check_host(host: str, port: int, rules: EndpointRules) -> None:
         raise _invalid("the host is not a valid internationalised name")
     if name in _METADATA_NAMES:
         raise _invalid(f"{name} is a cloud metadata service")
+
+
+def _plain_http_message(host: str, rules: EndpointRules) -> str:
+    message = "use https (plain http is not accepted)"
+    if rules.is_discreet:
+        return message
+    for_host = map(rules.setting_to_allow, known_addresses(host, rules)[:1])
+    return message + _how_to_allow("FENCEPOST_ALLOW_HTTP=1", *for_host)
+
+
+def _how_to_allow(*settings: str | None) -> str:
+    needed = " ".join(filter(None, settings))
+    if not needed:
+        return ""
+    return (
+        f"; to allow it, `export {needed}` for all of Fencepost's commands, and restart"
+        " `fencepost up`, or the dashboard and the workers"
+    )
 
 
 def _is_punycode(text: str) -> bool:
