@@ -21,7 +21,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
 from fencepost.text import one_line
 
-Id: TypeAlias = str | int | UUID
+Id: TypeAlias = str | int | UUID | Enum
 """An id from the producer's own tables."""
 
 JSON: Final = "application/json"
@@ -78,10 +78,12 @@ class PayloadTooLargeError(InvalidInputError):
     """The payload is larger than ``FENCEPOST_MAX_PAYLOAD_BYTES``."""
 
 
-def require_text(name: str, value: object) -> None:
-    """Raise InvalidInputError unless the argument is a string."""
-    if not isinstance(value, str):
+def require_text(name: str, value: object) -> str:
+    """Return an argument as a plain string, or raise InvalidInputError."""
+    text = plain(value)
+    if not isinstance(text, str):
         raise InvalidInputError(name, f"{name} must be a str, not {type(value).__name__}")
+    return text
 
 
 def check_event_type(event_type: str) -> None:
@@ -123,17 +125,57 @@ def check_idempotency_key(key: str) -> None:
         )
 
 
+def plain(value: object) -> object:
+    """Return an enum member's value, a lazy string's text, and anything else unchanged."""
+    if type(value) is str:
+        return value
+    if isinstance(value, Enum):
+        return plain(value.value)
+    return str(value) if _is_lazy_text(value) else value
+
+
+def _is_lazy_text(value: object) -> bool:
+    """Recognise the lazy strings of Django, Babel and the like by the methods that they forward."""
+    return (
+        not issubclass(type(value), str | type)
+        and hasattr(type(value), "__mod__")
+        and hasattr(value, "casefold")
+    )
+
+
 def as_text(id_: object) -> object:
-    """Return a whole number or a UUID as PostgreSQL would write it, and anything else unchanged."""
-    if isinstance(id_, int) and not isinstance(id_, bool):
-        return str(int(id_))
-    return str(id_) if isinstance(id_, UUID) else id_
+    """Like ``plain``, but also write a whole number or a UUID as PostgreSQL would."""
+    match value := plain(id_):
+        case str() | bool():
+            return value
+        case UUID():
+            return str(value)
+        case int() | Decimal() if Decimal(value).as_tuple().exponent == 0:
+            return str(Decimal(value))  # str(int) raises beyond 4,300 digits
+        case _:
+            return value
+
+
+def with_ids_as_text(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply ``as_text`` to the fields of an API call that hold the application's own ids."""
+    converted = dict(fields)
+    for name in fields.keys() & {"tenant", "user"}:
+        if isinstance(fields[name], list | tuple):
+            converted[name] = [as_text(each) for each in fields[name]]
+        else:
+            converted[name] = as_text(fields[name])
+    if isinstance(fields.get("filter"), Mapping):
+        converted["filter"] = with_ids_as_text(fields["filter"])
+    return converted
 
 
 def check_tenant(tenant: object) -> str:
-    """Return a valid tenant id unchanged. Trimming or folding it could merge two customers."""
+    """Return a valid tenant id as text. Trimming or folding it could merge two customers."""
+    tenant = as_text(tenant)
     if not isinstance(tenant, str):
-        raise InvalidInputError("tenant", f"tenant must be text, not {type(tenant).__name__}")
+        raise InvalidInputError(
+            "tenant", f"tenant must be text or a whole number, not {type(tenant).__name__}"
+        )
     if not _is_short_text(tenant, MAX_TENANT):
         raise InvalidInputError(
             "tenant", f"tenant must be 1 to {MAX_TENANT} characters, without control characters"
@@ -144,10 +186,13 @@ def check_tenant(tenant: object) -> str:
 
 
 def check_refs(refs: object) -> dict[str, str]:
-    """Return a copy of valid references. Errors never quote them, because they end up in logs."""
+    """Return valid references as text. Errors never quote them, because they end up in logs."""
     if not isinstance(refs, Mapping) or len(refs) > MAX_REFS:
         raise InvalidInputError("refs", f"refs must map at most {MAX_REFS} names to values")
-    for name, value in refs.items():
+    checked = {}
+    for given_name, given_value in refs.items():
+        name = plain(given_name)
+        value = as_text(given_value)
         if not isinstance(name, str) or not _REF_NAME.fullmatch(name):
             raise InvalidInputError(
                 "refs", "refs must have names of 1 to 64 letters, digits, _, - and dots"
@@ -155,10 +200,11 @@ def check_refs(refs: object) -> dict[str, str]:
         if not isinstance(value, str) or not _is_short_text(value, MAX_REF_VALUE):
             raise InvalidInputError(
                 "refs",
-                f"refs must have strings of 1 to {MAX_REF_VALUE} characters as values,"
-                " without control characters",
+                f"refs must have whole numbers or strings of 1 to {MAX_REF_VALUE} characters"
+                " as values, without control characters",
             )
-    return dict(refs)
+        checked[name] = value
+    return checked
 
 
 def parse_refs(pairs: Iterable[str]) -> dict[str, str]:
@@ -228,12 +274,12 @@ def encode(payload: object, content_type: str) -> bytes:
     """Return bytes unchanged and anything else as compact JSON, or raise InvalidInputError.
 
     A ``str`` becomes a JSON string, so pass serialized JSON as bytes. Lone surrogates are escaped.
-    UUIDs and decimals become strings, dates, times and durations become ISO 8601 strings, enum
-    members become their values, and dataclasses and Pydantic models become objects.
+    UUIDs, decimals and lazy strings become strings, dates, times and durations become ISO 8601,
+    enum members become their values, and dataclasses and Pydantic models become objects.
     """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
-    require_text("content_type", content_type)
+    content_type = require_text("content_type", content_type)
     if not claims_json(content_type):
         advice = "; call .encode() on the text" if isinstance(payload, str) else ""
         raise InvalidInputError("payload", f"a payload must be bytes, unless it is {JSON}{advice}")
@@ -267,7 +313,7 @@ def _is_serialized(text: str) -> bool:
 
 
 def _json_value(value: object) -> object:
-    if isinstance(value, UUID | Decimal):
+    if isinstance(value, UUID | Decimal) or _is_lazy_text(value):
         return str(value)
     if isinstance(value, date | time):
         return value.isoformat()

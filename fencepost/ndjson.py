@@ -17,6 +17,7 @@ from fencepost import events as payloads
 from fencepost.errors import InvalidInputError
 
 MAX_LINES: Final = 1000
+_LONGEST_ID: Final = 255
 _OTHER_FIELDS_BYTES: Final = 32_768
 FIELDS: Final = frozenset(
     {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
@@ -182,7 +183,10 @@ def _key(number: int, members: Mapping[str, Member]) -> str | None:
     member = members.get("idempotency_key")
     if member is None or member.value is None:
         return None
-    return _text(number, members, "idempotency_key")
+    key = payloads.as_text(member.value)
+    if not isinstance(key, str):
+        raise LineError(number, "idempotency_key", "this must be a string or a whole number.")
+    return key
 
 
 class DuplicateKeyError(Exception):
@@ -257,7 +261,11 @@ def _refuse_constant(_name: str) -> NoReturn:
     raise _ConstantError
 
 
-# Numeric values are never used. Not converting them makes even 5,000 digits cheap and safe.
+def _integer(digits: str) -> float:
+    return int(digits) if len(digits) <= _LONGEST_ID else 0.0
+
+
+# Only numbers that can be ids are used. Not converting others makes 5,000 digits cheap and safe.
 _DECODER: Final = json.JSONDecoder(
-    parse_constant=_refuse_constant, parse_int=lambda _digits: 0, parse_float=lambda _digits: 0.0
+    parse_constant=_refuse_constant, parse_int=_integer, parse_float=lambda _digits: 0.0
 )

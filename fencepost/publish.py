@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
 from uuid import UUID
@@ -56,13 +57,13 @@ _OTHER_DRIVERS: Final = (
 
 def publish(
     connection: AnyConnection,
-    event_type: str,
+    event_type: str | Enum,
     payload: object,
     *,
     content_type: str = JSON,
-    idempotency_key: str | UUID | None = None,
+    idempotency_key: events.Id | None = None,
     tenant: events.Id | None = None,
-    refs: Mapping[str, str] | None = None,
+    refs: Mapping[str, events.Id] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
     producer: Producer | None = None,
@@ -83,7 +84,7 @@ def publish(
         tenant: Your id for the customer; an int or a UUID counts as its text. The event goes to
             that tenant's subscriptions; without a tenant, to those that have none. Subscriptions
             for ``*`` get both.
-        refs: Up to 10 names and values to find the event by, such as ``{"order": "4711"}``.
+        refs: Up to 10 names and values to find the event by, such as ``{"order": 4711}``.
         subscription: Deliver only to the subscription with this id, whatever its event types.
         traceparent: The W3C trace context to propagate, for this event and later ones in the
             transaction. Defaults to the current OpenTelemetry span, then to the transaction's
@@ -123,13 +124,13 @@ def publish(
 
 async def apublish(
     connection: AnyConnection,
-    event_type: str,
+    event_type: str | Enum,
     payload: object,
     *,
     content_type: str = JSON,
-    idempotency_key: str | UUID | None = None,
+    idempotency_key: events.Id | None = None,
     tenant: events.Id | None = None,
-    refs: Mapping[str, str] | None = None,
+    refs: Mapping[str, events.Id] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
     producer: Producer | None = None,
@@ -443,7 +444,7 @@ def _raise_refusal(row: Sequence[Any], *, start: int = 0, total: int = 1) -> Non
 def _trace(traceparent: str | None) -> str | None:
     if traceparent is None:
         return events.current_traceparent()
-    events.require_text("traceparent", traceparent)
+    traceparent = events.require_text("traceparent", traceparent)
     events.check_traceparent(traceparent)
     return traceparent
 
@@ -511,16 +512,15 @@ class NewEvent:
     subscription: UUID | str | None = None
 
     def __post_init__(self) -> None:
-        events.require_text("event_type", self.event_type)
-        events.require_text("content_type", self.content_type)
-        if isinstance(self.idempotency_key, UUID):
-            object.__setattr__(self, "idempotency_key", str(self.idempotency_key))
+        for name in ("event_type", "content_type"):
+            object.__setattr__(self, name, events.require_text(name, getattr(self, name)))
         if self.idempotency_key is not None:
-            events.require_text("idempotency_key", self.idempotency_key)
+            key = events.require_text("idempotency_key", events.as_text(self.idempotency_key))
+            object.__setattr__(self, "idempotency_key", key)
         if not isinstance(self.payload, bytes | bytearray | memoryview):
             raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
         if self.tenant is not None:
-            object.__setattr__(self, "tenant", events.check_tenant(events.as_text(self.tenant)))
+            object.__setattr__(self, "tenant", events.check_tenant(self.tenant))
         if self.refs is not None:  # copied, in case the caller reuses the mapping
             object.__setattr__(self, "refs", events.check_refs(self.refs))
         if self.subscription is not None:

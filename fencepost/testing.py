@@ -18,7 +18,7 @@ from fencepost.connections.on_django import STRICT
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import open_refs
 from fencepost.errors import SchemaError
-from fencepost.events import Id, as_text, check_tenant, is_json
+from fencepost.events import Id, check_tenant, is_json
 from fencepost.publish import Producer, _in_schema, _producer_of_this_process
 from fencepost.settings.producing import load_for_producer
 from fencepost.store import testing as store
@@ -118,7 +118,7 @@ def _read_published(
     tenant: Id | None, producer: Producer | None
 ) -> connections.Steps[list[PublishedEvent]]:
     producer = producer or _producer_of_this_process()
-    parameters = {"tenant": None if tenant is None else check_tenant(as_text(tenant))}
+    parameters = {"tenant": None if tenant is None else check_tenant(tenant)}
     rows = yield _in_schema(_SQL.read_published, producer.schema), parameters
     return [_open(row, producer.keyring) for row in rows]
 

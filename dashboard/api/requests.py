@@ -20,6 +20,7 @@ from fencepost.dashboard import repeats
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
+from fencepost.events import with_ids_as_text
 from fencepost.shapes import DEFAULT_LIMIT, MAX_CURSOR, MAX_LIMIT
 
 SILENCE_SECONDS: Final = 10  # longest pause while a body is being received
@@ -31,7 +32,7 @@ View = TypeVar("View", bound=Callable[..., Any])
 _MAX_DOCUMENTS_BYTES: Final = 2_000_000
 _CHUNK_BYTES: Final = 65_536
 _PLAIN: Final = frozenset({"", "identity"})
-_MAX_DIGITS: Final = 18  # always fits in a bigint
+_MAX_DIGITS: Final = 20  # of a bigint, with its sign
 _JSON: Final = "application/json"
 _NAMES: Final = re.compile(r"\.(\w+)")  # in a path such as `$.filter.state[0]`
 
@@ -172,7 +173,7 @@ def read_object(*, is_optional: bool = False, has_documents: bool = False) -> di
     if request.mimetype != _JSON or charset not in {"utf-8", "utf8"}:
         message = "Send a JSON object as Content-Type: application/json."
         raise ProblemError(415, message, field="Content-Type")
-    return parse_object(data, has_documents=has_documents)
+    return with_ids_as_text(parse_object(data, has_documents=has_documents))
 
 
 def parse_object(data: bytes, *, has_documents: bool = False) -> dict[str, Any]:
@@ -229,7 +230,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _integer(digits: str) -> int:
-    if len(digits) > _MAX_DIGITS:
+    if len(digits) > _MAX_DIGITS or abs(int(digits)) >= 2**63:
         raise _unparsable("The body holds a number that is too large.")
     return int(digits)
 
@@ -239,7 +240,8 @@ def _number(digits: str) -> float:
     number = float(digits)
     if not math.isfinite(number):
         raise _unparsable("The body holds a number that is too large.")
-    return int(number) if number.is_integer() and abs(number) < 10**_MAX_DIGITS else number
+    is_exact = abs(number) < 2**53  # a rounded id could be another tenant's
+    return int(number) if number.is_integer() and is_exact else number
 
 
 def _refuse_constant(name: str) -> NoReturn:

@@ -78,7 +78,10 @@ def read_tenant(tenant: str) -> shapes.DetailedTenant:
 @requires("admin")
 @accepts(shapes.TenantChange)
 def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
-    """Change a tenant's contacts, features, or the limits that its subscriptions share."""
+    """Change a tenant's contacts, features, or the limits that its subscriptions share.
+
+    The tenant need not have an event or a subscription yet.
+    """
     with ctx.acting("tenant.update", tenant, asked=body) as (conn, actor):
         updated = tenants.update_tenant(conn, tenant, body, actor=actor)
     return _as_json(updated)

@@ -181,13 +181,24 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
 @tenant_command.command("update", examples=("fencepost tenant update acme --max-in-flight none",))
 @combine(_TENANT, _SETTINGS, json_option)
 def update(tenant: str, *, as_json: bool, **limits: object) -> None:
-    """Change a tenant's contacts, features, or the limits that its subscriptions share."""
+    """Change a tenant's contacts, features, or the limits that its subscriptions share.
+
+    The tenant need not have an event or a subscription yet.
+    """
     with connected() as db:
         with db.acting("tenant.update", tenant, asked=_given(limits)) as (conn, actor):
+            _note_if_new(conn, tenant)
             updated = store.update_tenant(conn, tenant, _given(limits), actor=actor)
         _warn_of_typos(db.conn, limits)
         diagnosis = ops.health.of_tenants(db, [updated]).get(tenant)
     _print(updated, diagnosis, as_json=as_json)
+
+
+def _note_if_new(conn: Connection[Any], tenant: str) -> None:
+    try:
+        store.get_tenant(conn, tenant)
+    except NotFoundError:
+        say(f"note: tenant {tenant!r} is new")
 
 
 def _warn_of_typos(conn: Connection[Any], limits: Mapping[str, Any]) -> None:

@@ -21,7 +21,7 @@ from urllib3.exceptions import NewConnectionError
 from fencepost import __version__
 from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
-from fencepost.events import JSON, as_text, encode
+from fencepost.events import JSON, as_text, encode, with_ids_as_text
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.trust.adapter import SystemTrust
 
@@ -126,6 +126,7 @@ class Connection:
         for name, value in params.items():
             if isinstance(value, list | tuple | set | frozenset) and not value:  # would be left out
                 raise InvalidInputError(name, f"{name} is empty; give a value, or leave it out")
+        params = {name: _as_parameter(value) for name, value in params.items()}
         return cast("Shape", self.send("GET", _path(segments), params=params).json())
 
     def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
@@ -184,18 +185,23 @@ def _posting(fields: dict[str, object]) -> dict[str, Any]:
     """Return the body without the fields that are None, and a key that all retries share."""
     given = {name: value for name, value in fields.items() if value is not None}
     key = given.pop("idempotency_key", uuid.uuid4().hex)
-    return {"json": _as_json(given), "headers": {"Idempotency-Key": str(key)}}
+    return {"json": _as_json(given), "headers": {"Idempotency-Key": str(as_text(key))}}
 
 
 def _as_json(fields: dict[str, object]) -> object:
     """Turn a tenant's number, UUIDs and the like into text."""
-    if "tenant" in fields:
-        fields["tenant"] = as_text(fields["tenant"])
-    return json.loads(encode(fields, JSON))
+    return json.loads(encode(with_ids_as_text(fields), JSON))
+
+
+def _as_parameter(value: object) -> object:
+    """Convert what requests would misread: it sends a lazy string letter by letter."""
+    if isinstance(value, list | tuple | set | frozenset):
+        return [as_text(each) for each in value]
+    return as_text(value)
 
 
 def _path(segments: Iterable[object]) -> str:
-    return "/".join([PREFIX, *(quote(str(part), safe="") for part in segments)])
+    return "/".join([PREFIX, *(quote(str(as_text(part)), safe="") for part in segments)])
 
 
 def _failed_to_connect(error: requests.RequestException) -> bool:

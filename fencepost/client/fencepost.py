@@ -6,9 +6,9 @@ import base64
 import json
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum
 from typing import Any, Self, Unpack
 from urllib.parse import quote
-from uuid import UUID
 
 from fencepost import events as payloads
 from fencepost import shapes
@@ -58,13 +58,13 @@ class Fencepost:
 
     def publish(
         self,
-        event_type: str,
+        event_type: str | Enum,
         payload: object,
         *,
         content_type: str = payloads.JSON,
-        idempotency_key: Id | None = None,
+        idempotency_key: payloads.Id | None = None,
         tenant: payloads.Id | None = None,
-        refs: Mapping[str, str] | None = None,
+        refs: Mapping[str, payloads.Id] | None = None,
         subscription: Id | None = None,
     ) -> shapes.Published:
         """Publish an event. It is committed when this returns.
@@ -84,13 +84,13 @@ class Fencepost:
             event_type, body, content_type, idempotency_key, tenant, refs, subscription
         )
         # In a URL, customers/erase would be the route that erases, and proxies would log the refs.
-        if "/" in event_type or refs:
+        if "/" in event.event_type or refs:
             return self.publish_many([event])[0]
         headers = {
-            "Content-Type": content_type,
+            "Content-Type": event.content_type,
             "Idempotency-Key": _key(event),
         }
-        path = f"{PREFIX}/events/{quote(event_type)}"
+        path = f"{PREFIX}/events/{quote(event.event_type)}"
         response = self._api.send("POST", path, params=_address(event), data=body, headers=headers)
         published: shapes.Published = response.json()
         return published
@@ -112,15 +112,13 @@ class Fencepost:
     def events(
         self,
         *,
-        tenant: str | int | UUID | None = None,
+        tenant: payloads.Id | None = None,
         q: str | None = None,
         since: resources.Bound = None,
         until: resources.Bound = None,
     ) -> Iterator[shapes.LoggedEvent]:
         """List events, newest first. ``q`` is a reference, an idempotency key or an id."""
-        given = {
-            name: str(each) for name, each in (("tenant", tenant), ("q", q)) if each is not None
-        }
+        given = {name: each for name, each in (("tenant", tenant), ("q", q)) if each is not None}
         return self._api.list(shapes.LoggedEvent, "events", **resources.scope(since, until, given))
 
     def erase_event(self, event_id: Id, *, reason: str | None = None) -> shapes.Event:

@@ -16,7 +16,8 @@ from uuid import UUID
 from fencepost import shapes
 from fencepost.client.connection import PREFIX, Connection
 from fencepost.deliveries.filters import moment_texts
-from fencepost.events import as_text, check_event_type, check_tenant
+from fencepost.events import Id as OwnId
+from fencepost.events import check_event_type, check_tenant, require_text
 from fencepost.shapes import (
     DeadTraits,
     DeliveryTraits,
@@ -268,7 +269,7 @@ class Subscriptions(_Resource):
             **terms,
         )
 
-    def list(self, *, tenant: str | None = None) -> Iterator[shapes.Subscription]:
+    def list(self, *, tenant: OwnId | None = None) -> Iterator[shapes.Subscription]:
         """List subscriptions, newest first."""
         return self._api.list(shapes.Subscription, "subscriptions", tenant=tenant)
 
@@ -400,6 +401,7 @@ class EventTypes(_Resource):
 
     @staticmethod
     def _path(name: str) -> tuple[str, ...]:
+        name = require_text("name", name)
         check_event_type(name)
         return "event-types", *name.split("/")
 
@@ -409,7 +411,7 @@ class Tenants(_Resource):
 
     def create(
         self,
-        tenant: str,
+        tenant: OwnId,
         *,
         node: str | None = None,
         idempotency_key: str | None = None,
@@ -432,29 +434,29 @@ class Tenants(_Resource):
         """List tenants by id, without removed ones."""
         return self._api.list(shapes.Tenant, "tenants")
 
-    def get(self, tenant: str) -> shapes.DetailedTenant:
+    def get(self, tenant: OwnId) -> shapes.DetailedTenant:
         """Return a tenant with its backlog and failures, or the progress of its removal."""
         return self._api.get(shapes.DetailedTenant, *self._path(tenant))
 
-    def update(self, tenant: str, **limits: Unpack[shapes.TenantChange]) -> shapes.Tenant:
+    def update(self, tenant: OwnId, **limits: Unpack[shapes.TenantChange]) -> shapes.Tenant:
         """Change the given limits, contacts or features. None clears one."""
         return self._api.patch(shapes.Tenant, *self._path(tenant), **limits)
 
-    def delete(self, tenant: str) -> None:
+    def delete(self, tenant: OwnId) -> None:
         """Remove a tenant and permanently erase its data. Workers finish the erasure."""
         self._api.delete(*self._path(tenant))
 
-    def pause(self, tenant: str, *, reason: str | None = None) -> shapes.Tenant:
+    def pause(self, tenant: OwnId, *, reason: str | None = None) -> shapes.Tenant:
         """Hold its deliveries until it is resumed."""
         return self._api.post(shapes.Tenant, *self._path(tenant), "pause", reason=reason)
 
-    def resume(self, tenant: str) -> shapes.Tenant:
+    def resume(self, tenant: OwnId) -> shapes.Tenant:
         """Resume a paused tenant."""
         return self._api.post(shapes.Tenant, *self._path(tenant), "resume")
 
     def portal_link(
         self,
-        tenant: str,
+        tenant: OwnId,
         *,
         idempotency_key: str | None = None,
         **terms: Unpack[shapes.PortalTerms],
@@ -468,13 +470,13 @@ class Tenants(_Resource):
             **terms,
         )
 
-    def end_sessions(self, tenant: str, **who: Unpack[shapes.PortalUser]) -> shapes.Tenant:
+    def end_sessions(self, tenant: OwnId, **who: Unpack[shapes.PortalUser]) -> shapes.Tenant:
         """End the portal sessions and unused links of the tenant, or of one ``user``."""
         return self._api.post(shapes.Tenant, *self._path(tenant), "end-sessions", **who)
 
     @staticmethod
-    def _path(tenant: str) -> tuple[str, ...]:
-        return "tenants", *map(unquote, path_segment(check_tenant(as_text(tenant))).split("/"))
+    def _path(tenant: OwnId) -> tuple[str, ...]:
+        return "tenants", *map(unquote, path_segment(check_tenant(tenant)).split("/"))
 
 
 class Users(_Resource):
@@ -546,7 +548,7 @@ class Tokens(_Resource):
             **terms,
         )
 
-    def all(self, *, tenant: str | None = None) -> list[shapes.Token]:
+    def all(self, *, tenant: OwnId | None = None) -> list[shapes.Token]:
         """List tokens, newest first, including revoked and expired ones."""
         return self._api.get(shapes.Listing[shapes.Token], "tokens", tenant=tenant)["data"]
 

@@ -151,18 +151,11 @@ def check_scanned(conn: Connection[Any], tenant: str) -> None:
 def update_tenant(
     conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
 ) -> Tenant:
-    """Change the given limits, contacts or features. None clears one."""
+    """Change the given limits, contacts or features, also of a new tenant. None clears one."""
     limits = read_settings(limits)
+    _lock(conn, check_tenant(tenant))
     _set_limits(conn, _lock_unremoved(conn, tenant), limits)
     return _logged(conn, "update", tenant, actor, limits)
-
-
-def set_limits(
-    conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
-) -> Tenant:
-    """Like ``update_tenant``, also for a tenant that does not exist yet."""
-    _lock(conn, check_tenant(tenant))
-    return update_tenant(conn, tenant, limits, actor=actor)
 
 
 def pause_tenant(

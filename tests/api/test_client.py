@@ -331,7 +331,7 @@ def test_the_client_publishes_any_event_type_and_python_values(fencepost, name):
     for published in (fencepost.publish(name, payload), *fencepost.publish_many([(name, payload)])):
         assert fencepost.event(published["id"])["event_type"] == name
     with pytest.raises(InvalidInputError, match="idempotency_key must be a str"):
-        fencepost.publish(name, {}, idempotency_key=7)
+        fencepost.publish(name, {}, idempotency_key=7.5)
 
 
 @pytest.mark.parametrize("key", ["5€", "two\nlines"])

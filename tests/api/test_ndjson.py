@@ -148,7 +148,7 @@ def test_base64_carries_any_bytes() -> None:
         ('{"payload":1}', "event_type", "missing"),
         ('{"event_type":1,"payload":1}', "event_type", "a string"),
         ('{"event_type":"a","payload":1,"content_type":null}', "content_type", "a string"),
-        ('{"event_type":"a","payload":1,"idempotency_key":7}', "idempotency_key", "a string"),
+        ('{"event_type":"a","payload":1,"idempotency_key":7.5}', "idempotency_key", "a string"),
         ('{"event_type":"a","payload":1,"id":"x"}', "id", "no such field"),
         ('{"event_type":"a","payload":1,"payload":2}', "payload", "twice"),
         ('{"event_type":"a","payload":1,"event\\u005ftype":"b"}', "event_type", "twice"),

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from enum import Enum
 from functools import partial
 from urllib.parse import quote
 from uuid import uuid4
 
 import pytest
+from django.utils.functional import lazystr
 from psycopg.types.json import Jsonb
 
 from fencepost.client import Fencepost
@@ -56,7 +58,10 @@ def every_door(api, site, owner, database, api_settings, commands):
         return owner.execute(call, (TYPE, tenant, Jsonb(refs), subscription)).fetchone()[0]
 
     def pairs(refs=None, **address):
-        return [*address.items(), *(("ref", ":".join(ref)) for ref in (refs or {}).items())]
+        return [
+            *address.items(),
+            *(("ref", f"{name}:{value}") for name, value in (refs or {}).items()),
+        ]
 
     def as_command(**address):
         options = [f"--{name}={value}" for name, value in pairs(**address)]
@@ -129,13 +134,50 @@ def test_a_mistaken_parameter_publishes_nothing(api, count_events, query):
     ("field", "value"),
     [
         ("tenant", ""), ("tenant", 0), ("tenant", False), ("tenant", "other"), ("tenant_id", "a"),
-        ("refs", []), ("refs", {"order": 4711}), ("subscription", ""), ("subscription", "0" * 32),
+        ("refs", []), ("refs", {"order": 47.11}), ("subscription", ""), ("subscription", "0" * 32),
     ],
 )  # fmt: skip
 def test_a_mistaken_line_publishes_nothing(api, count_events, field, value):
     before = count_events()
     problem = batch(api, {}, {field: value}, query="tenant=a", status=422)
     assert (problem["field"], problem["line"], count_events()) == (field, 2, before)
+
+
+@pytest.mark.slow
+def test_every_interface_takes_a_number_as_its_text(every_door, api):
+    big = 2**63 - 1
+    for name, publish in every_door.items():
+        event = api.get(f"/events/{publish(tenant=big, refs={'invoice': 7})}")
+        assert (name, event["tenant"], event["refs"]) == (name, str(big), {"invoice": "7"})
+    first, again = batch(api, {"idempotency_key": 7}, {"idempotency_key": "7"})["events"]
+    assert first["id"] == again["id"]
+    assert api.subscribe(tenant=big, event_types=["x"])["tenant"] == str(big)
+    api.post("/tenants", json={"tenant": 8}, status=201)
+    api.post("/tenants", json={"tenant": float(big)}, status=422)
+    api.post("/tenants/8/portal-link", json={"user": 17}, status=201)
+    draft = api.post("/replays", json={"filter": {"tenant": [8]}}, status=201)
+    assert draft["filter"]["tenant"] == ["8"]
+
+
+def test_the_client_takes_enums_and_lazy_strings(api, site):
+    with Fencepost(site, api.tokens["admin"]) as client:
+        for text, value in (("lazy", lazystr("lazy")), ("enum", Enum("Kind", {"A": "enum"}).A)):
+            event = client.event(
+                client.publish(value, {}, tenant=value, idempotency_key=value)["id"]
+            )
+            assert {event["event_type"], event["tenant"], event["idempotency_key"]} == {text}
+            api.subscribe(tenant=text, event_types=["x"])
+            assert [each["tenant"] for each in client.subscriptions.list(tenant=value)] == [text]
+            client.tenants.portal_link(value, user=7, tenant_name=value)
+
+
+def test_a_tenant_gets_contacts_before_its_first_event(api, commands):
+    contacts = ["ops@acme.example"]
+    api.call("PATCH", "/tenants/by-api", json={"contacts": contacts})
+    said = commands.run("tenant", "update", "by-command", "--contact", *contacts)
+    assert "is new" in said.stderr
+    for tenant in ("by-api", "by-command"):
+        assert api.get(f"/tenants/{tenant}")["contacts"] == contacts
 
 
 def test_the_parameters_of_a_batch_apply_to_its_lines(api):

@@ -110,7 +110,9 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
     if isinstance(failure, UnsupportedMethodResponse | AllowHeaderMismatch):
         # These are also the paths of a type and of a subscription.
         return case.path not in {"/api/v1/event-types/import", "/api/v1/subscriptions/try"}
-    if isinstance(failure, AcceptedNegativeData) and _has_one_value_for_a_list(case.body):
+    if isinstance(failure, AcceptedNegativeData) and (
+        _has_one_value_for_a_list(case.body) or _has_a_number_for_an_id(case.body)
+    ):
         return False
     return not isinstance(failure, RejectedPositiveData) or _is_refused_wrongly(case, response)
 
@@ -121,6 +123,17 @@ def _has_one_value_for_a_list(body):
     return isinstance(filters, dict) and any(
         isinstance(filters.get(name), str | int) for name in LISTS
     )
+
+
+def _has_a_number_for_an_id(body):
+    """The document shows ids as strings, for generators. A whole number counts as its text."""
+    if not isinstance(body, dict):
+        return False
+    ids = [body.get("tenant"), body.get("user")]
+    if isinstance(body.get("tenant"), list):
+        ids += body["tenant"]
+    has_number = any(type(each) in {int, float} and each % 1 == 0 for each in ids)
+    return has_number or _has_a_number_for_an_id(body.get("filter"))
 
 
 def _is_refused_wrongly(case, response):

@@ -221,7 +221,7 @@ class Plan:
         for tenant, limits, line in wanted:
             old = stored.get(tenant, NO_SETTINGS)
             details = _differences(old, {**old, **limits})
-            run = partial(tenants.set_limits, self._conn, tenant, limits, actor=self._actor)
+            run = partial(tenants.update_tenant, self._conn, tenant, limits, actor=self._actor)
             self._add(Change("update", "tenant", tenant, None, details, line, run))
 
     def _plan_subscriptions(self, *, prune: bool, tenant: str | None) -> None:

@@ -280,8 +280,11 @@ def test_every_door_runs_as_the_owner_with_a_fixed_path(conn: Connection[Any]) -
         " proargtypes[0] IN ('bpchar'::regtype, 'anycompatible'::regtype) FROM pg_proc"
         " WHERE proname ~ '^webhook_publish|^fencepost_take_in'"
     ).fetchall()
-    assert len(rows) == 16
-    assert [row[0] for row in rows if row[-1]] == ["webhook_publish_json"] * 3
+    assert len(rows) == 19
+    assert (
+        sorted(row[0] for row in rows if row[-1])
+        == ["webhook_publish"] * 2 + ["webhook_publish_json"] * 4
+    )
     for name, is_definer, config, owner, only_converts in rows:
         assert is_definer == (name.startswith("webhook_publish") and not only_converts)
         assert [each for each in config if "search_path" in each] == ["search_path=public, pg_temp"]

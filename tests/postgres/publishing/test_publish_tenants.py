@@ -70,7 +70,17 @@ def events_of(db, subscription):
 
 
 BAD_TEXTS = ["", "  ", "é" * 129, *(f"a{char}" for char in "\n\x1f\x7f\x9f\u2028\u202e\u2066")]
-BAD_REFS: list[Any] = [[], "a", {"a": 1}, {"a": None}, {"": "1"}, {"a:b": "1"}, {"a" * 65: "1"}]
+BAD_REFS: list[Any] = [
+    [],
+    "a",
+    {"a": 1.5},
+    {"a": True},
+    {"a": 10**128},
+    {"a": None},
+    {"": "1"},
+    {"a:b": "1"},
+    {"a" * 65: "1"},
+]
 BAD_REFS += [{"a\n": "1"}, dict.fromkeys("abcdefghijk", "1"), *({"a": text} for text in BAD_TEXTS)]
 
 
@@ -225,7 +235,10 @@ def test_a_tenants_refused_event_is_set_aside(db, in_sql, step):
 
 @pytest.mark.slow
 def test_the_migration_keeps_what_was_granted_and_revoked(fresh_database, environ, tmp_path):
-    rights = "SELECT unnest(proacl)::text FROM pg_proc WHERE proname = 'webhook_publish' ORDER BY 1"
+    rights = (
+        "SELECT unnest(proacl)::text FROM pg_proc"
+        " WHERE proname = 'webhook_publish' AND prosecdef ORDER BY 1"
+    )
     with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:
         migrate_as(of_release("0.2.0", environ(url)), tmp_path / "migrate.log")
         conn.execute("GRANT ALL ON FUNCTION webhook_publish TO fencepost_worker WITH GRANT OPTION")

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 from datetime import date
+from decimal import Decimal
+from enum import Enum
+from itertools import product
 from uuid import UUID
 
 import psycopg
 import pydantic
 import pytest
+from django.utils.functional import lazystr
 from pydantic import v1
 
 from fencepost import publish
@@ -44,14 +48,69 @@ def test_a_model_becomes_an_object(send, base):
     assert send({"all": [invoice]})[1].payload == {"all": [expected]}
 
 
-@pytest.mark.parametrize("id_", [42, 0, ID])
-def test_an_id_counts_as_its_text(send, id_):
-    first, event = send({}, tenant=id_, idempotency_key=ID)
-    assert event.tenant == str(id_)
-    assert send({}, tenant=str(id_), idempotency_key=str(ID))[0] == first
+def test_an_id_counts_as_its_text(send):
+    members = [
+        (Enum("Kind", {"ONE": value}, type=base).ONE, str(value))
+        for value, base in (("a", None), (1, None), ("b", str), (2, int))
+    ]
+    for id_, text in [
+        (42, "42"),
+        (0, "0"),
+        (ID, str(ID)),
+        (Decimal(9), "9"),
+        (lazystr("c"), "c"),
+        *members,
+    ]:
+        first, event = send({}, tenant=id_, idempotency_key=id_, refs={lazystr("order"): id_})
+        assert (event.tenant, event.refs) == (text, {"order": text})
+        assert send({}, tenant=text, idempotency_key=text)[0] == first
 
 
-@pytest.mark.parametrize("tenant", [True, 4.2, "", " ", [], b"acme"])
+def test_a_lazy_string_is_text_in_a_payload(send):
+    assert send({"status": [lazystr("Paid")]})[1].payload == {"status": ["Paid"]}
+
+
+@pytest.mark.parametrize(
+    ("function", "payload"), [("webhook_publish", "bytea"), ("webhook_publish_json", "jsonb")]
+)
+def test_in_sql_an_id_counts_as_its_text(conn, function, payload):
+    ids = {
+        "NULL": None,
+        "'a'": "a",
+        "'b'::text": "b",
+        "'c'::varchar": "c",
+        "7": "7",
+        f"'{ID}'::uuid": str(ID),
+    }
+    starts = ["'a.b', '1'", f"'a.b'::text, '1'::{payload}", f"'a.b'::varchar, '1'::{payload}"]
+    for start, key, tenant in product(starts, ids, ids):
+        conn.execute("SET LOCAL ROLE fencepost_producer")
+        call = f"SELECT {function}({start}, idempotency_key => {key}, tenant => {tenant})"
+        event_id = conn.execute(call).fetchone()
+        conn.execute("RESET ROLE")
+        stored = "SELECT idempotency_key, tenant, content_type FROM webhook_events WHERE id = %s"
+        assert conn.execute(stored, event_id).fetchone() == (
+            ids[key],
+            ids[tenant],
+            "application/json",
+        )
+
+
+@pytest.mark.parametrize(
+    "tenant",
+    [
+        True,
+        4.2,
+        Decimal("4.2"),
+        Decimal("NaN"),
+        pytest.param(10**5000, id="huge"),
+        str,
+        "",
+        " ",
+        [],
+        b"acme",
+    ],
+)
 def test_what_is_no_id_is_no_tenant(send, tenant):
     with pytest.raises(InvalidInputError, match="tenant"):
         send({}, tenant=tenant)
