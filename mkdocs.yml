@@ -26,6 +26,7 @@ nav:
   - Guides:
       - Build:
           - guides/publishing.md
+          - guides/django.md
           - guides/testing.md
           - guides/receiving.md
           - guides/listen.md

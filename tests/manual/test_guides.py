@@ -13,6 +13,7 @@ from support.ports import free_port
 pytestmark = pytest.mark.slow
 
 WITH_A_RIG_OF_THEIR_OWN = {
+    "django": "manual/test_django.py",
     "switching": "manual/test_switching.py",
     "production": "manual/test_production.py",
     "single-sign-on": "manual/test_production.py",

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import re
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -23,36 +18,6 @@ from support import doors
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs/guides/testing.md"
-SHOP = """
-from fencepost import publish
-
-def pay(conn, invoice):
-    publish(conn, "invoice.paid", {"invoice": invoice})
-"""
-DJANGO = """
-import os
-import psycopg
-
-given = psycopg.conninfo.conninfo_to_dict(os.environ["TEST_DATABASE_URL"])
-DATABASES = {
-    "default": {
-        "ENGINE": "django.db.backends.postgresql",
-        "NAME": given["dbname"],
-        "USER": given["user"],
-        "HOST": given["host"],
-        "TEST": {"NAME": given["dbname"] + "_django"},
-    }
-}
-INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes"]
-"""
-
-
-def recipe(library: str) -> str:
-    found = re.search(rf"(?ms)^## {library}$.*?```python\n(.*?)```", PAGE.read_text())
-    assert found is not None
-    return found[1]
-
 
 @pytest.fixture
 def empty_url(
@@ -61,26 +26,6 @@ def empty_url(
     """An empty database for the superuser, whom most people test with."""
     with fresh_database("template0") as url:
         yield server.superuser_url(str(psycopg.conninfo.conninfo_to_dict(url)["dbname"]))
-
-
-def test_the_recipe_for_django_works(empty_url: str, tmp_path: Path) -> None:
-    (tmp_path / "billing.py").write_text(SHOP)
-    (tmp_path / "settings.py").write_text(DJANGO)
-    (tmp_path / "test_paying.py").write_text(recipe("Django"))
-    done = subprocess.run(
-        [sys.executable, "-m", "django", "test", "--settings=settings", "--noinput"],
-        cwd=tmp_path,
-        env={
-            "PATH": os.environ["PATH"],
-            "PYTHONPATH": f"{tmp_path}:{PAGE.parents[1]}",
-            "TEST_DATABASE_URL": empty_url,
-        },
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "Ran 1 test" in done.stderr
 
 
 async def in_async_session(url: str) -> list[testing.PublishedEvent]:
