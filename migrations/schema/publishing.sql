@@ -1,6 +1,14 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
 -- Publishes bytes in the caller's transaction. For producers in any language.
+CREATE FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
+    LANGUAGE sql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$ SELECT webhook_publish(event_type::text, payload, content_type, idempotency_key::text, tenant::text, refs, subscription) $$;
+CREATE FUNCTION webhook_publish(event_type character, payload bytea, content_type text DEFAULT 'application/json'::text, idempotency_key text DEFAULT NULL::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
+    LANGUAGE sql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$ SELECT webhook_publish(event_type::text, payload, content_type, idempotency_key, tenant::text, refs, subscription) $$;
 CREATE FUNCTION webhook_publish(event_type text, payload bytea, content_type text DEFAULT 'application/json'::text, idempotency_key text DEFAULT NULL::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
@@ -17,12 +25,15 @@ BEGIN
     IF jsonb_typeof(refs) <> 'object' THEN
         RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = 'refs must be a JSON object of names and values';
     ELSIF refs IS NOT NULL THEN
+        -- A whole number counts as its text.
+        refs := (SELECT jsonb_object_agg(r.key, CASE WHEN r.value::text ~ '^-?[0-9]+$' THEN to_jsonb(r.value::text) ELSE r.value END)
+                   FROM jsonb_each(refs) r);
         IF (SELECT count(*) > 10 OR bool_or(r.key !~ '^[A-Za-z0-9_.-]{1,64}$' OR jsonb_typeof(r.value) <> 'string'
                                             OR NOT fencepost_is_short_text(r.value #>> '{}'))
               FROM jsonb_each(refs) r) THEN
             RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
                 MESSAGE = 'refs must be at most 10 names of 1 to 64 letters, digits, _, - and dots, '
-                    'each with a string of 1 to 128 characters, without control characters';
+                    'each with a whole number or a string of 1 to 128 characters, without control characters';
         END IF;
     END IF;
     -- A tenant read from the caller's column brings that column's collation, which would conflict with ours.
@@ -45,6 +56,12 @@ BEGIN
 END
 $_$;
 COMMENT ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) IS 'Publish an event in this transaction: commit and it exists, roll back and it never did.';
+REVOKE ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
+GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
+REVOKE ALL ON FUNCTION webhook_publish(event_type character, payload bytea, content_type text, idempotency_key text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, content_type text, idempotency_key text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
+GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, content_type text, idempotency_key text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
 REVOKE ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;
@@ -63,6 +80,10 @@ CREATE FUNCTION webhook_publish_json(event_type character, payload json, idempot
     LANGUAGE sql
     SET search_path TO 'public', 'pg_temp'
     AS $$ SELECT webhook_publish_json(event_type::text, payload::jsonb, idempotency_key, content_type, tenant, refs, subscription) $$;
+CREATE FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key anyelement, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
+    LANGUAGE sql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$ SELECT webhook_publish_json(event_type::text, payload, idempotency_key::text, content_type, tenant::text, refs, subscription) $$;
 CREATE FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE sql
     SET search_path TO 'public', 'pg_temp'
@@ -82,6 +103,9 @@ GRANT ALL ON FUNCTION webhook_publish_json(event_type anycompatible, payload jso
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;
+REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
+GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
