@@ -153,7 +153,8 @@ def update_tenant(
 ) -> Tenant:
     """Change the given limits, contacts or features, also of a new tenant. None clears one."""
     limits = read_settings(limits)
-    _lock(conn, check_tenant(tenant))
+    if limits:  # an empty change makes no tenant
+        _lock(conn, check_tenant(tenant))
     _set_limits(conn, _lock_unremoved(conn, tenant), limits)
     return _logged(conn, "update", tenant, actor, limits)
 

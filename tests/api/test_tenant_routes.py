@@ -45,7 +45,7 @@ def test_a_tenant_sees_how_it_is_doing_until_it_is_removed(api, records):
     )
 
 
-@pytest.mark.parametrize("tenant", ["", " ", "a\n", "x" * 129, 7, ["a"]])
+@pytest.mark.parametrize("tenant", ["", " ", "a\n", "x" * 129, 7.5, ["a"]])
 def test_an_invalid_id_is_refused(api, tenant):
     for path, body in (("/subscriptions", NEW), ("/tenants", {})):
         answer = api.call("POST", path, json={**body, "tenant": tenant}, status=422)
