@@ -69,19 +69,18 @@ class Connection:
         """Send a request, retrying reads, publishes, creating calls and what had no effect.
 
         A creating call has ``?idempotent=true``. A server that would ignore its idempotency key
-        does not know that parameter and refuses the call, so it never takes effect twice, even
-        where one address leads to servers of both kinds.
+        does not know that parameter and refuses the call, so it never takes effect twice.
         """
         is_safe = is_creating or method == "GET" or path.startswith(f"{PREFIX}/events")
         sent = {**options, "params": {_IDEMPOTENT: "true"}} if is_creating else options
-        attempt, is_in_doubt = 1, False
+        attempt = 1
         while True:
             is_last = attempt == self._policy.max_attempts
             retry_after = None
             try:
                 response = self._request(method, path, sent)
             except requests.RequestException as error:
-                is_in_doubt |= not _failed_to_connect(error)
+                is_in_doubt = not _failed_to_connect(error)
                 if is_last or (is_in_doubt and not is_safe):
                     raise NoAnswerError(f"{method} {path}: {error}") from error
             else:
@@ -89,16 +88,8 @@ class Connection:
                     _warn_if_incomplete(method, path, response)
                     return response
                 refusal = error_of(response)
-                if is_creating and _is_from_older_server(refusal):
-                    if not is_in_doubt:
-                        return self.send(method, path, **options)
-                    if is_last:
-                        message = "an answer was lost, and this server cannot repeat it"
-                        raise NoAnswerError(f"{method} {path}: {message}") from refusal
-                elif is_last or refusal.status not in (_RETRYABLE if is_safe else _NOT_PROCESSED):
+                if is_last or refusal.status not in (_RETRYABLE if is_safe else _NOT_PROCESSED):
                     raise refusal
-                else:
-                    is_in_doubt |= refusal.status not in _NOT_PROCESSED
                 retry_after = parse_retry_after(
                     response.headers.get("Retry-After"), datetime.now(UTC)
                 )
@@ -175,10 +166,6 @@ def _warn_if_incomplete(method: str, path: str, response: Response) -> None:
 def _is_header(name: str, ours: str) -> bool:
     """Compare without the prefix, since a bound token gets the installation's."""
     return name.lower().endswith(ours.lower().removeprefix("fencepost-"))
-
-
-def _is_from_older_server(refusal: ApiError) -> bool:
-    return (refusal.status, refusal.field) == (HTTPStatus.UNPROCESSABLE_ENTITY, _IDEMPOTENT)
 
 
 def _posting(fields: dict[str, object]) -> dict[str, Any]:
