@@ -158,7 +158,10 @@ def _exemption(delivery: Delivery, context: DeliveryContext) -> Iterator[str]:
     """Name the setting that the trail of a tenant's endpoint leaves out."""
     is_blocked = delivery.last_error in REFUSED_URL
     if is_blocked and context.subscription.tenant not in {None, "*"}:
-        yield "Tenants' endpoints reach only public addresses and FENCEPOST_TENANT_ALLOW_NETWORKS."
+        yield (
+            "Tenants' endpoints reach only public addresses. To allow another, restart the workers"
+            " with FENCEPOST_TENANT_ALLOW_NETWORKS=ADDRESS/32."
+        )
 
 
 def _delivered(delivery: Delivery, timeline: Timeline, context: DeliveryContext) -> tuple[str, str]:

@@ -20,7 +20,7 @@ from fencepost.encryption.kms import KeyStore
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.settings import database_files
 from fencepost.settings import values as read
-from fencepost.settings.secrets import has_database, read_or_create
+from fencepost.settings.secrets import has_database, not_set, read_or_create
 from fencepost.settings.table import PREFIX, gather, setting, settings_of
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import PRESETS, USUAL, USUAL_PREFIX, Conventions
@@ -358,7 +358,7 @@ class Settings:
         values["is_embedded"] = PREFIX + "DATABASE_URL" not in texts
         if not values["is_embedded"]:
             unset = (name for name in sorted(require) if PREFIX + name.upper() not in texts)
-            errors += [_not_set(name) for name in unset]
+            errors += [not_set(name, values["home"], is_embedded=False) for name in unset]
         errors += _conflicts(values) + ([] if errors else _unfit_conventions(values))
         for name in ("database_url", "replica_url") if uses_replica else ("database_url",):
             for fault in database_files.faults(values[name]) if values[name] else ():
@@ -425,13 +425,8 @@ class Settings:
         text: str | None = getattr(self, name)
         if text is not None:
             return text
-        if not self.is_embedded:
-            raise SettingsError(_not_set(name))
-        if not has_database(self.home):
-            raise SettingsError(
-                f"{_not_set(name)}; or start the embedded database, which generates its own "
-                f"(there is none in {self.home})"
-            )
+        if not self.is_embedded or not has_database(self.home):
+            raise SettingsError(not_set(name, self.home, is_embedded=self.is_embedded))
         return read_or_create(self.home / name, make)
 
 
@@ -445,16 +440,6 @@ def as_markdown() -> str:
         unit = f" ({entry.unit})" if entry.unit else ""
         lines.append(f"| `{entry.name}` | {entry.shown}{unit} | {entry.help} |")
     return "\n".join(lines)
-
-
-def _not_set(name: str) -> str:
-    if name == "secret_key":
-        return f"{PREFIX}SECRET_KEY: is not set; make one with: openssl rand -hex 32"
-    example = 'echo "key1:$(openssl rand -base64 32)"'
-    return (
-        f"{PREFIX}{name.upper()}: is not set; copy it from the workers, or make the first with:"
-        f" {example}"
-    )
 
 
 def _missing_logo(logo: str | None) -> list[str]:
