@@ -50,13 +50,16 @@ OF_THE_SERVER := tests/fleet/test_holds.py tests/fleet/test_membership.py tests/
 REPEATED := -m 'versions or not slow'
 
 # The stages of CI and of a release. Targets in the same quotes run two at a time.
-CI_STAGES := 'lint pins workflows fuzz' test test-slow test-wire 'test-deploy test-languages test-browsers test-encrypted'
+# Those that mostly wait for downloads or leases run beside the slow tests; those that measure time run alone.
+BESIDE_SLOW := pins test-deploy test-languages test-encrypted test-slow.requests
+CI_STAGES := 'lint workflows fuzz' test 'test-slow.main $(BESIDE_SLOW)' test-slow.browser test-slow.alone test-wire \
+    'test-browsers test-slow.hosts'
 RELEASE_STAGES := dist test-installs test-bare test-pg15 test-lowest test-newest fuzz-long chaos mutants
 
 # What targets need of the machine. Each names needs.X first, so that it is checked before any long step.
 NEEDS.test := chromium loopback
 NEEDS.browser := chromium curl
-NEEDS.slow := chromium curl git iproute2 pgbouncer php-cli postgresql-client ruby systemd tinyproxy-bin
+NEEDS.slow := chromium curl git iproute2 micromamba pgbouncer php-cli postgresql-client ruby systemd tinyproxy-bin
 NEEDS.wire := apache2-bin curl haproxy nginx-light nodejs
 NEEDS.browsers := firefox-esr webkit2gtk-driver xvfb
 NEEDS.pg15 := $(if $(wildcard $(PG15_BIN)/postgres),,postgresql-15)
@@ -66,7 +69,7 @@ NEEDS.deploy := iproute2 micromamba mmdebstrap
 NEEDS.installs := curl git
 NEEDS.bare := git mmdebstrap
 NEEDS.systemd := e2fsprogs mmdebstrap qemu-system-x86
-NEEDS.all := $(sort chromium-headless-shell mmdebstrap $(NEEDS.slow) $(NEEDS.wire) $(NEEDS.browsers) $(NEEDS.pg15) $(NEEDS.languages))
+NEEDS.all := $(sort chromium-headless-shell mmdebstrap $(filter-out micromamba,$(NEEDS.slow)) $(NEEDS.wire) $(NEEDS.browsers) $(NEEDS.pg15) $(NEEDS.languages))
 
 .DEFAULT_GOAL := help
 .PHONY: $(shell sed -n 's/^\([a-z][a-z0-9.-]*\):.*/\1/p' Makefile)
@@ -111,7 +114,7 @@ install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) ## 
 	@sh scripts/languages.sh $(VENV)
 	@sh scripts/browsers.sh $(VENV)
 
-test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root
+test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root and micromamba
 # Slow tests mostly wait, so more run at once than there are cores.
 test-slow.main: needs.slow setup $(NODE_PACKAGES)
 	$(PYTEST) -n 4 $(BY_FILE) -m 'not $(QUICK) and not release' $(NOT_APART)

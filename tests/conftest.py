@@ -282,7 +282,7 @@ def shared_database(server: Embedded, template: str) -> str:
     return "fencepost_shared"
 
 
-@pytest.fixture
+@pytest.fixture(scope="session")
 def fresh_database(server: Embedded, template: str) -> Callable[..., AbstractContextManager[str]]:
     """Databases such as ``db_url``, for tests that need one after the other.
 

@@ -1,7 +1,6 @@
 """CI goes on after a failure, and lists them all at its end."""
 
 import os
-import re
 import subprocess
 import sys
 
@@ -79,8 +78,12 @@ def test_a_failed_command_does_not_hide_the_rest_of_its_target(target):
     assert run(*failing, "--keep-going", cwd=ROOT).stdout == planned
 
 
-def test_github_runs_the_stages_of_ci():
-    stages = re.search(r"^CI_STAGES := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]
+def test_github_and_ci_run_the_same_commands():
+    def commands(*targets):
+        return set(run("make", "--dry-run", *targets, cwd=ROOT).stdout.splitlines())
+
+    (of_ci,) = commands("test-all")
+    stages = of_ci.partition("stages.sh")[2].replace("'", "").split()
     jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
-    targets = " ".join(jobs["debian"]["strategy"]["matrix"]["targets"])
-    assert set(targets.split()) == set(stages.replace("'", "").split())
+    targets = " ".join(jobs["debian"]["strategy"]["matrix"]["targets"]).split()
+    assert commands(*targets) == commands(*stages) > commands("lint", "test", "test-slow")

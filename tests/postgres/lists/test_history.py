@@ -28,15 +28,35 @@ pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 Sums = Mapping[tuple[Any, ...], tuple[Any, ...]]
 
 
+@pytest.fixture(scope="module")
+def filled(fresh_database):
+    """The URL of the database that each test copies. The first test fills it."""
+    with fresh_database() as url:
+        yield url
+
+
 @pytest.fixture
-def history(db_url: str, settings: MakeSettings) -> Iterator[Connection[Any]]:
-    """Three weeks of a small installation; a connection that owns it."""
+def db_url(filled, fresh_database, settings):
+    with connect(filled, role="owner", schema="public", name="test") as conn:
+        if not conn.execute("SELECT 1 FROM webhook_deliveries LIMIT 1").fetchone():
+            _fill(conn, settings(filled))
+        name = conn.info.dbname
+    with fresh_database(name) as url:
+        yield url
+
+
+def _fill(conn, settings) -> None:
     plan = Plan(
         deliveries=4000, subscriptions=40, days=20, most_attempts=30, until=time.time_ns() // 1000
     )
+    made = make_history([conn], plan, settings, show=lambda _: None)
+    assert made == pytest.approx(4000, rel=0.1)
+
+
+@pytest.fixture
+def history(db_url: str) -> Iterator[Connection[Any]]:
+    """Three weeks of a small installation; a connection that owns it."""
     with connect(db_url, role="owner", schema="public", name="test") as conn:
-        made = make_history([conn], plan, settings(db_url), show=lambda _: None)
-        assert made == pytest.approx(4000, rel=0.1)
         yield conn
 
 

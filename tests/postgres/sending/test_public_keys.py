@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
 import subprocess
 import sys
 from datetime import timedelta
@@ -54,9 +53,17 @@ def authweave():
     home = Path(sys.prefix) / "authweave"
     python, done = home / "bin/python", home / "installed"
     if not done.exists():
-        if not (mamba := shutil.which("micromamba")):
-            pytest.skip("authweave-webhooks needs a newer Python, which micromamba installs")
-        create = [mamba, "create", "-yq", "-p", home, "-c", "conda-forge", "python=3.13", "pip"]
+        create = [
+            "micromamba",
+            "create",
+            "-yq",
+            "-p",
+            home,
+            "-c",
+            "conda-forge",
+            "python=3.13",
+            "pip",
+        ]
         subprocess.run(create, check=True)
         subprocess.run([python, "-m", "pip", "install", "authweave-webhooks==8.0.2"], check=True)
         done.touch()
