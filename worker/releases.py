@@ -40,6 +40,8 @@ class ReleaseNotes:
         for item, owner in zip(done, owners, strict=True):
             if not (item.is_ours or item.cause is Cause.RELEASE) or item.was_aborted or not owner:
                 continue
+            if item.reason == "locked" and not item.delay:
+                continue  # the lock is gone, and was usually another worker's claim
             reason = item.reason or ErrorClass.LOCAL_ERROR
             if (owner, reason) not in self._noted and reason_of(reason).source is not Source.PAUSE:
                 self._noted.add((owner, reason))

@@ -110,6 +110,8 @@ def test_a_transformed_delivery_is_sent_within_seconds_of_a_lock(scene, lock):
     scene.work(after=2)
     scene.check_delivered_once()
     assert set(scene.releases()) == {"locked"}
+    noted_for_health = scene.records.value("SELECT EXISTS (SELECT FROM webhook_releases)")
+    assert noted_for_health == (lock != LOCK_DELIVERY)
 
 
 @pytest.mark.parametrize("state", ["ATTEMPTED", "DELIVERED"])
