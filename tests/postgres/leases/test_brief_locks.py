@@ -32,6 +32,9 @@ class Scene:
             on_request=self.requests.append,
         )  # fmt: skip
 
+    def close(self):
+        self._worker.close()
+
     def step(self, *names):
         return [self._worker.steps[name]() for name in names]
 
@@ -77,7 +80,8 @@ def scene(records, db_url, superuser_url, settings, endpoint_keyring, monkeypatc
     with closing(StepConnection(db_url, name="w")) as link, psycopg.connect(superuser_url) as other:
         with link.use() as conn:
             conn.execute("SET lock_timeout = '20ms'")
-        yield Scene(records, other, settings(db_url), link)
+        with closing(Scene(records, other, settings(db_url), link)) as made:
+            yield made
 
 
 def test_a_body_is_stored_under_the_same_lease_after_another_workers_claim(scene):

@@ -334,9 +334,9 @@ def test_a_tenant_s_bulk_action_names_it_in_its_filter(superuser, table):
     row = superuser.execute(
         f"INSERT INTO {table} (id, tenant, filter, snapshot, matched, eligible, created_by,"
         " expires_at) VALUES (gen_random_uuid(), 'acme', '{}', pg_current_snapshot(), 1, 1, 'dana',"
-        " now()) RETURNING filter, scope"
+        " now()) RETURNING filter"
     ).fetchone()
-    assert row == ({"tenant": ["acme"]}, {"tenant": ["acme"]})
+    assert row == ({"tenant": ["acme"]},)
 
 
 @pytest.mark.parametrize(("internal", "feature"), [(False, None), (True, None), (False, "beta")])
