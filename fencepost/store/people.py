@@ -404,7 +404,9 @@ def make_portal_link(
         raise InvalidInputError("user", "user_name needs user, your id for that person")
     if return_url is not None and not is_on(return_url, origins):
         raise InvalidInputError(
-            "return_url", "return_url must be a URL on an origin in FENCEPOST_PORTAL_ORIGINS"
+            "return_url",
+            "return_url must be a URL on an origin in FENCEPOST_PORTAL_ORIGINS; add its origin"
+            " there, as in https://app.example.com, and restart the dashboard",
         )
     params = {
         **names,
