@@ -256,6 +256,11 @@ class TrailRow:
     error_message: str | None
     detail: Mapping[str, object] | None
 
+    @property
+    def is_closed_early(self) -> bool:
+        """Whether the receiver answered and hung up before it had the whole request."""
+        return (self.detail or {}).get("reason") == CLOSED_EARLY
+
 
 @dataclass(frozen=True, slots=True)
 class FencedWrite:

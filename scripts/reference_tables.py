@@ -31,7 +31,7 @@ from fencepost.stats import alerts
 from fencepost.stats.alerts import AlertKind
 from fencepost.store import deliveries
 from fencepost.subscriptions import credentials, headers, options, signing, spec, urls
-from fencepost.worker.transport import call
+from fencepost.worker.transport import call, head
 
 # Commands
 
@@ -227,6 +227,8 @@ def limits() -> str:
         },
         "Response": {
             "Body that is read, besides twice the size of the request": _size(call.MAX_BODY_READ),
+            "Headers": str(head.MAX_HEADERS),
+            "One header": _size(head.MAX_LINE_BYTES),
             "Body that is kept": _size(models.MAX_BODY_KEPT),
             "`Retry-After` that is obeyed": _time(retry.MAX_RETRY_AFTER),
         },

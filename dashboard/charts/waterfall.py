@@ -324,6 +324,8 @@ def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]
     failed_as = str(detail.get("class") or "failed").removesuffix("_failed").replace("_", " ")
     code = ending.http_status_code
     match ending.state:
+        case State.DELIVERED if ending.is_closed_early:
+            said = f"delivered {code}, not read to its end"
         case State.DELIVERED:
             said = f"delivered {code or ''}".strip()
         case Fact.FAILED:

@@ -16,7 +16,6 @@ from fencepost.deliveries.reasons import REFUSED_URL
 from fencepost.deliveries.states import WAITING, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 from fencepost.models import (
-    CLOSED_EARLY,
     Delivery,
     ErrorClass,
     FencedWrite,
@@ -173,6 +172,8 @@ def _delivered(delivery: Delivery, timeline: Timeline, context: DeliveryContext)
         after = (timeline.rows[-1].created_at - timeline.origin) / timedelta(milliseconds=1)
         took = f", {format_duration(after)} after it was received"
     state = f"{context.subscription.name} {answer} on attempt {delivery.attempt_count}{took}."
+    if timeline.rows and timeline.rows[-1].is_closed_early:
+        state += " It hung up without reading the whole request."
     return state, "Nothing more, unless it is replayed."
 
 
@@ -623,11 +624,11 @@ def _retried(detail: Mapping[str, object], before: TrailRow | None) -> str:
     return f"Rescheduled for +{format_duration(delay_ms)}{f' ({why})' if why else ''}"
 
 
-def _delivered_row(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _delivered_row(row: TrailRow, _: Mapping[str, object]) -> str:
     text = f"HTTP {_status(row.http_status_code)}{_latency(row)}"
     if not row.error_message:
         return text
-    if detail.get("reason") == CLOSED_EARLY:
+    if row.is_closed_early:
         return f"{text}; {row.error_message}"
     return f"{text}; its body: {row.error_message}"
 

@@ -15,7 +15,7 @@ from fencepost.deliveries.explanation import (
 )
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Timeline
-from fencepost.models import CLOSED_EARLY, Delivery, ErrorClass, TrailRow
+from fencepost.models import Delivery, ErrorClass, TrailRow
 from fencepost.text import format_moment, one_line
 
 _OURS: Final = ("There was a problem on our side", "You do not need to change anything.")
@@ -108,7 +108,13 @@ NO_TLS: Final = "the server does not speak TLS on this port"
 OLD_TLS: Final = "the server offers neither TLS 1.2 nor 1.3"
 NO_CIPHER: Final = "none of our ciphers"
 UNREAD: Final = "but had not read the whole request"
+MAYBE_OUR_CERTIFICATE: Final = "the server may have rejected the client certificate"
 _MESSAGE_HINTS: Final = {
+    MAYBE_OUR_CERTIFICATE: (
+        "Check that it accepts the endpoint's client certificate, and look for a crash in its log."
+    ),
+    "its head is too long": "Answer with shorter headers.",
+    "it has more than": "Answer with fewer headers.",
     UNREAD: "Read the request's body to its end, also if you answer first.",
     OLD_TLS: "Turn on TLS 1.2 or 1.3.",
     NO_CIPHER: "Check that it serves this name, with TLS 1.3 or with ECDHE ciphers in TLS 1.2.",
@@ -168,7 +174,12 @@ def hint(
     """Suggest a fix for a failure, given its message and a redirect's target. May be empty."""
     if error == ErrorClass.REDIRECT and location:
         return f"It redirects to {location}, and we follow no redirects. Use the final URL."
-    is_telling = error in {ErrorClass.TLS, ErrorClass.TIMEOUT}
+    is_telling = error in {
+        ErrorClass.TLS,
+        ErrorClass.TIMEOUT,
+        ErrorClass.RESET,
+        ErrorClass.BAD_RESPONSE,
+    }
     message = (said or "").replace("self-", "self ") if is_telling else ""
     if known := next((text for part, text in _MESSAGE_HINTS.items() if part in message), None):
         return known
@@ -193,7 +204,7 @@ def _describe_outcome(row: TrailRow) -> str:
     status, error = result_of(row)
     if error == ErrorClass.TIMEOUT and UNREAD in (row.error_message or ""):
         return "Your server answered, but did not read the whole request in time"
-    if (row.detail or {}).get("reason") == CLOSED_EARLY:
+    if row.is_closed_early:
         return f"{outcome(status, error)}, and hung up without reading the whole request"
     is_chosen = not error and (status or 0) >= HTTPStatus.MULTIPLE_CHOICES
     return outcome(status, error) + ", which counts as a success for this endpoint" * is_chosen
@@ -252,6 +263,8 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
         if result_of(last)[1] == ErrorClass.TOKEN_UNAVAILABLE:
             state = f"Nothing was sent. {state}"
     hints = [advice] if advice else []
+    if last and last.is_closed_early:
+        hints.append("Your server hung up before it had all of the payload. Read the body first.")
     if unanswered(timeline):
         hints.append("It may have arrived more than once. Ignore a webhook-id that you have seen.")
     return Explanation(f"{state}.", *_next(delivery, context), tuple(hints))

@@ -20,6 +20,8 @@ from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.options import LONGEST_PEM
 from fencepost.subscriptions.urls import check_new_url
 from fencepost.text import check_line, mask_url
+from fencepost.trust import empty_context
+from fencepost.trust.pem import BLOCK, load_client_certificate
 
 MASK: Final = "••••"
 """Shown instead of a secret value. It is not a valid value, so it cannot be saved by mistake."""
@@ -189,12 +191,26 @@ def read_certificate(value: object) -> ClientCertificate | None:
         b"".join(one.public_bytes(encoding) for one in chain).decode(),
         key.private_bytes(encoding, *plain).decode(),
     )
-    now, valid_from = datetime.now(UTC), chain[0].not_valid_before_utc
+    if chain[0].public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSASSA_PSS:
+        # cryptography writes such a key as plain RSA, which OpenSSL does not match to it.
+        blocks = [block for block in BLOCK.findall(key_pem.decode()) if "PRIVATE KEY" in block]
+        read = replace(read, key="\n".join(blocks))
+    _check_usable(read, chain[0].not_valid_before_utc)
+    return read
+
+
+def _check_usable(read: ClientCertificate, valid_from: datetime) -> None:
+    now = datetime.now(UTC)
     if read.expires_at <= now:
         raise _bad_certificate(f"it expired on {read.expires_at:%Y-%m-%d}; use a renewed one")
     if valid_from > now:
         raise _bad_certificate(f"it is not valid before {valid_from:%Y-%m-%d %H:%M} UTC")
-    return read
+    try:
+        load_client_certificate(empty_context(has_underscore=False), read.certificate, read.key)
+    except ssl.SSLError as error:
+        reason = (error.reason or "unreadable").lower().replace("_", " ")
+        advice = "use RSA of 2048 bits or P-256, signed with SHA-256"
+        raise _bad_certificate(f"TLS cannot use it ({reason}); {advice}") from None
 
 
 def _fields(name: str, value: object, known: tuple[str, ...]) -> dict[str, Any]:

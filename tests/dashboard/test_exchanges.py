@@ -13,7 +13,11 @@ from flask import Flask
 from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
+from fencepost.deliveries.states import Cause, State
 from fencepost.events import child_traceparent
+from fencepost.models import CLOSED_EARLY
+from fencepost.store.settlements import Settlement, settle_many
+from support.dashboard import portal_client
 from support.records import Records
 from support.samples import TRACE, VALID
 
@@ -107,3 +111,18 @@ def test_a_payload_that_cannot_be_opened_is_a_conflict_on_record(
     assert (
         records.value("SELECT outcome FROM webhook_operator_actions ORDER BY id DESC") == "refused"
     )
+
+
+def test_a_receiver_that_hung_up_early_is_named_to_operator_and_customer(app, records, viewer):
+    (delivery,) = records.deliveries(records.subscription(tenant="acme").id)
+    lease = records.claim(delivery, "worker-a")
+    records.attempt(lease)
+    detail = {"reason": CLOSED_EARLY}
+    success = Settlement(lease, State.ATTEMPTED, Cause.SUCCEED, status=200, detail=detail)
+    settle_many(records.conn, [success], worker_id="worker-a")
+    page = viewer.get(f"/deliveries/{delivery}").text
+    assert "It hung up without reading the whole request." in page
+    assert "delivered 200, not read to its end" in page
+    page = portal_client(app, records, "acme").get(f"/portal/deliveries/{delivery}").text
+    assert "Your server answered 200, and hung up" in page
+    assert "Read the body first." in page

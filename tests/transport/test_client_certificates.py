@@ -12,7 +12,9 @@ import pytest
 import trustme
 
 from fencepost.deliveries import plain
+from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass, Lease, Outgoing
+from fencepost.subscriptions.credentials import read_certificate
 from fencepost.worker.transport import base, tls
 from support.sending import demanding, pem
 from support.transports import Sent, server_context
@@ -171,3 +173,37 @@ def test_a_client_certificate_changes_nothing_about_whom_we_trust(
     assert [post(client, each.url, certificate).status for each in servers] == [200, 200, 200, None]
     parsed = tls.tls_context(None, tls.Profile(certificate), legacy_ciphers=False).get_ca_certs()
     assert len(parsed) == 2  # the directory's is read only when it is needed
+
+
+def test_a_silent_hang_up_may_be_about_the_certificate(
+    make_client, serve, authority, trusted, valid
+):
+    client = make_client(trust=trusted)
+    url = serve(lambda peer: peer.close(), tls=valid).url
+    reply = post(client, url, pem(authority.issue_cert("a.test")))
+    assert "client certificate" in plain.hint(None, reply.error, reply.detail["summary"])
+    assert "certificate" not in post(client, url).message
+
+
+def issued_by_openssl(authority, folder, *options):
+    authority.cert_pem.write_to_path(folder / "ca.pem")
+    authority.private_key_pem.write_to_path(folder / "ca.pem", append=True)
+    make = "openssl req -CA ca.pem -nodes -keyout - -subj /CN=a -addext subjectAltName=DNS:a.test"
+    return {
+        "certificate": subprocess.check_output([*make.split(), *options], cwd=folder, text=True)
+    }
+
+
+@pytest.mark.programs
+def test_a_certificate_that_can_be_saved_can_be_shown(
+    make_client, serve, authority, trusted, tmp_path
+):
+    saved = read_certificate(issued_by_openssl(authority, tmp_path, "-newkey", "rsa-pss"))
+    url = serve(naming(), tls=demanding(authority)).url
+    assert post(make_client(trust=trusted), url, (saved.certificate, saved.key)).body == b"a.test"
+    with pytest.raises(InvalidInputError, match="TLS cannot use it"):
+        read_certificate(
+            issued_by_openssl(
+                authority, tmp_path, "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-192"
+            )
+        )

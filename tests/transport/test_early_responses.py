@@ -119,3 +119,13 @@ def test_a_refusal_counts_although_the_connection_broke(client, receiver):
 
     url = receiver(play).url
     assert {client.post(url, body=LARGE).status for _ in range(10)} == {413}
+
+
+def test_no_request_queues_behind_one_that_was_refused_unread(client, receiver):
+    def play(peer):
+        peer.read_head()
+        peer.send(b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n" if peer.number == 1 else OK)
+        peer.pause()
+
+    url = receiver(play).url
+    assert [client.post(url, body=body).status for body in (QUEUED, b"{}")] == [403, 200]

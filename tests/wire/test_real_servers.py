@@ -8,6 +8,7 @@ from math import inf
 
 import pytest
 
+from fencepost.deliveries import plain
 from fencepost.models import CLOSED_EARLY, ErrorClass
 from support.senders import AT_THE_LIMIT, NAMES, SMALL
 from support.slow_link import SlowLink
@@ -30,6 +31,10 @@ DIFFERENCES = {
     "needs forward secrecy": (
         {"native", "requests"},
         "Like Go, we offer RSA key exchange only on request: a stolen key opens old traffic.",
+    ),
+    "takes 100 headers at most": (
+        {"native", "requests"},
+        "Responses are parsed on the sending thread and stored. http.client has the same limit.",
     ),
     "keeps no connection": ({"curl"}, "Each of its requests is a process of its own."),
 }
@@ -170,3 +175,13 @@ def test_a_wildcard_covers_one_label_even_with_an_underscore(web_server, sender,
     with web_server("nginx", "TLSv1.3") as server, sender(name) as client:
         statuses = [client.post(server, host=host).reply.status for host in hosts]
     assert statuses == [200, None, None, None]
+
+
+@SENDERS
+def test_a_response_with_150_headers(web_server, sender, name):
+    with web_server("nginx", "", extra="add_header A b;" * 150) as server, sender(name) as client:
+        reply = client.post(server).reply
+    if differs(name, "takes 100 headers at most"):
+        assert plain.hint(None, reply.error, reply.message) == "Answer with fewer headers."
+    else:
+        assert reply.status == 200

@@ -434,7 +434,8 @@ class Transport(ABC):
     def _release(self, call: Call, reply: Reply) -> float | None:
         """Free what a call holds. If its connection is kept, return the exchange's seconds."""
         if connection := call.connection:
-            if connection.is_reusable and not reply.message and call.keeps_connection():
+            is_clean = connection.is_reusable and not reply.message and call.keeps_connection()
+            if is_clean and call.check_upload() is Upload.ACKNOWLEDGED:
                 self._keep(connection, call.head.idle_seconds)
                 return cast("float", call.detail["first_byte_ms"]) / 1000
             self._discard(connection)

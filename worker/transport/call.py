@@ -15,9 +15,9 @@ from time import monotonic
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
-from fencepost.deliveries.plain import UNREAD
+from fencepost.deliveries.plain import MAYBE_OUR_CERTIFICATE, UNREAD
 from fencepost.deliveries.retry import SUCCESSES, clean_text
-from fencepost.models import CLOSED_EARLY, MAX_BODY_KEPT, Outgoing, Reply
+from fencepost.models import CLOSED_EARLY, MAX_BODY_KEPT, ErrorClass, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import Endpoint, check_url
 from fencepost.worker.transport import errors
@@ -193,7 +193,16 @@ class Call:
         failure = self._explain(error or TransportError("the connection was lost"))
         message = clean_text(str(failure)) + remark
         detail = self.detail | failure.detail
+        if self._may_be_rejection(failure):
+            message += f"; {MAYBE_OUR_CERTIFICATE}"
+            detail["summary"] = MAYBE_OUR_CERTIFICATE
         return Reply(None, failure.error_class, message, latency_ms=latency, detail=detail)
+
+    def _may_be_rejection(self, failure: TransportError) -> bool:
+        """Node rejects a client certificate by hanging up after the handshake, without an alert."""
+        is_hang_up = failure.error_class is ErrorClass.RESET and not failure.detail
+        follows_handshake = "tls_ms" in self.detail and self.head is _NO_HEAD
+        return is_hang_up and follows_handshake and bool(self.outgoing.certificate)
 
     def _explain(self, error: BaseException) -> TransportError:
         return errors.explain(

@@ -83,8 +83,6 @@ class _Client:
         if self._unsent and call.is_accepted:  # a receiver may answer first and read afterwards
             call.phase = Phase.SEND
             return
-        if call.upload is Upload.PARTIAL:
-            self._connection.is_reusable = False
         self._transport.end_exchange(call)
 
     def _head(self, call: Call) -> bytes:

@@ -67,8 +67,7 @@ class RequestsTransport(base.Transport):
             adapter.close()
             return
         # Stray bytes that TLS has already decrypted do not show on the socket.
-        has_excess = isinstance(adapter.socket, ssl.SSLSocket) and adapter.socket.pending()
-        if has_excess or call.upload is Upload.PARTIAL:
+        if isinstance(adapter.socket, ssl.SSLSocket) and adapter.socket.pending():
             call.connection.is_reusable = False
         if call.status is None:
             self.finish(call, error)

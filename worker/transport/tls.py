@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import re
 import ssl
 import time
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple, cast
@@ -16,12 +15,12 @@ from typing import Final, NamedTuple, cast
 import certifi
 
 from fencepost import trust
+from fencepost.trust.pem import BLOCK, load_client_certificate, piped
 from fencepost.worker.transport import errors
 
 MAX_CONTEXTS: Final = 256
 _MAX_SESSIONS: Final = 1000
 _SESSION_SECONDS: Final = 3600  # or until the certificate expires: a resumption does not check it
-_PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----[^-]+-----END [A-Z0-9 ]+-----")
 
 
 class Profile(NamedTuple):
@@ -119,8 +118,7 @@ def tls_context(ca_file: Path | None, profile: Profile, *, legacy_ciphers: bool)
     else:
         trust.load_default_authorities(context)
     if profile.certificate:
-        with _piped(profile.certificate[0]) as chain, _piped(profile.certificate[1]) as key:
-            context.load_cert_chain(chain, key, password="")  # never prompt
+        load_client_certificate(context, *profile.certificate)
     context.post_handshake_auth = True  # how TLS 1.3 servers ask for a certificate for one path
     context.set_alpn_protocols(["http/1.1"])
     # Without this, OpenSSL 3 stops writing to a server that has shut down only its sending side.
@@ -141,7 +139,7 @@ def _load_default_authorities_lazily(context: ssl.SSLContext) -> None:
     if directories:
         context.load_verify_locations(capath=directories)
     for pem in _missing_from(paths.capath, paths.cafile, certifi.where()):
-        with _piped(pem) as path, suppress(ssl.SSLError):  # a bundle may also hold a key
+        with piped(pem) as path, suppress(ssl.SSLError):  # a bundle may also hold a key
             context.load_verify_locations(path)
 
 
@@ -156,18 +154,6 @@ def _missing_from(directory: str | None, *bundles: str | None) -> list[str]:
 
 def _pem_blocks(path: Path) -> list[str]:
     try:
-        return _PEM_BLOCK.findall(path.read_text("ascii", "ignore"))
+        return BLOCK.findall(path.read_text("ascii", "ignore"))
     except (FileNotFoundError, PermissionError):  # OpenSSL skips these too
         return []
-
-
-@contextmanager
-def _piped(text: str) -> Iterator[str]:
-    """Yield a path from which the text can be read once: ``ssl`` takes keys only from files."""
-    reader, writer = os.pipe()
-    with os.fdopen(reader, "rb"):
-        with os.fdopen(writer, "wb", buffering=0) as pipe:
-            os.set_blocking(writer, False)
-            if pipe.write(text.encode()) != len(text):
-                raise errors.LocalFaultError("the client certificate does not fit into a pipe")
-        yield f"/dev/fd/{reader}"

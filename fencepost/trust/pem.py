@@ -1,0 +1,31 @@
+"""Loads PEM text into TLS contexts without writing it to disk."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+BLOCK: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----[^-]+-----END [A-Z0-9 ]+-----")
+
+
+def load_client_certificate(context: ssl.SSLContext, chain: str, key: str) -> None:
+    """Make a context show this certificate to servers that ask for one."""
+    with piped(chain) as chain_path, piped(key) as key_path:
+        context.load_cert_chain(chain_path, key_path, password="")  # never prompt
+
+
+@contextmanager
+def piped(text: str) -> Iterator[str]:
+    """Yield a path from which the text can be read once: ``ssl`` takes keys only from files."""
+    reader, writer = os.pipe()
+    with os.fdopen(reader, "rb"):
+        with os.fdopen(writer, "wb", buffering=0) as pipe:
+            os.set_blocking(writer, False)
+            if pipe.write(text.encode()) != len(text):
+                raise OSError(errno.ENOBUFS, "the certificate does not fit into a pipe")
+        yield f"/dev/fd/{reader}"
