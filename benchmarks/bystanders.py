@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from disturbances import Installation, subscribe
-from wire import Client, read_message, request
 
 from fencepost.bench.responder import NO_CONTENT
+from wire import Client, read_message, request
 
 EXPRESSIONS = {
     "plain": {},

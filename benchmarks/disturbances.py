@@ -16,7 +16,6 @@ from uuid import UUID
 
 from portal import Portal
 from psycopg import Connection
-from wire import Client, request
 
 from fencepost.bench.database import Database, Processes
 from fencepost.bench.figures import WELL
@@ -25,6 +24,7 @@ from fencepost.publish import Producer, publish
 from fencepost.store.people import create_token, make_portal_link
 from fencepost.store.subscriptions import add_subscription, pause_subscription
 from fencepost.subscriptions.spec import read_spec
+from wire import Client, request
 
 ORDER = {"lines": [{"sku": f"A{n}", "quantity": n, "text": "x" * 40} for n in range(150)]}
 MAPPED = 'payload.lines.map(line, {"sku": line.sku, "n": line.quantity})'
