@@ -56,10 +56,12 @@ CI_STAGES := 'lint workflows fuzz' test 'test-slow.main $(BESIDE_SLOW)' test-slo
     'test-browsers test-slow.hosts'
 RELEASE_STAGES := dist test-installs test-bare test-pg15 test-lowest test-newest fuzz-long chaos mutants
 
+# The Node that comes with Playwright needs libatomic on Linux.
+PLAYWRIGHT := chromium libatomic1
 # What targets need of the machine. Each names needs.X first, so that it is checked before any long step.
-NEEDS.test := chromium loopback
-NEEDS.browser := chromium curl
-NEEDS.slow := chromium curl git iproute2 micromamba pgbouncer php-cli postgresql-client ruby systemd tinyproxy-bin
+NEEDS.test := $(PLAYWRIGHT) loopback
+NEEDS.browser := $(PLAYWRIGHT) curl
+NEEDS.slow := $(PLAYWRIGHT) curl default-jdk-headless git iproute2 micromamba pgbouncer php-cli postgresql-client ruby systemd tinyproxy-bin
 NEEDS.wire := apache2-bin curl haproxy nginx-light nodejs
 NEEDS.browsers := firefox-esr webkit2gtk-driver xvfb
 NEEDS.pg15 := $(if $(wildcard $(PG15_BIN)/postgres),,postgresql-15)

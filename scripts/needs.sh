@@ -22,6 +22,7 @@ has_package() {
         default-jdk-headless) has javac ;;
         e2fsprogs) has mkfs.ext4 ;;
         iproute2) has ip ;;
+        libatomic1) [ "$(uname)" != Linux ] || /sbin/ldconfig -p | grep -q 'libatomic\.so\.1' ;;
         maven) has mvn ;;
         nginx-light) has nginx ;;
         nodejs) has node ;;

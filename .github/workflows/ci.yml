@@ -47,6 +47,10 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 22
+      - uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -66,7 +66,8 @@ def debian(untouched, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("target", "packages"), [("demo", "python3.11-venv"), ("test", "python3.11-venv chromium")]
+    ("target", "packages"),
+    [("demo", "python3.11-venv"), ("test", "python3.11-venv chromium libatomic1")],
 )
 def test_what_is_missing_is_named_in_one_line_before_anything_else(untouched, target, packages):
     done = as_newcomer(untouched).run("make", target)
