@@ -125,9 +125,12 @@ def database_of(connection: AnyConnection) -> object:
             return on_django.database_of(connection)
         case "asyncpg":
             return on_asyncpg.database_of(connection)
-        case _:
+        case "psycopg2":
             info = connection.info
             return info.host, info.port, info.dbname
+        case _:
+            libpq = connection.pgconn  # `info` would decode each value, on every publish
+            return libpq.host, libpq.port, libpq.db
 
 
 def _recognise(given: AnyConnection, advice: str = "") -> tuple[str, AnyConnection]:
