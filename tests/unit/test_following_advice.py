@@ -8,6 +8,7 @@ import pytest
 from fencepost.cli.session import require_database
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings
+from fencepost.settings.producing import load_for_producer
 from fencepost.subscriptions.urls import check_url
 
 
@@ -55,11 +56,15 @@ def project(tmp_path):
     return tmp_path / "my shop"
 
 
+def find_keys(environ):
+    load_for_producer(environ).keyring()
+
+
 def find_database(environ):
     require_database(Settings.load(environ))
 
 
-@pytest.mark.parametrize("find", [find_database])
+@pytest.mark.parametrize("find", [find_keys, find_database])
 def test_a_program_in_another_directory_is_led_to_that_of_up(find, project, monkeypatch):
     for directory in (project / "src/shop", project.parent):
         monkeypatch.chdir(directory)
@@ -67,3 +72,10 @@ def test_a_program_in_another_directory_is_led_to_that_of_up(find, project, monk
         assert "openssl" not in message
         assert ("DIRECTORY" in message) == (directory == project.parent)
         find(exported(message.replace("DIRECTORY", shlex.quote(str(project)))))
+
+
+def test_a_producer_that_was_given_the_embedded_url_is_led_to_the_keys(project, monkeypatch):
+    monkeypatch.chdir(project)
+    message = refusal_of(find_keys, {"FENCEPOST_DATABASE_URL": "postgresql:///fencepost"})
+    assert "unset FENCEPOST_DATABASE_URL" in message
+    find_keys({})
