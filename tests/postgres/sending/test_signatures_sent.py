@@ -13,7 +13,6 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import NoMatchError, TooOldError, verify
 from fencepost.store.subscriptions import revoke_secret, rotate_secret
-from fencepost.subscriptions.signing import OLDER_SCHEMES
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, subscribe
 from support.receiver import Answer, Received, Receiver
@@ -33,7 +32,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scheme", OLDER_SCHEMES)
+@pytest.mark.parametrize("scheme", ["standard", "stripe", "prefixed", "ed25519"])
 def test_it_is_accepted_throughout_a_double_rotation(
     db: Connection[Any], db_url: str, settings: Any, endpoint_keyring: Keyring, scheme: Any
 ) -> None:
