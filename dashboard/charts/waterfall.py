@@ -324,10 +324,9 @@ def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]
     failed_as = str(detail.get("class") or "failed").removesuffix("_failed").replace("_", " ")
     code = ending.http_status_code
     match ending.state:
-        case State.DELIVERED if ending.is_closed_early:
-            said = f"delivered {code}, not read to its end"
         case State.DELIVERED:
-            said = f"delivered {code or ''}".strip()
+            remark = ", not read to its end" if ending.is_closed_early else ""
+            said = f"delivered {code or ''}{remark}".strip()
         case Fact.FAILED:
             is_refused = code and detail.get("class") == ErrorClass.BAD_RESPONSE
             said = f"failed: {code or failed_as}{', not a success' if is_refused else ''}"
