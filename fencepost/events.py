@@ -136,11 +136,11 @@ def plain(value: object) -> object:
 
 def _is_lazy_text(value: object) -> bool:
     """Recognise the lazy strings of Django, Babel and the like by the methods that they forward."""
-    return (
-        not issubclass(type(value), str | type)
-        and hasattr(type(value), "__mod__")
-        and hasattr(value, "casefold")
-    )
+    if issubclass(type(value), str | type):
+        return False
+    if isinstance(value, str):  # a proxy that forwards its class, such as SimpleLazyObject
+        return True
+    return hasattr(type(value), "__mod__") and hasattr(value, "casefold")
 
 
 def as_text(id_: object) -> object:

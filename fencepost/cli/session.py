@@ -256,6 +256,7 @@ def require_database(settings: Settings) -> None:
     if settings.is_embedded and not has_database(settings.home):
         raise NotFoundError(
             f"there is no database in {settings.home} yet; {point_to_home(settings.home)};"
+            " if your settings are in a FILE: export FENCEPOST_CONFIG=FILE;"
             " otherwise set FENCEPOST_DATABASE_URL to yours, or start one with: fencepost up"
         )
 

@@ -37,7 +37,8 @@ def not_set(name: str, home: Path | None, *, is_embedded: bool) -> str:
     if home is not None and is_embedded:
         return (
             f"{setting}: is not set, and there is no embedded database in {home};"
-            f" {point_to_home(home)}; with your own database, copy the setting from the workers"
+            f" {point_to_home(home)}; with your own database, export FENCEPOST_CONFIG=FILE"
+            " if its settings are in a file, or copy the setting from the workers"
         )
     if name == "secret_key":
         advice = "make one with: openssl rand -hex 32"

@@ -34,9 +34,9 @@ def reset(url: str, schema: str) -> None:
     with connect_as_login(url) as conn:
         if not fetch_value(conn, _SQL.is_marked, {"schema": schema}):
             raise SettingsError(
-                f"{conn.info.dbname} is not a test database, so nothing was deleted. Call"
-                " testing.install(connection) first, on a database that has no Fencepost yet or"
-                " has a name such as test_shop."
+                f"Nothing was deleted: {conn.info.dbname} is not a test database until"
+                " testing.install(connection) marks it. That marks only one that has no Fencepost"
+                " yet, or the word test in its name."
             )
     try:
         with connect(url, role="owner", schema=schema) as conn, conn.transaction():

@@ -12,7 +12,7 @@ from uuid import UUID
 import psycopg
 import pydantic
 import pytest
-from django.utils.functional import lazystr
+from django.utils.functional import SimpleLazyObject, lazystr
 from pydantic import v1
 
 from fencepost import publish
@@ -59,6 +59,7 @@ def test_an_id_counts_as_its_text(send):
         (ID, str(ID)),
         (Decimal(9), "9"),
         (lazystr("c"), "c"),
+        (SimpleLazyObject(lambda: "proxied"), "proxied"),
         *members,
     ]:
         first, event = send({}, tenant=id_, idempotency_key=id_, refs={lazystr("order"): id_})
