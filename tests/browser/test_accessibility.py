@@ -39,6 +39,16 @@ def test_no_page_has_a_barrier(new_page: Callable[..., Page], places: Tour) -> N
     assert not found, "\n".join(found)
 
 
+@pytest.mark.usefixtures("places")
+def test_a_page_whose_font_comes_too_late_has_no_barrier(page):
+    """On a slow machine, the first page keeps the system's font, which has other widths."""
+    page.allow("ERR_FAILED")
+    page.allow("preload")
+    page.route("**/*.woff2", lambda route: route.abort())
+    page.goto("/overview")
+    assert violations(page) == []
+
+
 def test_the_portal_has_no_barrier(portal_pages):
     found = []
     for name, page, path in portal_pages():

@@ -124,18 +124,28 @@ _ALL_RULES: Final = """axe.getRules()
     .filter((id) => id !== "color-contrast-enhanced")"""
 """Also those that are off by default, except the contrast of level AAA."""
 
+_RUN_AXE: Final = """async (runOnly) => {
+  const found = await axe.run({runOnly, resultTypes: ["violations"]});
+  return found.violations.flatMap((rule) =>
+    rule.nodes.map((node) => `${rule.id}: ${node.target[0]}: ${node.failureSummary}`));
+}"""
+
+_OVERHANGING_LINKS: Final = """[...document.links].filter((link) => {
+  for (let box = link.parentElement; box; box = box.parentElement) {
+    const overhang = link.getBoundingClientRect().right - box.getBoundingClientRect().right;
+    if (overhang > 1 && getComputedStyle(box).textOverflow === "ellipsis") return true;
+  }
+}).map((link) => `overhanging link: ${link.parentElement.outerHTML}`)"""
+"""Links that reach, unseen, beyond an ellipsis. axe-core objects to one only if it ends near
+another link, which depends on the font."""
+
 
 def violations(page: Page, *, only_colours: bool = False) -> list[str]:
     """Judge a page as it is now; the policy does not concern what a debugger runs."""
     if page.evaluate("typeof axe") == "undefined":
         page.evaluate((files("axe_playwright_python") / "axe.min.js").read_text("utf-8"))
     rules = ["color-contrast", "link-in-text-block"] if only_colours else page.evaluate(_ALL_RULES)
-    found = page.evaluate("(runOnly) => axe.run({runOnly, resultTypes: ['violations']})", rules)
-    return [
-        f"{rule['id']}: {node['target'][0]}: {node['failureSummary']}"
-        for rule in found["violations"]
-        for node in rule["nodes"]
-    ]
+    return page.evaluate(_RUN_AXE, rules) + page.evaluate(_OVERHANGING_LINKS)
 
 
 # What the browser tests promise, by number; a test's mark ``check`` says which it is for.
