@@ -99,9 +99,12 @@
     announce(`Times: ${form()}`);
   }
 
+  /* A busy page handles a heartbeat late, which lowers its offset. So the highest recent one counts. */
+  let offsets = [offset].filter(Number.isFinite);
   document.body.addEventListener("live:hb", ({ detail }) => {
     if (!detail?.now) return;
-    offset = Date.parse(detail.now) - Date.now();
+    offsets = [...offsets.slice(-2), Date.parse(detail.now) - Date.now()];
+    offset = Math.max(...offsets);
     const drift = byId("clock-drift");
     const seconds = Math.round(offset / 1000);
     if (drift) {

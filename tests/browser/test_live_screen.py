@@ -141,3 +141,14 @@ def test_a_clock_that_is_wrong_is_told_so(
     expect(page.locator("#clock-drift")).to_have_text(
         re.compile(r"Your clock is [67] s behind; times are the server's\.")
     )
+
+
+@pytest.mark.check(2)
+def test_one_late_heartbeat_is_not_taken_for_a_wrong_clock(page):
+    page.goto("/settings")
+    warnings = """(delays) => delays.map((delay) => {
+      const detail = {now: new Date(Date.now() - delay).toISOString()};
+      document.body.dispatchEvent(new CustomEvent("live:hb", {detail}));
+      return !document.getElementById("clock-drift").hidden;
+    })"""
+    assert page.evaluate(warnings, [0, 9000, 9000, 9000]) == [False, False, False, True]
