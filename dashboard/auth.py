@@ -216,9 +216,7 @@ def _lead_to_own_address() -> Response | None:
         tabs.is_keyless() and is_visit and "actor" in g and "HX-Request" not in request.headers
     ):
         return None
-    response = redirect(page_url(), 303)
-    _set_own_cookie(response, session_cookie() or "")  # a login at version 0.3 has none
-    return response
+    return redirect(page_url(), 303)
 
 
 def page_url() -> str:
@@ -375,7 +373,7 @@ def begin_session(
         session.clear()
     if tenant is not None:
         session.update(rights)
-        _set_own_cookie(response, token)
+        _set_cookie(response, _COOKIE, token, SESSION_SECONDS, path=tabs.root_of(token))
     _set_cookie(response, _COOKIE, token, SESSION_SECONDS)
 
 
@@ -420,10 +418,6 @@ def set_probe(response: Response) -> None:
 def has_lost_probe() -> bool:
     """Return whether the form's page came with a probe cookie that the browser did not keep."""
     return "probe" in request.form and cookie_name(_PROBE_COOKIE) not in request.cookies
-
-
-def _set_own_cookie(response: Response, token: str) -> None:
-    _set_cookie(response, _COOKIE, token, SESSION_SECONDS, path=tabs.root_of(token))
 
 
 def _set_cookie(response: Response, name: str, value: str, max_age: int, **more: str) -> None:

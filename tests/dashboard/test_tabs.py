@@ -49,10 +49,9 @@ def test_a_form_sent_to_an_address_without_a_login_must_be_the_latest_logins(app
     assert records.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["globex"]
 
 
-def test_a_login_with_only_the_shared_cookie_gets_its_own(app, records):
+def test_an_address_without_a_login_leads_to_the_latest_logins(app, records):
     client = app.test_client()
     root, _ = log_in(client, records)
-    client.delete_cookie(COOKIE, path=root)
     answer = client.get("/portal/deliveries?q=a%26b", headers=BROWSER)
     assert answer.location == f"{root}/deliveries?q=a%26b"
     log_in(client, records, "globex")
