@@ -81,7 +81,9 @@ def demo_command(seconds: float | None) -> None:
     home = Settings.load(os.environ).home
     with receivers(home / "demo.json") as targets:
         port = _free_port()
-        environ, logs = _environ(targets, f"http://localhost:{port}"), home / "logs"
+        # On the dashboard's site, since WebKit stores no cookies for a frame on another.
+        environ = _environ(targets, f"http://127.0.0.1:{port}")
+        logs = home / "logs"
         with running(environ, logs=logs, fill=partial(_fill, targets)) as services:
             if services is None:
                 return
@@ -138,7 +140,7 @@ def _start_shop(services: Running, environ: dict[str, str], port: int) -> None:
     own["SHOP_DATABASE_URL"] = services.settings.database_url or ""
     log = services.logs and services.logs / "shop.log"
     services.supervisor.add(shop.program(environ | own, port, log))
-    click.echo(f"Embedded   http://localhost:{port}  (the portal inside examples/portal/shop.py)")
+    click.echo(f"Embedded   http://127.0.0.1:{port}  (the portal inside examples/portal/shop.py)")
 
 
 def _fill(targets: Receivers, settings: Settings) -> None:
