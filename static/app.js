@@ -114,20 +114,6 @@
     }
   });
 
-  /* ---- From and To: a half-typed time must not submit the form, so they wait for Apply ---- */
-
-  function onWindowEdit(event) {
-    const { target } = event;
-    if (!target.closest?.(".window")) return;
-    const { from, from_at, to_at, shown } = target.form.elements;
-    if (target.name !== "from") {
-      event.stopPropagation();
-      if (target === from_at) from.value = "custom";
-    } else if (from.value === "custom") event.stopPropagation();
-    else from_at.value = to_at.value = shown.value = "";
-  }
-  for (const type of ["input", "change"]) document.addEventListener(type, onWindowEdit, true);
-
   /* ---- theme ---- */
 
   function nextTheme() {

@@ -46,6 +46,7 @@ BUDGETS = {
     "selection.js": (5_000, 2_000),
     "session.js": (1_300, 800),
     "subscriptions.css": (2_000, 800),
+    "window.js": (800, 500),
 }
 
 
