@@ -42,7 +42,7 @@ def test_a_login_keeps_its_preferences_and_ends(user, url, scheme):
 
     user.click(".account summary")
     user.click("button", "Log out")
-    user.sees("#password")
+    user.sees(".gate #password")
     purposes = {cookie["name"].rpartition("_")[2] for cookie in user.driver.get_cookies()}
     assert "device" in purposes
     assert "session" not in purposes
