@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import fcntl
 import select
 import socket
-import sys
-import termios
 from collections.abc import Callable
 from enum import Enum, StrEnum, auto
 from functools import lru_cache
@@ -20,7 +17,7 @@ from fencepost.deliveries.retry import SUCCESSES, clean_text
 from fencepost.models import CLOSED_EARLY, MAX_BODY_KEPT, ErrorClass, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import Endpoint, check_url
-from fencepost.worker.transport import errors
+from fencepost.worker.transport import errors, tcp
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import MAX_VALUE, Head
 from fencepost.worker.transport.proxy import Proxy
@@ -30,7 +27,6 @@ from fencepost.worker.transport.tls import Context
 MAX_BODY_READ: Final = 64 * 1024
 MAX_AGE_SECONDS: Final = 120.0  # of a connection, and so of the DNS answer behind it
 _MAX_RECENT_HEADS: Final = 128
-_SO_NWRITE: Final = 0x1024  # of macOS, for the bytes in a socket's send queue
 _CLOSED_EARLY_NOTE: Final = "the receiver closed the connection without reading the whole request"
 Done = Callable[[Outgoing, Reply], None]
 
@@ -161,9 +157,9 @@ class Call:
     def check_upload(self) -> Upload:
         """Update ``upload`` from the state of the socket, and return it."""
         if self.upload is not Upload.ACKNOWLEDGED and self.connection:
-            if self.upload is Upload.WRITTEN and not self.connection.unacknowledged_bytes():
+            if self.upload is Upload.WRITTEN and tcp.is_acknowledged(self.connection.socket):
                 self.upload = Upload.ACKNOWLEDGED
-            elif self.connection.is_reset():
+            elif tcp.is_reset(self.connection.socket):
                 self.upload = Upload.CLOSED_BY_RECEIVER
         return self.upload
 
@@ -255,21 +251,3 @@ class Connection:
         self.call: Call | None = call
         self.client: Client | None = None
         self.events = 0  # what the selector watches for
-
-    def unacknowledged_bytes(self) -> int:
-        """Return how much of what was written the peer still lacks, or 0 if that is unknown."""
-        try:
-            if sys.platform == "darwin":
-                return self.socket.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
-            count = fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(4))
-            return int.from_bytes(count, sys.byteorder)
-        except OSError:
-            return 0
-
-    def is_reset(self) -> bool:
-        """Return whether the peer has closed both directions, so that it takes nothing more."""
-        try:
-            self.socket.getpeername()
-        except OSError:
-            return True
-        return False
