@@ -25,7 +25,7 @@ class SystemTrust(HTTPAdapter):
         super().close()
 
     def build_connection_pool_key_attributes(self, *args: Any) -> Any:  # noqa: ANN401
-        """Give the pool our context."""
+        """Add our context to the pool's options."""
         target, options = super().build_connection_pool_key_attributes(*args)
         bundle = options.get("ca_certs") or options.get("ca_cert_dir")
         key = target["host"], bundle

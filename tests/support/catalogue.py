@@ -206,6 +206,8 @@ FAULTS: Final = read("""
 
 31 hangs: at once, after the request, within the status line | raw sockets
   transport/deadlines: no head in time is a timeout
+  transport/early_responses: a success without reading or hanging up is a timeout
+  transport/reuse: the first failure drops the hosts idle connections
 32 drips: a head, a body, a handshake, interim answers | a byte now and then, without end
   transport/deadlines: a dripping body leaves the status
   transport/tls: a handshake that hangs or drips ends in time
@@ -213,6 +215,7 @@ FAULTS: Final = read("""
 33 resets the connection, anywhere | RST before, within and after the request
   transport/crowds: no request arrives twice however its connection dies
   transport/connections: a reset before the request was read is reset
+  transport/early_responses: a receiver that hangs up after its success is named
   postgres/sending/cases: c29 a receiver that resets for ever is given up after its budget
 34 speaks another protocol | SSH, HTTP/2, TLS on a plain port, and the reverse
   transport/answers: what is no status line is a bad response
