@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, Route, expect
 
-from support.dashboard import Site, start, stop
+from support.dashboard import Site, stop
 from support.waiting import eventually
 
 
@@ -184,7 +184,7 @@ def test_a_restart_of_the_server_is_survived(site: Site, new_page: Callable[...,
     stop(site.process)
     expect(page.locator("#live-pill")).to_have_text(re.compile("reconnecting|polling"))
     records.send(delivery, 200)
-    site.process = start(site.environ, site.log, site.url)
+    site.start_again()
     expect(page.locator("#live-pill")).to_have_text("live", timeout=40_000)
     expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import Page, Route, expect
 
-from support.dashboard import start, stop
+from support.dashboard import stop
 from support.live_site import NOISE, LiveSite, is_calm, is_live, watch
 
 STATES = """() => {
@@ -43,7 +43,7 @@ def test_a_pause_asks_for_nothing_whatever_happens(
         }"""
     )
     stop(site.process)
-    site.process = start(site.environ, site.log, site.url)
+    site.start_again()
     assert asked == []
     page.keyboard.press("p")
     is_live(page)
@@ -80,7 +80,7 @@ def test_a_server_that_is_away_for_a_while_is_taken_up_again(
     live_site.wait(sub, "DLQ", 10)
     streams: list[str] = []
     page.on("request", lambda one: streams.extend([one.url] if "/live?" in one.url else []))
-    site.process = start(site.environ, site.log, site.url)
+    site.start_again()
     is_live(page)
     expect(page.locator("#new-rows")).to_have_text("7 new, show")
     expect(page.locator("#alerts")).to_be_empty()

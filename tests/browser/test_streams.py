@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from fencepost.dashboard.__main__ import STREAMS
-from support.dashboard import Site, start
+from support.dashboard import Site
 from support.live_site import NOISE, LiveSite, is_live
 from support.waiting import eventually
 
@@ -109,7 +109,7 @@ def test_a_server_with_open_streams_ends_at_once(live_site: LiveSite, tabs: Tabs
     assert process.wait(30) == 0
     assert time.monotonic() - began < 6
     assert b"event: bye" in b"".join(iter(lambda: tabs.open[0].recv(4096), b""))
-    live_site.site.process = start(live_site.site.environ, live_site.site.log, live_site.site.url)
+    live_site.site.start_again()
 
 
 def test_c117_a_dozen_tabs_are_opened_and_looked_through(

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,6 +18,7 @@ from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
 from fencepost.store.people import make_portal_link
+from support import leftovers
 from support.records import Records
 from support.waiting import eventually
 
@@ -31,6 +32,12 @@ class Site:
     environ: dict[str, str]
     process: subprocess.Popen[bytes]
     log: Path
+    owner: object = field(default_factory=leftovers.current_owner)
+
+    def start_again(self) -> None:
+        """Replace the stopped process. The fixture that made the site will stop the new one."""
+        with leftovers.owned_by(self.owner):
+            self.process = start(self.environ, self.log, self.url)
 
 
 def start(
