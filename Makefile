@@ -119,6 +119,7 @@ install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) ## 
 test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root and micromamba
 # Slow tests mostly wait, so more run at once than there are cores.
 test-slow.main: needs.slow setup $(NODE_PACKAGES)
+	@sh scripts/languages.sh $(VENV)
 	$(PYTEST) -n 4 $(BY_FILE) --durations 25 -m 'not $(QUICK) and not release' $(NOT_APART)
 test-slow.browser: needs.slow setup
 	$(PYTEST) -n 2 $(BY_FILE) -m 'not $(QUICK)' $(BROWSER)

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Install Node and Go for tests/languages, if they are missing. $1 is the virtual environment.
+# Install Node and Go for the tests, if they are missing. $1 is the virtual environment.
 set -eu
 cd "$(dirname "$0")/.."
 PATH=$PATH:$1/bin:$1/go/bin:/usr/local/go/bin

@@ -17,6 +17,7 @@ from fencepost.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
 from fencepost.store.leases import Claimed, Claims, Party, Room
 from fencepost.store.workers import Failure, Slowed
+from fencepost.worker.transport.caches import remember
 
 WAIT_MEMORY = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these as parameters."""
@@ -407,10 +408,7 @@ class InFlight:
         return {tenant: rooms[held] for tenant, held in self._tenants.items()}
 
     def _note_wait(self, party: Party, reason: str, now: datetime) -> None:
-        self._waited.pop(party, None)
-        self._waited[party] = (reason, now)
-        if len(self._waited) > MOST_REMEMBERED:
-            del self._waited[next(iter(self._waited))]
+        remember(self._waited, party, (reason, now), limit=MOST_REMEMBERED)
 
     def _note_pressed(self, parties: Iterable[Party]) -> None:
         now = self._clock()
@@ -504,9 +502,7 @@ class AdaptiveLimits:
     def _note(self, subscription_id: UUID, share: int) -> None:
         self._grown.pop(subscription_id, None)
         if share > self.first:
-            self._grown[subscription_id] = share
-            if len(self._grown) > RECENT_SHARES:
-                del self._grown[next(iter(self._grown))]
+            remember(self._grown, subscription_id, share, limit=RECENT_SHARES)
 
     def _slow_in_turns(self) -> list[UUID]:
         by_party: dict[Party, list[UUID]] = {}

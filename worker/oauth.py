@@ -30,6 +30,7 @@ from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import MOST_OPENED, Prepared, release
 from fencepost.worker.send import certificate_of
 from fencepost.worker.transport.base import Transport
+from fencepost.worker.transport.caches import remember
 from fencepost.worker.transport.call import MAX_BODY_READ, Inspected
 
 log = logging.getLogger(__name__)
@@ -181,9 +182,8 @@ class Tokens:
         to = one.endpoint
         trust = to.sealed.certificate_authority and _authority(one)
         key = to.oauth2, to.certificate, trust, to.sealed.deadline_seconds, one.claimed.tenant
-        grant = self._grants[key] = self._grants.pop(key, _Grant())
-        if len(self._grants) > MOST_OPENED:
-            del self._grants[next(iter(self._grants))]
+        grant = self._grants.get(key, _Grant())
+        remember(self._grants, key, grant, limit=MOST_OPENED)
         return grant
 
     def _hold(self, one: Prepared, since: float, now: float) -> None:

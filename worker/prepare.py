@@ -38,6 +38,7 @@ from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.signing import SCHEMES, Signature
 from fencepost.subscriptions.urls import check_url
+from fencepost.worker.transport.caches import remember
 
 log = logging.getLogger(__name__)
 
@@ -323,9 +324,7 @@ class Preparer:
         opened = Endpoint(
             sealed, url, tuple(headers.items()), secrets, oauth2, certificate, self._conventions
         )
-        self._opened[sealed.id] = opened
-        if len(self._opened) > MOST_OPENED:
-            del self._opened[next(iter(self._opened))]
+        remember(self._opened, sealed.id, opened, limit=MOST_OPENED)
         return opened
 
 

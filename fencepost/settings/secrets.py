@@ -24,7 +24,7 @@ def has_database(home: Path) -> bool:
 
 
 def point_to_home(home: Path) -> str:
-    """Say what to type so that a program finds the embedded database, which is not in ``home``."""
+    """Return advice for a program that does not find the embedded database in ``home``."""
     nearby = (folder / ".fencepost" for folder in home.absolute().parents)
     if found := next(filter(_is_usable, nearby), None):
         return f"to use that of `fencepost up`: export FENCEPOST_HOME={shlex.quote(str(found))}"
@@ -32,7 +32,7 @@ def point_to_home(home: Path) -> str:
 
 
 def not_set(name: str, home: Path | None, *, is_embedded: bool) -> str:
-    """Say how to get a missing secret. A new key is no use where workers already have theirs."""
+    """Return advice on a missing secret. A new key is no use if workers already have theirs."""
     setting = f"FENCEPOST_{name.upper()}"
     if home is not None and is_embedded:
         return (

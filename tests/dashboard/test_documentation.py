@@ -162,9 +162,9 @@ def build(language, snippet, folder):
     (name, *arguments), program = PROGRAMS[language]
     if "pip install" in snippet:
         arguments.remove("-IS")
-    path = f"{os.environ.get('PATH', os.defpath)}:{sys.prefix}/bin:/usr/local/bin:/usr/local/go/bin"
-    if not shutil.which(name, path=path):
-        pytest.skip(f"{name} is not installed, so the {language} snippet was not run")
+    tools = f"{sys.prefix}/bin:{sys.prefix}/go/bin:/usr/local/bin:/usr/local/go/bin"
+    path = f"{os.environ.get('PATH', os.defpath)}:{tools}"
+    assert shutil.which(name, path=path), f"{name} is missing: run `make test-slow`"
     cache = f"{sys.prefix}/go-cache" if os.access(sys.prefix, os.W_OK) else str(folder / "cache")
     environ = {"PATH": path, "GOCACHE": cache, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
 

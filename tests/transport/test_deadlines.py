@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 import time
 import uuid
@@ -10,7 +9,7 @@ import uuid
 import pytest
 
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
-from support.transports import OK, Client, MakeClient, Peer, Serve, answering, resolving
+from support.transports import OK, Client, MakeClient, Peer, Serve, answering, resolving, swallowing
 from support.waiting import eventually
 
 LIMIT = 0.5
@@ -125,16 +124,9 @@ def test_a_slow_but_whole_answer_within_the_deadline_is_well(
 
 
 def test_a_tcp_connection_that_is_not_taken_is_a_timeout(make_client: MakeClient) -> None:
-    # A full backlog answers no SYN: what a filtered port does, on loopback.
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
+    with swallowing(0, "127.0.0.1") as listener:
         port = listener.getsockname()[1]
-        fillers = [socket.socket() for _ in range(4)]
-        for filler in fillers:
-            filler.setblocking(False)
-            filler.connect_ex(("127.0.0.1", port))
         reply = make_client(deadline=5.0, connect=0.3).post(f"http://127.0.0.1:{port}/")
-        for filler in fillers:
-            filler.close()
     assert (reply.status, reply.error) == (None, ErrorClass.TIMEOUT)
     assert 290 <= reply.latency_ms < 1500
 

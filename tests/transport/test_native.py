@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import ssl
 import threading
 import time
@@ -31,6 +30,7 @@ from support.transports import (
     answering_once,
     resolving,
     server_context,
+    swallowing,
 )
 from support.waiting import eventually
 
@@ -144,12 +144,8 @@ def test_a_lost_lease_ends_a_look_up_and_a_connection_too() -> None:
         return []
 
     client = made(resolving({"hang.test": hanging}))
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
+    with swallowing(0, "127.0.0.1") as listener:
         port = listener.getsockname()[1]
-        fillers = [socket.socket() for _ in range(4)]
-        for filler in fillers:
-            filler.setblocking(False)
-            filler.connect_ex(("127.0.0.1", port))
         sent = [
             client.start(f"http://hang.test:{port}/"),
             client.start(f"http://127.0.0.1:{port}/"),
@@ -159,8 +155,6 @@ def test_a_lost_lease_ends_a_look_up_and_a_connection_too() -> None:
             client.transport.abort(one.outgoing.lease)
         assert [one.reply().message for one in sent] == ["lease lost"] * 2
         assert time.monotonic() - began < 2
-        for filler in fillers:
-            filler.close()
     hangs.set()
     client.close()
 

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Generic, TypeVar
 
+from fencepost.worker.transport.caches import remember
+
 EXPECTED_SECONDS: Final = 0.25  # a request does not join a line that is longer
 LONGEST_SECONDS: Final = 0.4  # and leaves it after this long
 _FADING: Final = 0.9
@@ -57,9 +59,7 @@ class Lines(Generic[_R]):
             self._running[host] = left
         before = self._took.pop(host, 0)
         if took is not None:
-            self._took[host] = max(took, _FADING * before)
-            if len(self._took) > _MOST_HOSTS:
-                del self._took[next(iter(self._took))]
+            remember(self._took, host, max(took, _FADING * before), limit=_MOST_HOSTS)
         return host in self._waiting
 
     def first(self, host: Hashable) -> _R | None:

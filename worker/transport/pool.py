@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from math import ceil, inf
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from fencepost.worker.transport.caches import remember
+
 MOST_IDLE, CROWDED = 800, 200
 LONGEST_IDLE_SECONDS: Final = 55.0  # many proxies close at 60, and firewalls forget in silence
 _ASSUMED_SECONDS: Final = 2.5  # so used for 1.5: gunicorn closes after 2 s, and others later
@@ -21,7 +23,6 @@ _DISTRUST_SECONDS: Final = 3600.0
 _MOST_HOSTS: Final = 20_000
 
 _C = TypeVar("_C")
-_V = TypeVar("_V")
 
 
 def with_margin(seconds: float) -> float:
@@ -32,13 +33,6 @@ def with_margin(seconds: float) -> float:
 def idle_limit(announced: float | None) -> float:
     """Return how long an idle connection stays open."""
     return LONGEST_IDLE_SECONDS if announced is None else min(announced, LONGEST_IDLE_SECONDS)
-
-
-def _remember(by_host: dict[Hashable, _V], host: Hashable, value: _V) -> None:
-    by_host.pop(host, None)
-    by_host[host] = value
-    if len(by_host) > _MOST_HOSTS:
-        del by_host[next(iter(by_host))]
 
 
 class _Idle(NamedTuple):
@@ -105,7 +99,7 @@ class Pool(Generic[_C]):
             del self._by_host[idle.host]
         pause = with_margin(now - idle.since)
         if by_host or pause > self._safe_pause.get(idle.host, idle.assumed_pause):
-            _remember(self._safe_pause, idle.host, pause)
+            remember(self._safe_pause, idle.host, pause, limit=_MOST_HOSTS)
 
     def take_all(self, host: Hashable) -> list[_C]:
         """Remove and return a host's connections, and learn nothing from their age."""
@@ -117,7 +111,7 @@ class Pool(Generic[_C]):
     def note_close(self, host: Hashable, pause: float) -> None:
         """Learn from a connection that was taken after a pause, and turned out to be closed."""
         if pause >= _SHORTEST_TIMEOUT:
-            _remember(self._safe_pause, host, with_margin(pause))
+            remember(self._safe_pause, host, with_margin(pause), limit=_MOST_HOSTS)
 
     def note_silence(self, host: Hashable, pause: float, now: float) -> None:
         """Learn from a connection that was taken after a pause, and brought no response.
@@ -125,7 +119,8 @@ class Pool(Generic[_C]):
         A firewall may have forgotten it. Idle connections cannot show that, so the pause is capped.
         """
         if pause > _ASSUMED_SECONDS:
-            _remember(self._pause_cap, host, (pause / 2, now + _DISTRUST_SECONDS))
+            cap = pause / 2, now + _DISTRUST_SECONDS
+            remember(self._pause_cap, host, cap, limit=_MOST_HOSTS)
 
     def expired(self, now: float) -> list[_C]:
         """Return the connections whose time is over."""

@@ -12,6 +12,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 from fencepost.deliveries.retry import SUCCESSES
 from fencepost.models import ErrorClass
+from fencepost.worker.transport.caches import remember
 from fencepost.worker.transport.errors import LocalFaultError
 
 _MAX_REMEMBERED: Final = 4096
@@ -119,10 +120,8 @@ class Answers:
 
         Squid can be set to deny a target by asking for a password again, or by hanging up.
         """
-        before = self._doubted.pop(target, self._tunnels)
-        self._doubted[target] = self._tunnels
-        if len(self._doubted) > _MAX_REMEMBERED:
-            del self._doubted[next(iter(self._doubted))]
+        before = self._doubted.get(target, self._tunnels)
+        remember(self._doubted, target, self._tunnels, limit=_MAX_REMEMBERED)
         if before == self._tunnels:
             raise fault(what)
         return Refusal(f"the proxy refuses it ({sign})")

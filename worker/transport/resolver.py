@@ -14,6 +14,7 @@ from fencepost.deliveries.retry import clean_text
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import known_addresses
 from fencepost.worker.transport import errors
+from fencepost.worker.transport.caches import remember
 from fencepost.worker.transport.errors import LocalFaultError, LookupFailedError, TransportError
 
 SLOW_ANSWER_SECONDS = 2.0
@@ -174,10 +175,7 @@ class Resolver:
 
 
 def _cache(cache: dict[str, tuple[float, Lookup]], lookup: Lookup, seconds: float) -> None:
-    cache.pop(lookup.host, None)
-    cache[lookup.host] = time.monotonic() + seconds, lookup
-    if len(cache) > _MAX_REMEMBERED:
-        del cache[next(iter(cache))]
+    remember(cache, lookup.host, (time.monotonic() + seconds, lookup), limit=_MAX_REMEMBERED)
 
 
 def _explain(host: str, error: Exception) -> TransportError:

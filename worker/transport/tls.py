@@ -17,6 +17,7 @@ import certifi
 from fencepost import trust
 from fencepost.trust.pem import BLOCK, load_client_certificate, piped
 from fencepost.worker.transport import errors
+from fencepost.worker.transport.caches import remember
 
 MAX_CONTEXTS: Final = 256
 _MAX_SESSIONS: Final = 1000
@@ -62,10 +63,7 @@ class Context:
         self._store(host, None, time.time() + _SESSION_SECONDS)
 
     def _store(self, host: Hashable, session: ssl.SSLSession | None, until: float) -> None:
-        self._sessions.pop(host, None)
-        self._sessions[host] = session, until
-        if len(self._sessions) > _MAX_SESSIONS:
-            del self._sessions[next(iter(self._sessions))]
+        remember(self._sessions, host, (session, until), limit=_MAX_SESSIONS)
 
 
 class Contexts:
