@@ -19,7 +19,6 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
-import cel
 import msgspec
 
 from fencepost.errors import InvalidInputError
@@ -27,6 +26,7 @@ from fencepost.expressions import advice
 from fencepost.expressions.bodies import to_body
 from fencepost.expressions.checking import check
 from fencepost.expressions.functions import FUNCTIONS
+from fencepost.expressions.library import cel
 from fencepost.expressions.programs import Search, program, read
 from fencepost.expressions.syntax import ExpressionError, Node
 from fencepost.expressions.values import read_payload

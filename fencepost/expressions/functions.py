@@ -15,8 +15,8 @@ from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 import msgspec
-from cel import stdlib
 
+from fencepost.expressions.library import stdlib
 from fencepost.expressions.signatures import Types, result_of
 from fencepost.expressions.values import (
     INTEGERS,

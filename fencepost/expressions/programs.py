@@ -8,10 +8,9 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
-import cel
-
 from fencepost.expressions import advice
 from fencepost.expressions.functions import FUNCTIONS
+from fencepost.expressions.library import cel
 from fencepost.expressions.rewriting import rewrite
 from fencepost.expressions.signatures import SIGNATURES, Types, result_of
 from fencepost.expressions.syntax import ExpressionError, Node, parse, ungrouped

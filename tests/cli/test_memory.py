@@ -64,6 +64,11 @@ def test_the_dashboard_is_one_process_under_a_bare_master(environ, db_url, tmp_p
     assert serving & {*NEVER, "flask"} == {"flask"}
 
 
+def test_an_evaluator_does_not_import_the_shell_of_its_library():
+    found = set(python("import sys, fencepost.expressions.evaluator; print(*sys.modules)").split())
+    assert found & {"cel", "prompt_toolkit", "rich", "typer"} == {"cel"}
+
+
 def test_a_setting_gives_the_dashboard_more_processes(settings):
     assert Server(Plan.of(settings(dashboard_processes=3))).cfg.workers == 3
 
