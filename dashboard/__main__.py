@@ -30,7 +30,7 @@ from gunicorn.workers.gthread import TConn, ThreadWorker
 from fencepost import logs
 from fencepost.dashboard import create_app
 from fencepost.errors import FencepostError, SettingsError
-from fencepost.local import processes
+from fencepost.local import memory, processes
 from fencepost.service import Service
 
 if TYPE_CHECKING:
@@ -245,8 +245,6 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
 
     def load(self) -> Flask:
         """Create the application in each worker process, after the fork."""
-        from fencepost.local import memory
-
         app = create_app(self._plan.settings(), streams=STREAMS)
         memory.tune()
         # Learn the nodes now, in case the one in the settings is away by the first request.
@@ -341,6 +339,7 @@ def _plan_or_error() -> Plan | SettingsError:
 
 def main() -> int:
     """Serve until signalled. Return 2 for invalid settings and 1 if there is no database."""
+    memory.collect_rarely()
     logs.install(logging.INFO)
     try:
         check_gunicorn(gunicorn.version_info)

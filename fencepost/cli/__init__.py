@@ -8,6 +8,7 @@ import sys
 from typing import Final
 
 from fencepost import logs
+from fencepost.local import memory
 from fencepost.local.signals import interrupt_on_signals
 
 _EXTRA: Final = frozenset(
@@ -17,6 +18,7 @@ _EXTRA: Final = frozenset(
 
 def main() -> None:
     """Run the command line, or name the missing package if the server extra is not installed."""
+    memory.collect_rarely()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # stderr does this by default
     logs.install(logging.WARNING)

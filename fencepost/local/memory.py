@@ -1,7 +1,8 @@
-"""Tunes malloc and the garbage collector for a long-running process with many threads."""
+"""Tunes malloc and the garbage collector for our own programs."""
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import os
@@ -13,8 +14,14 @@ _GC_THRESHOLD: Final = 20_000
 default of 700 cost a busy worker 5% of its time."""
 
 
+def collect_rarely() -> None:
+    """Collect rarely during the imports, and not at exit. It saves a fifth of a short command."""
+    gc.set_threshold(_GC_THRESHOLD)
+    atexit.register(gc.freeze)
+
+
 def tune() -> None:
-    """Apply the tuning. Call it after the imports and before the first thread starts."""
+    """Tune a long-running process, after its imports and before its first thread starts."""
     gc.freeze()  # imported modules are never garbage
     gc.set_threshold(_GC_THRESHOLD)
     libc = ctypes.CDLL(None)
