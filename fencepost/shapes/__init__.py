@@ -394,7 +394,12 @@ class EventQuery(Window, Range, total=False):
     tenant: TenantId
     q: Annotated[
         str,
-        Meta(max_length=filters.LONGEST_TEXT, description="a reference, idempotency key or id"),
+        Meta(
+            min_length=1,
+            max_length=filters.LONGEST_TEXT,
+            extra_json_schema=LINE,
+            description="a reference, idempotency key or id",
+        ),
     ]
 
 

@@ -5,8 +5,11 @@ Schemathesis loads this module through ``SCHEMATHESIS_HOOKS``.
 
 from __future__ import annotations
 
+import gc
 import json
+import re
 from datetime import datetime
+from pathlib import Path
 from typing import Any, Final
 
 import schemathesis
@@ -59,7 +62,12 @@ OWN_LANGUAGE: Final = {
 }
 """By path: random text is no CEL, PEM, allowed token URL or cursor."""
 
-LINES = (
+DOCUMENT = (Path(__file__).parents[2] / "docs/openapi.json").read_text(encoding="utf-8")
+LIMITS = {int(limit) for limit in re.findall(r'"m(?:in|ax)Length": (\d+)', DOCUMENT)}
+EDGES = sorted({limit + step for limit in LIMITS for step in (-1, 0, 1)} - {0})
+"""Schemathesis filters a format's values for these lengths, which random text rarely has."""
+
+LINES = st.sampled_from(["a" * length for length in EDGES]) | (
     st.text(st.characters(exclude_categories=["C"]), min_size=1, max_size=20)
     .map(lambda text: " ".join(text.split()))
     .filter(bool)
@@ -77,6 +85,8 @@ EVENTS = st.fixed_dictionaries(
 BATCHES = st.lists(EVENTS.map(json.dumps), min_size=1, max_size=5)
 
 MOMENTS = st.datetimes(datetime(1970, 1, 1)).map(lambda at: f"{at.isoformat()}Z")  # noqa: DTZ001
+
+gc.set_threshold(20_000)
 
 schemathesis.openapi.format("line", LINES)
 schemathesis.openapi.format("tenant", LINES.filter(lambda text: text != "*"))
