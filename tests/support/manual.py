@@ -1,6 +1,8 @@
 """Installing and starting Fencepost as a reader of the manual does."""
 
 import os
+import shutil
+import sys
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -9,7 +11,10 @@ from support.ports import free_port
 from support.waiting import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
-OUTSIDE = os.environ | {"PIP_CONSTRAINT": str(ROOT / "constraints.txt")}
+OUTSIDE = os.environ | {
+    "PATH": f"{sys.base_prefix}/bin{os.pathsep}{os.environ['PATH']}",  # the Python under test
+    "PIP_CONSTRAINT": str(ROOT / "constraints.txt"),
+}
 TUTORIAL = list(steps((ROOT / "docs/tutorial.md").read_text(encoding="utf-8")))
 
 
@@ -20,9 +25,21 @@ def guide(name):
 def install_as_told(folder: Path, what: object) -> Path:
     """Type the tutorial's first block in a new folder, and return the environment's ``bin``."""
     folder.mkdir()
-    with Terminal(folder, OUTSIDE, name="install") as terminal:
+    with Terminal(folder, OUTSIDE | {"PIP_COMPILE": "1"}, name="install") as terminal:
         terminal.type(TUTORIAL[0][0].replace("path/to/fencepost[server,embedded]", str(what)))
     return folder / "venv" / "bin"
+
+
+def copy_venv(source: Path, target: Path) -> Path:
+    """Copy a virtual environment, and return its ``bin``. pip never changes a file in place."""
+    shutil.copytree(source, target, symlinks=True, copy_function=os.link)
+    for script in (target / "bin").iterdir():
+        if script.is_file() and not script.is_symlink():
+            text = script.read_bytes().replace(bytes(source), bytes(target))
+            script.unlink()
+            script.write_bytes(text)
+            script.chmod(0o755)
+    return target / "bin"
 
 
 @contextmanager
