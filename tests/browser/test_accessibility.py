@@ -20,13 +20,20 @@ pytestmark = pytest.mark.check(14)
 def judge(page: Page, what: str) -> list[str]:
     """Look at what is open now, in both themes and at both widths."""
     found = []
-    for scheme in ("light", "dark"):
-        page.emulate_media(color_scheme=scheme)
-        for width in (1280, 320):
-            page.set_viewport_size({"width": width, "height": 800})
+    for width in (1280, 320):
+        page.set_viewport_size({"width": width, "height": 800})
+        for scheme in ("light", "dark"):
+            page.emulate_media(color_scheme=scheme)
             barriers = violations(page, only_colours=scheme == "dark")  # all else is the same
             found += [f"{what}, {scheme}, {width}: {each}" for each in barriers]
     return found
+
+
+def test_faint_text_is_found_in_the_theme_where_it_is_faint(page):
+    page.goto("/settings")
+    page.locator("main h1").evaluate("(heading) => { heading.style.color = '#333' }")
+    found = [": ".join(each.split(": ")[:2]) for each in judge(page, "faint")]
+    assert found == ["faint, dark, 1280: color-contrast", "faint, dark, 320: color-contrast"]
 
 
 def test_no_page_has_a_barrier(new_page: Callable[..., Page], places: Tour) -> None:

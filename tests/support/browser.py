@@ -124,6 +124,18 @@ _ALL_RULES: Final = """axe.getRules()
     .filter((id) => id !== "color-contrast-enhanced")"""
 """Also those that are off by default, except the contrast of level AAA."""
 
+_CACHE_COLOURS: Final = """() => {
+  const { Color } = axe.commons.color;
+  const parse = Color.prototype.parseString;
+  const parsed = new Map();
+  Color.prototype.parseString = function (text) {
+    if (!parsed.has(text)) parsed.set(text, parse.call(new Color(), text));
+    const { r, g, b, alpha } = parsed.get(text);
+    return Object.assign(this, { r, g, b, alpha });
+  };
+}"""
+"""Parsing the same few colours again and again would take a quarter of axe-core's time."""
+
 _RUN_AXE: Final = """async (runOnly) => {
   const found = await axe.run({runOnly, resultTypes: ["violations"]});
   return found.violations.flatMap((rule) =>
@@ -144,6 +156,7 @@ def violations(page: Page, *, only_colours: bool = False) -> list[str]:
     """Judge a page as it is now; the policy does not concern what a debugger runs."""
     if page.evaluate("typeof axe") == "undefined":
         page.evaluate((files("axe_playwright_python") / "axe.min.js").read_text("utf-8"))
+        page.evaluate(_CACHE_COLOURS)
     rules = ["color-contrast", "link-in-text-block"] if only_colours else page.evaluate(_ALL_RULES)
     return page.evaluate(_RUN_AXE, rules) + page.evaluate(_OVERHANGING_LINKS)
 
