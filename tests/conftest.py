@@ -13,6 +13,7 @@ import ipaddress
 import os
 import resource
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
@@ -95,16 +96,21 @@ examples.register_profile(
 examples.load_profile("calm")
 
 
-def _refuse_the_world(event: str, args: tuple[Any, ...]) -> None:
+def _only_to_loopback(connect):
     """Keep tests on this machine: a connection to any other address is a defect."""
-    if event != "socket.connect" or not isinstance(args[1], tuple):
-        return
-    host = str(args[1][0]).partition("%")[0]
-    if host != "localhost" and not ipaddress.ip_address(host).is_loopback:
-        raise AssertionError(f"a test tried to connect to {host}")
+
+    def guarded(sock, address):
+        host = str(address[0]).partition("%")[0] if isinstance(address, tuple) else "localhost"
+        if host != "localhost" and not ipaddress.ip_address(host).is_loopback:
+            raise AssertionError(f"a test tried to connect to {host}")
+        return connect(sock, address)
+
+    return guarded
 
 
-sys.addaudithook(_refuse_the_world)
+# An audit hook would do, but takes 4% of this process's time.
+socket.socket.connect = _only_to_loopback(socket.socket.connect)
+socket.socket.connect_ex = _only_to_loopback(socket.socket.connect_ex)
 gc.set_threshold(20_000)  # Python 3.11's 700 costs a tenth of this process's time
 
 
@@ -126,12 +132,17 @@ def pytest_sessionfinish(session, exitstatus):
         shutil.rmtree(folder, ignore_errors=True)
 
 
+@cache
+def _depends_on_versions(path):
+    return any(path.match(pattern) for pattern in DEPEND_ON_VERSIONS)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     for item in items:
         if item.path.parent.name in SLOW_FOLDERS:
             item.add_marker(pytest.mark.slow)
-        if any(item.path.match(pattern) for pattern in DEPEND_ON_VERSIONS):
+        if _depends_on_versions(item.path):
             item.add_marker(pytest.mark.versions)
 
 
