@@ -51,9 +51,9 @@ REPEATED := -m 'versions or not slow'
 
 # The stages of CI and of a release. Targets in the same quotes run two at a time.
 # Those that mostly wait for downloads or leases run beside the slow tests; those that measure time run alone.
-BESIDE_SLOW := pins test-deploy test-languages test-encrypted test-slow.requests
-CI_STAGES := 'lint workflows fuzz' test 'test-slow.main $(BESIDE_SLOW)' test-slow.browser test-slow.alone test-wire \
-    'test-browsers test-slow.hosts'
+BESIDE_SLOW := test-deploy test-languages test-encrypted test-slow.requests
+CI_STAGES := 'lint workflows fuzz pins' 'test test-slow.hosts' 'test-slow.main $(BESIDE_SLOW)' \
+    'test-slow.browser test-browsers' test-slow.alone test-wire
 RELEASE_STAGES := dist test-installs test-bare test-pg15 test-lowest test-newest fuzz-long chaos mutants
 
 # The Node that comes with Playwright needs libatomic on Linux.
@@ -112,14 +112,12 @@ test-all: ## all that CI runs, with a list of the failures at the end; needs roo
 release-check: ## what a release needs besides CI: other versions, other ways to install, chaos and mutants
 	@bash scripts/stages.sh $(RELEASE_STAGES)
 
-install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) ## install what CI needs, ahead of time
-	@sh scripts/languages.sh $(VENV)
+install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) toolchains ## install what CI needs, ahead of time
 	@sh scripts/browsers.sh $(VENV)
 
 test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root and micromamba
 # Slow tests mostly wait, so more run at once than there are cores.
-test-slow.main: needs.slow setup $(NODE_PACKAGES)
-	@sh scripts/languages.sh $(VENV)
+test-slow.main: needs.slow setup $(NODE_PACKAGES) toolchains
 	$(PYTEST) -n 4 $(BY_FILE) --durations 25 -m 'not $(QUICK) and not release' $(NOT_APART)
 test-slow.browser: needs.slow setup
 	$(PYTEST) -n 2 $(BY_FILE) -m 'not $(QUICK)' $(BROWSER)
@@ -189,9 +187,11 @@ test-servers: needs.conda setup ## the tests on PostgreSQL on versions 16 and 17
 	        $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) tests/postgres || exit 1; \
 	done
 
-test-languages: needs.languages setup ## generated clients, the producers' examples and the senders' libraries; needs Debian
-	@sh scripts/languages.sh $(VENV)
+test-languages: needs.languages toolchains ## generated clients, the producers' examples and the senders' libraries; needs Debian
 	$(PYTEST) $(LANGUAGES)
+
+toolchains: setup
+	@sh scripts/languages.sh $(VENV)
 
 test-deploy: needs.deploy setup $(TOOLS)/actionlint ## the image, Compose, Kubernetes and Grafana files, without an engine; needs micromamba and Debian
 	$(AS_ROOT) env PATH="$(abspath $(VENV))/tools/bin:$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -n 2 $(BY_FILE) $(DEPLOY)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import html
-import os
 import re
 import shutil
 import subprocess
@@ -20,6 +19,7 @@ from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import describe, publish, subscribe
 from support.receiver import Receiver
 from support.signatures import CUSTOM, custom_fields, sign
+from support.toolchains import TOOLCHAINS
 from support.workers import WorkerThread
 
 SCHEMA = {
@@ -115,7 +115,7 @@ for (const c of process.argv.slice(2).map((each) => each.split("|"))) {
 }""",
     ),
     "Go": (
-        ["go", "build", "-gcflags=all=-N -l -dwarf=false", "-o", "main", "snippet.go", "main.go"],
+        ["go", "build", "-o", "main", "snippet.go", "main.go"],
         """package main
 import ("os"; "strconv"; "strings")
 func main() { for _, each := range os.Args[1:] {
@@ -162,11 +162,8 @@ def build(language, snippet, folder):
     (name, *arguments), program = PROGRAMS[language]
     if "pip install" in snippet:
         arguments.remove("-IS")
-    tools = f"{sys.prefix}/bin:{sys.prefix}/go/bin:/usr/local/bin:/usr/local/go/bin"
-    path = f"{os.environ.get('PATH', os.defpath)}:{tools}"
-    assert shutil.which(name, path=path), f"{name} is missing: run `make test-slow`"
-    cache = f"{sys.prefix}/go-cache" if os.access(sys.prefix, os.W_OK) else str(folder / "cache")
-    environ = {"PATH": path, "GOCACHE": cache, "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
+    assert shutil.which(name, path=TOOLCHAINS["PATH"]), f"{name} is missing: run `make test-slow`"
+    environ = TOOLCHAINS | {"GOTOOLCHAIN": "local"}
 
     def run(*command):
         done = subprocess.run(command, cwd=folder, env=environ, capture_output=True, check=False)

@@ -3,10 +3,11 @@
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+from support.toolchains import TOOLCHAINS
 
 ROOT = Path(__file__).parents[2]
 
@@ -14,9 +15,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.fixture(scope="session")
 def run():
     """Run a program that must exit as expected, and return what it printed."""
-    tools = Path(sys.prefix)
-    path = [os.environ["PATH"], tools / "bin", tools / "go" / "bin", "/usr/local/go/bin"]
-    usual = os.environ | {"PATH": os.pathsep.join(map(str, path)), "CGO_ENABLED": "0"}
+    usual = os.environ | TOOLCHAINS
     if Path(trusted := "/etc/ssl/certs/ca-certificates.crt").exists():
         usual.setdefault("NODE_EXTRA_CA_CERTS", trusted)
 

@@ -11,6 +11,7 @@ from support.dashboard import start, stop
 from support.ports import free_port
 
 GENERATOR = "org.openapitools:openapi-generator-cli:7.27.0"
+GO_GENERATOR = "github.com/oapi-codegen/oapi-codegen/v2/cmd/oapi-codegen"
 DOCUMENT = Path(__file__).parents[2] / "docs" / "openapi.json"
 
 
@@ -24,7 +25,8 @@ def typescript(run, copy_of, url):
 
 def go(run, copy_of, _url):
     folder = copy_of("tests/languages/go")
-    code = run("go", "tool", "oapi-codegen", "-package", "api", DOCUMENT, cwd=folder)
+    # `go tool` ignores GOFLAGS, and would compile the standard library once more.
+    code = run("go", "run", GO_GENERATOR, "-package", "api", DOCUMENT, cwd=folder)
     (folder / "api").mkdir()
     (folder / "api" / "api.go").write_text(code)
     run("go", "build", "-o", "client", cwd=folder)

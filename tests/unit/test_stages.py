@@ -71,7 +71,7 @@ def test_a_stage_that_does_not_exist_fails(stages):
 
 @pytest.mark.parametrize("target", ["lint", "test", "test-slow"])
 def test_a_failed_command_does_not_hide_the_rest_of_its_target(target):
-    installed = ["-o", "setup", "-o", "needs.test", "-o", "needs.slow", "NODE_PACKAGES="]
+    installed = ["-osetup", "-oneeds.test", "-oneeds.slow", "-otoolchains", "NODE_PACKAGES="]
     failing = ["make", *installed, "BIN=/nonexistent", "AS_ROOT=", target]
     planned = run(*failing, "--dry-run", cwd=ROOT).stdout
     assert planned.count("/nonexistent/") > 1
