@@ -392,15 +392,7 @@ class EventQuery(Window, Range, total=False):
     """Parameters for listing events. `from` and `to` apply to when they were published."""
 
     tenant: TenantId
-    q: Annotated[
-        str,
-        Meta(
-            min_length=1,
-            max_length=filters.LONGEST_TEXT,
-            extra_json_schema=LINE,
-            description="a reference, idempotency key or id",
-        ),
-    ]
+    q: Annotated[Text, Meta(description="a reference, idempotency key or id")]
 
 
 class SubscriptionQuery(Window, total=False):
