@@ -15,7 +15,7 @@ default of 700 cost a busy worker 5% of its time."""
 
 
 def collect_rarely() -> None:
-    """Collect rarely during the imports, and not at exit. It saves a fifth of a short command."""
+    """Collect rarely during the imports, and not at exit, to speed up short commands."""
     gc.set_threshold(_GC_THRESHOLD)
     atexit.register(gc.freeze)
 
