@@ -11,13 +11,13 @@ from datetime import datetime, timedelta
 from typing import Final, TypeVar
 from uuid import UUID
 
+from fencepost.caches import remember
 from fencepost.deliveries.crashes import ALONE_FROM
 from fencepost.events import tested_type
 from fencepost.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
 from fencepost.store.leases import Claimed, Claims, Party, Room
 from fencepost.store.workers import Failure, Slowed
-from fencepost.worker.transport.caches import remember
 
 WAIT_MEMORY = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these as parameters."""

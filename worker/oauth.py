@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode, urlsplit
 
+from fencepost.caches import remember
 from fencepost.deliveries.retry import SUCCESSES, clean_text, header, parse_retry_after
 from fencepost.events import tested_type
 from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
@@ -30,7 +31,6 @@ from fencepost.worker.in_flight import InFlight
 from fencepost.worker.prepare import MOST_OPENED, Prepared, release
 from fencepost.worker.send import certificate_of
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.caches import remember
 from fencepost.worker.transport.call import MAX_BODY_READ, Inspected
 
 log = logging.getLogger(__name__)

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from fencepost.caches import remember
 from fencepost.deliveries.retry import clean_text
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
@@ -38,7 +39,6 @@ from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.signing import SCHEMES, Signature
 from fencepost.subscriptions.urls import check_url
-from fencepost.worker.transport.caches import remember
 
 log = logging.getLogger(__name__)
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from fencepost.caches import remember
 from fencepost.expressions.comparisons import decide
 from fencepost.expressions.sandbox import (
     BROKEN,
@@ -68,9 +69,8 @@ class Costs:
         """Record what a job took."""
         own = job.owner, job.purpose, hash(job.text)
         for key in (own,) if own in self._known else (own, job.owner):
-            self._known[key] = max(seconds, _LEAST_SECONDS, _FADING * self._known.pop(key, 0))
-            if len(self._known) > _MOST_REMEMBERED:
-                del self._known[next(iter(self._known))]
+            expected = max(seconds, _LEAST_SECONDS, _FADING * self._known.get(key, 0))
+            remember(self._known, key, expected, limit=_MOST_REMEMBERED)
 
 
 @dataclass(slots=True)

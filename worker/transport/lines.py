@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Generic, TypeVar
 
-from fencepost.worker.transport.caches import remember
+from fencepost.caches import remember
 
 EXPECTED_SECONDS: Final = 0.25  # a request does not join a line that is longer
 LONGEST_SECONDS: Final = 0.4  # and leaves it after this long

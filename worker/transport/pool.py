@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from math import ceil, inf
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from fencepost.worker.transport.caches import remember
+from fencepost.caches import remember
 
 MOST_IDLE, CROWDED = 800, 200
 LONGEST_IDLE_SECONDS: Final = 55.0  # many proxies close at 60, and firewalls forget in silence

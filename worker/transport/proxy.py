@@ -10,9 +10,9 @@ from http import HTTPStatus
 from typing import Final, Self
 from urllib.parse import unquote_to_bytes, urlsplit
 
+from fencepost.caches import remember
 from fencepost.deliveries.retry import SUCCESSES
 from fencepost.models import ErrorClass
-from fencepost.worker.transport.caches import remember
 from fencepost.worker.transport.errors import LocalFaultError
 
 _MAX_REMEMBERED: Final = 4096

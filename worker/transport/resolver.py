@@ -10,11 +10,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from fencepost.caches import remember
 from fencepost.deliveries.retry import clean_text
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import known_addresses
 from fencepost.worker.transport import errors
-from fencepost.worker.transport.caches import remember
 from fencepost.worker.transport.errors import LocalFaultError, LookupFailedError, TransportError
 
 SLOW_ANSWER_SECONDS = 2.0

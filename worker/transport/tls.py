@@ -15,9 +15,9 @@ from typing import Final, NamedTuple, cast
 import certifi
 
 from fencepost import trust
+from fencepost.caches import remember
 from fencepost.trust.pem import BLOCK, load_client_certificate, piped
 from fencepost.worker.transport import errors
-from fencepost.worker.transport.caches import remember
 
 MAX_CONTEXTS: Final = 256
 _MAX_SESSIONS: Final = 1000
