@@ -218,6 +218,9 @@
 
   /* ---- dialogs ---- */
 
+  // Back can restore the page as it was left, with a question that has been answered.
+  addEventListener("pagehide", () => byId("modal")?.close());
+
   document.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {
     const modal = byId("modal");
     const target = ctx.target?.id ?? ctx.target;

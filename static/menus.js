@@ -74,7 +74,7 @@
     const drop = opened();
     // The click that opens the time range also starts its From field, unless that would bring up a keyboard.
     const from = detail && target.closest(".range:not([open]) > summary")?.parentElement.querySelector("[name=from_at]");
-    if (from && matchMedia("(pointer: fine)").matches) setTimeout(() => from.focus());
+    if (from && matchMedia("(pointer: fine)").matches) setTimeout(() => from.focus({ preventScroll: true }));
     if (!drop || target.hidden) return; // Enter clicks the form's hidden button
     if (!drop.contains(target)) close(drop);
     // Arrow keys also click a radio button, with a detail of 0.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from selenium.webdriver import Keys
+from selenium.webdriver import ActionChains, Keys
 
 from support.live_site import LiveSite
 from support.receiver import Answer, Receiver, in_turn
 from support.records import PASSWORD
+from support.waiting import eventually
 
 
 def log_in(user, url):
@@ -91,3 +92,22 @@ def test_dead_letters_are_filtered_and_replayed(user, live, engine):
     user.click("[data-testid=replay-start]")
     user.sees("[data-testid=replay-delivered]", "3")
     assert [each.target for each in live.receiver.requests[5:]] == [f"/{name}"] * 3
+    user.driver.back()
+    user.sees("h1", "Dead letters")
+    assert user.evaluate("document.querySelector('dialog[open]')") is None
+
+
+def test_a_typed_time_waits_for_apply_and_half_of_one_blocks_nothing(user, live, engine):
+    def type_from(keys):
+        user.click(".range summary")
+        user.evaluate("document.querySelector('[name=from_at]').focus()")
+        ActionChains(user.driver).send_keys(keys).perform()
+
+    log_in(user, f"{live.site.url}/deliveries")
+    type_from("0102")
+    user.click(".range label", "Last hour")
+    eventually(lambda: "from=-1h" in user.driver.current_url)
+    next_part = "\t" if engine == "webkit" else ""
+    type_from(next_part.join(("01", "02", "2026", "04", "00", "P")))
+    user.click(".range button", "Apply")
+    user.sees(".range [data-value]", "2026-01-02 16:00")
