@@ -36,6 +36,7 @@ from fencepost.demo.customers import DOWN, SHOWN, SLOW, Event
 from fencepost.demo.history import Installation, write_history
 from fencepost.demo.receivers import Receivers, receivers
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.local.ports import Port
 from fencepost.local.processes import Program, module_argv
 from fencepost.models import Delivery
 from fencepost.publish import Producer, publish
@@ -80,9 +81,9 @@ def demo_command(seconds: float | None) -> None:
     say("Starting; the first run takes a few seconds longer.")
     home = Settings.load(os.environ).home
     with receivers(home / "demo.json") as targets:
-        port = _free_port()
+        port = Port(home / "shop_port").choose(_free_port())
         # On the dashboard's site, since WebKit stores no cookies for a frame on another.
-        environ = _environ(targets, f"http://127.0.0.1:{port}")
+        environ = _environ(targets, f"http://127.0.0.1:{port},http://localhost:{port}")
         logs = home / "logs"
         with running(environ, logs=logs, fill=partial(_fill, targets)) as services:
             if services is None:
@@ -103,7 +104,7 @@ def demo_command(seconds: float | None) -> None:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
 
 
-def _environ(targets: Receivers, shop_url: str) -> dict[str, str]:
+def _environ(targets: Receivers, shop_origins: str) -> dict[str, str]:
     """Return the environment for the child processes."""
     notice = (
         "Demo: the history before its start is generated, and everything since is real."
@@ -111,7 +112,7 @@ def _environ(targets: Receivers, shop_url: str) -> dict[str, str]:
     )
     environ = _SETTINGS | {"FENCEPOST_NOTICE": notice} | dict(os.environ)
     origins = environ.get("FENCEPOST_PORTAL_ORIGINS")
-    environ["FENCEPOST_PORTAL_ORIGINS"] = f"{origins},{shop_url}" if origins else shop_url
+    environ["FENCEPOST_PORTAL_ORIGINS"] = f"{origins},{shop_origins}" if origins else shop_origins
     if "FENCEPOST_BIND" not in environ and "FENCEPOST_CONFIG" not in environ:
         environ["FENCEPOST_BIND"] = _free_address(Settings.load(environ))
     return environ

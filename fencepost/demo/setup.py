@@ -12,6 +12,7 @@ from fencepost.catalogue import Contents
 from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, SCHEDULE, Endpoint, Event
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError
+from fencepost.events import EVERY_TENANT
 from fencepost.models import Subscription
 from fencepost.store import subscriptions as store
 from fencepost.store.event_types import import_event_types, list_event_types
@@ -55,13 +56,13 @@ def subscribe(
     ours = {endpoint: one for one in existing if (endpoint := _endpoint_of(one))}
     retired = [one for one in existing if one.name in _RETIRED]
     others = [one for one in existing if one not in retired and one not in ours.values()]
-    if ours or retired:  # keep what was added for the demo's tenants in an earlier run
-        tenants = {endpoint.tenant for endpoint in ENDPOINTS}
-        others = [one for one in others if one.tenant not in tenants]
+    if ours or retired:  # keep what was added in an earlier run, unless it gets every event
+        others = [one for one in others if one.tenant == EVERY_TENANT]
     if others:
         raise ConflictError(
             f"this database has a subscription of its own ({others[0].name}), which would get"
-            " the demo's events; give the demo another folder: FENCEPOST_HOME=/tmp/demo"
+            " the demo's events; remove it, or give the demo another folder:"
+            " FENCEPOST_HOME=/tmp/demo"
         )
     for one in retired:
         store.remove_subscription(conn, one.id, actor=actor)

@@ -1,4 +1,4 @@
-"""The embedded database's port, which stays the same for as long as it is free."""
+"""A port on loopback that stays the same for as long as it is free."""
 
 from __future__ import annotations
 
@@ -20,14 +20,15 @@ class Port:
 
     path: Path
 
-    def choose(self) -> int:
+    def choose(self, *preferred: int) -> int:
         """Return the port of the last start or else a free one, and remember it."""
         former: list[int] = []
         with suppress(OSError, ValueError):
             former.append(int(self.path.read_text("ascii")))
-        port: int | None = next(filter(_is_free, (*former, *_PORTS)), None)
+        port: int | None = next(filter(_is_free, (*former, *preferred, *_PORTS)), None)
         if port is None:
             raise DatabaseUnavailableError(f"no port from {_PORTS[0]} to {_PORTS[-1]} is free")
+        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path.write_text(f"{port}\n", "ascii")
         return port
 

@@ -247,8 +247,10 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     assert replay["requeued"] > 100, "of both outages"
 
     own = ("own", f"{receivers}/", "--tenant", "globex")
-    demo.environ = demo.environ | {"FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8"}
+    networks = ("FENCEPOST_ALLOW_NETWORKS", "FENCEPOST_TENANT_ALLOW_NETWORKS")
+    demo.environ = demo.environ | dict.fromkeys(networks, "127.0.0.0/8")
     demo.run("subscription", "add", *own).check_returncode()
+    demo.run("subscription", "add", "plain", f"{receivers}/").check_returncode()
     assert demo.end(signal.SIGINT) == 0
     told = re.search(r"Published \d+ events; deliveries: .*DELIVERED.*", demo.output)
     assert told is not None
@@ -257,9 +259,10 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     wait_until_nothing_runs(home)
     again = Command(environ_of_home, "demo", "--seconds", "1")
     again.says(f"is up; break it at {receivers}\n")
+    again.says(re.search(r"Embedded +\S+", demo.output)[0])
     assert again.wait() == 1, "a second is too short, and the history does not count"
     names = json.loads(again.run("subscription", "list", "--json").stdout)["data"]
-    assert len(names) == len(ENDPOINTS) + 1, "the second run takes the subscriptions over"
+    assert len(names) == len(ENDPOINTS) + 2, "the second run takes the subscriptions over"
     again.run("verify").check_returncode()
 
 
