@@ -193,7 +193,7 @@ def check_hosts(app: Flask, trusted: tuple[str, ...]) -> None:
     @app.before_request
     def check() -> None:
         host = request.host
-        is_address = f"[{urlsplit(f'//{host}').hostname}]" in addresses
+        is_address = re.sub(r":\d+$", "", host).lower() in addresses
         # Werkzeug takes an empty list for "any host".
         if not is_address and not (names and host_is_trusted(host, names)):
             raise SecurityError(f"host {host!r} is not trusted")

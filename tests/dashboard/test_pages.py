@@ -10,6 +10,7 @@ from uuid import UUID, uuid4
 import pytest
 from flask import Flask, request
 from flask.testing import FlaskClient
+from werkzeug.test import create_environ
 
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
 from fencepost.store import backlog
@@ -303,11 +304,16 @@ def test_another_host_is_refused(viewer: FlaskClient, headers: dict[str, str]) -
 def test_the_address_that_it_listens_on_is_answered_to_and_no_other(
     make_app: Callable[..., Flask], bind: str
 ) -> None:
-    client = make_app(bind=bind).test_client()
+    app = make_app(bind=bind)
+
+    def status(host):  # older versions of the test client refuse to send a malformed host
+        request = create_environ("/healthz", headers={"Host": host})
+        return app.response_class.from_app(app, request, buffered=True).status_code
+
     own = "[::1]:8080" if bind == "[::]:8080" else bind
-    assert client.get("/healthz", headers={"Host": own}).status_code == 200
+    assert status(own) == 200
     for other in ("[2001:db8::8]:8080", "evil.example", "[::1].evil.example", ""):
-        assert client.get("/healthz", headers={"Host": other}).status_code == 400
+        assert status(other) == 400
 
 
 @pytest.mark.bad_input(91)
