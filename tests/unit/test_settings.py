@@ -204,7 +204,8 @@ def test_white_space_around_a_value_is_stripped(tmp_path: Path) -> None:
         assert Settings.load({name: str(at) for name, at in environ.items()}).database_url == URL
 
 
-def test_what_a_program_needs_is_asked_for_at_once_and_says_how_to_make_it() -> None:
+def test_what_a_program_needs_is_asked_for_at_once_and_says_how_to_make_it(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)  # the clone may have the database of `make demo`
     how = 'copy it from the workers, or make the first with: echo "key1:$(openssl rand -base64 32)"'
     told = faults({"FENCEPOST_DATABASE_URL": URL}, require=("keys", "endpoint_keys", "secret_key"))
     assert told == [
