@@ -116,7 +116,7 @@ install-all: needs.all setup $(TOOLS)/actionlint $(NODE_PACKAGES) $(ATHERIS) too
 	@sh scripts/browsers.sh $(VENV)
 
 test-slow: test-slow.main test-slow.browser test-slow.alone test-slow.hosts test-slow.requests ## what `make test` leaves out: crashes, fleets, PgBouncer, every page in Chromium; needs root and micromamba
-# Slow tests mostly wait, so more run at once than there are cores.
+# Some slow tests wait for leases and timeouts, so more run at once than there are cores.
 test-slow.main: needs.slow setup $(NODE_PACKAGES) toolchains
 	$(PYTEST) -n 4 $(BY_FILE) --durations 25 -m 'not $(QUICK) and not release' $(NOT_APART)
 test-slow.browser: needs.slow setup

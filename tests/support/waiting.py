@@ -15,10 +15,11 @@ LIMIT = 60.0
 
 def eventually(condition: Callable[[], T], *, within: float = LIMIT) -> T:
     """Call ``condition`` until what it returns is true, and give that back."""
-    until = time.monotonic() + within
+    began = time.monotonic()
     while not (found := condition()):
-        assert time.monotonic() < until, f"not within {within:g} s: {condition}"
-        threading.Event().wait(0.02)
+        waited = time.monotonic() - began
+        assert waited < within, f"not within {within:g} s: {condition}"
+        threading.Event().wait(min(0.1, max(0.02, waited / 20)))  # polls cost processor time
     return found
 
 
