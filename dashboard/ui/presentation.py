@@ -36,6 +36,7 @@ zone: Final = zones.zone
 outcome: Final = plain.outcome
 hint: Final = plain.hint
 describe: Final = plain.describe
+describe_with_message: Final = plain.describe_with_message
 waits: Final = plain.WAITS
 expression_errors: Final = plain.EXPRESSION_ERRORS
 tested: Final = tested_type

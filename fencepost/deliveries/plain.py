@@ -240,6 +240,13 @@ def describe(row: TrailRow) -> str:
     return one_line(text)
 
 
+def describe_with_message(row: TrailRow) -> str:
+    """Describe a trail row, and quote its message unless that says the same."""
+    if not row.error_message or UNREAD in row.error_message:
+        return describe(row)
+    return f"{describe(row)} ({row.error_message})"
+
+
 def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) -> Explanation:
     """Explain a delivery's state and its next step. The causes are hints."""
     told = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
@@ -264,7 +271,7 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
             state = f"Nothing was sent. {state}"
     hints = [advice] if advice else []
     if last and last.is_closed_early:
-        hints.append("Your server hung up before it had all of the payload. Read the body first.")
+        hints.append("It may lack a part of the payload. Read the body first.")
     if unanswered(timeline):
         hints.append("It may have arrived more than once. Ignore a webhook-id that you have seen.")
     return Explanation(f"{state}.", *_next(delivery, context), tuple(hints))
