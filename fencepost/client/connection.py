@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import threading
-import uuid
+import time
 import warnings
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
@@ -22,6 +23,7 @@ from fencepost import __version__
 from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import JSON, as_text, encode, with_ids_as_text
+from fencepost.publish import uuid7
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.trust.adapter import SystemTrust
 
@@ -171,7 +173,7 @@ def _is_header(name: str, ours: str) -> bool:
 def _posting(fields: dict[str, object]) -> dict[str, Any]:
     """Return the body without the fields that are None, and a key that all retries share."""
     given = {name: value for name, value in fields.items() if value is not None}
-    key = given.pop("idempotency_key", uuid.uuid4().hex)
+    key = given.pop("idempotency_key", new_key())
     return {"json": _as_json(given), "headers": {"Idempotency-Key": str(as_text(key))}}
 
 
@@ -298,3 +300,8 @@ def error_of(response: Response) -> ApiError:
         )
     except (ValueError, KeyError, TypeError, AttributeError):
         return kind(response.status_code, "http_error", response.reason or "no reason was given")
+
+
+def new_key() -> str:
+    """Return an idempotency key that sorts by time. Random ones touch every page of their index."""
+    return uuid7(time.time_ns() // 1_000_000, os.urandom(10)).hex

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from typing import Any, Self, Unpack
@@ -13,7 +12,7 @@ from urllib.parse import quote
 from fencepost import events as payloads
 from fencepost import shapes
 from fencepost.client import resources
-from fencepost.client.connection import PREFIX, Connection, NoAnswerError, UnavailableError
+from fencepost.client.connection import PREFIX, Connection, NoAnswerError, UnavailableError, new_key
 from fencepost.client.resources import Bound, Id, scope
 from fencepost.publish import NewEvent, new_event
 from fencepost.shapes import ActionTraits
@@ -205,7 +204,7 @@ class Fencepost:
 
 def _key(event: NewEvent) -> str:
     """Return the event's key or a random one. A blank key is left for the server to refuse."""
-    return uuid.uuid4().hex if event.idempotency_key is None else event.idempotency_key
+    return new_key() if event.idempotency_key is None else event.idempotency_key
 
 
 def _address(event: NewEvent) -> dict[str, object]:
