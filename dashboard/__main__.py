@@ -247,8 +247,10 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
         """Create the application in each worker process, after the fork."""
         app = create_app(self._plan.settings(), streams=STREAMS)
         memory.tune()
+        pools = app.extensions["fencepost_pools"]
+        threading.Thread(target=pools.keep_small, name="pools", daemon=True).start()
         # Learn the nodes now, in case the one in the settings is away by the first request.
-        threading.Thread(target=app.extensions["fencepost_pools"].fleet, daemon=True).start()
+        threading.Thread(target=pools.fleet, daemon=True).start()
         # Fetch keys from AWS KMS now, so that the first request does not wait for them.
         threading.Thread(target=has_keys, args=(app,), daemon=True).start()
         return app

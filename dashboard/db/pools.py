@@ -23,6 +23,7 @@ from sqlalchemy import Engine, event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolExhaustedError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool
+from sqlalchemy.util.queue import Empty
 
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store.connections import errors_as_ours
@@ -39,6 +40,7 @@ SILENCE_SECONDS: Final = 4.0
 """A node that leaves a check unanswered for this long is away."""
 _CHECK_SECONDS: Final = 0.5
 _ALONE_SECONDS: Final = 5.0  # between checks whether a single database has become a node
+_SPARE_SECONDS: Final = 10.0  # how long connections stay open while one would do
 _MOST_HOMES: Final = 100_000
 
 Open = Callable[[], Connection[Any]]
@@ -67,9 +69,19 @@ class ReservingPool(QueuePool):
     def __init__(self, creator: Any, pool_size: int = 5, **options: Any) -> None:  # noqa: ANN401
         super().__init__(creator, pool_size, **options)
         self._for_pages: Final = threading.Semaphore(pool_size - pool_size // 4)
+        self._crowded_at = -math.inf
+
+    def shrink(self) -> None:
+        """Close all idle connections but one, unless several were in use a moment ago."""
+        with suppress(Empty):
+            while self.checkedin() > 1 and time.monotonic() - self._crowded_at > _SPARE_SECONDS:
+                self._pool.get(block=False).close()
+                self._dec_overflow()
 
     def connect(self) -> PoolProxiedConnection:
         """Return a connection. A page first waits until pages have less than their part."""
+        if self.checkedout():
+            self._crowded_at = time.monotonic()
         if not (has_request_context() and IS_PAGE in request.environ):
             return super().connect()
         if not self._for_pages.acquire(timeout=self.timeout()):
@@ -313,6 +325,13 @@ class Pools:
         if len(self.homes) >= _MOST_HOMES:
             self.homes.clear()
         self.homes[tenant] = node
+
+    def keep_small(self) -> None:
+        """Close spare connections until ``dispose``. It needs a thread of its own."""
+        while not self._is_closed:
+            threading.Event().wait(1)
+            for engine in (self._entry, *(pool.engine for pool in self._pools.values())):
+                cast("ReservingPool", engine.pool).shrink()
 
     def dispose(self) -> None:
         """Stop checking on the nodes, and close their connections."""

@@ -25,7 +25,7 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
@@ -348,7 +348,11 @@ class ShortPath:
         connect = (lambda: self._pools.of(node).connect()) if node else None
         with closing(Committer(self._app.extensions["fencepost"], connect)) as committer:
             while True:
-                batch = [queue.waiting.get()]
+                try:
+                    batch = [queue.waiting.get(timeout=_PRECEDENT_SECONDS)]
+                except Empty:  # the next call goes to the view anyway
+                    committer.close()
+                    continue
                 while len(batch) < _LARGEST_BATCH and not queue.waiting.empty():
                     batch.append(queue.waiting.get())
                 queue.stalled_at = time.monotonic() + _STALL_SECONDS
