@@ -47,6 +47,7 @@ nav:
           - guides/monitoring.md
           - guides/incidents.md
           - guides/maintenance.md
+          - guides/copies.md
           - guides/fleet.md
   - Reference:
       - HTTP API:
@@ -83,6 +84,7 @@ nav:
           - reference/metrics.md
           - reference/limits.md
       - Inside:
+          - reference/database.md
           - reference/security.md
           - reference/fleet.md
           - reference/performance.md

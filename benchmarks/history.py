@@ -23,7 +23,6 @@ from uuid import UUID, uuid5
 import history_rows
 from history_model import FENCED_COLUMNS, Fates, Life, Plan, Subscription
 from history_rows import (
-    DAY,
     HOUR,
     NULL,
     ROLLUP_COLUMNS,
@@ -72,7 +71,6 @@ _ACTIONS: Final = (
 )  # fmt: skip
 _ACTORS: Final = ("user dana", "user kim", "user noor", "token ci", "token backoffice")
 
-_DAYS_AHEAD: Final = 366  # the most partitions one call can create
 _COPY_SECONDS: Final = 600
 
 
@@ -393,7 +391,6 @@ def make_history(
     writers = [Writer(conn, node, plan, settings.keyring()) for node, conn in enumerate(conns)]
     with ExitStack() as stack:
         for conn in conns:
-            _make_partitions(conn, plan)
             stack.enter_context(bulk(conn))
         made = _write_days(writers, plan, show=show)
     for writer in writers:
@@ -420,20 +417,6 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
             rollups.sum_up(conn, day)
     with conn.transaction():
         rollups.sum_halves(conn)
-
-
-def _make_partitions(conn: Connection[Any], plan: Plan) -> None:
-    """Create the trail's past partitions by temporarily turning the database's clock back."""
-    (clock,) = fetch_row(conn, "SELECT pg_get_functiondef('fencepost_now'::regproc)")
-    for day in range(0, plan.days + 1, _DAYS_AHEAD):
-        with conn.transaction():
-            seconds = (plan.start + day * DAY) / 1e6
-            _replace_clock(conn, f"to_timestamp({seconds:f})")
-            conn.execute(
-                "SELECT webhook_ensure_partitions(%s::integer)", (min(plan.days + 1, _DAYS_AHEAD),)
-            )
-            conn.execute(clock)
-    conn.execute("SELECT webhook_ensure_partitions()")
 
 
 def continue_clock(conn: Connection[Any]) -> None:

@@ -142,6 +142,7 @@ _ALERTS: Final = {
     AlertKind.DELIVERIES_BLOCKED: "[A reason of ours](health.md#reasons) blocks deliveries; one alert for each",
     AlertKind.WORKERS_GONE: "No worker ran for {time}; one event, sent afterwards",
     AlertKind.TRANSACTION_OLD: "A transaction is over {time} old",
+    AlertKind.JOB_FAILING: "A worker's background job has failed three times in a row",
     AlertKind.CLOCK_WRONG: "The clocks of a worker and the database differ by {time}",
     AlertKind.NODE_AWAY: "A node of a [fleet](../guides/fleet.md) cannot be reached",
     AlertKind.NODE_SLOT_LOST: "A node's replication slot is lost or missing",

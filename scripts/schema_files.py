@@ -131,7 +131,6 @@ def _dump(server: Embedded) -> list[Entry]:
         "--schema-only",
         "--no-owner",
         "--no-subscriptions",
-        "--exclude-table=webhook_delivery_attempts_[0-9]*",
         server.superuser_url(),
     ]
     dump = subprocess.run(command, check=True, capture_output=True, encoding="utf-8")  # noqa: S603

@@ -51,7 +51,7 @@ KEYS = Keyring.generate()
 ENDPOINT_KEYS = Keyring.generate()
 SECRET_KEY = "signs the cookies and cursors of tests"
 TEMPLATE = "fencepost_template"
-SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "kms"}
+SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "guest", "kms"}
 # Their slow tests, too, run again on other versions of PostgreSQL, Python and the libraries.
 DEPEND_ON_VERSIONS = (
     "api/test_short_path.py",

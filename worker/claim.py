@@ -138,7 +138,9 @@ class Claim:
         may_claim: Callable[[], bool],
         clock: Callable[[], float],
         rng: random.Random,
+        environment: str | None = None,
     ) -> None:
+        self._environment = environment
         self._db = db
         self._worker_id = worker_id
         self._lease = lease
@@ -158,7 +160,7 @@ class Claim:
         self._due_at = math.inf
         self._turn, self._next_turn = threading.Lock(), threading.Lock()
         self._claiming, self._directing = threading.Lock(), threading.Lock()
-        self._is_satisfied = self._pass_is_tight = False
+        self._is_satisfied = self._pass_is_tight = self._is_rate_limited = False
         self._eager_until = -math.inf
         self.is_finished = threading.Event()
 
@@ -183,7 +185,12 @@ class Claim:
             with self._take_turn(TURN_SECONDS) as has_turn:
                 room = self._direct_room() if has_turn else _NO_ROOM
                 made = fan_out_and_lease(
-                    conn, worker_id=self._worker_id, lease=self._lease, room=room, batch=batch
+                    conn,
+                    worker_id=self._worker_id,
+                    lease=self._lease,
+                    room=room,
+                    batch=batch,
+                    environment=self._environment,
                 )
                 if made.outcome == "done" and made.events:
                     hooks.reach("fanned_out", made)
@@ -216,6 +223,12 @@ class Claim:
         return replace(room, slots=slots)
 
     @property
+    def expects_work(self) -> bool:
+        """Whether the last pass met work, or a delivery comes due before the next turn."""
+        is_due_soon = self._due_at - self._clock() <= LONGEST_IDLE_SECONDS
+        return is_due_soon or self._is_rate_limited or not self._pass_is_idle
+
+    @property
     def wants_room(self) -> bool:
         """Whether a free slot or a written outcome could give the next claim something to do."""
         is_eager = self._in_flight.has_eased or self._clock() < self._eager_until
@@ -235,6 +248,7 @@ class Claim:
         is_stuck = self._has_tenants and room.common_room == 0
         if self._is_new_pass:
             self._looks, self._due_at, self._pass_is_tight = 0, math.inf, False
+            self._is_rate_limited = False
             self._pass_is_idle = self._cursor == FIRST or is_stuck
         self._pass_is_tight |= is_stuck
         is_among_tenants = not isinstance(self._cursor, UUID)
@@ -249,11 +263,13 @@ class Claim:
             turn=self._rng.randrange(5),
             live=live,
             has_tenants=self._has_tenants,
+            environment=self._environment,
         )
         self._backlogs.note_claim(claims)
         self._cursor, self._has_tenants = claims.cursor, claims.has_tenants
         self._is_new_pass = claims.cursor == FIRST or (is_stuck and isinstance(claims.cursor, UUID))
         self._looks += 1
+        self._is_rate_limited |= claims.ready_in is not None
         if claims.kept_back or (claims.claimed and self._in_flight.was_pressed):
             # The next claim overlooks a limit if another worker has locked its flow row.
             self._eager_until = self._clock() + LOOK_SECONDS

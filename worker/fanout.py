@@ -6,11 +6,11 @@ import logging
 import math
 import select
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import psycopg
 from psycopg import Connection
-from psycopg.errors import CheckViolation
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
@@ -48,10 +48,14 @@ KEYLESS_SECONDS = 0.5
 IDLE_SECONDS, SLEEPING_SECONDS = 0.12, 1.0
 """Polling intervals while idle: without working notifications, and with them as a safety net."""
 
-MARK_SECONDS: Final = 3
-"""Lifetime of the sleep mark, so that producers soon stop notifying a dead worker."""
+QUIET_SECONDS: Final = 2.0
+"""The safety net's interval while the worker is quiet."""
 
-SHORTEST_SECONDS: Final = 0.005
+MARK_SECONDS: Final = 30
+"""Lifetime of the sleep mark, so that producers stop notifying a dead worker."""
+
+SHORTEST_SECONDS: Final = 0.001
+_STOP_SECONDS: Final = 0.2  # how soon a listener notices that the worker stops
 PROOF_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
 
@@ -106,16 +110,15 @@ class FanOut:
                     return self._idle_wait.rest(conn, seen)
             if not self._keyring.can_seal:
                 return KEYLESS_SECONDS
-            if direct and (wait := self._try_direct(conn, seen, direct)) is not None:
-                return wait
+            if direct:
+                if (wait := self._try_direct(conn, seen, direct)) is not None:
+                    return wait
+                seen = self._seen = fanout.look(conn)  # a producer may have stayed silent since
             try:
                 return self._make_batch(conn, seen, self._write)
             except psycopg.Error as error:
                 if refused.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
                     raise
-                # A day began without its partition, or the clock jumped.
-                if isinstance(error, CheckViolation) and fanout.ensure_partitions(conn):
-                    return 0
             # Only as a fallback: savepoints would cost every batch two round trips and a multixact.
             return self._make_batch(conn, seen, self._write_in_parts)
 
@@ -139,6 +142,7 @@ class FanOut:
             self._on_new()
         if made.events:
             log.debug("outbox.fanned_out events=%d deliveries=%d", made.events, made.deliveries)
+        seen = self._seen = replace(seen, last_silent=made.last_silent)
         return self._idle_wait.after_batch(conn, seen, events=made.events, newest=made.newest)
 
     def _make_batch(
@@ -268,9 +272,8 @@ class FanOut:
 class IdleWait:
     """Sleeps until a producer notifies, without missing an event.
 
-    Committing a NOTIFY takes a database-wide lock, so producers notify only while a worker has set
-    the sleep mark. They check the mark on insert but may commit much later, so setting it and
-    polling once more would miss events. Instead:
+    Producers notify only while a worker has set the sleep mark. They check the mark on insert but
+    may commit much later, so setting it and polling once more would miss events. Instead:
 
     1. Set the mark, then take a transaction id.
     2. Poll, doubling the interval, until no transaction with a lower id is running. Then sleep.
@@ -280,13 +283,27 @@ class IdleWait:
     on commit, and the listener was started before the mark was set. The mark is a sequence, so even
     an old REPEATABLE READ snapshot sees it immediately.
 
+    A commit with a NOTIFY holds a server-wide lock until it is flushed. So a producer that commits
+    while another one notifies stays silent, and leaves a note in a second sequence. The worker that
+    wakes finds the note, and repeats both steps.
+
     The mark stays while events are few. Above ``BUSY_RATE`` the worker that fans out clears it and
     polls, and repeats both steps before it sleeps again. A worker that loses the fan-out lock stops
     listening for a while, so that an event wakes only one. If that one dies, or notifications
     silently fail, others find the event in ``SLEEPING_SECONDS``.
     """
 
-    def __init__(self, *, is_listening: Callable[[], bool], clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        *,
+        is_listening: Callable[[], bool],
+        clock: Callable[[], float],
+        is_quiet: Callable[[], bool] = lambda: False,
+        on_work: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._is_quiet = is_quiet
+        self._on_work = on_work
+        self._last_silent: int | None = None
         self._is_listening = is_listening
         self._clock = clock
         self._fell_asleep: int | None = None
@@ -310,6 +327,7 @@ class IdleWait:
     def ring(self) -> None:
         """Record a notification."""
         self._was_rung = True
+        self._on_work()
 
     def take_ring(self) -> bool:
         """Return whether there was a notification since the last call."""
@@ -318,6 +336,7 @@ class IdleWait:
 
     def stand_by(self) -> float:
         """Leave notifications to the holder of the fan-out lock, and return the wait."""
+        self._on_work()
         self._standby_until = self._clock() + STANDBY_SECONDS
         return IDLE_SECONDS
 
@@ -325,6 +344,7 @@ class IdleWait:
         self, conn: Connection[Any], seen: Look, *, events: int, newest: int | None
     ) -> float:
         """Return the wait after fanning out all that was waiting, up to outbox id ``newest``."""
+        self._on_work()
         self._standby_until = -math.inf
         if newest is None:  # the events are locked, or an earlier batch took them
             return BREATH_SECONDS
@@ -348,15 +368,19 @@ class IdleWait:
             self.reset()
             return IDLE_SECONDS
         now = self._clock()
-        if self._fell_asleep is None:
+        if not seen.is_marked and now - self._marked_at >= SLEEPING_SECONDS:
+            self._on_work()  # a busy worker has cleared the mark
+            self.reset()
+        if self._fell_asleep is None or seen.last_silent != self._last_silent:
+            self._last_silent = seen.last_silent
             self._fell_asleep = fanout.fall_asleep(conn, seconds=MARK_SECONDS)
             self._marked_at, self._pause = now, SHORTEST_SECONDS
             return 0
-        if now - self._marked_at >= SLEEPING_SECONDS:
+        if now - self._marked_at >= MARK_SECONDS / 2:
             fanout.stay_asleep(conn, seconds=MARK_SECONDS)
             self._marked_at = now
         if seen.oldest_running > self._fell_asleep:
-            return SLEEPING_SECONDS
+            return QUIET_SECONDS if self._is_quiet() else SLEEPING_SECONDS
         self._pause = min(SLEEPING_SECONDS, 2 * self._pause)
         return self._pause
 
@@ -386,7 +410,9 @@ class NotifyListener:
         *,
         on_notify: Callable[[], None],
         clock: Callable[[], float],
+        is_stopping: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_stopping = is_stopping
         self._db = db
         self._notifier = notifier
         self._on_notify = on_notify
@@ -423,8 +449,9 @@ class NotifyListener:
     def _begin(self, conn: Connection[Any]) -> None:
         self._tested_at = self._heard_at = -math.inf
         self._may_listen, self._listens = not is_lent(conn), False
+        if self._begun:
+            self._notifier.close()  # it may have died in the same outage
         self._begun = self._db.opened
-        self._notifier.close()  # it may have died in the same outage
         if not self._may_listen:
             log.info("doorbell.unheard reason=pooler")
         # For those that arrive with the result of a statement.
@@ -432,12 +459,14 @@ class NotifyListener:
 
     def _receive(self, conn: Connection[Any], seconds: float) -> None:
         self._read(conn)  # libpq may hold some that the socket no longer shows
-        if not self._has_news:
-            poll = select.poll()
-            poll.register(conn.fileno(), select.POLLIN)
-            if poll.poll(1000 * seconds):
+        poll = select.poll()
+        poll.register(conn.fileno(), select.POLLIN)
+        while seconds >= 0 and not self._has_news and not self._is_stopping():
+            if poll.poll(1000 * min(seconds, _STOP_SECONDS)):
                 conn.pgconn.consume_input()
                 self._read(conn)
+                return
+            seconds -= _STOP_SECONDS
 
     def _read(self, conn: Connection[Any]) -> None:
         while notice := conn.pgconn.notifies():

@@ -47,7 +47,9 @@ class Heartbeat:
         abort: Callable[[Lease], None],
         describe: Callable[[], Beat],
         clock: Callable[[], float],
+        on_environments: Callable[[Sequence[str]], None] = lambda _names: None,
     ) -> None:
+        self._on_environments = on_environments
         self._db = db
         self._worker_id = worker_id
         self._lease = lease
@@ -97,7 +99,7 @@ class Heartbeat:
 
     def _report(self, conn: Connection[Any]) -> None:
         try:
-            beat(conn, self._describe())
+            self._on_environments(beat(conn, self._describe()))
         except psycopg.Error as error:
             if is_outage(error) or isinstance(error, NEEDS_RECONNECT):
                 raise

@@ -132,10 +132,6 @@ class RoundRobin:
         self._clock = clock
         self._due = dict.fromkeys(steps, -math.inf)
 
-    def add(self, step: Step) -> None:
-        """Add a step, before the loop starts."""
-        self._due[step] = -math.inf
-
     def __call__(self) -> float:
         """Call the steps that are due and return the seconds until the next one is."""
         for step in sorted(self._due, key=self._due.__getitem__):
@@ -150,7 +146,10 @@ class RoundRobin:
 
 
 class StepConnection:
-    """One thread's autocommit connection, reopened on demand. Arguments are as for ``connect``."""
+    """An autocommit connection, reopened on demand. Arguments are as for ``connect``.
+
+    Threads may share it. One that still finds it in use after ``patience`` seconds opens another.
+    """
 
     def __init__(
         self,
@@ -161,15 +160,19 @@ class StepConnection:
         name: str,
         statement_limit: timedelta = STATEMENT_LIMIT,
         prefers_indexes: bool = False,
+        patience: float = 0,
     ) -> None:
         self._open: Callable[[], Connection[Any]] = lambda: connect(
             url, role=role, schema=schema, name=name, statement_limit=statement_limit
         )
-        self._conn: Connection[Any] | None = None
+        self._patience = patience
+        self._returned = threading.Condition()
+        self._idle: list[Connection[Any]] = []  # the last one used is used next
+        self._is_connected = False
         self._prefers_indexes = prefers_indexes
         """Set for steps that write deliveries by id; see ``prefer_indexes``."""
         self.opened = 0
-        """Number of connections made so far, from which steps detect an outage."""
+        """How often it has connected from scratch, from which steps detect an outage."""
 
     @contextmanager
     def use(self) -> Iterator[Connection[Any]]:
@@ -179,26 +182,48 @@ class StepConnection:
             DatabaseUnavailableError: connecting failed or the connection broke. A commit in
                 progress may have succeeded.
         """
-        conn = self._conn
-        is_new = conn is None or conn.closed
-        if conn is None or is_new:
-            conn = self._conn = self._open()
-            self.opened += 1
+        kept = self._take()
+        conn = kept or self._connect()
         try:
-            if is_new and self._prefers_indexes:
+            if kept is None and self._prefers_indexes:
                 prefer_indexes(conn)
             yield conn
         except psycopg.Error as error:
             if conn.closed or conn.broken or is_outage(error):
-                self.close()
+                conn.close()
                 text = " ".join(str(error).split())
                 raise DatabaseUnavailableError(f"The database went away: {text}") from error
             if isinstance(error, NEEDS_RECONNECT):
-                self.close()
+                conn.close()
             raise
+        finally:
+            self._give_back(conn)
 
-    def close(self) -> None:
-        """Close the connection; the next use opens another."""
-        if self._conn is not None:
-            self._conn.close()
-            self._conn = None
+    def close(self, *, keep: int = 0) -> None:
+        """Close the idle connections, except ``keep``. The next use opens another."""
+        with self._returned:
+            self._is_connected &= keep > 0
+            while len(self._idle) > keep:
+                self._idle.pop(0).close()
+
+    def _take(self) -> Connection[Any] | None:
+        with self._returned:
+            if self._is_connected:
+                self._returned.wait_for(lambda: self._idle, self._patience)
+            return self._idle.pop() if self._idle else None
+
+    def _connect(self) -> Connection[Any]:
+        conn = self._open()
+        with self._returned:
+            if not self._is_connected:
+                self.opened += 1
+            self._is_connected = True
+        return conn
+
+    def _give_back(self, conn: Connection[Any]) -> None:
+        if conn.closed:
+            self.close()  # the idle ones have met the same fate
+            return
+        with self._returned:
+            self._idle.append(conn)
+            self._returned.notify()

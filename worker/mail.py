@@ -42,14 +42,17 @@ _templates: Final = Environment(
 class SendMail:
     """Sends one message at a time, at least once."""
 
-    def __init__(self, db: StepConnection, settings: Settings) -> None:
+    def __init__(
+        self, db: StepConnection, settings: Settings, *, environment: str | None = None
+    ) -> None:
         self._db = db
+        self._environment = environment
         self._settings = settings
 
     def __call__(self) -> float:
         """Send the next message that is due."""
         with self._db.use() as conn:
-            if (one := mail.claim(conn)) is None:
+            if (one := mail.claim(conn, self._environment)) is None:
                 return IDLE_SECONDS
             if not (one.is_wanted if one.tenant else one.recipient in self._settings.alert_emails):
                 mail.drop(conn, one)

@@ -37,7 +37,7 @@ IDLE_SECONDS: Final = 60.0
 class SchemaChecks:
     """Notes mismatches, also of types that refuse them, since not every producer can check.
 
-    It has a connection and a process only while there are events to check.
+    It has a process only while there are events to check.
     """
 
     def __init__(self, db: StepConnection, *, keyring: Keyring, clock: Callable[[], float]) -> None:
@@ -61,8 +61,7 @@ class SchemaChecks:
         return 0
 
     def close(self) -> None:
-        """Give up the connection and the process until they are needed again."""
-        self._db.close()
+        """Give up the process until it is needed again."""
         self._sandbox.close()
 
     def _check(self) -> None:

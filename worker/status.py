@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,6 +21,7 @@ class Status:
     worker_id: str
     loops: Sequence[Loop]
     keyrings: Sequence[Keyring]
+    hold: Callable[[], str | None] = lambda: None
 
     def __call__(self) -> float:
         """Update the line."""
@@ -29,6 +30,10 @@ class Status:
 
     def line(self) -> str:
         """Return the line."""
-        reasons = [*(loop.outage for loop in self.loops), *(ring.trouble for ring in self.keyrings)]
+        reasons = [
+            *(loop.outage for loop in self.loops),
+            self.hold(),
+            *(ring.trouble for ring in self.keyrings),
+        ]
         reason = next(filter(None, reasons), None)
         return f"Waiting: {reason}" if reason else f"Delivering as {self.worker_id}"

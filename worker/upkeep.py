@@ -1,4 +1,4 @@
-"""Background steps that all workers share: partitions, rollups, retention, alerts, DLQ counts."""
+"""Background steps that all workers share: rollups, retention, alerts, DLQ counts."""
 
 from __future__ import annotations
 
@@ -10,15 +10,19 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
 from fencepost.publish import Producer, publish_own
-from fencepost.settings import Settings
 from fencepost.stats.alerts import Notice, Reading
 from fencepost.stats.news import describe_alert
-from fencepost.store import alerts, backlog, fanout, mail, rollups, tenants, workers
+from fencepost.store import alerts, backlog, mail, rollups, tenants, workers
 from fencepost.store.answers import forget_answers
-from fencepost.store.connections import begin_batch, connect, errors_as_ours, limit_statements
+from fencepost.store.connections import (
+    begin_batch,
+    connect,
+    errors_as_ours,
+    give_way,
+    limit_statements,
+)
 from fencepost.store.diagnoses import forget_signs
 from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import reach
@@ -27,9 +31,7 @@ from fencepost.store.retention import expire_events, expire_trail
 from fencepost.store.rollups import Progress
 from fencepost.store.settlements import forget_keyless
 from fencepost.subscriptions.conventions import USUAL, Conventions
-from fencepost.worker.bulk import DiscardStep, ReplayStep
-from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.loop import RoundRobin, StepConnection
+from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
@@ -49,49 +51,6 @@ ENOUGH: Final = 50_000
 """Target number of rows per rollup: about half a second's work."""
 
 
-def large_steps(
-    db: StepConnection,
-    settings: Settings,
-    *,
-    worker_id: str,
-    throttle: ReplayThrottle,
-    on_new: Callable[[], None],
-    clock: Callable[[], float],
-) -> RoundRobin:
-    """Return the steps with heavy statements. They take turns, leaving CPU for live traffic."""
-    keep = timedelta(days=settings.retention_days)
-    return RoundRobin(
-        ReplayStep(db, worker_id=worker_id, throttle=throttle, on_new=on_new, clock=clock),
-        RollupStep(db, keep=keep),
-        DiscardStep(db),
-        CountDead(db),
-        Erasure(db, clock=clock),
-        Retention(db, keep=keep, clock=clock),
-        clock=clock,
-    )
-
-
-def small_steps(
-    db: StepConnection, settings: Settings, *, keyring: Keyring, clock: Callable[[], float]
-) -> RoundRobin:
-    """Return the steps that must not wait behind the heavy ones."""
-    producer = Producer(keyring, settings.schema, settings.node_name)
-    keep = timedelta(days=settings.retention_days)
-    url = settings.database_url or ""
-    return RoundRobin(
-        Upkeep(db),
-        Alerts(db, producer=producer, keep=keep, url=url, emails=settings.alert_emails),
-        Notices(
-            db,
-            producer,
-            url=url,
-            is_mailed=bool(settings.smtp_url),
-            conventions=settings.conventions,
-        ),
-        clock=clock,
-    )
-
-
 def _visit(node: Node, url: str, schema: str) -> Connection[Any]:
     """Connect to another node of the fleet with the login of ``url``."""
     return connect(
@@ -104,7 +63,7 @@ def _visit(node: Node, url: str, schema: str) -> Connection[Any]:
 
 
 class Upkeep:
-    """Creates upcoming partitions and deletes stale bookkeeping. Safe to run concurrently."""
+    """Deletes stale bookkeeping. Safe to run concurrently."""
 
     def __init__(self, db: StepConnection) -> None:
         self._db = db
@@ -116,8 +75,6 @@ class Upkeep:
             afterwards.callback(mail.forget_mail, conn)
             for forget in (forget_refused, forget_keyless, forget_signs, workers.forget_workers):
                 afterwards.callback(forget, conn)
-            if made := fanout.ensure_partitions(conn):
-                log.info("partitions.made count=%d", made)
         return IDLE_SECONDS
 
 
@@ -142,6 +99,7 @@ class RollupStep:
                 return (INTERVAL - idle).total_seconds()
             with conn.transaction():
                 begin_batch(conn, STATEMENT_LIMIT)
+                give_way(conn)
                 if not rollups.take_rollup(conn):
                     return INTERVAL.total_seconds()
                 self._is_behind = self._run(conn)
@@ -182,7 +140,7 @@ class Retention:
         self._clock = clock
 
     def __call__(self) -> float:
-        """Delete a batch of events, or, when there are no more, a partition of the trail."""
+        """Delete a batch of events, or, when there are no more, a batch of their trails."""
         began = self._clock()
         with self._db.use() as conn:
             expired = expire_events(conn, keep=self._keep)
@@ -194,11 +152,9 @@ class Retention:
                 return self._clock() - began  # leave half of the time to live traffic
             with conn.transaction():
                 limit_statements(conn, STATEMENT_LIMIT)
-                part = expire_trail(conn, keep=self._keep)
-        if part is None:
-            return IDLE_SECONDS
-        log.info("retention.trail_expired partition=%s", part)
-        return self._clock() - began
+                give_way(conn)
+                has_more = expire_trail(conn, keep=self._keep)
+        return self._clock() - began if has_more else IDLE_SECONDS
 
 
 class Erasure:
@@ -243,6 +199,7 @@ class Alerts:
             if self._producer.keyring.can_seal and alerts.is_due(conn):
                 of_nodes = self._read_nodes(conn)  # this can take seconds, so not under the lock
                 with conn.transaction():
+                    give_way(conn)
                     if not alerts.take_alerts(conn):
                         return alerts.INTERVAL.total_seconds()
                     changed = alerts.follow(conn, [*alerts.read_wrong(conn), *of_nodes])
@@ -289,6 +246,7 @@ class Notices:
         """Publish the notices that are due, unless another worker is doing it."""
         # If a tenant begins to move meanwhile, all is rolled back. Its new node will tell it.
         with suppress(WrongNodeError), errors_as_ours(), self._db.use() as conn, conn.transaction():
+            give_way(conn)
             if self._producer.keyring.can_seal and (due := self._claim(conn)):
                 alerts.publish_notices(conn, due, self._producer, self._conventions)
                 mail.note_news(conn, due)
@@ -328,5 +286,6 @@ class CountDead:
             if backlog.is_due(conn):
                 with conn.transaction():
                     limit_statements(conn, STATEMENT_LIMIT)
+                    give_way(conn)
                     backlog.recount(conn)
         return RECOUNT_SECONDS

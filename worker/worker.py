@@ -8,32 +8,39 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Final
+
+from psycopg.errors import ReadOnlySqlTransaction
 
 from fencepost import __version__
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.expressions.lanes import Lanes
+from fencepost.publish import Producer
 from fencepost.service import Service
 from fencepost.settings import Settings
+from fencepost.store import environment
 from fencepost.store.connections import STATEMENT_LIMIT
 from fencepost.store.keys import DatabaseKeyStore
 from fencepost.store.schema import check_revision
 from fencepost.store.workers import Beat, beat
-from fencepost.worker import metrics
+from fencepost.worker import metrics, upkeep
+from fencepost.worker.bulk import DiscardStep, ReplayStep
 from fencepost.worker.claim import Claim, ReplayThrottle
 from fencepost.worker.expressions import Expressions
 from fencepost.worker.fanout import FanOut, IdleWait, NotifyListener
 from fencepost.worker.fleet import EndMoves, Report
 from fencepost.worker.heartbeat import Heartbeat, Reaper, ReportSlowdowns
 from fencepost.worker.in_flight import InFlight, Throughput
-from fencepost.worker.loop import LONGEST_PAUSE, Loop, Step, StepConnection, pause_after
+from fencepost.worker.jobs import Jobs
+from fencepost.worker.loop import LONGEST_PAUSE, Loop, RoundRobin, Step, StepConnection, pause_after
 from fencepost.worker.oauth import Tokens
 from fencepost.worker.payloads import Payloads
 from fencepost.worker.prepare import Preparer
+from fencepost.worker.quiet import CHECK_SECONDS, Quiet
 from fencepost.worker.schema_checks import SchemaChecks
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import Settle
@@ -42,12 +49,14 @@ from fencepost.worker.start import Starter
 from fencepost.worker.status import Status
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.upkeep import large_steps, small_steps
 
 log = logging.getLogger(__name__)
 
 DRAIN_MARGIN = 10.0
 """Seconds allowed after a request's deadline for writing its outcome."""
+
+QUIET_ROLLUP_SECONDS: Final = 25.0
+"""Keeps the age of the figures, which monitoring watches, within half a minute."""
 
 # Linux's CLOCK_BOOTTIME keeps counting while the machine is suspended, as leases do.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -75,6 +84,11 @@ class Worker:
         lease = timedelta(seconds=settings.lease_seconds)
         rng = self._rng = random.SystemRandom()
         self._connections: list[StepConnection] = []
+        self._claims = self._connect("claim", prefers_indexes=True)
+        self._upkeep = self._connect("upkeep", patience=0.1)
+        self._outcomes = self._connect("settle", prefers_indexes=True)
+        self._quiet = Quiet(self._upkeep, while_quiet=self._close_spare_connections, clock=elapsed)
+        self._jobs = Jobs(settings.environment)
         self._state = "running"
         self._is_stopping = threading.Event()
         self._patience = settings.deadline_seconds + DRAIN_MARGIN
@@ -89,7 +103,7 @@ class Worker:
         self._attempt_log = AttemptLog()
         self._lanes = Lanes()
         self._settle = Settle(
-            self._connect("settle", prefers_indexes=True),
+            self._outcomes,
             worker_id=self.worker_id,
             in_flight=self.in_flight,
             throughput=self._throughput,
@@ -122,6 +136,7 @@ class Worker:
             in_flight=self.in_flight,
             abort=self._transport.abort,
             describe=self._describe,
+            on_environments=self._jobs.note_environments,
             clock=elapsed,
         )
         throttle = ReplayThrottle(elapsed)
@@ -142,19 +157,19 @@ class Worker:
             clock=elapsed,
         )
         self._claim = Claim(
-            self._connect("claim", prefers_indexes=True),
+            self._claims,
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
             starter=starter,
             throttle=throttle,
-            # Responses are stored encrypted, so nothing may be sent without keys.
-            may_claim=lambda: self.is_well and keyring.can_seal and endpoint_keyring.can_seal,
+            may_claim=self._may_claim,
+            environment=settings.environment,
             clock=elapsed,
             rng=rng,
         )
         reaper = Reaper(
-            self._connect("reaper"),
+            self._upkeep,
             worker_id=self.worker_id,
             lease=lease,
             may_reap=lambda: self._heartbeat.is_fresh,
@@ -162,47 +177,102 @@ class Worker:
             on_new=self._wake_claim,
             rng=rng,
         )
-        background = large_steps(
-            self._connect("background"),
-            settings,
-            worker_id=self.worker_id,
-            throttle=throttle,
-            on_new=self._wake_claim,
-            clock=elapsed,
-        )
-        db = self._connect("upkeep")
-        upkeep = small_steps(db, settings, keyring=keyring, clock=elapsed)
-        upkeep.add(
-            ReportSlowdowns(db, worker_id=self.worker_id, in_flight=self.in_flight, clock=elapsed)
-        )
-        url = settings.database_url or ""
-        upkeep.add(Report(db, url=url, schema=settings.schema))
-        upkeep.add(EndMoves(db, url=url, schema=settings.schema, worker_id=self.worker_id))
-        self._claim_loop = self._loop("claim", self._claim)
-        self._settle_loop = self._loop("settle", self._settle)
+        self._claim_loop = self._loop("claim", self._jobs.watch("claim", self._claim_step()))
+        self._settle_loop = self._loop("settle", self._jobs.watch("settle", self._settle))
         self._heartbeat_loop = self._loop("heartbeat", self._heartbeat)
         self._service = Service()
         watched = (self._claim_loop, self._settle_loop, self._heartbeat_loop)
         self._watchdog_loop = self._loop(
             "watchdog", Watchdog(self._service, watched, clock=elapsed)
         )
-        self._status = Status(self._service, self.worker_id, watched, self._keyrings)
-        self._checks = SchemaChecks(self._connect("checks"), keyring=keyring, clock=elapsed)
-        checks_loop = self._loop("checks", self._checks)
+        self._status = Status(
+            self._service, self.worker_id, watched, self._keyrings, lambda: self._jobs.hold
+        )
+        self._checks = SchemaChecks(self._upkeep, keyring=keyring, clock=elapsed)
+        checks_loop = self._loop("checks", self._jobs.add("schema checks", self._checks))
         self._intake = [
             *([self._loop("status", self._status)] if self._service.is_managed else []),
             self._claim_loop,
             self._fan_out_loop(keyring, on_unchecked=checks_loop.wake),
             *self._lane_loops.values(),
             checks_loop,
-            self._loop("reaper", reaper),
-            self._loop("background", background),
-            self._loop("upkeep", upkeep),
+            self._loop("reaper", self._polling_job("reaper", reaper)),
+            self._loop("background", self._heavy_jobs(throttle)),
+            self._loop("upkeep", self._light_jobs(keyring)),
         ]
         if settings.smtp_url:
             from fencepost.worker.mail import SendMail  # noqa: PLC0415 - it loads Jinja
 
-            self._intake.append(self._loop("mail", SendMail(self._connect("mail"), settings)))
+            send_mail = SendMail(self._upkeep, settings, environment=settings.environment)
+            self._intake.append(self._loop("mail", self._polling_job("mail", send_mail)))
+
+    def _polling_job(self, name: str, step: Step) -> Step:
+        return self._jobs.add(name, self._quiet.relax(step))
+
+    def _heavy_jobs(self, throttle: ReplayThrottle) -> RoundRobin:
+        """Return the jobs with heavy statements. They take turns, leaving CPU for live traffic."""
+        db = self._upkeep
+        keep = timedelta(days=self._settings.retention_days)
+        replays = ReplayStep(
+            db, worker_id=self.worker_id, throttle=throttle, on_new=self._wake_claim, clock=elapsed
+        )
+        rollups = self._quiet.relax(upkeep.RollupStep(db, keep=keep), QUIET_ROLLUP_SECONDS)
+        return RoundRobin(
+            self._polling_job("replays", replays),
+            self._jobs.add("statistics", rollups),
+            self._polling_job("discards", DiscardStep(db)),
+            self._polling_job("dead letter counts", upkeep.CountDead(db)),
+            self._polling_job("erasure", upkeep.Erasure(db, clock=elapsed)),
+            self._jobs.add("retention", upkeep.Retention(db, keep=keep, clock=elapsed)),
+            clock=elapsed,
+        )
+
+    def _light_jobs(self, keyring: Keyring) -> RoundRobin:
+        """Return the jobs that must not wait behind the heavy ones."""
+        db = self._upkeep
+        settings = self._settings
+        producer = Producer(keyring, settings.schema, settings.node_name)
+        keep = timedelta(days=settings.retention_days)
+        url = settings.database_url or ""
+        alerts = upkeep.Alerts(
+            db, producer=producer, keep=keep, url=url, emails=settings.alert_emails
+        )
+        notices = upkeep.Notices(
+            db,
+            producer,
+            url=url,
+            is_mailed=bool(settings.smtp_url),
+            conventions=settings.conventions,
+        )
+        slowdowns = ReportSlowdowns(
+            db, worker_id=self.worker_id, in_flight=self.in_flight, clock=elapsed
+        )
+        moves = EndMoves(db, url=url, schema=settings.schema, worker_id=self.worker_id)
+        return RoundRobin(
+            self._polling_job("upkeep", upkeep.Upkeep(db)),
+            self._jobs.add("alerts", alerts),
+            self._jobs.add("notices", notices),
+            self._jobs.add("slowdowns", slowdowns),
+            self._polling_job("fleet reports", Report(db, url=url, schema=settings.schema)),
+            self._polling_job("moves", moves),
+            self._jobs.watch("idle check", self._quiet),
+            clock=elapsed,
+        )
+
+    def _claim_step(self) -> Step:
+        relaxed = self._quiet.relax(self._claim, CHECK_SECONDS)
+
+        def step() -> float:
+            if self._claim.expects_work:
+                self._quiet.end()
+            return relaxed()
+
+        return step
+
+    def _may_claim(self) -> bool:
+        # Responses are stored encrypted, so nothing may be sent without keys.
+        has_keys = all(ring.can_seal for ring in self._keyrings)
+        return has_keys and self.is_well and not self._jobs.hold
 
     def _make_expressions(self, keyring: Keyring) -> Expressions:
         expressions = Expressions(
@@ -215,18 +285,27 @@ class Worker:
         )
         self._lane_loops: dict[bool, Loop] = {}
         for name, is_slow in (("quick_lane", False), ("slow_lane", True)):
-            db = self._connect(name, prefers_indexes=True)
-            step = partial(expressions.step, db, is_slow=is_slow)
+            step = partial(expressions.step, self._claims, is_slow=is_slow)
             self._lane_loops[is_slow] = self._loop(name, step)
         return expressions
 
     def _fan_out_loop(self, keyring: Keyring, *, on_unchecked: Callable[[], None]) -> Loop:
         db = self._connect("fanout", prefers_indexes=True)
         listener: NotifyListener
-        idle_wait = IdleWait(is_listening=lambda: listener.works, clock=elapsed)
-        listener = NotifyListener(
-            db, self._connect("ringer"), on_notify=idle_wait.ring, clock=elapsed
+        idle_wait = IdleWait(
+            is_listening=lambda: listener.works,
+            clock=elapsed,
+            is_quiet=lambda: self._quiet.holds,
+            on_work=self._quiet.end,
         )
+        listener = NotifyListener(
+            db,
+            self._claims,
+            on_notify=idle_wait.ring,
+            clock=elapsed,
+            is_stopping=self._is_stopping.is_set,
+        )
+        self._quiet.is_notified = lambda: listener.works
         fan_out = FanOut(
             db,
             keyring=keyring,
@@ -237,7 +316,7 @@ class Worker:
             lanes=self._lanes,
             on_unchecked=on_unchecked,
         )
-        loop = self._loop("fanout", fan_out)
+        loop = self._loop("fanout", self._jobs.add("fan-out", fan_out))
         if self._settings.doorbell:
             loop.listen = lambda pause: listener.wait(pause, is_wanted=idle_wait.wants_rings)
         return loop
@@ -290,18 +369,21 @@ class Worker:
 
     def _check_schema(self, stop: threading.Event) -> bool:
         """Wait for the database and check its schema. Return False if stopped while waiting."""
-        db, failures, reason = self._connect("start"), 0, None
+        failures, reason = 0, None
         while not stop.is_set():
             try:
-                with db.use() as conn:
+                with self._upkeep.use() as conn:
                     check_revision(conn)
+                    # On a standby, the first heartbeat after its promotion does this.
+                    with suppress(ReadOnlySqlTransaction):
+                        names = environment.join(conn, self._settings.environment)
+                        self._jobs.note_environments(names)
             except DatabaseUnavailableError as error:
                 if reason != (reason := str(error)):
                     log.warning("database.away loop=start error=%s", reason)
                     self._service.show(f"Waiting: {reason}")
                 stop.wait(pause_after(failures := failures + 1, self._rng))
             else:
-                db.close()
                 return True
         return False
 
@@ -354,6 +436,7 @@ class Worker:
         *,
         statement_limit: timedelta = STATEMENT_LIMIT,
         prefers_indexes: bool = False,
+        patience: float = 0,
     ) -> StepConnection:
         if self._settings.database_url is None:
             raise ValueError("a worker needs a database URL")
@@ -363,9 +446,15 @@ class Worker:
             name=f"fencepost worker {name}",
             statement_limit=statement_limit,
             prefers_indexes=prefers_indexes,
+            patience=patience,
         )
         self._connections.append(db)
         return db
+
+    def _close_spare_connections(self) -> None:
+        self._outcomes.close()  # no request waits for it to reconnect
+        self._claims.close(keep=1)
+        self._upkeep.close(keep=1)
 
     def _describe(self) -> Beat:
         per_minute, p95_ms = self._throughput.read()
@@ -379,13 +468,17 @@ class Worker:
             state=self._state,
             attempts_per_minute=per_minute,
             p95_ms=p95_ms,
-            trouble=next((why for ring in self._keyrings if (why := ring.trouble)), None),
+            trouble=self._jobs.hold
+            or next((why for ring in self._keyrings if (why := ring.trouble)), None),
             clock=time.time(),
             key_checks=self._key_checks,
             conventions=self._settings.conventions.of_workers,
+            environment=self._settings.environment,
+            failing_jobs=dict(self._jobs.failing),
         )
 
     def _on_settled(self, has_retries: bool) -> None:  # noqa: FBT001 - a callback
+        self._quiet.end()
         if has_retries or self._claim.wants_room:
             self._claim_loop.wake()
 
@@ -394,6 +487,7 @@ class Worker:
             self._claim_loop.wake()
 
     def _wake_claim(self) -> None:
+        self._quiet.end()
         self._claim_loop.wake()
 
 

@@ -48,6 +48,8 @@ from fencepost.models import Replay
 from fencepost.resources import resource
 from fencepost.settings.values import IMAGE_TYPES
 from fencepost.stats.health import full_name
+from fencepost.store import environment
+from fencepost.store.environment import Environment
 from fencepost.text import keep_lines
 
 YEAR_SECONDS: Final = 365 * 86400
@@ -76,6 +78,15 @@ class Navigation:
         with suppress(NodeAwayError):
             return ops.dead_letters.count(ctx, filters.dead_letters(DeliveryFilter()))
         return 0
+
+    @cached_property
+    def environment(self) -> Environment | None:
+        """The database's environment, if workers hold back because theirs is another."""
+        name = runtime().settings.environment
+        with suppress(NodeAwayError):
+            found = ctx.each(lambda conn: environment.read(conn, name))
+            return next((each for each in found if each and each.mismatch), None)
+        return None
 
     @cached_property
     def has_tenants(self) -> bool:

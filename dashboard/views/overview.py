@@ -512,6 +512,7 @@ _LISTS: Final[Mapping[AlertKind, AlertLink]] = {
         "Subscriptions", "subscriptions.index", {"from": "-15m"}
     ),
     AlertKind.DELIVERIES_BLOCKED: AlertLink("Subscriptions", "subscriptions.index"),
+    AlertKind.JOB_FAILING: AlertLink("Workers", "workers.index"),
     AlertKind.CLOCK_WRONG: AlertLink("Workers", "workers.index"),
     AlertKind.TRANSACTION_OLD: AlertLink(),
     **{kind: AlertLink("Nodes", "nodes.index") for kind in AlertKind if kind.is_about_node},

@@ -13,5 +13,7 @@ configMapGenerator:
   - name: fencepost
     literals:
       - FENCEPOST_SCHEMA=webhooks
+      # Give each environment its own name, so that a copy of the database sends nothing.
+      - FENCEPOST_ENVIRONMENT=production
       - FENCEPOST_LOG_FORMAT=json
       - FENCEPOST_TRUSTED_HOSTS=fencepost

@@ -6,17 +6,19 @@ import stat
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from ipaddress import ip_address
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import click
 import psycopg
 from psycopg import Connection
 
 from fencepost import __version__
+from fencepost.cli.doctor_rights import check_rights
+from fencepost.cli.findings import Finding
 from fencepost.cli.root import FAILED, Command
 from fencepost.cli.session import Session, open_connection, settings_at
 from fencepost.cli.terminal import json_option, print_json
@@ -36,7 +38,7 @@ from fencepost.local.postgres import database
 from fencepost.models import COUNT_CAP, SILENT_AFTER, ErrorClass
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
-from fencepost.store import diagnoses, health, mail, people, publishing
+from fencepost.store import diagnoses, environment, health, mail, people, publishing
 from fencepost.store.connections import is_lent
 from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, nodes, read_fleet
 from fencepost.store.fleet.membership import slot_of
@@ -50,6 +52,7 @@ from fencepost.store.workers import (
     find_unlike_workers,
     find_workers_without_key,
     keyring_for_workers,
+    list_failing_jobs,
 )
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_moment
@@ -65,32 +68,16 @@ _SECRETS: Final = ("keys", "endpoint_keys", "secret_key")
 _MEGABYTE: Final = 1024**2
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """The result of a check. ``mend`` is the suggested fix; field names are the JSON keys."""
-
-    level: Literal["ok", "warning", "problem"]
-    subject: str
-    message: str
-    mend: str | None = None
-    node: str | None = None
-
-    @property
-    def json(self) -> dict[str, object]:
-        """The fields, with ``node`` only if it is about a node of a fleet."""
-        return {name: value for name, value in asdict(self).items() if value or name != "node"}
-
-
 @click.command("doctor", cls=Command, examples=("fencepost doctor", "fencepost doctor --json"))
 @json_option
 @click.pass_context
 def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
     """Diagnose problems with this installation.
 
-    Checks settings, keys, database, replication, clocks, schema, workers, outbox, leases, the
-    health of subscriptions, outbound connections, client certificates, single sign-on and table
-    bloat, and suggests fixes. Changes nothing. In a fleet it checks every node, and sets one mark
-    on the owner to see that it arrives.
+    Checks settings, keys, database, rights, environment, replication, clocks, schema, workers and
+    their jobs, outbox, leases, the health of subscriptions, outbound connections, client
+    certificates, single sign-on and table bloat, and suggests fixes. Changes nothing. In a fleet it
+    checks every node, and sets one mark on the owner to see that it arrives.
 
     Exits with 1 if it finds a problem, and with 0 if there are only warnings.
     """
@@ -138,7 +125,8 @@ def _guarded(findings: Iterator[Finding]) -> Iterator[Finding]:
 def _examine_databases(settings: Settings) -> Iterator[Finding]:
     with database(settings) as resolved, open_connection(resolved, "dashboard") as conn:
         fleet = Fleet()
-        with suppress(psycopg.errors.UndefinedTable):  # an old schema is reported below
+        # An old schema and lost rights are reported below.
+        with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege):
             fleet = read_fleet(conn)
         if not fleet:
             yield from _examine_database(conn, resolved)
@@ -184,11 +172,17 @@ def _examine_database(
     yield from check_bell(conn)
     yield from check_replication(conn, our_slots)
     yield from check_replica(settings)
+    yield from check_rights(conn, settings.schema)
     check_revision(conn)
     yield from check_schema(conn)
     yield from check_publishing(conn, settings)
-    yield from check_keys(conn, settings)
+    found = environment.read(conn, settings.environment)
+    yield from check_environment(found)
+    if found is None or (found.mismatch and not found.is_sending):
+        return  # the other findings would follow from this, and ask for the original's keys
+    yield from check_keys(conn, settings, is_detached=found.is_detached)
     yield from check_work(conn)
+    yield from check_jobs(conn)
     yield from check_conventions(conn, settings)
     yield from check_refused(conn)
     yield from check_egress(conn)
@@ -331,7 +325,7 @@ def check_publishing(conn: Connection[Any], settings: Settings) -> Iterator[Find
 
 
 def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
-    """Check triggers and partitions. The revision is already known to be compatible."""
+    """Check the triggers. The revision is already known to be compatible."""
     current, needed = revision(conn) or "", head()
     if current > needed:
         yield Finding(
@@ -349,15 +343,34 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
             f"the guard {name} on {table} is not always on: illegal states can be written",
             f"ALTER TABLE {table} ENABLE ALWAYS TRIGGER {name}",
         )
-    if not health.has_partition_of_tomorrow(conn):
-        yield Finding(
-            "warning",
-            "schema",
-            "the trail has no partition for tomorrow yet; workers create it",
-            "run a worker: fencepost worker",
-        )
     if not disabled:
         yield Finding("ok", "schema", f"it is at {current}, its guards are on")
+
+
+def check_environment(found: environment.Environment | None) -> Iterator[Finding]:
+    """Check that the database belongs to this environment, and that a copy would hold back."""
+    if found is None:
+        yield Finding("problem", "environment", "it is not recorded", "fencepost migrate")
+        return
+    message = f"this database belongs to {environment.in_words(*found.names or [found.name])}"
+    if found.mismatch:
+        yield Finding("problem", "environment", found.mismatch, environment.ADVICE)
+    elif "" in found.names and any(found.names):
+        yield Finding(
+            "warning",
+            "environment",
+            f"{message}, so a worker without a name would send from a copy",
+            "once all workers have the name: fencepost environment confirm --only",
+        )
+    else:
+        yield Finding("ok", "environment", message)
+
+
+def check_jobs(conn: Connection[Any]) -> Iterator[Finding]:
+    """Report the workers' background jobs that keep failing."""
+    for job in list_failing_jobs(conn):
+        message = f"the job {job.name!r} keeps failing: {job.error}"
+        yield Finding("problem", "jobs", message, f"see loop.failed in the log of {job.worker_id}")
 
 
 def check_refused(conn: Connection[Any]) -> Iterator[Finding]:
@@ -455,7 +468,9 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
 # Keys
 
 
-def check_keys(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_keys(
+    conn: Connection[Any], settings: Settings, *, is_detached: bool = False
+) -> Iterator[Finding]:
     """Check that the configured keys decrypt the stored data, and report the active ones."""
     key_store = DatabaseKeyStore(settings, "dashboard", is_for_looking=True)
     try:
@@ -468,7 +483,10 @@ def check_keys(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
         return
     rings = {"FENCEPOST_KEYS": keyring, "FENCEPOST_ENDPOINT_KEYS": endpoint_keyring}
     problems = [problem for name, ring in rings.items() if (problem := _without_kms(name, ring))]
-    problems = problems or list(_missing_keys(conn, keyring, endpoint_keyring))
+    if not problems:
+        if not is_detached:  # a copy is better off without the keys of the original's payloads
+            problems += _missing_payload_keys(conn, keyring)
+        problems += _missing_endpoint_keys(conn, endpoint_keyring)
     problems += _unknown_to_workers(conn, {"payloads": keyring, "endpoints": endpoint_keyring})
     problems += [
         Finding(
@@ -517,9 +535,7 @@ def _unknown_to_workers(
                 )
 
 
-def _missing_keys(
-    conn: Connection[Any], keyring: Keyring, endpoint_keyring: Keyring
-) -> Iterator[Finding]:
+def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[Finding]:
     missing = [key for key in health.waiting_key_ids(conn) if not keyring.has(key)]
     if missing:
         yield Finding(
@@ -536,6 +552,9 @@ def _missing_keys(
             f"recent payloads are sealed with keys that are not set: {', '.join(lacked)}",
             "append them to FENCEPOST_KEYS until `fencepost keys rotate` has succeeded",
         )
+
+
+def _missing_endpoint_keys(conn: Connection[Any], endpoint_keyring: Keyring) -> Iterator[Finding]:
     unreadable = []
     for endpoint in (endpoints := health.read_sealed_endpoints(conn, most=_SAMPLE)):
         try:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import closing, suppress
+from typing import Any
 
 import click
-from psycopg.errors import UndefinedTable
+from psycopg import Connection
+from psycopg.errors import InsufficientPrivilege, UndefinedTable
 
 from fencepost.cli.root import Command
 from fencepost.cli.session import Session, open_connection, settings_at
@@ -14,7 +16,7 @@ from fencepost.cli.terminal import say
 from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaError, SettingsError
 from fencepost.local.postgres import database
 from fencepost.settings import Settings
-from fencepost.store import publishing
+from fencepost.store import environment, publishing
 from fencepost.store.fleet import Fleet
 from fencepost.store.schema import migrate, revision
 
@@ -29,21 +31,26 @@ from fencepost.store.schema import migrate, revision
     ),
 )
 @click.option("--all-nodes", is_flag=True, help="Migrate every node of a fleet, the owner last.")
-def migrate_command(*, all_nodes: bool) -> None:
+@click.option(
+    "--despite-subscribers",
+    is_flag=True,
+    help="Change the schema although another server replicates this database logically.",
+)
+def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
     """Create or upgrade the database schema.
 
-    Creates missing roles, tables and functions, and stores FENCEPOST_REQUIRE_SEALED and
-    FENCEPOST_MAX_PAYLOAD_BYTES in the database. Safe to rerun. Workers and dashboards of the
-    previous release keep working during the upgrade.
+    Creates missing roles, tables and functions, restores their owners and grants, and stores
+    FENCEPOST_REQUIRE_SEALED and FENCEPOST_MAX_PAYLOAD_BYTES in the database. Safe to rerun. Workers
+    and dashboards of the previous release keep working during the upgrade.
 
     The database user must own the database, and may need CREATEROLE the first time.
     """
     with database(Settings.load(program="migrate")) as settings:
         fleet, revisions, away = _survey(settings, is_required=all_nodes)
         if all_nodes and fleet:
-            _migrate_all(settings, fleet, away)
+            _migrate_all(settings, fleet, away, despite_subscribers=despite_subscribers)
             return
-        reached = prepare(settings)
+        reached = prepare(settings, despite_subscribers=despite_subscribers)
     click.echo(f"The schema {settings.schema} is at {reached}.")
     for name, at in revisions.items():
         if name != fleet.here.name and at < reached:
@@ -66,13 +73,15 @@ def _survey(
             reached = db.reach()
             revisions = {name: revision(each) or "" for name, each in reached.conns.items()}
             return reached.fleet, revisions, reached.away
-    except SettingsError:  # migrating grants the role, or explains why it cannot
+    except (SettingsError, InsufficientPrivilege):  # migrating grants it, or explains why it cannot
         if is_required:
             raise
     return Fleet(), {}, {}
 
 
-def _migrate_all(settings: Settings, fleet: Fleet, away: Mapping[str, str]) -> None:
+def _migrate_all(
+    settings: Settings, fleet: Fleet, away: Mapping[str, str], *, despite_subscribers: bool
+) -> None:
     """Migrate the owner last, because a copy cannot apply a column that it lacks."""
     if not fleet.here.is_owner and fleet.owner.name not in away:
         settings = settings_at(settings, fleet.owner)  # a stale copy may not know every node
@@ -81,7 +90,7 @@ def _migrate_all(settings: Settings, fleet: Fleet, away: Mapping[str, str]) -> N
         try:
             if node.name in away:
                 raise DatabaseUnavailableError(away[node.name])
-            reached = prepare(settings_at(settings, node))
+            reached = prepare(settings_at(settings, node), despite_subscribers=despite_subscribers)
         except FencepostError as error:
             rest = "" if node.is_owner else ", nor is the owner"
             raise click.ClickException(
@@ -90,15 +99,31 @@ def _migrate_all(settings: Settings, fleet: Fleet, away: Mapping[str, str]) -> N
         click.echo(f"Node {node.name}: the schema {settings.schema} is at {reached}.")
 
 
-def prepare(settings: Settings) -> str:
-    """Migrate, store the publishing limits, and return the schema revision."""
+def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
+    """Migrate, store the publishing limits and the environment, and return the schema revision."""
     if settings.database_url is None:
         raise ValueError("migrating needs a database URL")
-    reached = migrate(settings.database_url, settings.schema)
+    reached = migrate(
+        settings.database_url, settings.schema, despite_subscribers=despite_subscribers, say=say
+    )
     with open_connection(settings, "owner") as conn, conn.transaction():
         publishing.configure(
             conn,
             require_sealed=settings.require_sealed,
             max_payload_bytes=settings.max_payload_bytes,
         )
+        if settings.environment:
+            _record_environment(conn, settings.environment)
     return reached
+
+
+def _record_environment(conn: Connection[Any], name: str) -> None:
+    before = environment.read(conn, name)
+    names = environment.join(conn, name)
+    if name not in names:
+        say(f"Note: {environment.explain_mismatch(name, names)}; {environment.ADVICE}")
+    elif before and before.is_open and not before.names:
+        say(
+            f"Note: this database had no name, and now belongs to {environment.in_words(name)}. If"
+            " it is a copy, start no worker before: fencepost environment detach --force"
+        )

@@ -47,6 +47,8 @@ COMMANDS: Final = {
     "node": ("node", "Spread Fencepost over several databases."),
     "bench": ("bench", "Measure delivery throughput and latency on this machine."),
     "doctor": ("doctor", "Diagnose problems with this installation."),
+    "environment": ("environment", "Say whether this database is the original or a copy."),
+    "uninstall": ("uninstall", "Remove Fencepost from the database."),
 }
 """Each command's module and summary. The module defines it as ``<name>_command``."""
 
@@ -153,6 +155,8 @@ def _reason(error: psycopg.Error) -> str:
             f"the schema is not the one this version needs ({message}); check FENCEPOST_SCHEMA, or"
             " run: fencepost migrate"
         )
+    if isinstance(error, psycopg.errors.InsufficientPrivilege) and not error.diag.message_hint:
+        return f"the database refused: {message}; after a restore, run: fencepost migrate"
     return f"the database refused: {message}"
 
 

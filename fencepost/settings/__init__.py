@@ -111,7 +111,12 @@ class Settings:
         read.whole(0, 10), "number of proxies whose `X-Forwarded-*` headers to trust", default="0"
     )
     node_name: str = setting(read.node_name, "name in trails and worker ids", shown="the host name")
-    environment: str = setting(read.label, "a badge on every page, such as `staging`", default="")
+    environment: str = setting(
+        read.label,
+        "a name such as `production`, shown on every page; workers send nothing from a"
+        " [database that has another](../guides/copies.md)",
+        default="",
+    )
     notice: read.Notice = setting(
         read.notice,
         "a line above every page, but not in the portal; it may end in `[label](URL)`",
@@ -188,7 +193,7 @@ class Settings:
     )
     doorbell: bool = setting(
         read.flag,
-        "`0` polls 8 times a second instead of using `NOTIFY`; needed for `PREPARE TRANSACTION`",
+        "`0` polls 8 times a second instead of using `NOTIFY`",
         default="1",
     )
     keep_responses: str = setting(

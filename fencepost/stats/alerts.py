@@ -29,6 +29,7 @@ class AlertKind(StrEnum):
     WORKERS_GONE = "workers.gone"
     TRANSACTION_OLD = "transaction.old"
     CLOCK_WRONG = "clock.wrong"
+    JOB_FAILING = "job.failing"
     NODE_AWAY = "node.away"
     NODE_SLOT_LOST = "node.slot_lost"
     NODE_STALE = "node.stale"
@@ -105,6 +106,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
         AlertKind.CLOCK_WRONG: Rule(
             30, _5_MIN, _5_MIN, "The clocks of {note} and the database differ by {time}"
         ),
+        AlertKind.JOB_FAILING: Rule(1, _1_MIN, _5_MIN, "A background job keeps failing: {note}"),
         # The thresholds of these are in store/fleet/nodes.py. Their note is the node's name.
         AlertKind.NODE_AWAY: Rule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
         AlertKind.NODE_SLOT_LOST: Rule(

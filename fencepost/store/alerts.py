@@ -19,7 +19,7 @@ from fencepost.publish import NewEvent, Producer, publish_own
 from fencepost.stats import alerts
 from fencepost.stats.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Notice, Reading
 from fencepost.stats.figures import OURS
-from fencepost.store import health
+from fencepost.store import health, workers
 from fencepost.store.diagnoses import read_survey
 from fencepost.store.fleet.nodes import Health, Problem, Reached
 from fencepost.store.lists import fetch_column, fetch_value
@@ -63,6 +63,9 @@ def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
     age = health.oldest_transaction(conn)
     if age >= RULES[AlertKind.TRANSACTION_OLD].least:
         readings.append(Reading(AlertKind.TRANSACTION_OLD, None, age))
+    if jobs := workers.list_failing_jobs(conn):
+        note = "; ".join(f"{job.name} ({job.error})" for job in jobs)
+        readings.append(Reading(AlertKind.JOB_FAILING, None, len(jobs), note))
     return readings
 
 

@@ -32,6 +32,10 @@ _LIMITS: Final[Mapping[str, str]] = {
 }
 """A login behind a pooler may set other values, but must not disable these."""
 
+GIVE_WAY: Final = "set_config('lock_timeout', '500ms', true)"
+"""For a transaction that reads a table and then writes it, which can deadlock with ``REINDEX``.
+It gives up before PostgreSQL would choose the victim, after a second."""
+
 _REQUIRED: Final[Mapping[str, str]] = {
     # Our statements depend on these, whatever the database's defaults are.
     "default_transaction_isolation": "read committed",
@@ -141,9 +145,11 @@ def prepare(
             "This database has no Fencepost roles yet; run `fencepost migrate`."
         ) from error
     except psycopg.errors.InsufficientPrivilege as error:
+        advice = f"run as an administrator: GRANT fencepost_{role} TO {conn.info.user}"
+        if role == "owner":
+            advice = f"use the login that migrates. If this one is to migrate, {advice}"
         raise SettingsError(
-            f"The login {conn.info.user!r} may not act as fencepost_{role};"
-            f" run as an administrator: GRANT fencepost_{role} TO {conn.info.user}"
+            f"The login {conn.info.user!r} may not act as fencepost_{role}; {advice}"
         ) from error
     _set(conn, {**_DEFAULTS, **settings})
 
@@ -161,6 +167,7 @@ def prefer_indexes(conn: Connection[Any]) -> None:
             "SET enable_seqscan = off; SET enable_bitmapscan = off;"
             " SET plan_cache_mode = force_generic_plan"
         )
+        conn.prepare_threshold = 1  # planning a claim takes 20 ms, and always gives the same plan
 
 
 def prepare_for_migration(conn: Connection[Any]) -> None:
@@ -218,6 +225,11 @@ def confine(conn: Connection[Any], tenant: str, *, schema: str = "public") -> No
 def limit_statements(conn: Connection[Any], limit: timedelta) -> None:
     """Set the statement timeout for the current transaction."""
     conn.execute("SELECT set_config('statement_timeout', %s, true)", (in_words(limit),))
+
+
+def give_way(conn: Connection[Any]) -> None:
+    """Apply ``GIVE_WAY`` to the current transaction."""
+    conn.execute(f"SELECT {GIVE_WAY}")
 
 
 def begin_batch(conn: Connection[Any], limit: timedelta) -> None:

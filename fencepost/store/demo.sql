@@ -7,7 +7,7 @@ SELECT fencepost_now(),
 
 -- name: begin_history
 -- The setting lets finished deliveries be inserted, as when a tenant moves here.
-SELECT webhook_ensure_partitions(), set_config('fencepost.moving', 'on', true)
+SELECT set_config('fencepost.moving', 'on', true)
 
 -- name: events
 COPY webhook_events (id, event_type, content_type, payload_bytes, node, sealed_by, created_at, tenant) FROM STDIN

@@ -14,6 +14,8 @@ from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row, tuple_row
 
 from fencepost.models import Lease
+from fencepost.store.connections import GIVE_WAY
+from fencepost.store.environment import IS_OURS
 from fencepost.store.leases import Claimed, Room, SealedPayload
 from fencepost.store.queries import bigints, bools, byteas, load, run, texts, uuids
 
@@ -34,6 +36,7 @@ _PARTS: Final = {
         outbox="webhook_tenant_outbox", may_have_refs="true", is_not_held=_NOT_HELD
     ),
 }
+_FAN_OUT_AND_LEASE: Final = _SQL.fan_out_and_lease.format(is_our_environment=IS_OURS)
 _LOOK = _SQL.look.format(is_not_held=_NOT_HELD)
 _COUNT_MATCHES = _SQL.count_matches.format(**_PARTS)
 _LIST_FILTERS = _SQL.list_filters.format(**_PARTS)
@@ -147,7 +150,7 @@ def _keeps_one_order(conn: Connection[Any]) -> bool:
 
 def take_fan_out(conn: Connection[Any]) -> bool:
     """Take the fan-out lock for this transaction. Return False if another worker holds it."""
-    row = conn.execute(_SQL.take_fan_out).fetchone()
+    row = conn.execute(_SQL.take_fan_out.format(give_way=GIVE_WAY)).fetchone()
     return row is not None and bool(row[0])
 
 
@@ -250,6 +253,7 @@ def fan_out(
 class Direct:
     """The result of ``fan_out_and_lease``. Nothing was written unless it is ``done``."""
 
+    last_silent: int | None  # as in Look
     outcome: Literal["done", "locked", "declined"]
     events: int
     newest: int | None  # the highest outbox id
@@ -261,7 +265,13 @@ class Direct:
 
 
 def fan_out_and_lease(
-    conn: Connection[Any], *, worker_id: str, lease: timedelta, room: Room, batch: int
+    conn: Connection[Any],
+    *,
+    worker_id: str,
+    lease: timedelta,
+    room: Room,
+    batch: int,
+    environment: str | None = None,
 ) -> Direct:
     """Empty the outbox, and lease what no pause, limit, order or backlog holds back.
 
@@ -274,6 +284,7 @@ def fan_out_and_lease(
     params = {
         "worker_id": worker_id,
         "lease": lease,
+        "environment": environment,
         "most_events": batch,
         "most_deliveries": TENANT_SHARE,
         "slots": room.slots,
@@ -284,10 +295,10 @@ def fan_out_and_lease(
         "tenants": texts(room.tenant_rooms),
         "tenant_rooms": bigints(room.tenant_rooms.values()),
     }
-    rows = run(conn, _SQL.fan_out_and_lease, params, tuple_row)
-    direct = Direct(*rows[0][:5])
+    rows = run(conn, _FAN_OUT_AND_LEASE, params, tuple_row)
+    direct = Direct(*rows[0][:6])
     for row in rows:
-        id_, token, event, type_, to, attempts, tenant, version, content, trace, sealed = row[5:]
+        id_, token, event, type_, to, attempts, tenant, version, content, trace, sealed = row[6:]
         if id_ is None:
             break
         held = Lease(id_, worker_id, token)
@@ -302,12 +313,6 @@ def fan_out_and_lease(
     return direct
 
 
-def ensure_partitions(conn: Connection[Any]) -> int:
-    """Create the trail's partitions for the coming days and return how many were new."""
-    row = conn.execute(_SQL.ensure_partitions).fetchone()
-    return 0 if row is None else int(row[0])
-
-
 # Notifications: see IdleWait in worker/fanout.py for the protocol
 
 
@@ -318,6 +323,7 @@ class Look:
     is_waiting: bool  # there are events to fan out
     is_marked: bool  # a worker has set the sleep mark
     oldest_running: int  # every transaction with a lower id has ended, and its result was visible
+    last_silent: int | None = None  # the last transaction that left the notifying to another
 
 
 def look(conn: Connection[Any]) -> Look:

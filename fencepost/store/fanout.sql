@@ -21,7 +21,8 @@ SELECT EXISTS (
         WHERE o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
           AND o.id >= (SELECT webhook_first_unheld()) AND {is_not_held}
        ) AS is_waiting,
-       (SELECT s.last_value > 0 FROM webhook_asleep_until s) AS is_marked,
+       (SELECT s.last_value > date_part('epoch', fencepost_now()) FROM webhook_asleep_until s) AS is_marked,
+       pg_sequence_last_value('webhook_silent_commits') AS last_silent,
        pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS oldest_running;
 
 -- name: bell
@@ -138,7 +139,7 @@ SELECT i.id, (SELECT e.created_at FROM webhook_events e WHERE e.id = i.id),
 -- One worker at a time, so that deliveries are created in publishing order.
 -- The statements that follow scan small tables and GIN indexes, so prefer_indexes would distort their costs.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours,
-       set_config('enable_seqscan', NULL, true), set_config('enable_bitmapscan', NULL, true);
+       set_config('enable_seqscan', NULL, true), set_config('enable_bitmapscan', NULL, true), {give_way};
 
 -- name: waiting
 -- The rows of one outbox that are not set aside. Statements add their own order, limit and lock.
@@ -287,9 +288,6 @@ trail AS (
 SELECT (SELECT count(*) FROM gone) AS events, (SELECT count(*) FROM matched) AS deliveries;
 
 -- name: fan_out_and_lease
-SELECT * FROM webhook_fan_out_and_lease(
-    %(worker_id)s, %(lease)s, %(most_events)s, %(most_deliveries)s, %(slots)s,
+SELECT pg_sequence_last_value('webhook_silent_commits'), * FROM webhook_fan_out_and_lease(
+    %(worker_id)s, %(lease)s, %(most_events)s, %(most_deliveries)s, CASE WHEN {is_our_environment} THEN %(slots)s ELSE 0 END,
     %(room)s, %(subscriptions)s, %(rooms)s, %(tenant_room)s, %(tenants)s, %(tenant_rooms)s);
-
--- name: ensure_partitions
-SELECT webhook_ensure_partitions() AS made;

@@ -65,11 +65,6 @@ def sleeping_guards(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.sleeping_guards)
 
 
-def has_partition_of_tomorrow(conn: Connection[Any]) -> bool:
-    """Return whether tomorrow's trail partition exists."""
-    return bool(fetch_value(conn, _SQL.has_partition_of_tomorrow))
-
-
 def read_workers(conn: Connection[Any]) -> list[WorkerSign]:
     """List the workers that have not shut down, latest heartbeat first."""
     return fetch_all(conn, WorkerSign, _SQL.read_workers)

@@ -18,10 +18,6 @@ SELECT t.tgrelid::regclass || '.' || t.tgname
         OR t.tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = 'webhook_delivery_attempts'::regclass))
  ORDER BY 1;
 
--- name: has_partition_of_tomorrow
-SELECT to_regclass('webhook_delivery_attempts_'
-                   || to_char((fencepost_now() AT TIME ZONE 'UTC')::date + 1, 'YYYYMMDD')) IS NOT NULL;
-
 -- name: read_workers
 SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8 AS silent_seconds, clock_ahead
   FROM webhook_workers

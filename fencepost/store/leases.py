@@ -22,6 +22,7 @@ from psycopg.rows import TupleRow, args_row, class_row, dict_row, tuple_row
 from fencepost.deliveries import crashes
 from fencepost.deliveries.retry import RetryPolicy
 from fencepost.models import Lease
+from fencepost.store.environment import IS_OURS
 from fencepost.store.queries import (
     bigints,
     floats,
@@ -44,6 +45,7 @@ _CLAIM = _SQL.claim_due.format(
     summary=_SQL.summary_without_tenants,
     by_key="",
     is_open=_SQL.is_open,
+    is_our_environment=IS_OURS,
 )
 _CLAIM_WITH_TENANTS = _SQL.claim_due.format(
     visited=_SQL.visited_with_tenants.format(
@@ -53,6 +55,7 @@ _CLAIM_WITH_TENANTS = _SQL.claim_due.format(
     summary=_SQL.summary_with_tenants,
     by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions
     is_open=_SQL.is_open,
+    is_our_environment=IS_OURS,
 )
 _READ_ENDPOINTS = _SQL.read_endpoints.format(
     options=", ".join(f"s.{each.name}" for each in fields(Sending))
@@ -186,12 +189,14 @@ def claim_due(
     turn: int = 0,
     live: Mapping[UUID, LiveStart] | None = None,
     has_tenants: bool = False,
+    environment: str | None = None,
 ) -> Claims:
     """Lease a share of the due deliveries of up to ``visits`` parties after ``cursor``.
 
     ``turn``, from 0 to 4, decides whether live deliveries or replays get the odd slot. It must be
     random: a counter could fall in step with the cursor and starve some subscriptions. ``live``
     comes from ``find_live`` and marks the deliveries that overtake their subscription's backlog.
+    Nothing is leased for an ``environment`` that is not the database's.
     """
     live = live or {}
     after, after_tenant = _split(cursor)
@@ -214,6 +219,7 @@ def claim_due(
         "skips": _SKIPS,
         "visits": visits,
         "revision": head(),
+        "environment": environment,
         "turn": turn,
         "slots": room.slots,
         "share": room.share,

@@ -214,6 +214,7 @@ visitable AS MATERIALIZED (
      CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = v.subscription_id {by_key}) s
      CROSS JOIN t
      WHERE (({is_open}) OR s.removed_at IS NOT NULL)
+       AND {is_our_environment}
        AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- for an edit that this node of a fleet lacks
 ),
 -- An ordered subscription can start only its head, the oldest unfinished delivery.

@@ -15,6 +15,7 @@ from psycopg import Connection, sql
 from fencepost.stats.alerts import Notice
 from fencepost.stats.news import Item, News, describe
 from fencepost.store.backlog import read_last_failures
+from fencepost.store.environment import IS_OURS
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.timelines import read_failure_message
@@ -102,9 +103,10 @@ def tell_operators(conn: Connection[Any], recipients: Iterable[str], items: Sequ
         conn.execute(_SQL.set_items if id_ else _SQL.add_for_operator, params)
 
 
-def claim(conn: Connection[Any]) -> Mail | None:
+def claim(conn: Connection[Any], environment: str | None = None) -> Mail | None:
     """Take the next message that is due, to ``settle`` or ``drop`` it."""
-    return fetch_one(conn, Mail, _SQL.claim, {"lease": _LEASE})
+    params = {"lease": _LEASE, "environment": environment}
+    return fetch_one(conn, Mail, _SQL.claim.format(is_our_environment=IS_OURS), params)
 
 
 def settle(conn: Connection[Any], mail: Mail, error: str | None, *, is_final: bool) -> None:

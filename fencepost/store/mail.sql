@@ -74,6 +74,7 @@ SELECT %(recipient)s, %(items)s, greatest(fencepost_now(), max(coalesce(sent_at,
 UPDATE webhook_mail SET attempts = attempts + 1, next_attempt_at = fencepost_now() + %(lease)s
  WHERE id = (SELECT m.id FROM webhook_mail m
               WHERE m.next_attempt_at <= (SELECT fencepost_now())
+                AND {is_our_environment}
                 AND NOT EXISTS (SELECT FROM webhook_mail o
                                  WHERE o.next_attempt_at IS NOT NULL AND o.recipient = m.recipient AND o.created_at < m.created_at
                                    AND o.tenant IS NOT DISTINCT FROM m.tenant)

@@ -1,6 +1,6 @@
 """Writing batches in which the database refuses some rows.
 
-The cause may be a custom trigger or constraint, a missing partition, a corrupted page or a lock.
+The cause may be a custom trigger or constraint, a corrupted page or a lock.
 ``write_batch`` isolates such rows and ``note_refused`` records them, so that later batches skip
 them for a while. ``fencepost doctor`` and the dashboard show the records.
 """

@@ -8,8 +8,10 @@ from typing import Any, Final
 
 import psycopg
 from psycopg import Connection
-from psycopg.rows import class_row, scalar_row
+from psycopg.rows import class_row
 
+from fencepost.store.connections import give_way
+from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load
 from fencepost.store.refused import is_about_no_row, is_transient, note_refused
 
@@ -63,15 +65,14 @@ def _is_refusal(conn: Connection[Any], error: psycopg.Error) -> bool:
 
 def _expire(conn: Connection[Any], keep: timedelta, most: int) -> Expired:
     with conn.transaction(), conn.cursor(row_factory=class_row(Expired)) as cur:
+        give_way(conn)
         expired = cur.execute(_SQL.expire_events, {"keep": keep, "most": most}).fetchone()
     return expired or Expired(0, 0, is_over=True)
 
 
-def expire_trail(conn: Connection[Any], *, keep: timedelta) -> str | None:
-    """Drop or shrink one trail partition older than ``keep`` (at least a day).
+def expire_trail(conn: Connection[Any], *, keep: timedelta) -> bool:
+    """Delete a batch of trails that are older than ``keep`` and whose deliveries are gone.
 
-    Returns its name, or None if there is none or writers blocked it.
+    Returns whether the pass goes on. It does not if none is due or another worker is deleting.
     """
-    with conn.cursor(row_factory=scalar_row) as cur:
-        partition: str | None = cur.execute(_SQL.expire_trail, {"keep": keep}).fetchone()
-    return partition
+    return fetch_value(conn, _SQL.expire_trail, {"keep": keep}) is not None

@@ -18,8 +18,8 @@ from fencepost.errors import SchemaError
 from fencepost.store.connections import views_of
 
 ROLES: Final = ("fencepost_owner", "fencepost_worker", "fencepost_dashboard", "fencepost_producer")
-_OWNER: Final = ROLES[0]
-_TENANT: Final = "fencepost_tenant"
+OWNER: Final = ROLES[0]
+TENANT: Final = "fencepost_tenant"
 
 _HAS_ROLE: Final = "SELECT FROM pg_roles WHERE rolname = %s"
 _HAS_SCHEMA: Final = "SELECT FROM pg_namespace WHERE nspname = %s"
@@ -31,6 +31,10 @@ _IS_MEMBER: Final = (
 _MAY_USE: Final = (
     "SELECT FROM pg_roles r, pg_namespace n"
     " WHERE r.rolname = %s AND n.nspname = %s AND has_schema_privilege(r.oid, n.oid, %s)"
+)
+_WITHOUT_ROLES: Final = (
+    " Where nobody may create roles, give Fencepost a database on another server and publish over"
+    " HTTP (docs/reference/database.md)."
 )
 _REFUSALS: Final = (
     errors.InsufficientPrivilege,
@@ -63,10 +67,11 @@ def prepare(conn: Connection[Any], schema: str) -> None:
     if any(need.is_required for need in unmet):
         rights = "; ".join(dict.fromkeys(need.right for need in unmet if need.right))
         statements = " ".join(f"{need.statement.as_string(conn)};" for need in unmet)
+        choices = _WITHOUT_ROLES if "CREATEROLE" in rights else ""
         raise SchemaError(
-            f"The login {login!r} may not prepare this database. It lacks: {rights}. Use the"
-            " owner's login (under systemd: systemctl start fencepost-migrate), or, if this one"
-            f" is to migrate, have an administrator run this in the database"
+            f"The login {login!r} may not prepare this database. It lacks: {rights}.{choices}"
+            " Use the owner's login (under systemd: systemctl start fencepost-migrate), or, if this"
+            f" one is to migrate, have an administrator run this in the database"
             f" {conn.info.dbname!r} first: {statements}"
         )
     # Without this, our roles only miss the ages of other logins' transactions.
@@ -80,11 +85,11 @@ def _needs(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
     # creator can grant it but cannot SET ROLE to it.
     is_16 = conn.info.server_version >= 160000  # noqa: PLR2004 - the form libpq gives it in
     can_set = "SET" if is_16 else "MEMBER"
-    roles = (*ROLES, _TENANT)
+    roles = (*ROLES, TENANT)
     existing = [role for role in roles if _has_row(conn, _HAS_ROLE, (role,))]
     for role in roles:
         yield _Need(_sql("CREATE ROLE {} NOLOGIN", role), "CREATEROLE", _HAS_ROLE, (role,))
-    for role, member in (*((role, login) for role in ROLES), (_TENANT, "fencepost_dashboard")):
+    for role, member in (*((role, login) for role in ROLES), (TENANT, "fencepost_dashboard")):
         yield _Need(
             _sql("GRANT {} TO {}", role, member),
             "ADMIN OPTION on the fencepost roles, which this server already has"
@@ -93,16 +98,16 @@ def _needs(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
             _IS_MEMBER,
             (member, role, can_set),
             # The other grants only let a small installation do with one login.
-            is_required=role in {_OWNER, _TENANT},
+            is_required=role in {OWNER, TENANT},
         )
-    for name, users in ((schema, roles[1:]), (views_of(schema), (_TENANT,))):
+    for name, users in ((schema, roles[1:]), (views_of(schema), (TENANT,))):
         right = f"CREATE on the database {conn.info.dbname}"
         yield _Need(_sql("CREATE SCHEMA {}", name), right, _HAS_SCHEMA, (name,))
         # On its own schema, or on none, a grant fails only because of an earlier refusal.
         right = f"ownership of the schema {name}" if _has_row(conn, _IS_FOREIGN, (name,)) else ""
-        grant = _sql("GRANT CREATE ON SCHEMA {} TO {}", name, _OWNER)
-        yield _Need(grant, right, _MAY_USE, (_OWNER, name, "CREATE"))
-        for role in (_OWNER, *users):
+        grant = _sql("GRANT CREATE ON SCHEMA {} TO {}", name, OWNER)
+        yield _Need(grant, right, _MAY_USE, (OWNER, name, "CREATE"))
+        for role in (OWNER, *users):
             grant = _sql("GRANT USAGE ON SCHEMA {} TO {}", name, role)
             yield _Need(grant, right, _MAY_USE, (role, name, "USAGE"), is_repeated=True)
 

@@ -20,25 +20,35 @@ from psycopg import Connection, sql
 from fencepost.deliveries.states import FINISHED, HELD, INITIAL, WAITING, Fact, State, legal_moves
 from fencepost.errors import SchemaError
 from fencepost.resources import resource
-from fencepost.store import connections, rights
+from fencepost.store import connections, ddl, grants, objects, repairs, rights
 from fencepost.store.connections import connect_as_login, errors_as_ours, prepare_for_migration
-from fencepost.store.lists import fetch_value
+from fencepost.store.lists import fetch_column, fetch_value
+from fencepost.store.queries import load
 
 ROLES = rights.ROLES
+RIGHTS_LOST = "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
 
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
 _INDEX = re.compile(r"^CREATE INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
-_IS_VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)"
-# These versions send a heartbeat every third of a lease, and count a worker as gone after a minute.
-_UNSUPPORTED_WORKERS = """
-    SELECT worker_id, version FROM webhook_workers
-     WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.') AND state <> 'stopped'
-       AND beat_at > fencepost_now() - interval '1 minute'
-     ORDER BY worker_id"""
+_SQL = load("schema.sql")
+_DECLARED_FROM = "0089"
+"""Earlier revisions have GRANT statements of their own."""
+_NAMES_TAKEN = (
+    psycopg.errors.DuplicateTable,
+    psycopg.errors.DuplicateObject,
+    psycopg.errors.DuplicateFunction,
+)
 
 
-def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta(minutes=1)) -> str:
-    """Create or upgrade the schema and return its revision.
+def migrate(
+    url: str,
+    schema: str = "public",
+    *,
+    patience: timedelta = ddl.PATIENCE,
+    despite_subscribers: bool = False,
+    say: Callable[[str], object] = lambda _line: None,
+) -> str:
+    """Create, upgrade or repair the schema and return its revision.
 
     Creates missing roles and grants them to the login, so a small installation needs only one. It
     is safe to rerun, after a failure or from an older version that the schema still supports.
@@ -47,11 +57,40 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
         url: a direct connection, not a pooler. If it lacks rights, the error names them.
         schema: created if missing.
         patience: how long to wait for another migration, or to retry a table lock.
+        despite_subscribers: change the schema even if that stops logical replication.
+        say: is told what was repaired.
 
     Raises:
         DatabaseUnavailableError: the server is unreachable.
         SchemaError: the migration cannot run; the message explains why.
     """
+    with administering(url, schema, patience) as conn:
+        if not _is_installed(conn, schema):  # before anything is created
+            _check_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
+        rights.prepare(conn, schema)
+        with _explaining(conn, schema):
+            current = _find_revision(conn)
+            if current is not None and current > head():
+                check_revision(conn)
+                return current
+            if current is not None:
+                _check_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
+                _restore_rights(conn, schema, current, patience, say)
+                conn.execute(_SQL.seed_version, {"revision": current})
+                _check_workers(conn)
+            _take_owner_role(conn)
+            if current != head():
+                _upgrade(url, schema, patience, is_new=current is None)
+            _keep_revision_in_dumps(conn, patience)
+            repairs.restore_rows_and_triggers(conn, patience)
+            if not _list_subscribers(conn, schema):
+                repairs.end_partitioning(conn)
+    return head()
+
+
+@contextmanager
+def administering(url: str, schema: str, patience: timedelta) -> Iterator[Connection[Any]]:
+    """Yield a direct autocommit connection of the login, while no other migration can run."""
     with errors_as_ours(), connect_as_login(url) as conn:
         if conn.info.server_version < 150000:  # noqa: PLR2004 - the form libpq gives it in
             raise SchemaError("Fencepost needs PostgreSQL 15 or later.")
@@ -62,15 +101,8 @@ def migrate(url: str, schema: str = "public", *, patience: timedelta = timedelta
             )
         prepare_for_migration(conn)
         _lock(conn, patience)
-        rights.prepare(conn, schema)
-        try:
-            return _upgrade(url, schema, patience)
-        except psycopg.errors.InsufficientPrivilege as error:
-            raise SchemaError(
-                f"The role fencepost_owner lacks a right ({error.diag.message_primary}). It must"
-                f" own all of Fencepost's objects in the schemas {schema} and"
-                f" {connections.views_of(schema)}; a restore with --no-owner gives them away."
-            ) from error
+        _use_schema(conn, schema)
+        yield conn
 
 
 @cache
@@ -90,12 +122,42 @@ def revision(conn: Connection[Any]) -> str | None:
     return fetch_value(conn, "SELECT version_num FROM fencepost_schema_version")
 
 
+def dumped_revision(conn: Connection[Any]) -> str | None:
+    """Return the revision of the last complete migration, from the system catalogue alone."""
+    return fetch_value(conn, _SQL.read_dumped_revision)
+
+
+def _find_revision(conn: Connection[Any]) -> str | None:
+    """Like ``revision``, but as the login, and also in a database from a schema-only dump."""
+    if fetch_value(conn, "SELECT to_regclass('fencepost_schema_version')") is None:
+        return None
+    try:
+        with conn.transaction():
+            current = revision(conn)
+    except psycopg.errors.InsufficientPrivilege:  # a login with NOINHERIT
+        _take_owner_role(conn)
+        current = revision(conn)
+    current = current or dumped_revision(conn)
+    if current is None and fetch_value(conn, "SELECT to_regclass('webhook_outbox')"):
+        raise SchemaError(
+            "This schema has no revision: it comes from a schema-only dump of a version before"
+            " 0.4.0. Run `fencepost migrate` on the original, and dump that again."
+        )
+    return current
+
+
 def check_revision(conn: Connection[Any]) -> None:
     """Raise SchemaError if the schema is missing, too old or too new for this version.
 
     A newer schema is fine unless a breaking revision has raised ``serves_from`` above ours.
     """
-    current, needed = revision(conn), head()
+    try:
+        current = revision(conn)
+    except psycopg.errors.InsufficientPrivilege as error:
+        raise SchemaError(RIGHTS_LOST) from error
+    needed = head()
+    if current is None and fetch_value(conn, _SQL.is_out_of_reach):
+        raise SchemaError(RIGHTS_LOST)
     if current is None:
         raise SchemaError(
             "This database has no Fencepost schema of this name; check FENCEPOST_SCHEMA, or run"
@@ -126,45 +188,145 @@ def _lock(conn: Connection[Any], patience: timedelta) -> None:
         threading.Event().wait(0.1)
 
 
-def _upgrade(url: str, schema: str, patience: timedelta) -> str:
+def _use_schema(conn: Connection[Any], schema: str) -> None:
+    conn.execute(sql.SQL("SET search_path = {}, pg_temp").format(sql.Identifier(schema)))
+
+
+def _take_owner_role(conn: Connection[Any]) -> None:
+    conn.execute("SET ROLE fencepost_owner")
+
+
+def _is_installed(conn: Connection[Any], schema: str) -> bool:
+    query = "SELECT FROM pg_tables WHERE schemaname = %s AND tablename = %s"
+    return conn.execute(query, (schema, objects.VERSION_TABLE)).rowcount > 0
+
+
+@contextmanager
+def _explaining(conn: Connection[Any], schema: str) -> Iterator[None]:
+    """Turn what the surroundings refuse into a SchemaError that says what to do."""
+    try:
+        yield
+    except ddl.BlockedError as error:
+        raise SchemaError(
+            "A transaction is blocking the migration; find it in pg_stat_activity by"
+            " its xact_start, end it, and run `fencepost migrate` again."
+        ) from error
+    except _NAMES_TAKEN as error:
+        raise _name_taken(schema, error.diag.message_primary or "") from error
+    except psycopg.errors.InsufficientPrivilege as error:
+        misowned = grants.list_misowned(objects.list_objects(conn, schema, head()))
+        owner = f"{misowned[0].owner!r}, who owns them now, or as " if misowned else ""
+        raise SchemaError(
+            f"The login {conn.info.user!r} lacks a right ({error.diag.message_primary}). The role"
+            f" fencepost_owner must own Fencepost's objects. Run `fencepost migrate` once as"
+            f" {owner}a superuser."
+        ) from error
+
+
+def _name_taken(schema: str, what: str) -> SchemaError:
+    return SchemaError(
+        f"Fencepost needs a name that is taken in the schema {schema}: {what}. Give a new"
+        " installation a schema of its own, such as FENCEPOST_SCHEMA=webhooks. For an existing one,"
+        " rename the other object."
+    )
+
+
+def _check_upgrade(
+    conn: Connection[Any], schema: str, current: str | None, *, despite_subscribers: bool
+) -> None:
+    """Raise SchemaError if the pending revisions would collide with the application."""
+    if current == head():
+        return
+    if clashes := objects.list_clashes(conn, schema, current, head()):
+        raise _name_taken(schema, ", ".join(clashes))
+    subscribers = _list_subscribers(conn, schema)
+    if subscribers and not despite_subscribers:
+        raise SchemaError(
+            f"Logical replication ({', '.join(subscribers)}) does not copy schema changes, so this"
+            " migration would stop it, for your own tables too. Migrate after the switch, or take"
+            " Fencepost's tables out of the publication. If that subscriber does not get them, add"
+            " --despite-subscribers."
+        )
+
+
+def _restore_rights(
+    conn: Connection[Any],
+    schema: str,
+    current: str,
+    patience: timedelta,
+    say: Callable[[str], object],
+) -> None:
+    """Restore owners as the login, then grants as the owner role, which the connection keeps."""
+    found = objects.list_objects(conn, schema, current)
+    owners = grants.restore_owners(conn, found, patience)
+    _take_owner_role(conn)
+    changed = 0
+    if current == head():  # otherwise the revisions do it
+        with conn.transaction():
+            changed = grants.restore_grants(conn, found)
+    if owners or changed:
+        say(
+            f"Restored {owners:,} owners and {changed:,} grants. Each login that publishes needs:"
+            " GRANT fencepost_producer TO login"
+        )
+
+
+def _keep_revision_in_dumps(conn: Connection[Any], patience: timedelta) -> None:
+    if dumped_revision(conn) != head():
+        serves_from = fetch_value(conn, "SELECT serves_from FROM fencepost_schema_version")
+        statement = sql.SQL(_SQL.keep_revision_in_dumps).format(head(), serves_from)
+        ddl.change(conn, partial(conn.execute, statement), patience)
+
+
+def _list_subscribers(conn: Connection[Any], schema: str) -> list[str]:
+    return fetch_column(conn, _SQL.list_subscribers, {"schema": schema})
+
+
+def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> None:
     """Run the revisions as the owner role, so that it owns every object."""
     from alembic import command
     from alembic.config import Config
-    from sqlalchemy import create_engine, make_url, pool, text
+    from sqlalchemy import create_engine, pool
+    from sqlalchemy.exc import DBAPIError
 
     def open_connection() -> Connection[Any]:
         conn = connect_as_login(url)
         prepare_for_migration(conn)
+        _take_owner_role(conn)
+        _use_schema(conn, schema)
         conn.autocommit = False
         return conn
 
+    def apply_grants(heads: set[str], **_: object) -> None:
+        """Runs in each revision's transaction, so that a new function is never open to PUBLIC."""
+        if (reached := max(heads)) >= _DECLARED_FROM:
+            grants.restore_grants(raw, objects.list_objects(raw, schema, reached))
+
+    def attempt() -> None:
+        try:
+            command.upgrade(config, "head")
+            connection.commit()
+        except DBAPIError as error:
+            raise (error.orig or error) from None
+        finally:
+            connection.rollback()
+
     engine = create_engine(
-        make_url("postgresql+psycopg://"), creator=open_connection, poolclass=pool.NullPool
+        "postgresql+psycopg://", creator=open_connection, poolclass=pool.NullPool
     )
-    quoted = '"' + schema.replace('"', '""') + '"'
-    with _driver_errors(), engine.connect() as connection:
-        connection.execute(text("SET ROLE fencepost_owner"))
-        connection.execute(text(f"SET search_path = {quoted}, pg_temp"))
-        connection.commit()
+    with engine.connect() as connection:
         raw: Any = connection.connection.driver_connection
-        current = revision(raw)
-        if current is not None and current > head():
-            check_revision(raw)
-            return current
-        if current is not None:
-            _check_workers(raw)
-        connection.commit()
         config = Config()
         config.set_main_option("script_location", str(resource("migrations")).replace("%", "%%"))
-        config.attributes.update(connection=connection, schema=schema)
-        _retry_locks(partial(command.upgrade, config, "head"), connection.rollback, patience)
-        connection.commit()
-    return head()
+        config.attributes.update(
+            connection=connection, schema=schema, is_new=is_new, after_revision=apply_grants
+        )
+        ddl.retry(raw, attempt, patience)
 
 
 def _check_workers(conn: Connection[Any]) -> None:
     """Raise SchemaError while a worker runs that would send what it does not understand."""
-    if workers := conn.execute(_UNSUPPORTED_WORKERS).fetchall():
+    if workers := conn.execute(_SQL.list_unsupported_workers).fetchall():
         named = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
         raise SchemaError(
             f"Workers older than 0.4.0 cannot run on the new schema: {named}. Stop them, and run"
@@ -172,46 +334,15 @@ def _check_workers(conn: Connection[Any]) -> None:
         )
 
 
-@contextmanager
-def _driver_errors() -> Iterator[None]:
-    """Raise the driver's own error where Alembic's statements raise SQLAlchemy's."""
-    from sqlalchemy.exc import DBAPIError
-
-    try:
-        yield
-    except DBAPIError as error:
-        raise (error.orig or error) from None
-
-
-def _retry_locks(step: Callable[[], None], undo: Callable[[], None], patience: timedelta) -> None:
-    """Retry a step that failed to get a lock, pausing so that blocked queries can run."""
-    until = time.monotonic() + patience.total_seconds()
-    while True:
-        try:
-            with _driver_errors():
-                return step()
-        except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected) as error:
-            undo()
-            if time.monotonic() > until:
-                raise SchemaError(
-                    "A transaction is blocking the migration; find it in pg_stat_activity by"
-                    " its xact_start, end it, and run `fencepost migrate` again."
-                ) from error
-            threading.Event().wait(1)
-
-
 # Helpers for the revisions in migrations/versions
 
 
 def execute_sql(*names: str) -> Connection[Any]:
-    """Run files from ``migrations/sql`` in the revision's transaction; return its connection.
-
-    Lock waits time out after two seconds, because other queries queue up behind them.
-    """
+    """Run files from ``migrations/sql`` in the revision's transaction; return its connection."""
     from alembic import op
 
     conn = cast("Connection[Any]", op.get_bind().connection.driver_connection)
-    conn.execute("SET LOCAL lock_timeout = '2s'")
+    ddl.limit_lock_waits(conn)
     for name in names:
         conn.execute((resource("migrations") / "sql" / name).read_bytes())
     return conn
@@ -220,18 +351,23 @@ def execute_sql(*names: str) -> Connection[Any]:
 def build_indexes(conn: Connection[Any], name: str) -> None:
     """Commit, and build the missing indexes of a file from ``migrations/sql`` concurrently."""
     text = (resource("migrations") / "sql" / name).read_text(encoding="utf-8")
+    for index, table, definition in _INDEX.findall(text):
+        build_index(conn, index, table, definition)
+
+
+def build_index(conn: Connection[Any], index: str, table: str, definition: str) -> None:
+    """Commit, and build an index concurrently unless it is there."""
     conn.commit()
     conn.autocommit = True
     try:
-        for index, table, definition in _INDEX.findall(text):
-            if fetch_value(conn, _IS_VALID, {"name": index}):
-                continue
-            # A new installation need not wait for the application's transactions.
-            size = fetch_value(conn, "SELECT pg_relation_size(%(table)s)", {"table": table})
-            how, wait = ("CONCURRENTLY", "30s") if size else ("", "2s")
-            conn.execute("SELECT set_config('lock_timeout', %s, false)", (wait,))
-            conn.execute(f"DROP INDEX {how} IF EXISTS {index}".encode())  # left by a failed build
-            conn.execute(f"CREATE INDEX {how} {index} ON {table}{definition}".encode())
+        if fetch_value(conn, _SQL.is_index_valid, {"name": index}):
+            return
+        # A new installation need not wait for the application's transactions.
+        size = fetch_value(conn, "SELECT pg_relation_size(%(table)s)", {"table": table})
+        how, wait = ("CONCURRENTLY", "30s") if size else ("", ddl.LOCK_TIMEOUT)
+        conn.execute("SELECT set_config('lock_timeout', %s, false)", (wait,))
+        conn.execute(f"DROP INDEX {how} IF EXISTS {index}".encode())  # left by a failed build
+        conn.execute(f"CREATE INDEX {how} {index} ON {table} {definition}".encode())
     finally:
         if not conn.closed:
             conn.autocommit = False

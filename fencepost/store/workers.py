@@ -14,7 +14,7 @@ from psycopg.types.json import Jsonb
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
 from fencepost.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
-from fencepost.store.lists import fetch_all, fetch_column
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load, uuids
 from fencepost.store.schema import head
 from fencepost.subscriptions.conventions import Conventions
@@ -56,6 +56,7 @@ class Beat:
         clock: the Unix time on its machine.
         key_checks: from ``Keyring.checks``. None means that it may have any key.
         conventions: from ``Conventions.of_workers``.
+        failing_jobs: the last error of each background job that keeps failing.
     """
 
     worker_id: str
@@ -71,13 +72,36 @@ class Beat:
     clock: float
     key_checks: Sequence[str] | None = None
     conventions: Mapping[str, object] = field(default_factory=dict)
+    environment: str = ""
+    failing_jobs: Mapping[str, str] = field(default_factory=dict)
 
 
-def beat(conn: Connection[Any], what: Beat) -> None:
-    """Record a worker's heartbeat."""
-    conn.execute(
-        _SQL.beat, asdict(what) | {"revision": head(), "conventions": Jsonb(what.conventions)}
-    )
+class FailingJob(NamedTuple):
+    """A background job that keeps failing on a running worker."""
+
+    name: str
+    error: str
+    worker_id: str
+
+
+def beat(conn: Connection[Any], what: Beat) -> Sequence[str]:
+    """Record a worker's heartbeat, and return the environments that the database belongs to."""
+    params = asdict(what) | {
+        "revision": head(),
+        "conventions": Jsonb(what.conventions),
+        "failing_jobs": Jsonb(what.failing_jobs),
+    }
+    return fetch_value(conn, _SQL.beat, params) or ()
+
+
+def has_work(conn: Connection[Any]) -> bool:
+    """Return whether anything is under way that workers must poll for."""
+    return bool(fetch_value(conn, _SQL.has_work))
+
+
+def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingJob]:
+    """List each job that keeps failing, with one of the workers where it does."""
+    return fetch_all(conn, FailingJob, _SQL.list_failing_jobs, {"silence": SILENT_AFTER})
 
 
 def find_unlike_workers(conn: Connection[Any], conventions: Conventions) -> dict[str, list[str]]:

@@ -32,16 +32,37 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.detail, f.n
 
 -- name: beat
 INSERT INTO webhook_workers AS w (worker_id, node, version, transport, concurrency, in_flight, state, attempts_per_minute, p95_ms,
-                                  trouble, trouble_since, clock_ahead, key_checks, conventions, revision, started_at, beat_at)
+                                  trouble, trouble_since, clock_ahead, key_checks, conventions, revision, environment, failing_jobs,
+                                  started_at, beat_at)
 VALUES (%(worker_id)s, %(node)s, %(version)s, %(transport)s, %(concurrency)s, %(in_flight)s, %(state)s, %(attempts_per_minute)s, %(p95_ms)s,
         %(trouble)s, CASE WHEN %(trouble)s::text IS NOT NULL THEN fencepost_now() END,
         %(clock)s - extract(epoch FROM clock_timestamp()), %(key_checks)s, %(conventions)s, %(revision)s,
-        fencepost_now(), fencepost_now())
+        %(environment)s, %(failing_jobs)s, fencepost_now(), fencepost_now())
 ON CONFLICT (worker_id) DO UPDATE
    SET in_flight = excluded.in_flight, state = excluded.state, beat_at = excluded.beat_at,
        attempts_per_minute = excluded.attempts_per_minute, p95_ms = excluded.p95_ms, trouble = excluded.trouble,
-       clock_ahead = excluded.clock_ahead,
-       trouble_since = CASE WHEN excluded.trouble IS NOT NULL THEN coalesce(w.trouble_since, excluded.trouble_since) END;
+       clock_ahead = excluded.clock_ahead, failing_jobs = excluded.failing_jobs,
+       trouble_since = CASE WHEN excluded.trouble IS NOT NULL THEN coalesce(w.trouble_since, excluded.trouble_since) END
+RETURNING webhook_join_environment(w.environment);
+
+-- name: has_work
+-- Edits reach a fleet's nodes by replication, which notifies nobody.
+SELECT (SELECT true FROM webhook_deliveries WHERE worker_id IS NOT NULL ORDER BY subscription_id, id LIMIT 1) IS NOT NULL
+    OR EXISTS (SELECT FROM webhook_nodes)
+    OR EXISTS (SELECT FROM webhook_refused_rows)
+    OR EXISTS (SELECT FROM webhook_replays WHERE state = 'RUNNING')
+    OR EXISTS (SELECT FROM webhook_replay_outcomes)
+    OR EXISTS (SELECT FROM webhook_discards WHERE state = 'RUNNING')
+    OR EXISTS (SELECT FROM webhook_removals WHERE last_id IS NOT NULL)
+    OR EXISTS (SELECT FROM webhook_erasures WHERE due_at <= (SELECT fencepost_now()))
+    OR EXISTS (SELECT FROM webhook_unchecked_events)
+    OR EXISTS (SELECT FROM webhook_mail WHERE next_attempt_at <= (SELECT fencepost_now()));
+
+-- name: list_failing_jobs
+SELECT DISTINCT ON (j.name) j.name, j.error, w.worker_id
+  FROM webhook_workers w CROSS JOIN LATERAL jsonb_each_text(w.failing_jobs) AS j(name, error)
+ WHERE w.state <> 'stopped' AND w.beat_at >= fencepost_now() - %(silence)s::interval
+ ORDER BY j.name, w.worker_id;
 
 -- name: write_slowdowns
 WITH ended AS (

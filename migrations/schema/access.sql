@@ -252,6 +252,9 @@ CREATE INDEX webhook_operator_actions_on ON webhook_operator_actions USING btree
 CREATE INDEX webhook_operator_actions_replays ON webhook_operator_actions USING btree (tenant, created_at) WHERE ((tenant IS NOT NULL) AND (action = ANY (ARRAY['delivery.replay'::text, 'replay.start'::text])) AND (outcome = 'done'::text));
 CREATE TRIGGER webhook_durable BEFORE INSERT ON webhook_operator_actions FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
 ALTER TABLE webhook_operator_actions ENABLE ALWAYS TRIGGER webhook_durable;
+CREATE CONSTRAINT TRIGGER webhook_operator_actions_doorbell AFTER INSERT ON webhook_operator_actions DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION webhook_ring();
+CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_operator_actions FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_operator_actions_id_seq');
+ALTER TABLE webhook_operator_actions ENABLE REPLICA TRIGGER webhook_sequence;
 GRANT SELECT,INSERT ON TABLE webhook_operator_actions TO fencepost_worker;
 GRANT SELECT,INSERT ON TABLE webhook_operator_actions TO fencepost_dashboard;
 

@@ -10,8 +10,8 @@ GRANT USAGE ON SCHEMA public TO fencepost_tenant;
 
 -- The schema's revision. Programs that need a revision below serves_from refuse to start.
 CREATE TABLE fencepost_schema_version (
-    version_num character varying(32) NOT NULL,
-    serves_from character varying(32) DEFAULT '0001'::character varying NOT NULL
+    version_num character varying(32) DEFAULT '0094'::character varying NOT NULL,
+    serves_from character varying(32) DEFAULT '0085'::character varying NOT NULL
 );
 ALTER TABLE ONLY fencepost_schema_version
     ADD CONSTRAINT fencepost_schema_version_pkc PRIMARY KEY (version_num);
@@ -72,3 +72,34 @@ BEGIN
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION webhook_commit_durably() FROM PUBLIC;
+
+
+-- Whether logical replication is applying this change.
+CREATE FUNCTION fencepost_is_replicating() RETURNS boolean
+    LANGUAGE sql
+    AS $$ SELECT current_setting('session_replication_role') = 'replica' AND current_query() IS NULL $$;
+
+
+-- Keeps a sequence ahead of the rows that a subscriber receives, since logical replication leaves sequences out.
+CREATE FUNCTION webhook_follow_sequence() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+DECLARE
+    counter CONSTANT regclass := TG_ARGV[0];
+    used bigint;
+BEGIN
+    IF TG_TABLE_NAME = 'webhook_deliveries' THEN
+        used := NEW.position;
+    ELSE
+        used := NEW.id;
+    END IF;
+    IF fencepost_is_replicating() AND used > coalesce(pg_sequence_last_value(counter), 0) THEN
+        -- Tables that share a sequence are copied in parallel.
+        PERFORM pg_advisory_lock(counter::oid::integer, 0);
+        PERFORM setval(counter, greatest(used, pg_sequence_last_value(counter)));
+        PERFORM pg_advisory_unlock(counter::oid::integer, 0);
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_follow_sequence() FROM PUBLIC;

@@ -138,6 +138,10 @@ CREATE TABLE webhook_replay_outcomes (
     is_failure boolean
 )
 WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000', autovacuum_vacuum_cost_delay='0');
+ALTER TABLE ONLY webhook_replay_outcomes
+    ADD CONSTRAINT webhook_replay_outcomes_pkey PRIMARY KEY (id);
+CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_replay_outcomes FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_replay_outcomes_id_seq');
+ALTER TABLE webhook_replay_outcomes ENABLE REPLICA TRIGGER webhook_sequence;
 GRANT SELECT,DELETE ON TABLE webhook_replay_outcomes TO fencepost_worker;
 
 
@@ -162,6 +166,9 @@ DECLARE
     is_filtered CONSTANT boolean := NEW.dead_reason IS NOT DISTINCT FROM 'filtered';
     filtered CONSTANT int := is_filtered::int - (OLD.dead_reason IS NOT DISTINCT FROM 'filtered')::int;
 BEGIN
+    IF fencepost_is_replicating() THEN   -- the outcome is replicated too
+        RETURN NULL;
+    END IF;
     INSERT INTO webhook_replay_outcomes (replay_id, delivery_id, delivered, failed, passed_on, is_failure)
     SELECT OLD.replay_id, OLD.id, n.delivered, n.failed, n.passed_on, n.is_failure
       FROM (SELECT is_ours * ((NEW.current_state = 'DELIVERED')::int - (OLD.current_state = 'DELIVERED')::int) AS delivered,

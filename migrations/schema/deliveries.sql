@@ -85,6 +85,8 @@ CREATE TRIGGER webhook_deliveries_replayed AFTER UPDATE ON webhook_deliveries FO
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_replayed;
 CREATE TRIGGER webhook_durable BEFORE UPDATE OF attempt_count, last_status ON webhook_deliveries FOR EACH STATEMENT WHEN ((current_setting('synchronous_commit'::text) = 'off'::text)) EXECUTE FUNCTION webhook_commit_durably();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_durable;
+CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_deliveries FOR EACH ROW WHEN ((current_setting('session_replication_role'::text) = 'replica'::text)) EXECUTE FUNCTION webhook_follow_sequence('webhook_outbox_id_seq');
+ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_sequence;
 GRANT SELECT,INSERT ON TABLE webhook_deliveries TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_deliveries TO fencepost_dashboard;
 GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, expiries, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
@@ -134,8 +136,12 @@ GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, 
 -- Raises the error for an illegal move. The triggers' WHEN clauses do the checking.
 CREATE FUNCTION webhook_refuse_move() RETURNS trigger
     LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
+    IF fencepost_is_replicating() THEN   -- the publisher has checked it
+        RETURN coalesce(NEW, OLD);
+    END IF;
     IF TG_OP <> 'UPDATE' AND current_setting('role') = 'fencepost_owner' AND current_setting('fencepost.moving', true) = 'on'
        AND coalesce(NEW.worker_id, OLD.worker_id) IS NULL THEN
         RETURN coalesce(NEW, OLD);
@@ -307,6 +313,8 @@ CREATE TABLE webhook_workers (
     key_checks text[],
     revision text,
     conventions jsonb DEFAULT '{}'::jsonb NOT NULL,
+    environment text,
+    failing_jobs jsonb DEFAULT '{}'::jsonb NOT NULL,
     CONSTRAINT webhook_workers_state_check CHECK ((state = ANY (ARRAY['running'::text, 'draining'::text, 'stopped'::text])))
 );
 ALTER TABLE ONLY webhook_workers
@@ -314,7 +322,7 @@ ALTER TABLE ONLY webhook_workers
 CREATE TRIGGER webhook_workers_admit BEFORE INSERT ON webhook_workers FOR EACH ROW EXECUTE FUNCTION webhook_admit_worker();
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_workers TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_workers TO fencepost_dashboard;
-GRANT UPDATE (in_flight, state, beat_at, attempts_per_minute, p95_ms, trouble, trouble_since, clock_ahead)
+GRANT UPDATE (in_flight, state, beat_at, attempts_per_minute, p95_ms, trouble, trouble_since, clock_ahead, failing_jobs)
     ON TABLE webhook_workers TO fencepost_worker;
 
 -- What a tenant sees of it.

@@ -76,6 +76,10 @@ CREATE FUNCTION webhook_note_private_type() RETURNS trigger
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
+    -- A subscriber of the whole database gets this row from its publisher. A node of a fleet does not.
+    IF fencepost_is_replicating() AND NOT EXISTS (SELECT FROM webhook_nodes) THEN
+        RETURN NULL;
+    END IF;
     INSERT INTO webhook_once_private_types VALUES (NEW.name) ON CONFLICT DO NOTHING;
     RETURN NULL;
 END $$;

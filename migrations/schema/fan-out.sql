@@ -13,7 +13,9 @@ ALTER TABLE ONLY webhook_outbox
     ADD CONSTRAINT webhook_outbox_event_id_key UNIQUE (event_id);
 ALTER TABLE ONLY webhook_outbox
     ADD CONSTRAINT webhook_outbox_pkey PRIMARY KEY (id);
-CREATE TRIGGER webhook_outbox_doorbell AFTER INSERT ON webhook_outbox FOR EACH STATEMENT EXECUTE FUNCTION webhook_ring();
+CREATE CONSTRAINT TRIGGER webhook_outbox_doorbell AFTER INSERT ON webhook_outbox DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((pg_sequence_last_value('webhook_asleep_until'::regclass))::double precision > date_part('epoch'::text, fencepost_now()))) EXECUTE FUNCTION webhook_ring();
+CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_outbox FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_outbox_id_seq');
+ALTER TABLE webhook_outbox ENABLE REPLICA TRIGGER webhook_sequence;
 GRANT SELECT,DELETE ON TABLE webhook_outbox TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_outbox TO fencepost_dashboard;
 GRANT UPDATE (payload)
@@ -36,7 +38,9 @@ ALTER TABLE ONLY webhook_tenant_outbox
     ADD CONSTRAINT webhook_tenant_outbox_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_tenant_outbox_others ON webhook_tenant_outbox USING btree (tenant, id) WHERE (tenant IS NULL);
 CREATE INDEX webhook_tenant_outbox_turns ON webhook_tenant_outbox USING btree (tenant, id) WHERE (tenant IS NOT NULL);
-CREATE TRIGGER webhook_tenant_outbox_doorbell AFTER INSERT ON webhook_tenant_outbox FOR EACH STATEMENT EXECUTE FUNCTION webhook_ring();
+CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_tenant_outbox FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_outbox_id_seq');
+ALTER TABLE webhook_tenant_outbox ENABLE REPLICA TRIGGER webhook_sequence;
+CREATE CONSTRAINT TRIGGER webhook_tenant_outbox_doorbell AFTER INSERT ON webhook_tenant_outbox DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((pg_sequence_last_value('webhook_asleep_until'::regclass))::double precision > date_part('epoch'::text, fencepost_now()))) EXECUTE FUNCTION webhook_ring();
 CREATE TRIGGER webhook_tenant_outbox_erasures AFTER DELETE ON webhook_tenant_outbox REFERENCING OLD TABLE AS gone FOR EACH STATEMENT EXECUTE FUNCTION webhook_queue_erasures();
 GRANT SELECT,DELETE ON TABLE webhook_tenant_outbox TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_tenant_outbox TO fencepost_dashboard;
@@ -111,15 +115,38 @@ CREATE UNLOGGED SEQUENCE webhook_asleep_until
 GRANT SELECT,UPDATE ON SEQUENCE webhook_asleep_until TO fencepost_worker;
 
 
--- Wakes a sleeping worker when an event enters an outbox. Otherwise publishing pays for no NOTIFY.
+-- The last transaction that did not notify because another one did.
+CREATE UNLOGGED SEQUENCE webhook_silent_commits
+    START WITH 0
+    INCREMENT BY 1
+    MINVALUE 0
+    NO MAXVALUE
+    CACHE 1;
+GRANT SELECT ON SEQUENCE webhook_silent_commits TO fencepost_worker;
+
+
+-- Wakes sleeping workers when an event or an edit commits. A NOTIFY locks the server until the flush, so only one at a time does.
 CREATE FUNCTION webhook_ring() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
+DECLARE
+    bell CONSTANT oid := 'webhook_outbox'::regclass;
 BEGIN
-    IF (SELECT s.last_value FROM webhook_asleep_until s) > extract(epoch FROM fencepost_now()) THEN
-        PERFORM pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, '');
+    IF coalesce(pg_sequence_last_value('webhook_asleep_until'), 0) <= date_part('epoch', fencepost_now()) THEN
+        RETURN NULL;
+    ELSIF right(current_query(), 250) COLLATE "C" ILIKE '%PREPARE TRANSACTION %' THEN   -- which refuses NOTIFY
+        RETURN NULL;
     END IF;
+    IF NOT pg_try_advisory_xact_lock(bell::integer, 0) THEN
+        -- The worker that the lock's holder wakes will see this, and poll until we have committed.
+        PERFORM setval('webhook_silent_commits', pg_current_xact_id()::text::bigint);
+        -- Try again, because the holder may have woken it before that.
+        IF NOT pg_try_advisory_xact_lock(bell::integer, 0) THEN
+            RETURN NULL;
+        END IF;
+    END IF;
+    PERFORM pg_notify('webhook_outbox_' || bell, '');
     RETURN NULL;
 END $$;
 REVOKE ALL ON FUNCTION webhook_ring() FROM PUBLIC;

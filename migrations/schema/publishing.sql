@@ -397,7 +397,8 @@ DECLARE
     media_type CONSTANT text := '^[A-Za-z0-9!#$&^_.+-]+/[A-Za-z0-9!#$&^_.+-]+'
         '( *; *[A-Za-z0-9!#$&^_.+-]+=([A-Za-z0-9!#$&^_.+-]+|"[] !#-[^-~]*"))*$';
 BEGIN
-    SELECT s.max_payload_bytes INTO STRICT most_bytes FROM webhook_publish_settings s;
+    -- A test database from a schema-only dump has no settings.
+    most_bytes := coalesce((SELECT s.max_payload_bytes FROM webhook_publish_settings s), 262144);
     -- What cannot be taken in, and why. Values are never quoted: messages end up in logs.
     SELECT i.place, f.message INTO fault
       FROM unnest(event_ids, event_types, content_types, idempotency_keys, payload_bytes, clear, key_ids, sealed)
@@ -644,6 +645,28 @@ CREATE TABLE webhook_publish_settings (
 ALTER TABLE ONLY webhook_publish_settings
     ADD CONSTRAINT webhook_publish_settings_pkey PRIMARY KEY (is_only_row);
 GRANT SELECT ON TABLE webhook_publish_settings TO fencepost_dashboard;
+
+
+-- The events that wait for fan-out, for an application's tests. The payload is NULL if the producer encrypted it.
+CREATE VIEW webhook_published AS
+ SELECT o.id AS "position",
+    e.id,
+    e.event_type,
+    e.tenant,
+    e.idempotency_key,
+    e.content_type,
+        CASE
+            WHEN (e.content_type ~* '^(application/json|[^;]*[+]json) *(;|$)'::text) THEN (convert_from(o.payload, 'UTF8'::name))::jsonb
+            ELSE NULL::jsonb
+        END AS payload,
+    o.payload AS body,
+    r.clear AS refs,
+    e.only_subscription_id AS subscription,
+    e.created_at
+   FROM ((webhook_outboxes o
+     JOIN webhook_events e ON ((e.id = o.event_id)))
+     LEFT JOIN webhook_references r ON ((r.event_id = e.id)))
+  ORDER BY o.id;
 
 
 -- The idempotency keys of events without a tenant. The mac tells whether a repeat has the same content.

@@ -3,8 +3,14 @@
 -- The position of the current pass over old events, and when the next begins.
 CREATE TABLE webhook_retention (
     last_id uuid DEFAULT '00000000-0000-0000-0000-000000000000'::uuid NOT NULL,
-    due_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+    due_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    is_only_row boolean DEFAULT true NOT NULL,
+    last_trail_id uuid DEFAULT '00000000-0000-0000-0000-000000000000'::uuid NOT NULL,
+    trail_due_at timestamp with time zone DEFAULT '-infinity'::timestamp with time zone NOT NULL,
+    CONSTRAINT webhook_retention_is_only_row_check CHECK (is_only_row)
 );
+ALTER TABLE ONLY webhook_retention
+    ADD CONSTRAINT webhook_retention_pkey PRIMARY KEY (is_only_row);
 GRANT SELECT ON TABLE webhook_retention TO fencepost_worker;
 GRANT UPDATE (last_id, due_at)
     ON TABLE webhook_retention TO fencepost_worker;
@@ -66,57 +72,44 @@ REVOKE ALL ON FUNCTION webhook_expire_events(keep interval, most integer, OUT ev
 GRANT ALL ON FUNCTION webhook_expire_events(keep interval, most integer, OUT events integer, OUT deliveries integer, OUT is_over boolean) TO fencepost_worker;
 
 
--- Drops the oldest partition of the trail that no delivery needs, or shrinks one that few need.
+-- Deletes a batch of old trails whose deliveries are gone. Returns the pass's position, or NULL at its end.
 CREATE FUNCTION webhook_expire_trail(keep interval) RETURNS text
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
-    SET lock_timeout TO '200ms'
+    SET plan_cache_mode TO 'force_custom_plan'
     AS $$
 DECLARE
-    most_copied CONSTANT integer := 10000;
-    part record;
-    kept integer;
+    batch_rows CONSTANT integer := 5000;
+    border CONSTANT uuid := fencepost_uuid7_floor(fencepost_now() - keep);
+    after_id uuid;
+    upto_id uuid;
 BEGIN
     IF keep < interval '1 day' THEN
         RAISE EXCEPTION 'keep at least a day' USING ERRCODE = '22023';
     END IF;
+    -- A tenant that moves back here holds this lock while its deliveries rejoin their old trails.
     IF NOT pg_try_advisory_xact_lock(hashtextextended('webhook_expire_trail', 0)) THEN
-        RETURN NULL;  -- another worker is at it, and what it drops is not there for this one
+        RETURN NULL;
     END IF;
-    FOR part IN
-        SELECT c.relname AS name, c.reltuples AS rows, b.born,
-               fencepost_uuid7_floor(b.born::timestamp AT TIME ZONE 'UTC') AS low,
-               fencepost_uuid7_floor((b.born + 1)::timestamp AT TIME ZONE 'UTC') AS high
-          FROM pg_inherits i
-          JOIN pg_class c ON c.oid = i.inhrelid
-         CROSS JOIN LATERAL (SELECT to_date(right(c.relname, 8), 'YYYYMMDD') AS born) b
-         WHERE i.inhparent = 'webhook_delivery_attempts'::regclass
-           AND (b.born + 1)::timestamp AT TIME ZONE 'UTC' < fencepost_now() - keep
-         ORDER BY b.born
-    LOOP
-        SELECT count(*) INTO kept
-          FROM (SELECT FROM webhook_deliveries d WHERE d.id >= part.low AND d.id < part.high LIMIT most_copied + 1) d;
-        IF kept = 0 THEN
-            EXECUTE format('DROP TABLE %I', part.name);
-            RETURN part.name;
-        END IF;
-        -- A delivery has a handful of rows: a partition with twenty for each is mostly of deliveries that are gone.
-        CONTINUE WHEN kept > most_copied OR part.rows < 20 * kept;
-        EXECUTE format('LOCK TABLE %I IN SHARE MODE', part.name);
-        EXECUTE format('CREATE TABLE %I (LIKE webhook_delivery_attempts INCLUDING DEFAULTS INCLUDING CONSTRAINTS)', part.name || '_kept');
-        EXECUTE format('INSERT INTO %I SELECT a.* FROM webhook_delivery_attempts a
-                         WHERE a.delivery_id >= %L AND a.delivery_id < %L
-                           AND EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = a.delivery_id)',
-                       part.name || '_kept', part.low, part.high);
-        EXECUTE format('DROP TABLE %I', part.name);
-        EXECUTE format('ALTER TABLE %I RENAME TO %I', part.name || '_kept', part.name);
-        PERFORM webhook_attach_partition(part.name, part.low, part.high);
-        EXECUTE format('ANALYZE %I', part.name);
-        RETURN part.name;
-    END LOOP;
-    RETURN NULL;
-EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
-    RETURN NULL;
+    SELECT r.last_trail_id INTO after_id FROM webhook_retention r WHERE r.trail_due_at <= fencepost_now() FOR UPDATE SKIP LOCKED;
+    IF NOT FOUND THEN
+        RETURN NULL;
+    END IF;
+    SELECT b.delivery_id INTO upto_id
+      FROM (SELECT a.delivery_id FROM webhook_delivery_attempts a
+             WHERE a.delivery_id > after_id AND a.delivery_id < border
+             ORDER BY a.delivery_id LIMIT batch_rows) b
+     ORDER BY b.delivery_id DESC LIMIT 1;
+    IF NOT FOUND THEN
+        -- The next pass follows the next one over the events.
+        UPDATE webhook_retention r SET last_trail_id = DEFAULT, trail_due_at = r.due_at;
+        RETURN NULL;
+    END IF;
+    DELETE FROM webhook_delivery_attempts a
+     WHERE a.delivery_id > after_id AND a.delivery_id <= upto_id
+       AND (SELECT true FROM webhook_deliveries d WHERE d.id = a.delivery_id) IS NULL;
+    UPDATE webhook_retention SET last_trail_id = upto_id;
+    RETURN upto_id;
 END $$;
 REVOKE ALL ON FUNCTION webhook_expire_trail(keep interval) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_expire_trail(keep interval) TO fencepost_worker;

@@ -1,7 +1,7 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
 -- The trail: one immutable row for each step of a delivery.
--- It has a partition for each day of delivery ids, so that retention drops whole histories. The partitions are not shown.
+-- After an upgrade from 0.4.0, a large one stays partitioned until the rows of its daily partitions have expired.
 CREATE TABLE webhook_delivery_attempts (
     delivery_id uuid NOT NULL,
     seq integer NOT NULL,
@@ -17,12 +17,12 @@ CREATE TABLE webhook_delivery_attempts (
     CONSTRAINT trail_state_known CHECK ((state = ANY (ARRAY['ATTEMPTED'::text, 'DELIVERED'::text, 'DISCARDED'::text, 'DLQ'::text, 'ENCRYPTED'::text, 'FAILED'::text, 'LEASED'::text, 'LEASE_EXPIRED'::text, 'RECEIVED'::text, 'RELEASED'::text, 'REPLAYED'::text, 'RETRIED'::text]))),
     CONSTRAINT webhook_delivery_attempts_seq_check CHECK ((seq >= 1))
 )
-PARTITION BY RANGE (delivery_id);
+WITH (autovacuum_vacuum_scale_factor='0.05');
 ALTER TABLE ONLY webhook_delivery_attempts
     ADD CONSTRAINT webhook_delivery_attempts_pkey PRIMARY KEY (delivery_id, seq);
-CREATE INDEX webhook_delivery_attempts_new ON ONLY webhook_delivery_attempts USING brin (created_at) WITH (autosummarize='on');
-CREATE INDEX webhook_delivery_attempts_written ON ONLY webhook_delivery_attempts USING brin (written_in) WITH (autosummarize='on');
-CREATE TRIGGER webhook_trail_append_only BEFORE DELETE OR UPDATE ON webhook_delivery_attempts FOR EACH ROW EXECUTE FUNCTION webhook_refuse_change();
+CREATE INDEX webhook_delivery_attempts_new ON webhook_delivery_attempts USING brin (created_at) WITH (autosummarize='on');
+CREATE INDEX webhook_delivery_attempts_written ON webhook_delivery_attempts USING btree (written_in);
+CREATE TRIGGER webhook_trail_append_only AFTER DELETE OR UPDATE ON webhook_delivery_attempts FOR EACH ROW EXECUTE FUNCTION webhook_refuse_change();
 ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append_only;
 CREATE TRIGGER webhook_trail_no_truncate BEFORE TRUNCATE ON webhook_delivery_attempts FOR EACH STATEMENT EXECUTE FUNCTION webhook_refuse_change();
 ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_no_truncate;
@@ -76,60 +76,42 @@ CREATE TRIGGER webhook_trail_own INSTEAD OF INSERT ON public_fencepost_tenant.we
 GRANT SELECT,INSERT ON TABLE public_fencepost_tenant.webhook_delivery_attempts TO fencepost_tenant;
 
 
--- Refuses to update, delete or truncate the trail.
+-- Refuses to update or truncate the trail, and to delete that of an existing delivery.
 CREATE FUNCTION webhook_refuse_change() RETURNS trigger
     LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
+    IF TG_OP = 'DELETE' THEN
+        IF NOT EXISTS (SELECT FROM webhook_deliveries d WHERE d.id = OLD.delivery_id) OR fencepost_is_replicating() THEN
+            RETURN NULL;
+        END IF;
+    ELSIF TG_OP = 'TRUNCATE' THEN
+        -- Test frameworks truncate every table.
+        IF NOT EXISTS (SELECT FROM webhook_delivery_attempts) THEN
+            RETURN NULL;
+        END IF;
+    END IF;
     RAISE EXCEPTION 'the trail is append-only: % of % is refused', TG_OP, TG_TABLE_NAME
         USING ERRCODE = 'insufficient_privilege', TABLE = TG_TABLE_NAME;
 END $$;
 
 
--- Creates the missing partitions from yesterday on, and returns how many.
+-- Does nothing. Workers of 0.4.0 call it.
 CREATE FUNCTION webhook_ensure_partitions(days_ahead integer DEFAULT 3) RETURNS integer
-    LANGUAGE plpgsql SECURITY DEFINER
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-DECLARE
-    first_day CONSTANT date := (fencepost_now() AT TIME ZONE 'UTC')::date - 1;
-    made integer := 0;
-    part text;
-    born date;
-BEGIN
-    IF days_ahead NOT BETWEEN 0 AND 366 THEN
-        RAISE EXCEPTION 'days_ahead must be between 0 and 366' USING ERRCODE = '22023';
-    END IF;
-    FOR born IN SELECT first_day + n FROM generate_series(0, days_ahead + 1) AS n LOOP
-        part := 'webhook_delivery_attempts_' || to_char(born, 'YYYYMMDD');
-        CONTINUE WHEN to_regclass(part) IS NOT NULL;
-        -- Two workers at midnight: the second waits, then finds it there.
-        PERFORM pg_advisory_xact_lock(hashtextextended('webhook_ensure_partitions', 0));
-        CONTINUE WHEN to_regclass(part) IS NOT NULL;
-        EXECUTE format('CREATE TABLE %I (LIKE webhook_delivery_attempts INCLUDING DEFAULTS INCLUDING CONSTRAINTS)', part);
-        PERFORM webhook_attach_partition(part,
-                                         fencepost_uuid7_floor(born::timestamp AT TIME ZONE 'UTC'),
-                                         fencepost_uuid7_floor((born + 1)::timestamp AT TIME ZONE 'UTC'));
-        made := made + 1;
-    END LOOP;
-    RETURN made;
-END $$;
+    LANGUAGE sql
+    AS $$ SELECT 0 $$;
 REVOKE ALL ON FUNCTION webhook_ensure_partitions(days_ahead integer) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_ensure_partitions(days_ahead integer) TO fencepost_worker;
 
 
--- Attaches a partition and guards it against TRUNCATE.
+-- Drops the daily partition that a move of 0.4.0 has just made.
 CREATE FUNCTION webhook_attach_partition(part text, low uuid, high uuid) RETURNS void
     LANGUAGE plpgsql
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
-    EXECUTE format('CREATE TRIGGER webhook_trail_no_truncate BEFORE TRUNCATE ON %I
-                    FOR EACH STATEMENT EXECUTE FUNCTION webhook_refuse_change()', part);
-    EXECUTE format('ALTER TABLE %I ENABLE ALWAYS TRIGGER webhook_trail_no_truncate', part);
-    EXECUTE format('ALTER TABLE webhook_delivery_attempts ATTACH PARTITION %I FOR VALUES FROM (%L) TO (%L)', part, low, high);
-    -- Cloned triggers keep the parent's ALWAYS on some versions only: say it again.
-    EXECUTE format('ALTER TABLE %I ENABLE ALWAYS TRIGGER webhook_trail_append_only', part);
+    EXECUTE format('DROP TABLE %I', part);
 END $$;
 REVOKE ALL ON FUNCTION webhook_attach_partition(part text, low uuid, high uuid) FROM PUBLIC;
 
@@ -185,6 +167,8 @@ ALTER TABLE ONLY webhook_fenced_writes
 ALTER TABLE ONLY webhook_fenced_writes
     ADD CONSTRAINT webhook_fenced_writes_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_fenced_writes_written ON webhook_fenced_writes USING btree (written_in);
+CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_fenced_writes FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_fenced_writes_id_seq');
+ALTER TABLE webhook_fenced_writes ENABLE REPLICA TRIGGER webhook_sequence;
 GRANT SELECT,INSERT ON TABLE webhook_fenced_writes TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_fenced_writes TO fencepost_dashboard;
 

@@ -31,8 +31,6 @@ ILLEGAL = {
         "DELETE FROM webhook_delivery_attempts WHERE delivery_id = %(delivery)s AND seq = 5"
     ),
     "TRUNCATE of the trail": "TRUNCATE webhook_delivery_attempts",
-    "TRUNCATE of one partition": "TRUNCATE {partition}",
-    "DELETE in one partition": "DELETE FROM {partition}",
 }
 """Of a delivery that is DELIVERED."""
 
@@ -55,15 +53,13 @@ def test_neither_superuser_nor_worker_can_falsify_a_delivery(
         fencepost.run("publish", "invoice.paid", "--data", "{}")
         eventually(lambda: fencepost.rows("SELECT FROM webhook_deliveries"))
         eventually(fencepost.is_settled)
-    ((delivery, partition),) = fencepost.rows(
-        "SELECT DISTINCT delivery_id, tableoid::regclass::text FROM webhook_delivery_attempts"
-    )
+    ((delivery,),) = fencepost.rows("SELECT DISTINCT delivery_id FROM webhook_delivery_attempts")
     whole = fencepost.rows("SELECT d, a FROM webhook_deliveries d, webhook_delivery_attempts a")
     told = []
     for who, conn in people.items():
         for what, statement in ILLEGAL.items():
             with pytest.raises(psycopg.Error) as caught:
-                conn.execute(statement.format(partition=partition).encode(), {"delivery": delivery})
+                conn.execute(statement.encode(), {"delivery": delivery})
             assert caught.value.sqlstate in ("23514", "42501")
             told.append(f"{who}, {what}:\n    {caught.value.diag.message_primary}")
     with capsys.disabled():

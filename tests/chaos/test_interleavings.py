@@ -115,7 +115,8 @@ def test_c09_a_reaper_killed_at_work_leaves_no_lock_behind(
                 lambda: value(
                     db,
                     "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-                    " AND application_name = 'fencepost worker reaper'",
+                    " AND application_name = 'fencepost worker upkeep'"
+                    " AND query ~ 'lease_expires_at'",
                 )
             )
             a.send(signal.SIGKILL)

@@ -31,7 +31,6 @@ def owner(superuser_url: str) -> Iterator[Connection[Any]]:
 def claimed(owner: Connection[Any]) -> list[UUID]:
     """Three hundred deliveries, made yesterday, of which ten were claimed just now."""
     pass_time(owner, -86_400)
-    owner.execute("SELECT webhook_ensure_partitions()")
     make_subscription(owner)
     publish(owner, "invoice.paid", 300)
     with owner.transaction():

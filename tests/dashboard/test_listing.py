@@ -13,7 +13,6 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import lists
 from fencepost.store import deliveries
-from fencepost.store.fanout import ensure_partitions
 from support.factories import pass_time
 from support.moves import roll
 from support.records import Records
@@ -96,7 +95,6 @@ def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
 ) -> None:
     sub = records.subscription()
     pass_time(records.conn, -25 * 3600)
-    ensure_partitions(records.conn)  # before 01:00 UTC, that is the day before yesterday
     (old,) = records.deliveries(sub.id)
     pass_time(records.conn, 0)
     empty = viewer.get("/deliveries").text

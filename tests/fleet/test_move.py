@@ -430,8 +430,7 @@ def test_a_delivery_that_is_claimed_while_the_move_locks_it_is_still_sent(shared
 
 def test_waiting_events_reach_a_subscription_that_is_newer_on_the_target(servers, tenant):
     a = servers.start("a")
-    factories.pass_time(a.records.conn, -40 * 86400)  # b has no partition for that day
-    a.rows("SELECT webhook_ensure_partitions()")
+    factories.pass_time(a.records.conn, -40 * 86400)
     fill(servers, tenant, a)
     factories.pass_time(a.records.conn, 0)
     servers.join("b")

@@ -57,9 +57,6 @@ EQUIVALENT: Final[dict[str, str]] = {
     ),
     "webhook_subscriptions, webhook_subscriptions_redirect: without (old.tenant_since IS NOT"
     " NULL)": "otherwise it has no deliveries without a tenant: the condition spares calls",
-    "webhook_delivery_attempts, webhook_trail_no_truncate: without it": (
-        "who truncates the table truncates its partitions, which have the trigger, too"
-    ),
 }
 """Mutants that behave as the code does, and why."""
 

@@ -74,8 +74,7 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
     """
     checks = conn.execute(
         "SELECT conrelid::regclass::text, conname, pg_get_expr(conbin, conrelid) FROM pg_constraint"
-        " WHERE contype = 'c' AND connamespace = 'public'::regnamespace AND coninhcount = 0"
-        " AND conrelid NOT IN (SELECT inhrelid FROM pg_inherits) ORDER BY 1, 2"
+        " WHERE contype = 'c' AND connamespace = 'public'::regnamespace ORDER BY 1, 2"
     ).fetchall()
     for table, name, condition in checks:
         drop = f"ALTER TABLE {table} DROP CONSTRAINT {name}"
@@ -85,8 +84,7 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
             yield _migration(conn, what, statement, head, _CHECKS, _USES.get(table, PATHS))
     triggers = conn.execute(
         "SELECT tgrelid::regclass::text, tgname, pg_get_triggerdef(oid) FROM pg_trigger"
-        " WHERE NOT tgisinternal AND tgparentid = 0"
-        " AND tgrelid NOT IN (SELECT inhrelid FROM pg_inherits) ORDER BY 1, 2"
+        " WHERE NOT tgisinternal ORDER BY 1, 2"
     ).fetchall()
     for table, name, definition in triggers:
         before, when, rest = definition.partition(" WHEN (")
@@ -139,6 +137,8 @@ _WATCHES: Final = {
     "webhook_rollups_keep_totals": ("tests/dashboard/test_metrics.py",),
     "webhook_durable": ("tests/postgres/publishing/test_durability.py",),
     "webhook_subscriptions_types": ("tests/postgres/fan_out/test_former_types.py",),
+    "webhook_sequence": ("tests/guest/test_catalogue.py",),
+    "webhook_operator_actions_doorbell": ("tests/guest/test_costs.py",),
     "webhook_tenants_forget_answers": ("tests/api/test_repeats.py",),
 }
 

@@ -70,7 +70,6 @@ WORKER: Final[LiteralString] = (
 
 def make_healthy(conn: Connection[Any]) -> None:
     """Make a new database look as if a worker were running."""
-    conn.execute("SELECT webhook_ensure_partitions(3)")
     conn.execute(WORKER, ("w-1", __version__, 0))
 
 

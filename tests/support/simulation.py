@@ -90,7 +90,6 @@ class Simulation:
             "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
             " AS 'SELECT at FROM world_clock'"
         )
-        self.root.execute("SELECT webhook_ensure_partitions()")
         self.keys = [Keyring.generate(), Keyring.generate()]
         self.witness = Witness(self.root, lambda: self.now)
         self._links: list[StepConnection] = []

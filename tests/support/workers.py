@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.settings import Settings
+from fencepost.store import environment
 from fencepost.store.workers import beat
 from fencepost.worker.loop import Loop, Step, StepConnection
 from fencepost.worker.transport.call import Done
@@ -117,6 +118,12 @@ class SteppedWorker(Worker):
             patch("fencepost.worker.worker.random.SystemRandom", lambda: rng),
         ):
             super().__init__(settings, name=name, transport=self.desk)
+        with link.use() as conn:
+            environment.join(conn, settings.environment)
+
+    @property
+    def wants_room(self) -> bool:
+        return self._claim.wants_room
 
     def close(self) -> None:
         """End the evaluators that its steps have started."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -22,7 +22,7 @@ from fencepost.errors import (
     InvalidInputError,
     SettingsError,
 )
-from fencepost.store import connections, schema
+from fencepost.store import connections, ddl, schema
 from fencepost.store.audit import log_action
 from fencepost.store.fleet import (
     Fleet,
@@ -107,7 +107,7 @@ def join(new: Joining, *, in_schema: str, actor: str) -> bool:
             raise ConflictError("both addresses lead to the same database")
         _check(new, owner, node)
         was_member = any(each.name == new.name for each in read_fleet(owner))
-        _with_table_locks(owner, partial(_add, new, owner))
+        ddl.change(owner, partial(_add, new, owner))
         fleet = read_fleet(owner)
         try:
             _subscribe(new, owner, node, fleet, in_schema)
@@ -132,7 +132,7 @@ def _undo_join(new: Joining, owner: Connection[Any], node: Connection[Any], in_s
     with _usable(owner, new.owner_url, in_schema, is_owner=True) as conn:
         _lock(conn)
         _remove(conn, read_fleet(conn).named(new.name))
-        _with_table_locks(conn, partial(_end_if_alone, conn))
+        ddl.change(conn, partial(_end_if_alone, conn))
 
 
 @contextmanager
@@ -165,7 +165,7 @@ def leave(
         leaving = fleet.named(name)
         _require_owner(fleet)
         if leaving.is_owner and len(fleet) == 1:  # the last node's leaving was interrupted
-            _with_table_locks(owner, partial(_end_if_alone, owner))
+            ddl.change(owner, partial(_end_if_alone, owner))
             return []
         if leaving.is_owner:
             raise ConflictError("the owner cannot leave; the fleet ends when the last other does")
@@ -186,12 +186,18 @@ def leave(
                 )
             if not is_lost:
                 with _as_admin(url or leaving.url(owner_url), in_schema, is_owner=False) as node:
-                    _with_table_locks(node, partial(_close, node, fleet, leaving))
+                    ddl.change(node, partial(_close, node, fleet, leaving))
             _remove(owner, leaving)
             params = {"lost": is_lost}
             log_action(owner, actor=actor, action="node.leave", target=name, params=params)
-        _with_table_locks(owner, partial(_end_if_alone, owner))
+        ddl.change(owner, partial(_end_if_alone, owner))
     return tenants
+
+
+def forget_fleet(owner: Connection[Any]) -> None:
+    """Make the owner, or a copy of it, a single database. No other node is contacted."""
+    _drop_triggers(owner)
+    owner.execute(_SQL.forget_fleet)
 
 
 def slot_of(node: Node) -> str:
@@ -216,6 +222,7 @@ def _as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[Connectio
         connections.prepare_for_migration(conn)
         _execute(conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema))
         with _naming_rights(conn, url, is_owner=is_owner):
+            schema.revision(conn)  # a refusal is this login's, and not that of our roles
             try:
                 schema.check_revision(conn)
             except FencepostError as error:
@@ -359,7 +366,7 @@ def _subscribe(
             f" pg_hba.conf must ask for it ({_reason(error)})"
         ) from error
     if is_member := bool(read_fleet(node)):  # its producers must not wait for the copying
-        _with_table_locks(node, partial(_add_triggers, node))
+        ddl.change(node, partial(_add_triggers, node))
     _unsubscribe(node, fleet, _SQL.disable)
     _drop_slot(owner, slot)
     with _new_slot(new.owner_url, slot) as source, node.transaction():
@@ -472,25 +479,8 @@ def _remove(owner: Connection[Any], node: Node) -> None:
 def _end_if_alone(owner: Connection[Any]) -> None:
     """Make the owner a single database again if no other node is left."""
     if len(fleet := read_fleet(owner)) == 1:
-        _drop_triggers(owner)
         _execute(owner, "DROP PUBLICATION {}", _name(_publication(fleet)))
-        owner.execute(_SQL.forget_fleet)
-
-
-def _with_table_locks(conn: Connection[Any], work: Callable[[], None]) -> None:
-    """Run a transaction that gives way to producers, so that none stalls or loses a deadlock."""
-    until = time.monotonic() + _PATIENCE_SECONDS
-    while True:
-        try:
-            with conn.transaction():
-                conn.execute("SET LOCAL lock_timeout = '200ms'")
-                return work()
-        except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
-            if time.monotonic() > until:
-                raise ConflictError(
-                    "a long transaction is in the way; find it in pg_stat_activity, and try again"
-                ) from None
-            threading.Event().wait(0.2)
+        forget_fleet(owner)
 
 
 def _unsubscribe(

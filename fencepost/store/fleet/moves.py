@@ -589,7 +589,7 @@ class Transfer:
             return
         parts = {table: rest for table, *rest in self._from.execute(_SQL.read_parcel, params)}
         if "webhook_deliveries" in parts:
-            _add_partitions(conn, parts["webhook_deliveries"][1])
+            conn.execute(_SQL.hold_trail)
         for table in sorted(parts, key=list(PARCEL).index):
             columns, content = parts[table]
             self._insert(conn, table, content, columns)
@@ -682,17 +682,6 @@ def _tries(limit: timedelta) -> Iterator[bool]:
 
 def _on(table: str, statement: LiteralString) -> sql.Composed:
     return sql.SQL(statement).format(table=sql.Identifier(table), rows=sql.SQL(_PARTS[table].rows))
-
-
-def _add_partitions(conn: Connection[Any], deliveries: str) -> None:
-    conn.execute(_SQL.hold_trail)
-    params = {"content": deliveries}
-    if not conn.execute(_SQL.list_missing_partitions, params).rowcount:
-        return
-    conn.execute(_SQL.take_turn, {"lock": "webhook_ensure_partitions"})
-    for name, low, high in conn.execute(_SQL.list_missing_partitions, params).fetchall():
-        parts = {"name": sql.Identifier(name), "text": name, "low": low, "high": high}
-        conn.execute(sql.SQL(_SQL.add_partition).format(**parts))
 
 
 def _behind(node: str) -> DatabaseUnavailableError:

@@ -295,19 +295,8 @@ DELETE FROM webhook_parcels WHERE tenant = %(tenant)s AND id = ANY (%(parcels)s)
 DELETE FROM webhook_receipts WHERE tenant = %(tenant)s
 
 -- name: hold_trail
--- Keep retention from dropping a partition of the trail whose deliveries this transaction has not committed yet.
+-- Keep retention from deleting old trails whose deliveries this transaction has not committed yet.
 SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_expire_trail', 0))
-
--- name: list_missing_partitions
-SELECT p.name, fencepost_uuid7_floor(d.day), fencepost_uuid7_floor(d.day + interval '24 hours')
-  FROM (SELECT DISTINCT to_timestamp(('x0000' || translate(left(r.id, 13), '-', ''))::bit(64)::bigint / 86400000 * 86400) AS day
-          FROM json_to_recordset(%(content)s::json) AS r(id text)) d
- CROSS JOIN LATERAL (SELECT 'webhook_delivery_attempts_' || to_char(d.day AT TIME ZONE 'UTC', 'YYYYMMDD') AS name) p
- WHERE NOT EXISTS (SELECT FROM pg_class c WHERE c.relname = p.name AND c.relnamespace = current_schema()::regnamespace)
-
--- name: add_partition
-CREATE TABLE {name} (LIKE webhook_delivery_attempts INCLUDING DEFAULTS INCLUDING CONSTRAINTS);
-SELECT webhook_attach_partition({text}, {low}, {high})
 
 -- name: catch_up_order
 -- A subscription may have become ordered while these were in a parcel.

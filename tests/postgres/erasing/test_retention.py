@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.store import deliveries, fanout
+from fencepost.store import deliveries
 from fencepost.store.refused import read_refused
 from fencepost.store.retention import Expired, expire_events, expire_trail
 from fencepost.worker.loop import StepConnection
@@ -45,12 +45,24 @@ def expire(db: Connection[Any]) -> Expired:
         return expire_events(db, keep=KEEP)
 
 
-def expire_partitions(db: Connection[Any]) -> list[str]:
-    def one() -> str | None:
+def expire_trails(db: Connection[Any]) -> int:
+    """Finish the pass over the trail, and return its number of batches."""
+
+    def batch() -> bool:
         with db.transaction(), acting_as(db, "worker"):
             return expire_trail(db, keep=KEEP)
 
-    return list(itertools.takewhile(bool, iter(one, "")))  # type: ignore[arg-type]
+    return sum(iter(batch, False))
+
+
+def add_orphans(db, deliveries):
+    """Add trails without deliveries, as a tenant that has moved away leaves them."""
+    db.execute(
+        "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state) SELECT d.id, seq, 'LEASED'"
+        " FROM (SELECT fencepost_uuid7(fencepost_now()) AS id FROM generate_series(1, %s)) d,"
+        " generate_series(1, 7) AS seq",
+        (deliveries,),
+    )
 
 
 @pytest.fixture
@@ -60,7 +72,6 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 def make_event(db: Connection[Any], key: str | None = None) -> UUID:
-    fanout.ensure_partitions(db)
     row = db.execute("SELECT webhook_publish('a.b', '{}', 'application/json', %s)", (key,))
     event = row.fetchone()
     assert event is not None
@@ -82,7 +93,7 @@ def test_what_is_finished_and_old_goes_with_all_that_belongs_to_it(db: Connectio
     assert expire(db) == NOTHING
     pass_time(db, 31 * DAYS)
     assert expire(db) == Expired(1, 1, is_over=True)
-    assert expire_partitions(db)
+    assert expire_trails(db)
     assert set(left(db).values()) == {0}
     assert make_event(db, key="invoice-1") != event  # the key held for as long as its event
 
@@ -130,7 +141,7 @@ def test_somebody_who_replays_one_meanwhile_keeps_it(
     assert left(db)["payloads"] == 1
 
 
-def test_a_partition_with_few_left_is_made_small_and_stays_one(db: Connection[Any]) -> None:
+def test_a_dead_letter_keeps_its_trail_while_the_others_go(db: Connection[Any]) -> None:
     make_subscription(db)
     for _ in range(8):
         publish(db, "a.b")
@@ -146,7 +157,7 @@ def test_a_partition_with_few_left_is_made_small_and_stays_one(db: Connection[An
     pass_time(db, 31 * DAYS)
     assert expire(db) == Expired(7, 7, is_over=True)
     before = trail(db, dead)
-    assert expire_partitions(db)
+    assert expire_trails(db)
     assert left(db)["delivery_attempts"] == len(before)
     assert trail(db, dead) == before
     with pytest.raises(psycopg.errors.InsufficientPrivilege, match="append-only"):
@@ -157,20 +168,23 @@ def test_a_partition_with_few_left_is_made_small_and_stays_one(db: Connection[An
     check(db)
 
 
-def test_writers_are_not_kept_waiting(db: Connection[Any], superuser_url: str) -> None:
+def test_the_trail_goes_in_batches_beside_writers(db: Connection[Any], superuser_url: str) -> None:
+    add_orphans(db, 1000)
     pass_time(db, 31 * DAYS)
+    add_orphans(db, 1)
     with psycopg.connect(superuser_url) as writer:
         writer.execute("LOCK TABLE webhook_delivery_attempts IN ROW EXCLUSIVE MODE")
-        assert expire_partitions(db) == []
-    assert expire_partitions(db)
+        assert expire_trails(db) == 2
+    assert left(db)["delivery_attempts"] == 7
 
 
 def test_one_worker_at_a_time_expires_the_trail(db: Connection[Any], superuser_url: str) -> None:
+    add_orphans(db, 1)
     pass_time(db, 31 * DAYS)
     with psycopg.connect(superuser_url) as other:
         other.execute("SELECT pg_advisory_xact_lock(hashtextextended('webhook_expire_trail', 0))")
-        assert expire_partitions(db) == []
-    assert expire_partitions(db)
+        assert expire_trails(db) == 0
+    assert expire_trails(db)
 
 
 def test_less_than_a_day_is_refused(db: Connection[Any]) -> None:

@@ -245,10 +245,11 @@ def test_an_outage_between_lease_and_attempt_sends_the_event_once(
 ):
     subscribe(db, endpoint_keyring, URL)
     send(db)
-    with worker.link.use() as conn, monkeypatch.context() as patch:
+    with worker.link.use() as conn:
         if is_undone:  # as a crash undoes an asynchronous commit
             conn.execute("BEGIN")
         end = f"SELECT pg_terminate_backend({conn.info.backend_pid}, 30000)"
+    with monkeypatch.context() as patch:
         patch.setattr(hooks, "reach", lambda moment, _: moment == "claimed" and db.execute(end))
         with pytest.raises(DatabaseUnavailableError):
             worker.steps["fanout"]()
@@ -300,6 +301,6 @@ def test_a_full_subscription_does_not_make_others_wake_the_claim(
         worker.steps[step]()
     alone, full, _ = worker.desk.open
     worker.desk.answer(alone, Reply(200))
-    assert not worker.steps["claim"].wants_room
+    assert not worker.wants_room
     worker.desk.answer(full, Reply(200))
-    assert worker.steps["claim"].wants_room
+    assert worker.wants_room

@@ -170,6 +170,16 @@ def wrong_clock(conn: Connection[Any], _: UUID, __: str) -> RandomFaults:
         report(conn)
 
 
+def failing_job(conn: Connection[Any], _: UUID, __: str) -> RandomFaults:
+    try:
+        while True:
+            report(conn)
+            conn.execute("""UPDATE webhook_workers SET failing_jobs = '{"retention": "denied"}'""")
+            yield
+    finally:
+        report(conn)
+
+
 def forgotten_session(url: str) -> RandomFaults:
     with psycopg.connect(url) as conn:
         conn.execute("SELECT 1")
@@ -186,6 +196,7 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] 
     AlertKind.TENANT_PAUSED: paused_tenant,
     AlertKind.DELIVERIES_BLOCKED: keyless,
     AlertKind.CLOCK_WRONG: wrong_clock,
+    AlertKind.JOB_FAILING: failing_job,
 }
 
 

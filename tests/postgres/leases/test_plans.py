@@ -18,6 +18,7 @@ from psycopg.types.json import Jsonb
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
+from fencepost.store import environment
 from fencepost.store.connections import prefer_indexes
 from fencepost.store.leases import _CLAIM, _CLAIM_WITH_TENANTS, FIRST, Room, attempt_many, claim_due
 from fencepost.store.queries import load
@@ -90,6 +91,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "tenant_waited_for": [],
             "tenant_waited_at": [],
             "visits": 200,
+            "environment": environment.join(conn, "production")[0],
             "turn": 0,
             "slots": BATCH,
             "share": 32,

@@ -198,7 +198,7 @@ def test_what_nobody_matches_is_looked_for_no_further_than_said(
     assert explained.blocks() / 8 < 3_000
 
 
-def test_the_trail_of_one_delivery_is_read_from_one_partition(explained: Explained) -> None:
+def test_the_trail_of_one_delivery_is_read_by_index(explained: Explained) -> None:
     (newest, *_) = page(explained)(limit=1).rows
     explained.plans.clear()
     assert len(deliveries.read_trail(explained.conn, newest.id)) == 5
@@ -207,7 +207,7 @@ def test_the_trail_of_one_delivery_is_read_from_one_partition(explained: Explain
     assert explained.blocks() < 10
 
 
-def test_the_trails_of_some_are_looked_for_in_their_own_partitions_alone(
+def test_the_trails_of_some_are_read_by_index(
     explained: Explained,
 ) -> None:
     conn = explained.conn
@@ -216,9 +216,7 @@ def test_the_trails_of_some_are_looked_for_in_their_own_partitions_alone(
     assert len(read_timelines(conn, found, read_clock(conn))) == 3
     assert backlog.read_groups(conn, DeliveryFilter(id=(found[0].id,))).rows
     conn.execute("SELECT 1")  # a plan is told with the statement after
-    named = {str(node.get("Relation Name")) for node in explained.nodes()}
-    days = {f"webhook_delivery_attempts_{row.created_at:%Y%m%d}" for row in found}
-    assert {name for name in named if name.startswith("webhook_delivery_attempts")} == days
+    assert explained.whole_tables() == []
 
 
 @pytest.mark.parametrize("sub", [None, 0, 7])

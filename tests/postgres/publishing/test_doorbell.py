@@ -172,7 +172,7 @@ def test_an_insert_before_the_mark_is_seen_when_it_commits(
         publish(producer)  # nobody sleeps yet: it will not ring
         assert sleeper.look() == 0  # the mark
         pauses = [sleeper.look() for _ in range(4)]
-        assert pauses == pytest.approx([0.01, 0.02, 0.04, 0.08])
+        assert pauses == pytest.approx([0.002, 0.004, 0.008, 0.016])
     assert rings(ear) == 0
     assert sleeper.look() is None
 
@@ -354,8 +354,9 @@ def test_a_ring_that_arrives_with_a_result_ends_the_next_wait(db, links):
     publish(db)
     with link.use() as conn:
         eventually(lambda: fanout.look(conn) and rung)
-        assert bell.wait(3600) == 0
-        assert bell.wait(7, is_wanted=False) == 7
+    assert bell.wait(3600) == 0
+    assert bell.wait(7, is_wanted=False) == 7
+    with link.use() as conn:
         assert conn.execute("SELECT pg_listening_channels()").fetchall() == []
     assert bell.wait(3600) == 0  # it may have missed one
 
@@ -425,5 +426,5 @@ def test_without_a_doorbell_nobody_listens_and_nobody_is_asked_to_ring(
         assert not fanout.look(db).is_marked
         assert db.execute(
             "SELECT count(*) FROM pg_stat_activity"
-            " WHERE datname = current_database() AND application_name = 'fencepost worker ringer'"
+            " WHERE datname = current_database() AND query ~ '^LISTEN|pg_[n]otify'"
         ).fetchone() == (0,)

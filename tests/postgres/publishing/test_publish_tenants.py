@@ -224,7 +224,6 @@ def test_a_tenants_refused_event_is_set_aside(db, in_sql, step):
     id_ = make_subscription(db, tenant="acme")
     bad, good = (in_sql(tenant="acme", refs={"order": "1"}) for _ in range(2))
     db.execute(f"ALTER TABLE webhook_deliveries ADD CONSTRAINT no CHECK (event_id <> '{bad}')")
-    db.execute("SELECT webhook_ensure_partitions()")
     step()
     assert (events_of(db, id_), read_refused(db)[0].example) == ([good], bad)
     db.execute("ALTER TABLE webhook_deliveries DROP CONSTRAINT no")
@@ -234,15 +233,14 @@ def test_a_tenants_refused_event_is_set_aside(db, in_sql, step):
 
 
 @pytest.mark.slow
-def test_the_migration_keeps_what_was_granted_and_revoked(fresh_database, environ, tmp_path):
+def test_the_migration_keeps_what_other_roles_were_granted(fresh_database, environ, tmp_path):
     rights = (
         "SELECT unnest(proacl)::text FROM pg_proc"
         " WHERE proname = 'webhook_publish' AND prosecdef ORDER BY 1"
     )
     with fresh_database("template0") as url, psycopg.connect(url, autocommit=True) as conn:
         migrate_as(of_release("0.2.0", environ(url)), tmp_path / "migrate.log")
-        conn.execute("GRANT ALL ON FUNCTION webhook_publish TO fencepost_worker WITH GRANT OPTION")
-        conn.execute("REVOKE ALL ON FUNCTION webhook_publish FROM fencepost_dashboard")
+        conn.execute("GRANT ALL ON FUNCTION webhook_publish TO pg_monitor WITH GRANT OPTION")
         before = column(conn, rights)
         conn.execute("PREPARE earlier AS SELECT webhook_publish('a.b', '{}')")
         conn.execute("EXECUTE earlier")

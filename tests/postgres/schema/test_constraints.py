@@ -125,7 +125,8 @@ REFUSED: Final = [
         Refused(f"{table}_is_only_row_check", ONLY_ROW.format(table))
         for table in (
             "webhook_publish_settings", "webhook_rollup_progress", "webhook_dead_groups_counted",
-            "webhook_forgotten_figures", "webhook_alerts_evaluated",
+            "webhook_forgotten_figures", "webhook_alerts_evaluated", "webhook_retention",
+            "webhook_environment",
         )
     ),
     Refused(

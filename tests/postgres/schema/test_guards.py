@@ -208,21 +208,13 @@ def test_a_delivery_that_is_not_finished_is_not_deleted(
 
 
 def _trail_row(conn: Connection[Any]) -> UUID:
-    row = conn.execute(
+    id_ = _put(conn, State.DELIVERED)
+    conn.execute(
         "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state)"
-        " VALUES (fencepost_uuid7(fencepost_now()), 1, 'RECEIVED') RETURNING delivery_id"
-    ).fetchone()
-    assert row is not None
-    return UUID(str(row[0]))
-
-
-def _partitions(conn: Connection[Any]) -> list[str]:
-    rows = conn.execute(
-        "SELECT inhrelid::regclass::text FROM pg_inherits"
-        " WHERE inhparent = 'webhook_delivery_attempts'::regclass"
-    ).fetchall()
-    assert rows
-    return [row[0] for row in rows]
+        " VALUES (%s, 1, 'RECEIVED')",
+        (id_,),
+    )
+    return id_
 
 
 @pytest.mark.parametrize("replica", [False, True])
@@ -242,28 +234,16 @@ def test_a_trail_row_is_never_changed(
     owner: Connection[Any], statement: str, *, replica: bool
 ) -> None:
     id_ = _trail_row(owner)
-    home = owner.execute(
-        "SELECT tableoid::regclass::text FROM webhook_delivery_attempts WHERE delivery_id = %s",
-        (id_,),
-    ).fetchone()
-    assert home is not None
     if replica:
         owner.execute("SET LOCAL session_replication_role = replica")
-    for table in ("webhook_delivery_attempts", home[0]):
-        with (
-            pytest.raises(psycopg.errors.InsufficientPrivilege, match="append-only"),
-            owner.transaction(),
-        ):
-            owner.execute(statement.format(table=table), (id_,))
+    with pytest.raises(psycopg.errors.InsufficientPrivilege, match="append-only"):
+        owner.execute(statement.format(table="webhook_delivery_attempts"), (id_,))
 
 
-def test_neither_the_trail_nor_a_partition_is_truncated(owner: Connection[Any]) -> None:
-    for table in ("webhook_delivery_attempts", *_partitions(owner)):
-        with (
-            pytest.raises(psycopg.errors.InsufficientPrivilege, match="append-only"),
-            owner.transaction(),
-        ):
-            owner.execute(f"TRUNCATE {table}")
+def test_a_trail_with_rows_is_not_truncated(owner: Connection[Any]) -> None:
+    _trail_row(owner)
+    with pytest.raises(psycopg.errors.InsufficientPrivilege, match="append-only"):
+        owner.execute("TRUNCATE webhook_delivery_attempts")
 
 
 def test_the_same_seq_is_not_written_twice(owner: Connection[Any]) -> None:
@@ -281,7 +261,7 @@ def test_guards_cannot_be_switched_off_by_a_replication_role(owner: Connection[A
         "SELECT tgrelid::regclass::text, tgname, tgenabled FROM pg_trigger"
         " WHERE NOT tgisinternal AND tgrelid::regclass::text LIKE 'webhook_deliver%'"
     ).fetchall()
-    assert len(rows) >= 3 + 2 * (1 + len(_partitions(owner)))
+    assert len(rows) >= 5
     assert [row for row in rows if row[2] not in ("A", b"A")] == []
 
 
@@ -309,16 +289,8 @@ ROLES = ("fencepost_worker", "fencepost_dashboard", "fencepost_producer")
 
 @pytest.mark.parametrize("role", ROLES)
 def test_no_role_may_touch_what_the_trail_says(owner: Connection[Any], role: str) -> None:
-    for table in ("webhook_delivery_attempts", *_partitions(owner)):
-        rights = {
-            right
-            for right in ("UPDATE", "DELETE", "TRUNCATE")
-            for row in owner.execute(
-                "SELECT has_table_privilege(%s, %s, %s)", (role, table, right)
-            ).fetchall()
-            if row[0]
-        }
-        assert rights == set()
+    may = "SELECT has_table_privilege(%s, 'webhook_delivery_attempts', 'UPDATE, DELETE, TRUNCATE')"
+    assert owner.execute(may, (role,)).fetchone() == (False,)
 
 
 def test_a_producer_may_only_publish(owner: Connection[Any]) -> None:

@@ -44,7 +44,7 @@ def url_of(admin, login):
 def refusal(admin, login, schema):
     with pytest.raises(SchemaError) as caught:
         migrate(url_of(admin, login), schema)
-    return re.fullmatch(r".* It lacks: (.*)\. Use .* first: (.*)", str(caught.value)).groups()
+    return re.fullmatch(r".* It lacks: (.*?)\. .* first: (.*)", str(caught.value)).groups()
 
 
 @pytest.mark.slow
@@ -89,7 +89,7 @@ def test_an_owner_who_may_not_create_roles(tmp_path):
 def test_tables_that_were_given_to_another_role(db_url, superuser_url):
     with psycopg.connect(superuser_url, autocommit=True) as conn:
         conn.execute(f"ALTER TABLE fencepost_schema_version OWNER TO {conn.info.user}")
-    with pytest.raises(SchemaError, match="permission denied for table fencepost_schema_version"):
+    with pytest.raises(SchemaError, match="once as 'postgres', who owns them now"):
         migrate(db_url)
 
 

@@ -80,6 +80,8 @@ def test_nothing_that_a_supported_release_uses_is_gone(
             for what, there in before.items():
                 assert there, what
                 gone = there - _read(conn, USED[what])
+                # Programs reach the trail's daily partitions only through their parent.
+                gone = {row for row in gone if not re.search(r"_attempts_\d{8}", row[0])}
                 assert {row for row in gone if row[:2] not in DROPPED} == set(), what
             tables = {table for table, *_ in before["columns"]}
             assert {

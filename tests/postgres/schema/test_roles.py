@@ -136,7 +136,7 @@ def test_nobody_empties_a_table(superuser: Connection[Any]) -> None:
 def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
     allowed = {
         "worker": {
-            "webhook_ensure_partitions", "webhook_expire_events", "webhook_expire_trail",
+            "webhook_join_environment", "webhook_expire_events", "webhook_expire_trail",
             "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
             "webhook_mark_copies", "webhook_take_report", "webhook_take_edits",
         },
@@ -150,6 +150,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
             "webhook_payload_keys", "webhook_worker_keys", "webhook_publish_test",
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
             "webhook_listen", "webhook_worker_revisions", "webhook_closed_types",
+            "webhook_read_environment",
         },
     }  # fmt: skip
     allowed["worker"] |= {"webhook_worker_revisions", "webhook_closed_types"}
@@ -157,6 +158,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "webhook_publish_test",
         "webhook_erase_removed",
         "webhook_publish_calls",
+        "webhook_read_environment",
         "webhook_listen",
         "webhook_mark_copies",
         "webhook_take_edits",

@@ -289,10 +289,9 @@ def test_a_worker_asks_for_what_its_statements_were_written_for(
 
 
 @pytest.mark.parametrize("days", [30, -30])
-def test_a_day_without_a_partition_is_given_one_on_the_spot(
+def test_events_are_fanned_out_after_the_clock_has_jumped(
     db: Connection[Any], db_url: str, keyring: Keyring, days: int
 ) -> None:
-    """No worker was there to make it in time, or the clock jumped."""
     make_subscription(db)
     pass_time(db, days * 86_400)
     db.execute("UPDATE webhook_subscriptions SET created_at = fencepost_now()")
@@ -305,7 +304,6 @@ def test_a_day_without_a_partition_is_given_one_on_the_spot(
         on_new=lambda: None,
         idle_wait=IdleWait(is_listening=lambda: False, clock=lambda: 0.0),
     )
-    assert fan_out() == 0  # made the partition, and asks to be called again
     fan_out()
     link.close()
     assert db.execute("SELECT count(*) FROM webhook_deliveries").fetchone() == (1,)

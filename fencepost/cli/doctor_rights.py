@@ -1,0 +1,93 @@
+"""``fencepost doctor``'s checks of owners, grants, and who else can read or publish."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.cli.findings import Finding
+from fencepost.store import grants
+from fencepost.store.grants import Grant
+from fencepost.store.health import other_tables
+from fencepost.store.objects import SchemaObject, list_objects
+from fencepost.store.schema import dumped_revision, head
+
+_NAMED: Final = 3
+_MIGRATE: Final = "fencepost migrate"
+
+
+def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
+    """Read only the system catalogue, because the roles may have lost all other rights."""
+    if dumped_revision(conn) != head():  # another version has another declaration
+        return
+    objects = list_objects(conn, schema, head())
+    comparison = grants.compare(conn, objects)
+    differences = list(_differences(objects, comparison))
+    if not grants.may_confine(conn):
+        message = "fencepost_dashboard lacks the role fencepost_tenant, so the portal fails"
+        differences.append(Finding("problem", "rights", message, _MIGRATE))
+    yield from differences or [Finding("ok", "rights", "owners and grants are as declared")]
+    for role in sorted({grant.role for grant in comparison.foreign}):
+        granted = [grant for grant in comparison.foreign if grant.role == role]
+        yield _exposure(role, granted, is_shared=schema == "public" or bool(other_tables(conn)))
+    for role in grants.list_locked_out_readers(conn, objects):
+        yield Finding(
+            "warning",
+            "rights",
+            f"default privileges let {role} read new tables, but not Fencepost's: a pg_dump of the"
+            " whole database fails for it",
+            f"if it takes backups: GRANT pg_read_all_data TO {role}",
+        )
+    logins = grants.list_logins(conn, schema, objects)
+    readers = ", ".join(login.name for login in logins if login.can_read) or "none"
+    producers = ", ".join(login.name for login in logins if login.can_publish) or "none"
+    yield Finding("ok", "rights", f"logins besides superusers that can read events: {readers}")
+    yield Finding("ok", "rights", f"logins besides superusers that can publish: {producers}")
+
+
+def _differences(
+    objects: Sequence[SchemaObject], comparison: grants.Comparison
+) -> Iterator[Finding]:
+    if absent := grants.list_absent(objects):
+        fix = "restore a dump that has both of Fencepost's schemas"
+        yield Finding("problem", "schema", f"objects are missing: {_some(absent)}", fix)
+    if misowned := grants.list_misowned(objects):
+        owners = _some(each.owner for each in misowned)
+        names = _some(each.name for each in misowned)
+        yield Finding("problem", "rights", f"{owners}, not fencepost_owner, owns {names}", _MIGRATE)
+    for verb, found in (("lacks", comparison.missing), ("has too many", comparison.excess)):
+        for role in sorted({grant.role for grant in found}):
+            who = "every login (PUBLIC)" if role == "PUBLIC" else role
+            names = _some(grant.on.name for grant in found if grant.role == role)
+            yield Finding("problem", "rights", f"{who} {verb} rights on {names}", _MIGRATE)
+
+
+def _exposure(role: str, granted: Collection[Grant], *, is_shared: bool) -> Finding:
+    """Name what an administrator has granted directly, with the statements that undo it."""
+    privileges = ", ".join(sorted({grant.privilege for grant in granted}))
+    names = _some(grant.on.name for grant in granted)
+    by_kind = defaultdict(set)
+    for grant in granted:
+        by_kind[grant.on.kind_in_grants].add(grant.on.address)
+    statements = "; ".join(
+        f"REVOKE ALL ON {_targets(kind, addresses, is_shared=is_shared)} FROM {role}"
+        for kind, addresses in sorted(by_kind.items())
+    )
+    message = f"{role} has {privileges} on {names}"
+    return Finding("warning", "rights", message, f"unless that is intended: {statements}")
+
+
+def _targets(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
+    if is_shared or len(addresses) <= _NAMED:
+        return f"{kind} {', '.join(sorted(addresses))}"
+    schemas = {address.rpartition(".")[0] for address in addresses}
+    return f"ALL {kind}S IN SCHEMA {', '.join(sorted(schemas))}"
+
+
+def _some(names: Iterable[str]) -> str:
+    listed = sorted(set(names))
+    more = f" and {len(listed) - _NAMED:,} more" if listed[_NAMED:] else ""
+    return ", ".join(listed[:_NAMED]) + more

@@ -1,0 +1,143 @@
+"""``fencepost environment``: say whether a database is the original or a copy.
+
+These act on the database of the settings alone: a copy of a fleet's node knows the real nodes.
+"""
+
+from __future__ import annotations
+
+import click
+
+from fencepost.cli.root import Group
+from fencepost.cli.session import Session, actor, connected
+from fencepost.cli.terminal import confirm, json_option, print_facts, print_json, say
+from fencepost.errors import ConflictError, SchemaError, SettingsError
+from fencepost.store import ddl, environment
+from fencepost.store.audit import log_action
+from fencepost.store.environment import Environment, in_words
+from fencepost.store.fleet.membership import forget_fleet
+from fencepost.store.schema import check_revision
+
+_yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
+@click.group("environment", cls=Group, examples=("fencepost environment show",))
+def environment_command() -> None:
+    """Say whether this database is the original or a copy.
+
+    The database remembers its FENCEPOST_ENVIRONMENT. Workers of another name send no request and no
+    mail until you run confirm or detach, with their name set and the login that migrates.
+    """
+
+
+@environment_command.command("show", examples=("fencepost environment show",))
+@json_option
+def show(*, as_json: bool) -> None:
+    """Show whom the database belongs to, and what it would send."""
+    with connected() as db:
+        found = _read(db)
+        outbound = environment.count_outbound(db.conn)
+    if as_json:
+        print_json({"names": found.names, "may_send": found.is_accepted, **outbound._asdict()})
+        return
+    print_facts(
+        {
+            "database of": in_words(*found.names) or "the first worker's environment",
+            "this shell": in_words(found.name),
+            "may send": found.is_accepted,
+            "subscriptions": outbound.subscriptions,
+            "waiting events": outbound.events,
+            "waiting deliveries": outbound.deliveries,
+            "waiting e-mails": outbound.mails,
+        }
+    )
+
+
+@environment_command.command(
+    "confirm",
+    examples=(
+        "FENCEPOST_ENVIRONMENT=production-eu fencepost environment confirm",
+        "FENCEPOST_ENVIRONMENT=production fencepost environment confirm --only",
+    ),
+)
+@click.option("--only", is_flag=True, help="Forget all other names, whose workers then hold back.")
+@_yes_option
+def confirm_command(*, only: bool, yes: bool) -> None:
+    """Declare this the same installation, so that workers of this name send to its customers."""
+    with connected(role="owner") as db:
+        found = _read(db)
+        if not found.is_accepted:
+            say(f"This database belongs to {in_words(*found.names)}.")
+            say(str(environment.count_outbound(db.conn)))
+            confirm("send from it to the real endpoints", "send", yes=yes)
+        with db.transaction() as conn:
+            environment.confirm(conn, found.name, is_only=only)
+            _log(db, "confirm", found)
+        click.echo(f"This database belongs to {in_words(*_read(db).names)}.")
+
+
+@environment_command.command(
+    "detach", examples=("FENCEPOST_ENVIRONMENT=staging fencepost environment detach --yes",)
+)
+@click.option("--force", is_flag=True, help="Go on although the database already has this name.")
+@_yes_option
+def detach(*, force: bool, yes: bool) -> None:
+    """Make a copy safe, and give it this name.
+
+    Removes every subscription, signing secret, tenant's contact and queued e-mail, for good. The
+    history, tenants, event types, users and tokens stay. It needs none of the original's keys.
+    """
+    with connected(role="owner") as db:
+        found = _read(db)
+        if found.is_detached and found.name in found.names and not force:
+            click.echo(f"This copy already belongs to {in_words(found.name)}.")
+            return
+        _require_copy(db, found, is_forced=force)
+        say(f"The database {db.conn.info.dbname} at {db.conn.info.host} is taken for a copy.")
+        say(str(environment.count_outbound(db.conn)))
+        confirm("remove its subscriptions and send none of that", "detach", yes=yes)
+
+        def make_safe() -> None:
+            if db.fleet:
+                forget_fleet(db.conn)
+            environment.detach(db.conn, found.name)
+            _log(db, "detach", found)
+
+        ddl.change(db.conn, make_safe)
+    click.echo(f"This copy now belongs to {in_words(found.name)}, and has no subscriptions.")
+
+
+def _read(db: Session) -> Environment:
+    check_revision(db.conn)
+    if (found := environment.read(db.conn, db.settings.environment)) is None:
+        raise SchemaError(environment.explain_mismatch(db.settings.environment, ()))
+    return found
+
+
+def _require_copy(db: Session, found: Environment, *, is_forced: bool) -> None:
+    if not found.name:
+        raise SettingsError("give the copy a name, such as FENCEPOST_ENVIRONMENT=staging")
+    if found.name in found.names and not is_forced:
+        raise ConflictError(
+            f"this database belongs to {in_words(found.name)}, so it may be the original; a copy"
+            " needs another FENCEPOST_ENVIRONMENT, or --force"
+        )
+    if found.is_sending:
+        raise ConflictError(
+            f"workers of {in_words(*found.names)} run on this very database, so it is not a copy;"
+            " check FENCEPOST_DATABASE_URL. A heartbeat counts for 30 seconds"
+        )
+    if db.fleet and not db.fleet.here.is_owner:
+        raise ConflictError(
+            f"this is a copy of node {db.fleet.here.name}, which would follow the real owner; copy"
+            f" node {db.fleet.owner.name} instead"
+        )
+
+
+def _log(db: Session, action: str, found: Environment) -> None:
+    log_action(
+        db.conn,
+        actor=actor(),
+        action=f"environment.{action}",
+        target=found.name or "-",
+        params={"before": list(found.names)},
+    )

@@ -1,0 +1,22 @@
+"""What ``fencepost doctor`` reports."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The result of a check. ``mend`` is the suggested fix; field names are the JSON keys."""
+
+    level: Literal["ok", "warning", "problem"]
+    subject: str
+    message: str
+    mend: str | None = None
+    node: str | None = None
+
+    @property
+    def json(self) -> dict[str, object]:
+        """The fields, with ``node`` only if it is about a node of a fleet."""
+        return {name: value for name, value in asdict(self).items() if value or name != "node"}

@@ -1,0 +1,87 @@
+"""``fencepost uninstall``: remove Fencepost from the database."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import click
+from psycopg import Connection
+
+from fencepost.cli.root import Command
+from fencepost.cli.session import open_connection, require_database
+from fencepost.cli.terminal import confirm
+from fencepost.errors import ConflictError, SchemaError
+from fencepost.local.postgres import database
+from fencepost.settings import Settings
+from fencepost.store import ddl, uninstall
+from fencepost.store.connections import views_of
+from fencepost.store.fleet import read_fleet
+from fencepost.store.grants import list_misowned
+from fencepost.store.objects import SchemaObject, list_objects
+from fencepost.store.schema import RIGHTS_LOST, administering, check_revision, head
+
+
+@click.command(
+    "uninstall", cls=Command, examples=("fencepost uninstall --dry-run", "fencepost uninstall")
+)
+@click.option("--dry-run", is_flag=True, help="Name every object, and drop nothing.")
+@click.option("--force", is_flag=True, help="Go on although events wait or your functions publish.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
+    """Remove Fencepost from the database.
+
+    Drops its tables, views and functions with all events and subscriptions, its schemas if they are
+    empty then, and its roles unless another installation uses them. It drops nothing if a view or a
+    foreign key of yours depends on them.
+
+    Stop publishing and stop the services first, and use the login that migrates.
+    """
+    loaded = Settings.load(program="migrate")
+    require_database(loaded)
+    with database(loaded) as settings:
+        schema = settings.schema
+        with open_connection(settings, "owner") as conn:
+            objects = _survey(conn, schema)
+            _show(conn, schema, objects, with_names=dry_run)
+            if dry_run:
+                return
+            if not force:
+                uninstall.require_unused(conn, schema)
+            name = conn.info.dbname
+        confirm("drop all of this", name, yes=yes)
+        with administering(settings.database_url or "", schema, ddl.PATIENCE) as conn:
+            conn.execute("SET ROLE fencepost_owner")
+            uninstall.drop_objects(conn, schema, _survey(conn, schema), is_forced=force)
+            kept = uninstall.drop_surroundings(conn, schema)
+    click.echo("\n".join([f"Fencepost is removed from the database {name}.", *kept]))
+
+
+def _survey(conn: Connection[Any], schema: str) -> list[SchemaObject]:
+    check_revision(conn)
+    objects = list_objects(conn, schema, head())
+    if list_misowned(objects):
+        raise SchemaError(RIGHTS_LOST)
+    if read_fleet(conn):
+        raise ConflictError("this database is a node of a fleet; first run: fencepost node leave")
+    return objects
+
+
+def _show(
+    conn: Connection[Any], schema: str, objects: Sequence[SchemaObject], *, with_names: bool
+) -> None:
+    click.echo(f"In the schema {schema} of the database {conn.info.dbname}, this drops:")
+    for kind in uninstall.KINDS:
+        addresses = [each.address for each in objects if each.kind == kind]
+        click.echo(f"  {len(addresses)} {kind.lower()}s")
+        if with_names:
+            click.echo("\n".join(f"    {address}" for address in addresses))
+    for name in sorted({schema, views_of(schema)} - {"public"}):
+        click.echo(f"  the schema {name}, if it is empty then")
+    click.echo(f"  the roles {', '.join(uninstall.ALL_ROLES)}, if nothing else uses them")
+    contents = uninstall.count_contents(conn)
+    click.echo(
+        f"Waiting events: {contents.waiting_events:,}, waiting deliveries:"
+        f" {contents.waiting_deliveries:,}, dead letters: {contents.dead_letters:,}, running"
+        f" workers: {contents.workers:,}."
+    )

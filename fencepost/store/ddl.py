@@ -1,0 +1,79 @@
+"""Schema changes that give way to the application, whose statements queue behind a lock request."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final, TypeVar
+
+from psycopg import Connection, errors
+
+from fencepost.errors import ConflictError
+from fencepost.store.lists import fetch_column
+
+T = TypeVar("T")
+
+LOCK_TIMEOUT: Final = "100ms"
+PATIENCE: Final = timedelta(minutes=1)
+
+_PAUSE_SECONDS: Final = 1.0
+_BLOCKED: Final = (errors.LockNotAvailable, errors.DeadlockDetected)
+_BEING_VACUUMED: Final = """
+    SELECT c.oid::regclass::text
+      FROM pg_locks l
+      JOIN pg_database d ON d.oid = l.database AND d.datname = current_database()
+      JOIN pg_class c ON c.oid = l.relation AND c.relkind = 'r'
+     WHERE l.mode = 'ShareUpdateExclusiveLock' AND l.granted
+       AND c.relowner = to_regrole('fencepost_owner') AND pg_table_is_visible(c.oid)"""
+
+
+class BlockedError(ConflictError):
+    """Another transaction held a table for longer than our patience."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "A long transaction is blocking this; find it in pg_stat_activity by its xact_start,"
+            " end it, and run the command again."
+        )
+
+
+def limit_lock_waits(conn: Connection[Any], timeout: str = LOCK_TIMEOUT) -> None:
+    """Set the lock timeout of the current transaction."""
+    conn.execute("SELECT set_config('lock_timeout', %s, true)", (timeout,))
+
+
+def change(conn: Connection[Any], work: Callable[[], T], patience: timedelta = PATIENCE) -> T:
+    """Run ``work`` in a transaction that waits only briefly for locks, and retry it."""
+
+    def attempt() -> T:
+        with conn.transaction():
+            limit_lock_waits(conn)
+            return work()
+
+    return retry(conn, attempt, patience)
+
+
+def retry(conn: Connection[Any], attempt: Callable[[], T], patience: timedelta) -> T:
+    """Repeat an attempt that rolls back on a lock timeout, or raise BlockedError."""
+    until = None
+    while True:
+        try:
+            return attempt()
+        except _BLOCKED as error:
+            # Count from the first refusal: building an index before it may have taken minutes.
+            until = until or time.monotonic() + patience.total_seconds()
+            if time.monotonic() >= until:
+                raise BlockedError from error
+        threading.Event().wait(_PAUSE_SECONDS)
+        _interrupt_autovacuum(conn)
+
+
+def _interrupt_autovacuum(conn: Connection[Any]) -> None:
+    """Autovacuum yields only after a second. Wait that long for a lock that blocks no write."""
+    with suppress(*_BLOCKED, errors.InsufficientPrivilege), conn.transaction(force_rollback=True):
+        limit_lock_waits(conn, "2s")
+        for table in fetch_column(conn, _BEING_VACUUMED):
+            conn.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE".encode())

@@ -1,0 +1,36 @@
+-- Which environment the database belongs to.
+
+-- name: is_ours
+-- A condition for the statements that take work to send, because a restore can replace the database under a running worker.
+(%(environment)s::text IS NULL OR EXISTS (SELECT FROM webhook_environment e WHERE e.is_only_row AND %(environment)s = ANY (e.names)))
+
+-- name: join
+SELECT webhook_join_environment(%(name)s)
+
+-- name: read
+SELECT %(name)s::text AS name, e.* FROM webhook_read_environment(%(name)s, %(silence)s) e
+
+-- name: confirm
+UPDATE webhook_environment e
+   SET names = CASE WHEN %(is_only)s THEN '{}' ELSE array_remove(e.names, %(name)s) END || %(name)s::text,
+       is_open = e.is_open AND NOT %(is_only)s
+
+-- name: count_outbound
+SELECT (SELECT count(*) FROM webhook_subscriptions WHERE removed_at IS NULL) AS subscriptions,
+       (SELECT count(*) FROM webhook_outboxes) AS events,
+       (SELECT count(*) FROM webhook_deliveries WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL)
+       + (SELECT count(*) FROM webhook_deliveries WHERE worker_id IS NOT NULL) AS deliveries,
+       (SELECT count(*) FROM webhook_mail WHERE next_attempt_at IS NOT NULL) AS mails
+
+-- name: detach
+-- A pause would not do: one click would resume it. Workers move the waiting deliveries of a removed subscription to the DLQ.
+UPDATE webhook_subscriptions SET removed_at = fencepost_now(), config_version = config_version + 1, updated_at = fencepost_now()
+ WHERE removed_at IS NULL;
+DELETE FROM webhook_signing_secrets;
+UPDATE webhook_tenants SET contacts = DEFAULT WHERE contacts <> '{}';
+DELETE FROM webhook_mail;
+DELETE FROM webhook_news;
+DELETE FROM webhook_alerts WHERE closed_at IS NULL;
+UPDATE webhook_alerts_evaluated SET at = NULL;
+DELETE FROM webhook_workers;
+UPDATE webhook_environment SET is_detached = true

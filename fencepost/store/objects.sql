@@ -1,0 +1,48 @@
+-- Fencepost's objects in the system catalogue, which every role may read.
+
+-- name: list_objects
+WITH
+schemas AS (SELECT n.oid, n.nspname FROM pg_namespace n WHERE n.nspname IN (%(schema)s, %(views)s)),
+named AS (
+    SELECT c.oid, c.relname, c.relowner
+      FROM pg_class c JOIN schemas n ON n.oid = c.relnamespace
+     WHERE c.relname = ANY (%(relations)s) OR c.relowner = to_regrole('fencepost_owner')
+),
+identities AS (
+    SELECT d.objid AS oid FROM named t
+      JOIN pg_depend d ON d.refclassid = 'pg_class'::regclass AND d.refobjid = t.oid
+     WHERE d.classid = 'pg_class'::regclass AND d.deptype = 'i'
+),
+found AS (
+    SELECT c.oid, CASE c.relkind WHEN 'v' THEN 'VIEW' WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END AS kind,
+           c.relnamespace AS namespace, c.relname AS name, '' AS arguments, c.relowner AS owner,
+           c.relkind = 'S' AND c.oid IN (SELECT oid FROM identities) AS is_identity
+      FROM pg_class c
+     WHERE c.relkind IN ('r', 'p', 'v', 'S')
+       AND c.oid IN (SELECT oid FROM named
+                     UNION SELECT oid FROM identities
+                     UNION SELECT i.inhrelid FROM pg_inherits i JOIN named t ON t.oid = i.inhparent)
+    UNION ALL
+    SELECT p.oid, 'FUNCTION', p.pronamespace, p.proname, '(' || oidvectortypes(p.proargtypes) || ')', p.proowner, false
+      FROM pg_proc p JOIN schemas n ON n.oid = p.pronamespace
+     WHERE p.proowner = to_regrole('fencepost_owner')
+        OR (p.proname = ANY (%(functions)s)
+            -- Somebody else's overload is not ours. With our owner, it could run with our rights.
+            AND (p.proowner IN (SELECT t.relowner FROM named t WHERE t.relname = 'fencepost_schema_version')
+                 OR NOT EXISTS (SELECT FROM pg_proc o
+                                 WHERE o.proname = p.proname AND o.pronamespace = p.pronamespace AND o.proowner <> p.proowner)))
+    UNION ALL
+    SELECT s.oid, 'STATISTICS', s.stxnamespace, s.stxname, '', s.stxowner, false
+      FROM pg_statistic_ext s JOIN named t ON t.oid = s.stxrelid
+)
+SELECT f.oid, f.kind, f.name::text, quote_ident(n.nspname) || '.' || quote_ident(f.name) || f.arguments AS address,
+       pg_get_userbyid(f.owner)::text AS owner, n.nspname = %(views)s AS is_for_tenants, f.is_identity,
+       ARRAY(SELECT a.attname::text FROM pg_attribute a WHERE a.attrelid = f.oid AND a.attnum > 0) AS columns
+  FROM found f JOIN schemas n ON n.oid = f.namespace
+ ORDER BY address
+
+-- name: list_clashes
+SELECT c.relname::text
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE n.nspname = %(schema)s AND c.relname = ANY (%(relations)s) AND c.relowner IS DISTINCT FROM to_regrole('fencepost_owner')
+ ORDER BY 1

@@ -1,0 +1,49 @@
+"""What every ``migrate`` puts right, as the owner role. A sound schema is not locked."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.store import ddl
+from fencepost.store.lists import fetch_column, fetch_value
+from fencepost.store.queries import load
+
+_SQL: Final = load("repairs.sql")
+
+FEW_ROWS: Final = 50_000
+"""How many trail rows may be copied while workers wait."""
+
+
+def restore_rows_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
+    """Undo what schema-only dumps and test frameworks do."""
+    conn.execute(_SQL.seed)
+    for repair in fetch_column(conn, _SQL.list_trigger_repairs):
+        ddl.change(conn, partial(conn.execute, repair), patience)
+
+
+def list_partitions(conn: Connection[Any]) -> list[str]:
+    """Return the names of the trail's partitions."""
+    return fetch_column(conn, _SQL.list_partitions)
+
+
+def end_partitioning(conn: Connection[Any]) -> None:
+    """Make the trail a plain table, once little is left in the daily partitions of 0.4.0.
+
+    Both forms work, but ``pg_restore --clean`` reports errors for any partitioned table.
+    """
+    partitions = list_partitions(conn)
+    if not partitions or fetch_value(conn, _SQL.is_trail_used_by_others):
+        return
+    rows = sum(
+        conn.execute(f"SELECT FROM {name} LIMIT {FEW_ROWS}".encode()).rowcount
+        for name in partitions
+        if not name.endswith("_default")
+    )
+    if rows < FEW_ROWS:
+        with suppress(ddl.BlockedError):  # the next migration tries again
+            ddl.change(conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5))

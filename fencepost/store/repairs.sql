@@ -1,0 +1,71 @@
+-- What every `migrate` puts right, after the revisions.
+
+-- name: seed
+-- The rows that the revisions insert, which a schema-only dump lacks and a test framework truncates.
+INSERT INTO webhook_alerts_evaluated SELECT WHERE NOT EXISTS (SELECT FROM webhook_alerts_evaluated);
+INSERT INTO webhook_catalogue_version SELECT gen_random_uuid() WHERE NOT EXISTS (SELECT FROM webhook_catalogue_version);
+INSERT INTO webhook_dead_groups_counted SELECT WHERE NOT EXISTS (SELECT FROM webhook_dead_groups_counted);
+INSERT INTO webhook_environment SELECT WHERE NOT EXISTS (SELECT FROM webhook_environment);
+INSERT INTO webhook_forgotten_figures SELECT WHERE NOT EXISTS (SELECT FROM webhook_forgotten_figures);
+INSERT INTO webhook_publish_settings SELECT WHERE NOT EXISTS (SELECT FROM webhook_publish_settings);
+INSERT INTO webhook_retention SELECT WHERE NOT EXISTS (SELECT FROM webhook_retention);
+INSERT INTO webhook_rollup_progress SELECT WHERE NOT EXISTS (SELECT FROM webhook_rollup_progress);
+INSERT INTO webhook_type_passes
+SELECT unnest('{0, 1 minute, 1 hour}'::interval[]), '00000000-0000-0000-0000-000000000000'
+ WHERE NOT EXISTS (SELECT FROM webhook_type_passes)
+
+-- name: list_trigger_repairs
+-- ENABLE TRIGGER ALL, which test frameworks and data-only restores run, forgets which triggers fire on a subscriber.
+SELECT format('ALTER TABLE %s ENABLE %s TRIGGER %I', c.oid::regclass, m.mode, t.tgname)
+  FROM pg_trigger t
+  JOIN pg_class c ON c.oid = t.tgrelid AND c.relowner = 'fencepost_owner'::regrole AND pg_table_is_visible(c.oid)
+ CROSS JOIN LATERAL (
+       SELECT CASE WHEN c.relname ^@ 'webhook_deliver' THEN 'ALWAYS'
+                   WHEN t.tgname IN ('webhook_durable', 'webhook_event_types_private', 'webhook_tenants_forget_answers') THEN 'ALWAYS'
+                   WHEN t.tgname = 'webhook_sequence' THEN 'REPLICA' END AS mode) m
+ WHERE t.tgname ^@ 'webhook_' AND t.tgenabled::text <> left(m.mode, 1)
+
+-- name: list_partitions
+SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = 'webhook_delivery_attempts'::regclass ORDER BY 1
+
+-- name: is_trail_used_by_others
+-- By a publication, a view, a foreign key or a trigger, which would not follow it to another table.
+SELECT EXISTS (SELECT FROM pg_publication_rel p WHERE p.prrelid = t.oid)
+    OR EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = t.oid AND g.tgname !~ '^webhook_trail_')
+    OR EXISTS (SELECT FROM pg_depend d
+                 JOIN pg_rewrite r ON r.oid = d.objid AND d.classid = 'pg_rewrite'::regclass
+                 JOIN pg_class v ON v.oid = r.ev_class
+                WHERE d.refobjid = t.oid AND v.relowner <> t.relowner)
+  FROM pg_class t
+ WHERE t.oid = 'webhook_delivery_attempts'::regclass
+
+-- name: end_partitioning
+-- The default partition takes the place of its parent, with the parent's views and grants.
+DO $$
+DECLARE
+    parent CONSTANT regclass := 'webhook_delivery_attempts';
+    carried_over CONSTANT text[] := ARRAY(
+        SELECT DISTINCT format('CREATE OR REPLACE VIEW %s AS %s', r.ev_class::regclass, pg_get_viewdef(r.ev_class))
+          FROM pg_depend d JOIN pg_rewrite r ON r.oid = d.objid AND d.classid = 'pg_rewrite'::regclass
+         WHERE d.refobjid = parent
+        UNION ALL
+        SELECT format('GRANT %s ON %s TO %s', a.privilege_type, parent, a.grantee::regrole)
+          FROM pg_class c CROSS JOIN LATERAL aclexplode(c.relacl) a
+         WHERE c.oid = parent);
+    statement text;
+BEGIN
+    ALTER TABLE webhook_delivery_attempts DETACH PARTITION webhook_delivery_attempts_default;
+    INSERT INTO webhook_delivery_attempts_default SELECT * FROM webhook_delivery_attempts;
+    ALTER TABLE webhook_delivery_attempts RENAME TO webhook_delivery_attempts_by_day;
+    ALTER TABLE webhook_delivery_attempts_default RENAME TO webhook_delivery_attempts;
+    FOREACH statement IN ARRAY carried_over LOOP
+        EXECUTE statement;
+    END LOOP;
+    DROP TABLE webhook_delivery_attempts_by_day;
+    ALTER INDEX webhook_delivery_attempts_default_pkey RENAME TO webhook_delivery_attempts_pkey;
+    ALTER INDEX webhook_delivery_attempts_default_created_at_idx RENAME TO webhook_delivery_attempts_new;
+    ALTER INDEX webhook_delivery_attempts_default_written RENAME TO webhook_delivery_attempts_written;
+    CREATE TRIGGER webhook_trail_append_only AFTER UPDATE OR DELETE ON webhook_delivery_attempts
+        FOR EACH ROW EXECUTE FUNCTION webhook_refuse_change();
+    ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append_only;
+END $$

@@ -1,0 +1,42 @@
+-- What `migrate` checks, and how it records the revision.
+
+-- name: read_dumped_revision
+-- The default of the version table's column, which a schema-only dump keeps. 0.4.0 had none, but its last column tells it.
+SELECT coalesce(
+       (SELECT substring(pg_get_expr(d.adbin, d.adrelid) FROM '[0-9]{4}')
+          FROM pg_attrdef d WHERE d.adrelid = to_regclass('fencepost_schema_version') AND d.adnum = 1),
+       (SELECT '0085' FROM pg_attribute a WHERE a.attrelid = to_regclass('webhook_workers') AND a.attname = 'conventions'))
+
+-- name: keep_revision_in_dumps
+ALTER TABLE fencepost_schema_version ALTER version_num SET DEFAULT {}, ALTER serves_from SET DEFAULT {}
+
+-- name: seed_version
+INSERT INTO fencepost_schema_version (version_num) SELECT %(revision)s WHERE NOT EXISTS (SELECT FROM fencepost_schema_version)
+
+-- name: is_out_of_reach
+-- The first schema of the search path has Fencepost, but this role may not use it.
+SELECT EXISTS (SELECT FROM pg_tables t
+                WHERE t.tablename = 'fencepost_schema_version' AND NOT has_schema_privilege(t.schemaname, 'USAGE')
+                  AND t.schemaname = btrim(split_part(current_setting('search_path'), ',', 1), '"'))
+
+-- name: is_index_valid
+SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)
+
+-- name: list_unsupported_workers
+-- These versions send a heartbeat every third of a lease, and count a worker as gone after a minute.
+SELECT worker_id, version FROM webhook_workers
+ WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.') AND state <> 'stopped'
+   AND beat_at > fencepost_now() - interval '1 minute'
+ ORDER BY worker_id
+
+-- name: list_subscribers
+-- PostgreSQL servers that may replicate our schema. Such a subscriber names its connection after its slot. Debezium and
+-- its like do not, and they follow schema changes by themselves. The slots of a fleet begin with our name.
+SELECT s.slot_name::text
+  FROM pg_replication_slots s
+  JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.application_name = s.slot_name
+ WHERE s.database = current_database() AND s.plugin = 'pgoutput' AND s.slot_name !~ '^fencepost_.*_[0-9a-f]{8}$'
+   AND (EXISTS (SELECT FROM pg_publication WHERE puballtables)
+        OR EXISTS (SELECT FROM pg_publication_namespace p JOIN pg_namespace n ON n.oid = p.pnnspid WHERE n.nspname = %(schema)s)
+        OR EXISTS (SELECT FROM pg_publication_rel p WHERE p.prrelid = to_regclass('webhook_deliveries')))
+ ORDER BY 1

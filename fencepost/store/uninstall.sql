@@ -1,0 +1,20 @@
+-- What uninstalling would lose or break.
+
+-- name: count_contents
+SELECT (SELECT count(*) FROM webhook_outboxes) AS waiting_events,
+       count(*) FILTER (WHERE d.next_attempt_at IS NOT NULL) AS waiting_deliveries,
+       count(*) FILTER (WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL) AS dead_letters,
+       (SELECT count(*) FROM webhook_workers w WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s) AS workers
+  FROM webhook_deliveries d
+ WHERE (d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL) OR d.worker_id IS NOT NULL OR d.dead_at IS NOT NULL
+
+-- name: stop_publishing
+LOCK TABLE webhook_events, webhook_deliveries IN SHARE MODE
+
+-- name: list_callers
+-- PostgreSQL records no dependency for a function's body, such as that of a trigger which publishes.
+SELECT p.pronamespace::regnamespace || '.' || quote_ident(p.proname)
+  FROM pg_proc p
+ WHERE p.proname !~ '^(webhook_publish|fencepost_)' AND p.proowner <> 'fencepost_owner'::regrole
+   AND (p.prosrc ~* '(^|[^.\w"])"?webhook_publish' OR strpos(replace(p.prosrc, '"', ''), %(schema)s || '.webhook_publish') > 0)
+ ORDER BY 1

@@ -1,0 +1,83 @@
+"""Spares the database the polls of a worker that has nothing to do."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from fencepost.store.workers import has_work
+from fencepost.worker.loop import Step, StepConnection
+
+AFTER_SECONDS: Final = 5.0
+"""Time without work before a worker becomes quiet."""
+
+CHECK_SECONDS: Final = 10.0
+"""How often a quiet worker looks for work that no notification announces."""
+
+RARE_SECONDS: Final = 300.0
+_TICK_SECONDS: Final = 1.0
+
+
+class Quiet:
+    """A step that decides whether the worker is quiet.
+
+    Work begins with an event or an edit, which both notify, or at a due time that the claim knows.
+    Each calls ``end``. Steps keep their rhythm and only skip their turns, so none is late then.
+    """
+
+    def __init__(
+        self, db: StepConnection, *, while_quiet: Callable[[], None], clock: Callable[[], float]
+    ) -> None:
+        self.is_notified: Callable[[], bool] = lambda: False
+        """Whether notifications arrive. Without them, a worker is never quiet."""
+        self._db = db
+        self._while_quiet = while_quiet
+        self._clock = clock
+        self._active_at = clock()
+        self._found_idle_at = -math.inf
+
+    @property
+    def holds(self) -> bool:
+        """Whether the worker is quiet."""
+        return self._found_idle_at > self._active_at and self.is_notified()
+
+    def end(self) -> None:
+        """Note that there is work, or may be."""
+        self._active_at = self._clock()
+
+    def __call__(self) -> float:
+        """Look for work if that is due, and call ``while_quiet`` while there is none."""
+        now = self._clock()
+        if not self.is_notified():
+            self.end()
+        elif now >= max(self._active_at + AFTER_SECONDS, self._found_idle_at + CHECK_SECONDS):
+            with self._db.use() as conn:
+                if has_work(conn):
+                    self.end()
+                else:
+                    self._found_idle_at = now
+        if self.holds:
+            self._while_quiet()
+        return _TICK_SECONDS
+
+    def relax(self, step: Step, seconds: float = RARE_SECONDS) -> Step:
+        """Return a step that, while quiet, runs only every ``seconds``.
+
+        It skips no turn until it has run in this quiet and asked for a pause.
+        """
+        rested_at = -math.inf
+        pause = 0.0
+
+        def relaxed() -> float:
+            nonlocal rested_at, pause
+            now = self._clock()
+            was_quiet = self.holds
+            if was_quiet and rested_at > max(self._active_at, now - seconds):
+                return pause
+            pause = step()
+            if was_quiet and pause > 0:
+                rested_at = now
+            return pause
+
+        return relaxed
