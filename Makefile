@@ -54,7 +54,7 @@ REPEATED := -m 'versions or not slow'
 BESIDE_SLOW := test-deploy test-languages test-encrypted test-slow.requests
 CI_STAGES := 'lint workflows fuzz pins' 'test test-slow.hosts' 'test-slow.main $(BESIDE_SLOW)' \
     'test-slow.browser test-browsers' test-slow.alone test-wire
-RELEASE_STAGES := dist test-installs test-bare test-pg15 test-lowest test-newest fuzz-long chaos mutants
+RELEASE_STAGES := dist test-installs test-bare test-guest test-pg15 test-lowest test-newest fuzz-long chaos mutants
 
 # The Node that comes with Playwright needs libatomic on Linux.
 PLAYWRIGHT := chromium libatomic1
@@ -65,7 +65,7 @@ NEEDS.slow := $(PLAYWRIGHT) curl default-jdk-headless git iproute2 micromamba pg
 NEEDS.wire := apache2-bin curl haproxy nginx-light nodejs
 NEEDS.browsers := firefox-esr webkit2gtk-driver xvfb
 NEEDS.pg15 := $(if $(wildcard $(PG15_BIN)/postgres),,postgresql-15)
-NEEDS.languages := default-jdk-headless libpostgresql-jdbc-java maven php-cli php-pgsql ruby-activerecord ruby-pg
+NEEDS.languages := default-jdk-headless libpostgresql-jdbc-java maven php-cli php-pgsql ruby-activerecord ruby-pg ruby-railties
 NEEDS.conda := micromamba
 NEEDS.deploy := iproute2 micromamba mmdebstrap
 NEEDS.installs := curl git
@@ -162,6 +162,9 @@ test-installs: needs.installs setup ## the tutorial, installed from the sdist an
 
 test-bare: needs.bare setup ## `make demo` and `make test` of the last commit, as a plain user of a bare Debian 12; needs root
 	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(BARE)
+
+test-guest: needs.pg15 setup ## dumps, restores, replication and pg_upgrade beside a busy application; CI runs a part
+	TEST_PG15_BIN='$(PG15_BIN)' $(PYTEST) -n 2 tests/guest
 
 test-pg15: needs.pg15 needs.slow setup ## the tests on PostgreSQL again, on the oldest version that is supported
 	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(OF_THE_SERVER)

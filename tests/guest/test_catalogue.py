@@ -1,0 +1,66 @@
+"""What must hold for every object, read from the system catalogue so that a new one is checked."""
+
+import pytest
+
+from fencepost.store import grants
+from fencepost.store.objects import list_objects
+from fencepost.store.schema import head
+
+pytestmark = pytest.mark.quick
+
+OPEN_TO_PUBLIC = """
+    fencepost_has_wildcard fencepost_is_replicating fencepost_is_short_text fencepost_is_tenant
+    fencepost_now fencepost_owns_replay fencepost_owns_subscription fencepost_pause_reason
+    fencepost_summary_without_code fencepost_tenant fencepost_took_type fencepost_uuid7
+    fencepost_uuid7_floor webhook_error webhook_first_unheld webhook_first_unheld_without_tenant
+    webhook_held_subscriptions webhook_held_tenants webhook_refuse_change webhook_refuse_move
+"""
+
+
+def test_every_table_can_be_replicated(conn):
+    tables = conn.execute(
+        "SELECT c.relname, c.relpersistence = 'p' AND c.relreplident = 'd'"
+        " AND EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary)"
+        " FROM pg_class c WHERE c.relowner = 'fencepost_owner'::regrole AND c.relkind IN ('r', 'p')"
+    ).fetchall()
+    assert len(tables) > 70
+    assert [name for name, has_identity in tables if not has_identity] == []
+
+
+def test_every_sequence_of_ids_follows_on_a_subscriber(conn):
+    numbered = conn.execute(
+        "SELECT attrelid::regclass::text FROM pg_attribute WHERE attidentity <> '' UNION"
+        " SELECT adrelid::regclass::text FROM pg_attrdef"
+        " WHERE pg_get_expr(adbin, adrelid) LIKE '%nextval%'"
+    )
+    followed = conn.execute(
+        "SELECT tgrelid::regclass::text FROM pg_trigger"
+        " WHERE tgfoid = 'webhook_follow_sequence'::regproc AND tgenabled IN ('R', 'A')"
+    )
+    assert set(followed) == {*numbered, ("webhook_deliveries",)}
+
+
+def test_only_known_functions_are_open_to_public_and_none_has_our_rights(conn):
+    functions = conn.execute(
+        "SELECT proname, prosecdef FROM pg_proc WHERE proowner = 'fencepost_owner'::regrole"
+        " AND has_function_privilege('public', oid, 'EXECUTE')"
+    )
+    assert set(functions) == {(name, False) for name in OPEN_TO_PUBLIC.split()}
+
+
+def test_no_table_is_open_to_public(conn):
+    assert not conn.execute(
+        "SELECT relname FROM pg_class WHERE relowner = 'fencepost_owner'::regrole"
+        " AND has_any_column_privilege('public', oid, 'SELECT, INSERT, UPDATE')"
+    ).fetchall()
+
+
+def test_the_declaration_names_only_what_exists(conn):
+    assert grants.list_absent(list_objects(conn, "public", head())) == []
+
+
+def test_every_object_is_recognised_under_another_owner(superuser):
+    before = {each.address for each in list_objects(superuser, "public", head())}
+    superuser.execute("REASSIGN OWNED BY fencepost_owner TO postgres")
+    superuser.execute("CREATE TABLE webhook_logs (id serial)")
+    assert {each.address for each in list_objects(superuser, "public", head())} == before

@@ -1,0 +1,118 @@
+"""The administrator's maintenance and ours, while the application commits."""
+
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+
+import psycopg
+import pytest
+
+from fencepost.errors import SchemaError
+from fencepost.store import alerts, ddl, fanout, repairs
+from fencepost.store.repairs import list_partitions
+from fencepost.store.schema import head, migrate
+from fencepost.worker import loop
+from support.factories import pass_time
+from support.host import INVOICES, PAY, Application, as_login, run, tool
+from support.programs import PREVIOUS, Program, migrate_as, of_release
+from support.waiting import eventually
+
+HOUR = 3600
+
+
+def move_clock(url, hours):
+    with psycopg.connect(url) as conn:
+        pass_time(conn, hours * HOUR)
+
+
+def test_vacuum_full_and_reindex(guest, url):
+    with guest.serving(url) as application:
+        tool("vacuumdb", "--full", "--analyze", "--schema=public", url)
+        application.goes_on()
+        tool("reindexdb", "--schema=public", url)
+        application.goes_on()
+        tables = ("events", "tenant_outbox", "deliveries", "delivery_attempts")
+        tool("reindexdb", "--concurrently", *(f"--table=webhook_{name}" for name in tables), url)
+
+
+def test_the_fan_out_gives_way_to_a_reindex_that_waits_for_it(db_url):
+    with ThreadPoolExecutor() as pool, psycopg.connect(db_url) as conn:
+        fanout.take_fan_out(conn)
+        conn.execute("SELECT FROM webhook_outbox WHERE id = 1")
+        patient = "SET deadlock_timeout = '1min'; REINDEX TABLE webhook_outbox"
+        reindex = pool.submit(run, as_login(db_url, "postgres"), patient)
+        eventually(lambda: run(db_url, "SELECT pid FROM pg_locks WHERE NOT granted"))
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            conn.execute("DELETE FROM webhook_outbox")
+        reindex.result()
+
+
+def test_a_transaction_that_has_published_and_stays_open_for_hours(guest, url):
+    counted = "SELECT max(starts_at) > now() + interval '4 hours' FROM webhook_rollups"
+    with guest.serving(url), psycopg.connect(url) as long:
+        long.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        long.execute(PAY, (uuid.uuid4(),))
+        move_clock(url, 5)
+        guest.receiver.wait_for(len(guest.receiver.requests) + 5)
+        guest.command(url, "migrate")
+        eventually(lambda: run(url, counted) == [True])
+
+
+def test_an_upgrade_gives_way_and_retention_ends_the_daily_partitions(
+    guest, empty_url, environ, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(repairs, "FEW_ROWS", 1)
+    url = empty_url
+    previous = of_release(PREVIOUS, environ(url))
+    migrate_as(previous, tmp_path / "log")
+    run(url, INVOICES)
+    guest.subscribe(url, guest.receiver)
+    with Program(previous, tmp_path / "log", name="old"):
+        with Application(url), ThreadPoolExecutor() as pool, psycopg.connect(url) as long:
+            guest.receiver.wait_for(1)
+            long.execute(PAY, (uuid.uuid4(),))
+            long.execute("SELECT 1")  # as an idle transaction, it holds locks but no snapshot
+            with pytest.raises(SchemaError, match="blocking the migration"):
+                migrate(url, patience=timedelta(seconds=2))
+            migrating = pool.submit(migrate, url)
+            long.commit()
+            assert migrating.result() == head()
+        guest.wait_until_delivered(url)
+
+    move_clock(url, 40 * 24)
+    old_rows = "SELECT seq FROM webhook_delivery_attempts WHERE created_at < now()"
+    with guest.serving(url), psycopg.connect(url, autocommit=True) as conn:
+        eventually(lambda: not run(url, old_rows))
+        assert list_partitions(conn)
+        eventually(lambda: migrate(url) and not list_partitions(conn))
+
+
+@pytest.mark.release
+def test_a_schema_change_gets_past_a_slow_autovacuum(guest, start_server):
+    url = start_server("vacuumed", autovacuum_naptime="1s").url()
+    guest.move_in(url)
+    slowly = "autovacuum_vacuum_cost_delay = 100, autovacuum_vacuum_cost_limit = 1"
+    run(url, f"ALTER TABLE webhook_outbox SET ({slowly})")
+    fill = "SELECT gen_random_uuid() FROM generate_series(1, 100000)"
+    run(url, f"INSERT INTO webhook_outbox (event_id) {fill}")
+    is_locked = "SELECT 1 FROM pg_locks WHERE relation = 'webhook_outbox'::regclass"
+    eventually(lambda: run(url, is_locked))
+    with psycopg.connect(url, autocommit=True) as conn:
+        ddl.change(conn, partial(conn.execute, "LOCK webhook_outbox"), timedelta(seconds=20))
+
+
+def test_a_job_that_keeps_failing_shows_in_doctor_and_alerts(guest, url, monkeypatch):
+    monkeypatch.setattr(loop, "ASIDE_SECONDS", 0.1)
+    monkeypatch.setattr(alerts, "INTERVAL", timedelta(seconds=0.5))
+    run(url, "REVOKE EXECUTE ON FUNCTION webhook_expire_events FROM fencepost_worker")
+    noted = "SELECT note FROM webhook_alerts WHERE kind = 'job.failing'"
+    with guest.worker(url):
+        eventually(lambda: run(url, noted))
+        (finding,) = guest.findings(url, "jobs")
+        assert "'retention' keeps failing: permission denied" in finding["message"]
+        run(url, "UPDATE webhook_alerts SET since = since - interval '1 minute'")
+        (note,) = eventually(lambda: run(url, f"{noted} AND opened_at IS NOT NULL"))
+        assert note == "retention (permission denied for function webhook_expire_events)"
+        guest.command(url, "migrate")
+        eventually(lambda: run(url, "SELECT failing_jobs FROM webhook_workers") == [{}])

@@ -1,0 +1,65 @@
+"""``fencepost uninstall`` takes all of ours and nothing else."""
+
+import pytest
+
+from support.host import INVOICES, pay, run, tool
+
+IS_THERE = "SELECT to_regclass('webhook_outboxes') IS NOT NULL"
+ROLES = "SELECT rolname FROM pg_roles WHERE rolname ~ '^fencepost_'"
+
+
+def dump(url):
+    return tool("pg_dump", "--restrict-key=same", url)
+
+
+def test_it_leaves_the_database_as_it_found_it(guest, start_server):
+    url = start_server("shared").url()
+    run(url, f"{INVOICES}; CREATE TABLE webhook_logs AS SELECT 7 AS id")
+    without_us = dump(url)
+    guest.command(url, "migrate", schema="webhooks")
+    with_one = dump(url)
+    guest.move_in(url)
+
+    assert "The roles stay" in guest.command(url, "uninstall", "--yes").stdout
+    assert dump(url) == with_one
+    guest.command(url, "uninstall", "--yes", schema="webhooks")
+    assert dump(url) == without_us
+    assert run(url, ROLES) == []
+
+
+def test_it_shows_and_asks_first(guest, db_url):
+    assert "public.webhook_events\n" in guest.command(db_url, "uninstall", "--dry-run").stdout
+    assert "add --yes" in guest.command(db_url, "uninstall", status=2).stderr
+    assert run(db_url, IS_THERE) == [True]
+
+
+@pytest.mark.parametrize("is_fanned_out", [False, True])
+def test_it_refuses_while_events_wait_unless_forced(guest, url, records, is_fanned_out):
+    if is_fanned_out:
+        records.deliveries(records.subscription().id)
+    else:
+        pay(url)
+    assert "--force" in guest.command(url, "uninstall", "--yes", status=1).stderr
+    assert run(url, IS_THERE) == [True]
+    guest.command(url, "uninstall", "--yes", "--force")
+    assert run(url, IS_THERE) == [False]
+
+
+@pytest.mark.parametrize(
+    "theirs",
+    [
+        "VIEW report AS SELECT id FROM webhook_events",
+        "TABLE report (event uuid REFERENCES webhook_events)",
+        "TABLE report (id uuid DEFAULT fencepost_uuid7(now()))",
+    ],
+)
+def test_it_never_takes_the_applications_objects_along(guest, db_url, theirs):
+    run(db_url, f"CREATE {theirs}")
+    assert "report" in guest.command(db_url, "uninstall", "--yes", "--force", status=1).stderr
+    assert run(db_url, IS_THERE) == [True]
+
+
+def test_it_names_the_applications_functions_that_publish(guest, db_url):
+    body = "BEGIN PERFORM webhook_publish_json('a.b', to_jsonb(NEW)); RETURN NEW; END"
+    run(db_url, f"CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS $${body}$$")
+    assert "public.announce" in guest.command(db_url, "uninstall", "--yes", status=1).stderr
