@@ -218,7 +218,7 @@
 
   /* ---- dialogs ---- */
 
-  // Back can restore the page as it was left, with a question that has been answered.
+  // Back would show an answered dialog again.
   addEventListener("pagehide", () => byId("modal")?.close());
 
   document.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {

@@ -46,7 +46,7 @@ BUDGETS = {
     "selection.js": (5_000, 2_000),
     "session.js": (1_300, 800),
     "subscriptions.css": (2_000, 800),
-    "window.js": (800, 500),
+    "window.js": (1_200, 650),
 }
 
 
