@@ -221,9 +221,8 @@ class StepConnection:
         return conn
 
     def _give_back(self, conn: Connection[Any]) -> None:
-        if conn.closed:
-            self.close()  # the idle ones have met the same fate
-            return
         with self._returned:
             self._idle.append(conn)
+            if conn.closed or not self._is_connected:
+                self.close()  # what has ended one connection has probably ended the others
             self._returned.notify()
