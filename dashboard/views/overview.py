@@ -241,6 +241,11 @@ class Workers:
         return sum(health in {"alive", "late"} for _, health in self.rows)
 
     @property
+    def able(self) -> int:
+        """The number of working workers that report no trouble."""
+        return self.working - sum(map(len, self.troubled.values()))
+
+    @property
     def alive(self) -> int:
         """The number of workers whose heartbeat is on time."""
         return sum(health == "alive" for _, health in self.rows)
@@ -338,7 +343,7 @@ class Overview:
     @property
     def verdict(self) -> str:
         """A short statement of whether deliveries are being sent."""
-        if not (self.workers.working or self.is_bound or self.is_partial):
+        if not (self.workers.able or self.is_bound or self.is_partial):
             return "Not delivering"
         if self.exception:
             return "Delivering to everyone except"
@@ -365,7 +370,7 @@ class Overview:
     def exception(self) -> str:
         """Who is failing while all others are delivered to. Empty if that is not the situation."""
         census = self.census
-        is_working = self.recent and (self.workers.working or self.is_bound)
+        is_working = self.recent and (self.workers.able or self.is_bound)
         is_known = not (self.period.sub or self.is_partial or census.estimated or census.paused)
         if not (is_working and is_known and 0 < census.failing < census.total):
             return ""

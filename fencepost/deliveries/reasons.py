@@ -153,7 +153,7 @@ _ALL: Final = (
     Reason("no_worker", Whose.SENDER, Source.QUEUE, End.FIX, "workers.gone",
            "no worker is running", "start one: fencepost worker"),
     Reason("kms_away", Whose.SENDER, Source.QUEUE, End.FIX, "queue.old",
-           "no worker can get its keys", "check AWS KMS, and the workers' rights to it"),
+           "no worker can send", "check AWS KMS or the environment, as fencepost doctor says"),
     _late("fan_out", Whose.SENDER, "events wait for their fan-out", _LOGS),
     _late("busy", Whose.SENDER, "workers are behind",
           "add workers, or simplify the filter or transformation if it is slow"),

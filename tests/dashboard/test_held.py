@@ -42,3 +42,11 @@ def test_a_customer_is_told_without_the_names(app, records):
     page = app.test_client().get("/deliveries", headers=headers).text
     assert BANNER in page
     assert "production" not in page
+
+
+def test_the_overview_does_not_claim_to_deliver(viewer, records):
+    records.send(records.deliveries(records.subscription().id)[0], 200)
+    records.beat()
+    assert "Not delivering" not in viewer.get("/overview").text
+    records.conn.execute("UPDATE webhook_workers SET trouble = 'held', trouble_since = now()")
+    assert "Not delivering" in viewer.get("/overview").text
