@@ -47,6 +47,7 @@ def crowded(server: Any, template: str) -> Iterator[Explained]:
         for sub in subs[1:]:
             make_deliveries(conn, sub, 100, due="fencepost_now() + interval '1 day' * (n %% 3)")
         make_deliveries(conn, subs[0], WAITING - 10_000)
+        conn.execute("ANALYZE webhook_delivery_attempts")  # or autovacuum's timing decides
         yield Explained(conn, subs)
 
 
