@@ -14,6 +14,7 @@ import itertools
 import json
 import os
 import statistics
+import subprocess
 import sys
 import tempfile
 from collections import defaultdict
@@ -23,9 +24,19 @@ from typing import Any
 
 from fencepost.bench.api import measure_api
 from fencepost.bench.database import make_log_files, own_database, run_command
-from fencepost.bench.figures import API_PARTS, TRAFFIC_PARTS, Part, Plan, machine, versions
+from fencepost.bench.figures import (
+    AGED_EVENTS,
+    API_PARTS,
+    TRAFFIC_PARTS,
+    Called,
+    Part,
+    Plan,
+    machine,
+)
+from fencepost.bench.overload import measure_overload
 from fencepost.bench.receivers import receivers
 from fencepost.bench.traffic import measure_traffic
+from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError
 from fencepost.local.postgres import Embedded
 
@@ -33,8 +44,28 @@ DRAINS = {
     "drain": ("--transport=curl",),  # the fast one, by the name that every release knows
     "one-endpoint": ("--transport=curl", "--subscriptions=1"),
 }
-PARTS = (*TRAFFIC_PARTS, *DRAINS, "published", "steady", *API_PARTS)
+PARTS = ("transaction", "overload", *TRAFFIC_PARTS, *DRAINS, "published", "steady", *API_PARTS)
 ROWS = (
+    ("transaction", "outbox", "No worker, commits/s with a plain outbox table"),
+    ("transaction", "sql share", "… by SQL, as a share of that"),
+    ("transaction", "python share", "… by publish(), as a share of that"),
+    ("transaction", "sql ms", "What SQL adds to a transaction, ms"),
+    ("transaction", "python ms", "What publish() adds to a transaction, ms"),
+    *(
+        ("transaction", f"{way}{name}", label.format(by=by))
+        for way, by in (("sql", "SQL"), ("python", "publish()"))
+        for name, label in (
+            (" rate", "By {by}, committed and delivered, per s"),
+            (" wal_kb", "… WAL per event, kB"),
+            ("-latency p50", "… at 100/s, from commit to request, p50 ms"),
+            ("-latency p99", "… p99 ms"),
+            ("-latency PostgreSQL", "… PostgreSQL's CPU per event, ms"),
+            ("-latency wal_kb", "… WAL per event, kB"),
+        )
+    ),
+    ("overload", "best", "HTTPS, best sustained deliveries/s"),
+    ("overload", "twice", "… offered twice that, as a share of it"),
+    ("overload", "backlog", "… from a backlog, as a share of it"),
     ("https", "rate", "HTTPS, answers after 100 ms, published and delivered, per s"),
     ("https", "p50", "… from the call to the receiver, p50 ms"),
     ("https", "cpu", "… CPU seconds per 1,000"),
@@ -102,12 +133,45 @@ def call(python: str, part: Part, args: argparse.Namespace) -> Figures:
     with own_database(plan, say=log, python=python) as db, receivers(plan, db.folder) as to:
         called = (measure_api(db, plan, to) | measure_traffic(db, plan))[part]
         db.run("verify", "--all")
+    return figures_of(called)
+
+
+def commit(python: str, args: argparse.Namespace) -> Figures:
+    """Publish in an application's transactions, and verify the data."""
+    plan = Plan(workers=args.workers, seconds=args.seconds, aged=AGED_EVENTS * args.aged)
+    with own_database(plan, say=log, python=python) as db:
+        runs, producers = measure_transaction(db, plan)
+        db.run("verify", "--since=-12h")
+    found = {"outbox": producers.per_second["outbox"]}
+    for way, added_ms in producers.added_ms.items():
+        found[f"{way} share"] = producers.per_second[way] / found["outbox"]
+        found[f"{way} ms"] = added_ms
+    for run, called in runs.items():
+        prefix = run.removeprefix("transaction-")
+        found |= {f"{prefix} {name}": value for name, value in figures_of(called).items()}
+    return found
+
+
+def overload(python: str, args: argparse.Namespace) -> Figures:
+    """Offer more than the workers can send, and verify the data."""
+    plan = Plan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
+    with own_database(plan, say=log, python=python) as db:
+        found = measure_overload(db, plan)
+        db.run("verify", "--all")
+    best = found.best_sustained
+    return {"best": best, "twice": found.offered_twice / best, "backlog": found.from_backlog / best}
+
+
+def figures_of(called: Called) -> Figures:
+    """Flatten a part's results."""
     cpu = called.cpu_seconds_per_1000
     found = {"rate": called.per_second, "cpu": sum(cpu.values()), **cpu}
     if called.rss_mb and called.pss_mb:
         found |= {"rss": called.rss_mb, "pss": called.pss_mb}
     if called.worker_mb and called.connections_per_1000 is not None:
         found |= {"worker_mb": called.worker_mb, "connections": called.connections_per_1000}
+    if called.wal_kb:
+        found["wal_kb"] = called.wal_kb
     if called.latency_ms:
         found |= {"p50": called.latency_ms.p50, "p99": called.latency_ms.p99}
     return found
@@ -115,6 +179,10 @@ def call(python: str, part: Part, args: argparse.Namespace) -> Figures:
 
 def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
     """Run one part on a database of its own."""
+    if part == "transaction":
+        return commit(python, args)
+    if part == "overload":
+        return overload(python, args)
     if part in DRAINS:
         return drain(python, part, args)
     if part in API_PARTS or part in TRAFFIC_PARTS:
@@ -165,10 +233,18 @@ def compare(sides: Mapping[str, str], args: argparse.Namespace) -> None:
         if "latency" in args.parts and rates and statistics.median(rates) < 1.5 * args.rate:
             print(f"\nLatency ({side}) includes queueing near full load. Try a lower --rate.")
     host = machine()
-    print(
-        f"\nRuns: {args.runs}. Workers: {args.workers}. Python {versions()['python']},"
-        f" {host['cores']} cores, {host['processor']}. The data of every run was verified."
+    print(f"\nRuns: {args.runs}. Workers: {args.workers}. {host['cores']} cores,", end=" ")
+    print(f"{host['processor']}. The data of every run was verified.")
+    for side, python in sides.items():
+        print(f"{side.capitalize()}: {describe(python)}.")
+
+
+def describe(python: str) -> str:
+    """Return the versions of a Python and its OpenSSL."""
+    code = (
+        "import platform, ssl; print(f'Python {platform.python_version()},', ssl.OPENSSL_VERSION)"
     )
+    return subprocess.check_output([python, "-c", code], text=True).strip()
 
 
 def main() -> None:
@@ -185,6 +261,7 @@ def main() -> None:
         "--rate", type=float, default=100.0, help="events a second in latency and steady"
     )
     parser.add_argument("--connections", type=int, default=Plan().connections)
+    parser.add_argument("--aged", action="store_true", help="as in fencepost bench")
     args = parser.parse_args()
     sides = {} if args.baseline_only else {"this": sys.executable}
     if args.baseline:

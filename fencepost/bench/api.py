@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Final
@@ -26,7 +26,7 @@ _WARM_UP: Final = 0.25  # as a fraction of the measured time
 _RATE: Final = 100.0
 
 
-def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[Part, Called]:
+def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[str, Called]:
     """Run the plan's HTTP parts. No worker may be running."""
     parts = [part for part in API_PARTS if part in plan.parts]
     if not parts:
@@ -72,9 +72,7 @@ class _Run:
             events=count,
             per_second=count / took,
             latency_ms=Waits.of(latencies) if latencies else None,
-            cpu_seconds_per_1000={
-                name: (after[name] - before[name]) / count * 1000 for name in after
-            },
+            cpu_seconds_per_1000=figures.per_1000(before, after, count),
             rss_mb=figures.total_memory_mb(pids, "Rss"),
             pss_mb=figures.total_memory_mb(pids, "Pss"),
         )
@@ -103,14 +101,16 @@ class _Run:
         self.programs.wait_for(what, is_done, timeout=60 + 10 * self.plan.seconds)
 
     def _cpu_seconds(self) -> dict[str, float]:
-        return cpu_by_program(self.conn, self.programs, self.to.pid)
+        return cpu_by_program(self.conn, self.programs, {"receiver": self.to.pid})
 
 
-def cpu_by_program(conn: Connection[Any], programs: Processes, receiver: int) -> dict[str, float]:
+def cpu_by_program(
+    conn: Connection[Any], programs: Processes, others: Mapping[str, int]
+) -> dict[str, float]:
     """Return the CPU seconds that each program has used so far, this one included."""
     if not figures.is_measurable():
         return {}
     server = figures.postmaster(conn.info.backend_pid)
-    pids = {**programs.pids, "PostgreSQL": server, "receiver": receiver}
+    pids = {**programs.pids, "PostgreSQL": server, **others}
     used = {name: figures.cpu_seconds_of_all(pid) for name, pid in pids.items() if pid}
     return used | {"caller": time.process_time()}

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from itertools import repeat
 from typing import Final, cast
 
-from fencepost.bench.responder import NO_CONTENT, split_messages
+from fencepost.bench.responder import response, split_messages
 from fencepost.errors import FencepostError
 
 _NUMBER: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
@@ -159,12 +159,12 @@ class Caller:
                 self._drop(sock)
         return bool(ready)
 
-    def _on_response(self, sock: socket.socket, response: bytes) -> None:
-        if not response.startswith(b"HTTP/1.1 2"):
-            head, _, body = response.decode(errors="replace").partition("\r\n\r\n")
+    def _on_response(self, sock: socket.socket, message: bytes) -> None:
+        if not message.startswith(b"HTTP/1.1 2"):
+            head, _, body = message.decode(errors="replace").partition("\r\n\r\n")
             raise CallError(f"the API answered {head.splitlines()[0]}: {body[:300]}")
         self._busy.remove(sock)
-        if _CLOSING.search(response):
+        if _CLOSING.search(message):
             self._drop(sock)
         else:
             self._idle[sock] = time.perf_counter()
@@ -172,4 +172,4 @@ class Caller:
     def _on_webhook(self, sock: socket.socket, request: bytes) -> None:
         if number := _NUMBER.search(request):
             self._arrivals.setdefault(int(number[1]), time.perf_counter())
-        sock.sendall(NO_CONTENT)
+        sock.sendall(response())

@@ -23,7 +23,7 @@ from fencepost.bench.figures import Plan
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
 from fencepost.local.postgres import Embedded
-from fencepost.local.processes import bound_to_parent, describe_exit, module_argv
+from fencepost.local.processes import bound_to_parent, describe_exit
 from fencepost.settings import Settings
 from fencepost.store.connections import Role, connect, connect_as_login, errors_as_ours
 from fencepost.store.queries import load
@@ -49,6 +49,7 @@ class Database:
     environ: Mapping[str, str] = field(repr=False)
     folder: Path  # temporary, for logs and configuration files
     python: str = sys.executable  # has the release of Fencepost that is measured
+    admin_url: str = field(default="", repr=False)  # of a login that may make a checkpoint
 
     def run(self, *arguments: str) -> str:
         """Run a ``fencepost`` command on this database and return its output."""
@@ -76,7 +77,7 @@ def own_database(
             say("this login may not create databases; using an embedded server instead")
             url = None
         server = _on_embedded(folder) if url is None else _on_server(url)
-        with server as database_url:
+        with server as (database_url, admin_url):
             environ = environ_for(plan, folder, database_url)
             settings = Settings.load(environ)
             if python == sys.executable:
@@ -85,16 +86,16 @@ def own_database(
                 if "0.2.0" in run_command(python, os.environ, "--version"):
                     del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]  # it refuses what is unknown
                 run_command(python, environ, "migrate")
-            yield Database(settings, environ, folder, python)
+            yield Database(settings, environ, folder, python, admin_url)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
 @contextmanager
-def _on_embedded(folder: Path) -> Iterator[str]:
+def _on_embedded(folder: Path) -> Iterator[tuple[str, str]]:
     with Embedded(folder / "home") as server:
         make_log_files(server.superuser_url())
-        yield server.url()
+        yield server.url(), server.superuser_url()
 
 
 def make_log_files(url: str) -> None:
@@ -110,11 +111,11 @@ def make_log_files(url: str) -> None:
 
 
 @contextmanager
-def _on_server(url: str) -> Iterator[str]:
+def _on_server(url: str) -> Iterator[tuple[str, str]]:
     name = f"fencepost_bench_{secrets.token_hex(4)}"
     _execute(url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
     try:
-        yield f"{url}{'&' if '?' in url else '?'}dbname={name}"  # the last dbname wins
+        yield f"{url}{'&' if '?' in url else '?'}dbname={name}", url  # the last dbname wins
     finally:
         _execute(url, sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
@@ -181,6 +182,14 @@ class Processes:
                 raise ProcessError(f"timed out waiting for {what}")
             tick.wait(0.02)
 
+    def wait_for_records(self, conn: Connection[Any], event_type: str, events: int) -> None:
+        """Wait until the database has this many events of a type, each delivered once."""
+        params = {"event_type": event_type}
+        self.wait_for(
+            f"the records of {events} events",
+            lambda: conn.execute(_SQL.count_recorded, params).fetchone() == (events, events),
+        )
+
     def check(self) -> None:
         """Raise ProcessError if a process has exited."""
         for log, process in self._processes.items():
@@ -220,7 +229,8 @@ def run_command(python: str, environ: Mapping[str, str], *arguments: str) -> str
 
 def workers(db: Database, count: int) -> AbstractContextManager[Processes]:
     """Start workers, wait until all are ready, and stop them when the block exits."""
-    commands = {f"worker-{index + 1}": module_argv("fencepost.worker") for index in range(count)}
+    argv = [db.python, "-P", "-m", "fencepost.worker"]
+    commands = {f"worker-{index + 1}": argv for index in range(count)}
     return _running(db, commands, db.environ, count)
 
 

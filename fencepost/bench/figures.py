@@ -6,6 +6,7 @@ import math
 import os
 import platform
 import random
+import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -39,12 +40,14 @@ _GOLDEN: Final = 0.6180339887498949
 
 Part = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
-    "https", "long-tail", "tenants", "tenants-latency",
+    "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction",
 ]  # fmt: skip
 DEFAULT_PARTS: Final[tuple[Part, ...]] = ("drain", "published", "steady")
 API_PARTS: Final[tuple[Part, ...]] = ("latency", "http", "unsubscribed")
 TRAFFIC_PARTS: Final[tuple[Part, ...]] = ("https", "long-tail", "tenants", "tenants-latency")
-PARTS: Final[tuple[Part, ...]] = (*DEFAULT_PARTS, "one-endpoint", *API_PARTS, *TRAFFIC_PARTS)
+CUSTOMER_PARTS: Final[tuple[Part, ...]] = (*TRAFFIC_PARTS, "overload", "transaction")
+PARTS: Final[tuple[Part, ...]] = (*DEFAULT_PARTS, "one-endpoint", *API_PARTS, *CUSTOMER_PARTS)
+AGED_EVENTS: Final = 2_000_000
 
 WELL: Final = "well"
 FAILING: Final = "failing"
@@ -72,6 +75,7 @@ class Plan:
     has_tenant: bool = False
     tenants: int | None = None
     tenant_payload: int = 2000
+    aged: int = 0  # events that exist before ``transaction`` begins
 
     @property
     def names(self) -> list[str]:
@@ -130,16 +134,34 @@ class Drained:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Called:
-    """Results of a part that publishes one event per HTTP call."""
+    """Results of a part that publishes one event per HTTP call or transaction."""
 
     events: int
     per_second: float  # from the first call to the last webhook, or else the last fan-out
-    latency_ms: Waits | None  # from the start of a call to its webhook's arrival
+    latency_ms: Waits | None  # from the start of a call, or of a COMMIT, to its webhook's arrival
     cpu_seconds_per_1000: Mapping[str, float]  # by program
-    rss_mb: float | None  # of all worker and API processes, at the end
-    pss_mb: float | None  # the same, with shared pages divided among their users
+    rss_mb: float | None = None  # of all worker and API processes, at the end
+    pss_mb: float | None = None  # the same, with shared pages divided among their users
     worker_mb: float | None = None  # peak RSS of the largest worker
     connections_per_1000: float | None = None  # that the receivers accepted
+    wal_kb: float | None = None  # per event, the application's own row included
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Producers:
+    """Results of ``transaction`` without a worker, by the way of publishing."""
+
+    per_second: Mapping[str, float]  # commits, also with a plain table as "outbox"
+    added_ms: Mapping[str, float]  # what publishing adds to a transaction that runs alone
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Overload:
+    """Results of ``overload``, in deliveries per second."""
+
+    best_sustained: float
+    offered_twice: float
+    from_backlog: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,7 +182,9 @@ class Figures:
     published_to_delivered_per_second: float | None  # first commit to last outcome
     steady: Steady | None
     one_endpoint: Drained | None
-    called: Mapping[Part, Called]
+    called: Mapping[str, Called]
+    producers: Producers | None = None
+    overload: Overload | None = None
     worker_rss_mb: float | None  # peak of the largest worker
     receiver: str
     receiver_per_second: float  # without Fencepost running
@@ -169,9 +193,9 @@ class Figures:
     timeline: Sequence[str] = ()  # of a random delivery
 
     @property
-    def parts(self) -> dict[Part, Drained | Called]:
+    def parts(self) -> dict[str, Drained | Called]:
         """The results of the parts that measure CPU time."""
-        drains: dict[Part, Drained | None] = {
+        drains: dict[str, Drained | None] = {
             "drain": self.drained,
             "one-endpoint": self.one_endpoint,
         }
@@ -180,8 +204,8 @@ class Figures:
     @property
     def is_limited_by_receiver(self) -> bool:
         """Whether the receiver was too slow for the result to be trusted."""
-        elsewhere = {"unsubscribed", *TRAFFIC_PARTS}
-        rates = (found.per_second for part, found in self.parts.items() if part not in elsewhere)
+        to_receiver = {"drain", "one-endpoint", "latency", "http"}
+        rates = (found.per_second for part, found in self.parts.items() if part in to_receiver)
         reached = max(rate or 0.0 for rate in (*rates, self.published_to_delivered_per_second))
         return self.receiver_per_second < _RECEIVER_HEADROOM * reached
 
@@ -210,6 +234,8 @@ class Figures:
                 part: asdict(found) | {"cpu_seconds_per_1000": found.cpu_seconds_per_1000}
                 for part, found in self.parts.items()
             },
+            "producers": self.producers and asdict(self.producers),
+            "overload": self.overload and asdict(self.overload),
             "receiver": self.receiver,
             "receiver_is_limit": self.is_limited_by_receiver,
             "invariants": {name: list(map(str, rows)) for name, rows in self.broken.items()},
@@ -233,7 +259,11 @@ def machine() -> dict[str, Any]:
 
 def versions() -> dict[str, str]:
     """Return the versions of Fencepost, Python and the libraries that affect the result."""
-    values = {"fencepost": __version__, "python": platform.python_version()}
+    values = {
+        "fencepost": __version__,
+        "python": platform.python_version(),
+        "openssl": ssl.OPENSSL_VERSION.split()[1],
+    }
     for package in _PACKAGES:
         with suppress(PackageNotFoundError):
             values[package] = version(package)
@@ -325,6 +355,13 @@ def cpu_seconds(pid: int) -> float:
 def cpu_seconds_of_all(parent: int) -> float:
     """Return the CPU time of a process and all its children, running or exited."""
     return sum(map(cpu_seconds, family(parent)))
+
+
+def per_1000(
+    before: Mapping[str, float], after: Mapping[str, float], events: int
+) -> dict[str, float]:
+    """Return each program's CPU seconds for 1,000 events, given two readings."""
+    return {name: (after[name] - before[name]) / events * 1000 for name in after}
 
 
 def memory_mb(pids: Iterable[int], *, peak: bool = False) -> float | None:

@@ -20,10 +20,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-_EVENT: Final = re.compile(rb'\{"number": (\d+), "sent": ([\d.]+)')
+_EVENT: Final = re.compile(rb'\{"n": ?(\d+), ?"at": ?([\d.]+)')
 _LENGTH: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
-_DONE: Final = b"HTTP/1.1 204 No Content\r\n\r\n"
-_FAILED: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
+_DONE: Final = "HTTP/1.1 204 No Content\r\n"
+_FAILED: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
 _SWEEP_SECONDS: Final = 0.25
 # Multiples of these spread evenly mod 1, and independently of each other.
 _FOR_LATENCY, _FOR_FAILURE = 0.7548776662466927, 0.5698402909980532
@@ -54,11 +54,13 @@ class Hosts:
 
     latency: Sequence[float]  # the least and the most, in seconds
     failing: float
+    headers: str  # the end of each response, with a place for its request id
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
     peers: set[Peer] = field(default_factory=set)
     answers: list[tuple[float, int, Peer, bytes]] = field(default_factory=list)
     order: itertools.count[int] = field(default_factory=itertools.count)
     delays_ms: dict[int, float] = field(default_factory=dict)  # of first arrivals, by event
+    first_at: float = 0.0
     last_at: float = 0.0
     connections: int = 0
 
@@ -89,9 +91,10 @@ class Hosts:
         delays = () if since is None else self.delays_ms.items()
         return {
             "events": len(self.delays_ms),
+            "first_at": self.first_at,
             "last_at": self.last_at,
             "connections": self.connections,
-            "delays_ms": [ms for number, ms in delays if number >= (since or 0)],
+            "delays_ms": {number: ms for number, ms in delays if number >= (since or 0)},
         }
 
     def _accept(self, listener: socket.socket, host: Host) -> None:
@@ -126,11 +129,13 @@ class Hosts:
             self._take(peer, int(event[1]), float(event[2]))
 
     def _take(self, peer: Peer, number: int, sent_at: float) -> None:
-        now, answer = time.monotonic(), _DONE
+        now, status = time.monotonic(), _DONE
         if number not in self.delays_ms:
             self.delays_ms[number], self.last_at = (now - sent_at) * 1000, now
+            self.first_at = self.first_at or now
             if number * _FOR_FAILURE % 1 < self.failing:
-                answer = _FAILED
+                status = _FAILED
+        answer = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
         least, most = self.latency
         if most:
             wait = least * (most / least) ** (number * _FOR_LATENCY % 1)
@@ -168,7 +173,7 @@ def main() -> None:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     terms = json.loads(sys.stdin.readline())
-    hosts = Hosts(terms["latency"], terms["failing"])
+    hosts = Hosts(terms["latency"], terms["failing"], terms["headers"])
     contexts = {path: _context(path) for path in {each[1] for each in terms["hosts"]} if path}
     for address, certificate, idle_seconds in terms["hosts"]:
         listener = socket.create_server((address, terms["port"]), backlog=1024)

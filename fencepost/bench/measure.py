@@ -29,8 +29,10 @@ from fencepost.bench.figures import (
     Steady,
 )
 from fencepost.bench.load import Running, producing
+from fencepost.bench.overload import measure_overload
 from fencepost.bench.receivers import Arrivals, Receivers
 from fencepost.bench.traffic import measure_traffic
+from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError
 from fencepost.store.queries import load as load_sql
 from fencepost.store.verify import verify
@@ -59,6 +61,11 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
         drained, published, steady, peak = run.default_parts()
         one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
         called = measure_api(db, plan, to) | measure_traffic(db, plan)
+        overload = measure_overload(db, plan) if "overload" in plan.parts else None
+        producers = None
+        if "transaction" in plan.parts:
+            committed, producers = measure_transaction(db, plan)
+            called |= committed
         return Figures(
             plan=plan,
             drained=drained,
@@ -66,6 +73,8 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
             steady=steady,
             one_endpoint=one_endpoint,
             called=called,
+            producers=producers,
+            overload=overload,
             worker_rss_mb=peak,
             receiver=to.kind,
             receiver_per_second=to.alone_per_second,

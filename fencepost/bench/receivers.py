@@ -26,6 +26,7 @@ from fencepost.local.processes import bound_to_parent
 _TIMEOUT: Final = 10.0
 _CONNECTIONS: Final = 64
 _STATUS_LINE: Final = b"HTTP/1.1 2"
+_SENT_BY_NGINX: Final = ("Date", "Server", "Connection")
 
 _NGINX: Final = """
 daemon off; worker_processes 1; pid {folder}/nginx.pid; error_log {folder}/nginx.log;
@@ -38,7 +39,7 @@ http {{
   fastcgi_temp_path {folder}/fastcgi; uwsgi_temp_path {folder}/uwsgi; scgi_temp_path {folder}/scgi;
   server {{
     listen 127.0.0.1:{port} backlog=8192;
-    location / {{ {answer} }}
+    location / {{ {headers} {answer} }}
     location = /-/count {{ stub_status; }}
   }}
 }}
@@ -126,8 +127,13 @@ def _version(nginx: str) -> str:
 
 def _write(plan: Plan, folder: Path, port: int) -> str:
     answer = f'return 200 "{"x" * plan.response}";' if plan.response else "return 204;"
+    pairs = (line.split(": ") for line in responder.HEADERS.strip().splitlines())
+    headers = " ".join(
+        f'add_header {name} "{value}";' for name, value in pairs if name not in _SENT_BY_NGINX
+    ).replace("ID", "${request_id}")
     path = folder / "nginx.conf"
-    path.write_text(_NGINX.format(folder=folder, port=port, answer=answer), encoding="utf-8")
+    text = _NGINX.format(folder=folder, port=port, headers=headers, answer=answer)
+    path.write_text(text, encoding="utf-8")
     return str(path)
 
 

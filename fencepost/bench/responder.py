@@ -7,14 +7,39 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import re
 import resource
 from typing import Final, cast
 
 _LENGTH: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _END: Final = b"\r\n\r\n"
-_FAILING: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
-NO_CONTENT: Final = b"HTTP/1.1 204 No Content\r\n\r\n"
+_FAILING: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
+_NO_CONTENT: Final = b"HTTP/1.1 204 No Content\r\n"
+
+HEADERS: Final = (
+    "Date: Tue, 01 Dec 2026 12:00:00 GMT\r\n"
+    "Server: cloudflare\r\n"
+    "Connection: keep-alive\r\n"
+    "Cache-Control: no-cache\r\n"
+    "Vary: Origin\r\n"
+    "Strict-Transport-Security: max-age=63072000; includeSubDomains\r\n"
+    "X-Content-Type-Options: nosniff\r\n"
+    "X-Frame-Options: SAMEORIGIN\r\n"
+    "Referrer-Policy: strict-origin-when-cross-origin\r\n"
+    "X-Request-Id: req_ID\r\n"
+    "X-Amzn-Trace-Id: Root=1-6930f1c0-ID\r\n"
+    "CF-Ray: ID-FRA\r\n\r\n"
+)
+"""What every receiver sends, with the request's own id for each ID. So no two heads are equal."""
+
+_HEADERS: Final = HEADERS.encode()
+_request_ids: Final = itertools.count()
+
+
+def response(status: bytes = _NO_CONTENT, body: bytes = b"") -> bytes:
+    """Return a response with a new request id. ``status`` has the first lines of its head."""
+    return status + _HEADERS.replace(b"ID", b"%016x" % next(_request_ids)) + body
 
 
 def split_messages(unread: bytes) -> tuple[list[bytes], bytes]:
@@ -31,12 +56,13 @@ def split_messages(unread: bytes) -> tuple[list[bytes], bytes]:
 
 
 class Responder(asyncio.Protocol):
-    """Replies to each request on a connection with ``answer``, or hangs if that is None."""
+    """Replies to each request on a connection with ``status``, or hangs if that is None."""
 
     requests = 0  # across all connections
 
-    def __init__(self, answer: bytes | None) -> None:
-        self._answer = answer
+    def __init__(self, status: bytes | None, body: bytes) -> None:
+        self._status = status
+        self._body = body
         self._unread = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -45,7 +71,7 @@ class Responder(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Reply to every complete request in the buffer."""
-        if self._answer is None:
+        if self._status is None:
             return
         requests, self._unread = split_messages(self._unread + data)
         self._transport.write(b"".join(map(self._answer_to, requests)))
@@ -57,13 +83,14 @@ class Responder(asyncio.Protocol):
             self._transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body))
             asyncio.get_running_loop().call_soon(self._transport.close)
             return body
-        return self._answer or b""
+        return response(self._status or b"", self._body)
 
 
-async def serve(port: int, answer: bytes | None) -> None:
+async def serve(port: int, status: bytes | None, body: bytes) -> None:
     """Serve forever."""
-    loop = asyncio.get_running_loop()
-    server = await loop.create_server(lambda: Responder(answer), "127.0.0.1", port, backlog=8192)
+    server = await asyncio.get_running_loop().create_server(
+        lambda: Responder(status, body), "127.0.0.1", port, backlog=8192
+    )
     await server.serve_forever()
 
 
@@ -77,12 +104,12 @@ def main() -> None:
     args = parser.parse_args()
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    answer = NO_CONTENT
+    status = _NO_CONTENT
     if args.body:
-        answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % args.body + b"x" * args.body
+        status = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n" % args.body
     if args.fail:
-        answer = _FAILING
-    asyncio.run(serve(args.port, None if args.hang else answer))
+        status = _FAILING
+    asyncio.run(serve(args.port, None if args.hang else status, b"x" * args.body))
 
 
 if __name__ == "__main__":

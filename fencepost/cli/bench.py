@@ -9,14 +9,17 @@ from click.core import ParameterSource
 
 from fencepost.bench.database import own_database
 from fencepost.bench.figures import (
+    AGED_EVENTS,
     API_PARTS,
+    CUSTOMER_PARTS,
     DEFAULT_PARTS,
     PARTS,
-    TRAFFIC_PARTS,
     Called,
     Drained,
     Figures,
+    Overload,
     Plan,
+    Producers,
     Waits,
     machine,
     versions,
@@ -39,6 +42,7 @@ _DELIVERIES: Final = {
     "bench",
     cls=Command,
     examples=(
+        "fencepost bench --part transaction --seconds 12",
         "fencepost bench --part https --seconds 12",
         "fencepost bench",
         "fencepost bench --workers 2",
@@ -65,19 +69,20 @@ _DELIVERIES: Final = {
 @click.option(
     "--deliveries",
     type=click.IntRange(1),
-    help="Deliveries to drain; `published` uses half as many. Default: about ten seconds of work.",
+    help="Deliveries in the backlogs of `drain` and `overload`; `published` uses half as many."
+    " Default: about ten seconds of work.",
 )
 @click.option(
     "--seconds",
     type=click.FloatRange(0.1),
     default=5.0,
-    help="Duration of `steady` and of each HTTP part.",
+    help="Duration of each measurement, except those of backlogs and `published`.",
 )
 @click.option(
     "--rate",
     type=click.FloatRange(0, min_open=True),
     help="Events per second in `steady` (default: half the rate of the previous part)"
-    ", `latency` and `tenants-latency` (100), and `long-tail` (200).",
+    ", `latency`, `tenants-latency` and `transaction` (100), and `long-tail` (200).",
 )
 @click.option(
     "--connections",
@@ -112,17 +117,32 @@ _DELIVERIES: Final = {
 @click.option("--hanging", type=_SHARE, default=0.0, help="Fraction of events that time out.")
 @click.option("--backlog", type=click.IntRange(0), default=0, help="Extra deliveries to queue.")
 @click.option("--sleeping", is_flag=True, help="Make the --backlog due tomorrow instead of now.")
+@click.option(
+    "--aged",
+    is_flag=True,
+    help="Start `transaction` from two million events and a checkpoint. Adds about two minutes.",
+)
 @json_option
-def bench_command(*, as_json: bool, sleeping: bool, deliveries: int | None, **options: Any) -> None:  # noqa: ANN401
+def bench_command(
+    *,
+    as_json: bool,
+    sleeping: bool,
+    aged: bool,
+    deliveries: int | None,
+    **options: Any,  # noqa: ANN401
+) -> None:
     """Measure delivery throughput and latency on this machine.
 
     Runs real workers and a receiver against a temporary database, either embedded or on the
     configured server. Compare results only between runs on the same machine.
 
-    The parts with customers give each tenant a host of its own, and publish one event per HTTP
-    call. `https` is the closest to production: TLS, and answers after 100 ms. `long-tail` has a few
-    large tenants and thousands of small ones, answers after 20 ms to 2 s, and 2% failures.
-    `tenants` and `tenants-latency` use plain HTTP and instant answers.
+    The parts with customers give each tenant a host of its own. Two are close to production, with
+    TLS and responses after 100 ms. In `transaction`, 16 connections each commit an invoice and an
+    event, by SQL and by `publish()`. In `https`, each event is an HTTP call.
+
+    `overload` offers those customers' workers twice what they can send. `long-tail` has a few
+    large tenants and thousands of small ones, responses after 20 ms to 2 s, and 2% failures.
+    `tenants` and `tenants-latency` use plain HTTP and instant responses.
 
     Three parts run by default: `drain` empties a backlog, `published` publishes and delivers at
     full speed, and `steady` measures the queue wait at a fixed rate. `one-endpoint` empties the
@@ -136,7 +156,7 @@ def bench_command(*, as_json: bool, sleeping: bool, deliveries: int | None, **op
     count = deliveries or _DELIVERIES[options["transport"]]
     if click.get_current_context().get_parameter_source("payload") is not ParameterSource.DEFAULT:
         options["tenant_payload"] = options["payload"]
-    plan = Plan(is_sleeping=sleeping, deliveries=count, **options)
+    plan = Plan(is_sleeping=sleeping, deliveries=count, aged=AGED_EVENTS * aged, **options)
     _check(plan)
     with own_database(plan, say=say) as db, receivers(plan, db.folder) as to:
         say(f"The receiver ({to.kind}) answers {to.alone_per_second:,.0f} requests/s when alone.")
@@ -166,10 +186,12 @@ def _check(plan: Plan) -> None:
         raise click.UsageError(
             f"--part {min(others)}: cannot run with --failing, --hanging or a due --backlog"
         )
+    if plan.aged and "transaction" not in parts:
+        raise click.UsageError("--aged: needs --part transaction")
     if plan.has_tenant and parts.isdisjoint(API_PARTS):
         raise click.UsageError("--for-tenant: needs --part http, unsubscribed or latency")
-    if plan.tenants and parts.isdisjoint(TRAFFIC_PARTS):
-        raise click.UsageError(f"--tenants: needs one of the parts {', '.join(TRAFFIC_PARTS)}")
+    if plan.tenants and parts.isdisjoint(CUSTOMER_PARTS):
+        raise click.UsageError(f"--tenants: needs one of the parts {', '.join(CUSTOMER_PARTS)}")
 
 
 def _print(figures: Figures) -> None:
@@ -178,6 +200,10 @@ def _print(figures: Figures) -> None:
     facts: dict[str, str | None] = {}
     for part, found in figures.parts.items():
         facts |= _facts_of(part, found, mark)
+    if figures.producers:
+        facts |= _facts_of_producers(figures.producers)
+    if figures.overload:
+        facts |= _facts_of_overload(figures.overload)
     published = figures.published_to_delivered_per_second
     facts["published and delivered"] = _number(published, f"events/s{mark}")
     if steady := figures.steady:
@@ -210,10 +236,32 @@ def _facts_of(part: str, found: Drained | Called, mark: str) -> dict[str, str | 
         facts[f"{part}, publishing to arrival"] = _waits(found.latency_ms)
         facts[f"{part}, new connections"] = _number(found.connections_per_1000, "per 1,000 events")
         facts[f"{part}, memory of a worker"] = _number(found.worker_mb, "MB at most")
+        if found.wal_kb:
+            facts[f"{part}, WAL"] = f"{found.wal_kb:.1f} kB per event"
         if found.rss_mb and found.pss_mb:
             facts[f"{part}, workers and API"] = (
                 f"{found.rss_mb:,.0f} MB RSS, {found.pss_mb:,.0f} MB PSS"
             )
+    return facts
+
+
+def _facts_of_producers(producers: Producers) -> dict[str, str]:
+    plain = producers.per_second["outbox"]
+    facts = {"no worker, a plain outbox table": f"{plain:,.0f} commits/s"}
+    for way, added_ms in producers.added_ms.items():
+        rate = producers.per_second[way]
+        facts[f"no worker, {way}"] = (
+            f"{rate:,.0f} commits/s, {rate / plain:.2f} of that; adds {added_ms:.2f} ms when alone"
+        )
+    return facts
+
+
+def _facts_of_overload(overload: Overload) -> dict[str, str]:
+    best = overload.best_sustained
+    facts = {"overload, best sustained": f"{best:,.0f} deliveries/s"}
+    rates = {"offered twice that": overload.offered_twice, "from a backlog": overload.from_backlog}
+    for name, rate in rates.items():
+        facts[f"overload, {name}"] = f"{rate:,.0f} deliveries/s, {rate / max(best, 1):.2f} of it"
     return facts
 
 

@@ -78,5 +78,49 @@ SELECT id FROM webhook_deliveries WHERE current_state = 'DELIVERED' ORDER BY id 
 SELECT id FROM {outbox} LIMIT 1;
 
 -- name: count_recorded
-SELECT (SELECT count(*) FROM webhook_events WHERE event_type = %(event_type)s),
+-- The bound on the id passes over the events of an aged database.
+SELECT (SELECT count(*) FROM webhook_events
+         WHERE id > fencepost_uuid7_floor(now() - interval '12 hours') AND event_type = %(event_type)s),
        (SELECT count(*) FROM webhook_deliveries WHERE event_type = %(event_type)s AND current_state = 'DELIVERED');
+
+-- name: create_application
+CREATE TABLE invoices (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text, number bigint, amount integer);
+CREATE TABLE outbox (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, event_type text, payload jsonb, key text UNIQUE, tenant text, refs jsonb,
+    created_at timestamptz DEFAULT now());
+GRANT INSERT ON invoices, outbox TO fencepost_producer;
+
+-- name: add_old_events
+-- Yesterday's events, each with a random key and a reference. They have no payloads or deliveries, whose indexes only grow at
+-- their ends.
+WITH
+old AS MATERIALIZED (
+    SELECT fencepost_uuid7(m.at) AS id, m.at, gen_random_uuid()::text AS key,
+           (%(tenants)s::text[])[1 + n %% cardinality(%(tenants)s::text[])] AS tenant
+      FROM generate_series(%(first)s::bigint, %(last)s) AS n
+     CROSS JOIN LATERAL (SELECT date_trunc('hour', now()) - interval '1 day' + n * interval '1 millisecond' AS at) m
+),
+events AS (
+    INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, tenant, created_at)
+    SELECT id, 'bench.old', 'application/json', 0, key, 'bench', 'producer', tenant, at FROM old
+),
+keys AS (
+    INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id, mac) SELECT key, tenant, id, sha256(key::bytea) FROM old
+),
+refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)
+INSERT INTO webhook_reference_hashes (hash, event_id, tenant) SELECT gen_random_uuid(), id, tenant FROM old, generate_series(1, 2);
+
+-- name: vacuum_old_events
+VACUUM (ANALYZE) webhook_events, webhook_tenant_idempotency_keys, webhook_references, webhook_reference_hashes;
+
+-- name: clear_sleep_mark
+-- Producers would go on notifying a stopped worker for half a minute.
+SELECT setval('webhook_asleep_until', 0);
+
+-- name: read_wal_position
+SELECT pg_current_wal_insert_lsn() - '0/0';
+
+-- name: publish_batch
+SELECT count(*) FROM webhook_publish_sealed_many_for(
+    %(ids)s, array_fill(%(event_type)s::text, ARRAY[%(count)s::int]), array_fill('application/json'::text, ARRAY[%(count)s::int]),
+    '{}', %(sizes)s::integer[], %(key_ids)s, %(sealed)s, '{}', 'bench', %(tenants)s, '{}', '{}');

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import ssl
 
 import psycopg
 import pytest
@@ -96,6 +97,22 @@ def test_the_parts_with_customers_have_their_figures(bench: Commands) -> None:
     assert parts["long-tail"]["connections_per_1000"] > 0
 
 
+def test_the_transaction_and_overload_parts_have_their_figures(bench, monkeypatch):
+    monkeypatch.setattr("fencepost.cli.bench.AGED_EVENTS", 100)
+    parts = ("--part=transaction", "--aged", "--part=overload")
+    options = ("--tenants=3", "--seconds=0.3", "--deliveries=30")
+    found = json.loads(bench.run("bench", *parts, *options, "--json").stdout)
+    assert (found["invariants"], found["parameters"]["aged"]) == ({}, 100)
+    assert found["versions"]["openssl"] in ssl.OPENSSL_VERSION
+    assert len(found["parts"]) == 4
+    for part in found["parts"].values():
+        assert min(part["per_second"], part["latency_ms"]["p50"]) > 0
+        assert part["wal_kb"] > 2, "the payload alone"
+    assert found["parts"]["transaction-sql-latency"]["events"] == 31
+    assert found["producers"]["per_second"].keys() == {"outbox", "sql", "python"}
+    assert min(found["overload"].values()) > 0
+
+
 @pytest.mark.parametrize(
     ("options", "says"),
     [
@@ -104,6 +121,7 @@ def test_the_parts_with_customers_have_their_figures(bench: Commands) -> None:
         (("--failing", "0.5", "--hanging", "0.5"), "more than 0.9"),
         (("--part", "steady", "--part", "http"), "needs --rate"),
         (("--part", "http", "--hanging", "0.5"), "cannot run with"),
+        (("--aged",), "needs --part transaction"),
         (("--for-tenant",), "needs --part"),
         (("--tenants", "5"), "needs one of the parts"),
         (("--transport", "pigeon"), "pigeon"),

@@ -1,0 +1,127 @@
+"""An application whose connections each commit an invoice and an event, in a process of their own.
+
+It is run by path, with the Python of the release that is measured, so it uses only ``publish``.
+The first line on stdin has its terms. Each further line orders a round, and gets a line on stdout.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import count
+from multiprocessing.connection import Connection as Pipe
+from typing import Any, Final
+
+import psycopg
+from psycopg.pq import ExecStatus
+
+from fencepost import publish
+
+EVENT_TYPE: Final = "bench.transaction"
+_INVOICE: Final = "INSERT INTO invoices (customer, number, amount) VALUES ($1, $2, 1999)"
+_STATEMENTS: Final = {
+    "outbox": "INSERT INTO outbox (event_type, payload, key, tenant, refs)"
+    " VALUES ($1, $2, $3, $4, $5)",
+    "sql": "SELECT webhook_publish_json($1::text, $2::jsonb, idempotency_key => $3::text,"
+    " tenant => $4::text, refs => $5::jsonb)",
+}
+
+
+def payload(number: int, size: int) -> dict[str, object]:
+    """Return an invoice of about ``size`` bytes. Even in ``jsonb``, it begins with "n" and "at"."""
+    lines = [
+        {"id": f"il_{uuid.uuid4().hex}", "amount": 1999, "description": f"Seat {n}, December"}
+        for n in range(max(1, size // 96))
+    ]
+    return {"n": number, "at": round(time.monotonic(), 6), "lines": lines}
+
+
+@dataclass(frozen=True, slots=True)
+class Client:
+    """One connection. Plain SQL goes straight to libpq, so that it costs what pgbench would."""
+
+    conn: psycopg.Connection[Any]
+    place: int  # among the clients
+    clients: int
+    tenants: list[str]
+    size: int
+
+    def run(self, order: dict[str, Any]) -> dict[int, float]:
+        """Commit this client's part of a round. Return each event's seconds before its COMMIT."""
+        invoice = payload(0, self.size)
+        lines = json.dumps(invoice["lines"])
+        before_commit = {}
+        for number in self._numbers(order):
+            began = time.monotonic()
+            tenant = self.tenants[number * 7919 % len(self.tenants)]
+            key = str(uuid.uuid4())
+            self._execute("BEGIN")
+            self._execute(_INVOICE, tenant, str(number))
+            if order["way"] == "python":
+                invoice |= {"n": number, "at": round(began, 6)}
+                refs = {"invoice": str(number)}
+                publish(
+                    self.conn, EVENT_TYPE, invoice, idempotency_key=key, tenant=tenant, refs=refs
+                )
+            elif statement := _STATEMENTS.get(order["way"]):
+                body = f'{{"n": {number}, "at": {began:.6f}, "lines": {lines}}}'
+                self._execute(
+                    statement, EVENT_TYPE, body, key, tenant, f'{{"invoice": "{number}"}}'
+                )
+            before_commit[number] = time.monotonic() - began
+            self._execute("COMMIT")
+        return before_commit
+
+    def _numbers(self, order: dict[str, Any]) -> Iterator[int]:
+        """Yield each event's number when it is due: at its moment, or else until the round ends."""
+        clients = order.get("clients", self.clients)
+        if self.place >= clients:
+            return
+        if moments := order.get("moments"):
+            for index in range(self.place, len(moments), clients):
+                threading.Event().wait(moments[index] - time.monotonic())
+                yield order["first"] + index
+            return
+        for number in count(order["first"] + self.place, clients):
+            yield number
+            if time.monotonic() >= order["until"]:
+                return
+
+    def _execute(self, statement: str, *values: str) -> None:
+        result = self.conn.pgconn.exec_params(statement.encode(), [v.encode() for v in values])
+        if result.status == ExecStatus.FATAL_ERROR:
+            raise psycopg.errors.error_from_result(result)
+
+
+def _serve(pipe: Pipe, place: int, terms: dict[str, Any]) -> None:
+    with psycopg.connect(terms["url"], autocommit=True) as conn:
+        client = Client(conn, place, terms["clients"], terms["tenants"], terms["size"])
+        while order := pipe.recv():
+            pipe.send(client.run(order))
+
+
+def main() -> None:
+    """Start the clients, and pass each order on to all of them."""
+    terms = json.loads(sys.stdin.readline())
+    context = multiprocessing.get_context("fork")
+    pipes = []
+    for place in range(terms["clients"]):
+        ours, theirs = context.Pipe()
+        context.Process(target=_serve, args=(theirs, place, terms), daemon=True).start()
+        theirs.close()
+        pipes.append(ours)
+    for line in sys.stdin:
+        for pipe in pipes:
+            pipe.send(json.loads(line))
+        committed = {number: took for pipe in pipes for number, took in pipe.recv().items()}
+        print(json.dumps(committed), flush=True)  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,126 @@
+"""The customers of a benchmark: a tenant, a subscription and a host for each."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Any, Final
+
+from fencepost.bench import hosts
+from fencepost.bench.certificates import issue
+from fencepost.bench.database import Database, Processes
+from fencepost.bench.receivers import ReceiverError, free_port
+from fencepost.bench.responder import HEADERS
+from fencepost.local.processes import bound_to_parent
+
+_FIRST_ADDRESS: Final = IPv4Address("127.16.0.1")
+_PER_CERTIFICATE: Final = 100  # addresses, as behind a CDN
+_PATIENCE: Final = 180.0  # seconds for a backlog to arrive
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Traffic:
+    """Who the customers are, and how their servers behave."""
+
+    tenants: int = 100
+    is_tls: bool = False
+    latency: tuple[float, float] = (0, 0)  # seconds; spread evenly on a logarithmic scale
+    failing: float = 0.0  # the share of first attempts that get a 503
+    idle_seconds: Sequence[float] = (75,)  # hosts close idle connections after one of these
+    is_zipf: bool = False  # the nth tenant has one nth of the first one's events
+    rate: float | None = None  # events per second, or else as many as can be published
+
+
+OVER_HTTPS: Final = Traffic(is_tls=True, latency=(0.1, 0.1))
+
+
+@dataclass(frozen=True, slots=True)
+class Customers:
+    """The running hosts. The workers of ``db`` trust their certificates."""
+
+    process: subprocess.Popen[str]
+    tenants: Sequence[str]
+    db: Database
+
+    def ask(self, value: object) -> str:
+        """Send the hosts a line, and return their response."""
+        assert self.process.stdin  # noqa: S101 - both are pipes
+        assert self.process.stdout  # noqa: S101
+        print(json.dumps(value), file=self.process.stdin, flush=True)
+        if not (response := self.process.stdout.readline()):
+            raise ReceiverError("the receivers ended; they need all of 127.0.0.0/8, as Linux has")
+        return response
+
+    def report(self, since: int | None = None) -> Any:  # noqa: ANN401
+        """Return their counters, and by number the delays of the events from ``since`` on."""
+        return json.loads(self.ask(since))
+
+    def wait_for(self, events: int, programs: Processes, *, seconds: float) -> None:
+        """Wait until ``events`` have arrived in all, after publishing for ``seconds``."""
+        programs.wait_for(
+            f"{events} webhooks",
+            lambda: self.report()["events"] >= events,
+            timeout=_PATIENCE + 20 * seconds,
+        )
+
+
+@contextmanager
+def customers(db: Database, name: str, traffic: Traffic) -> Iterator[Customers]:
+    """Start the hosts, and subscribe the tenants ``NAME-0``, ``NAME-1`` and so on."""
+    if sys.platform != "linux":
+        raise ReceiverError("this part needs Linux, which has a loopback address for every tenant")
+    port = free_port()
+    addresses = [str(_FIRST_ADDRESS + n) for n in range(traffic.tenants)]
+    files: dict[str, str] = {}
+    scheme = "http"
+    if traffic.is_tls:
+        root = db.folder / "root.pem"
+        files = _certify(addresses, root)
+        db = replace(db, environ={**db.environ, "SSL_CERT_FILE": str(root)})
+        scheme = "https"
+    urls = {f"{name}-{n}": f"{scheme}://{one}:{port}/webhooks" for n, one in enumerate(addresses)}
+    _subscribe(db, urls)
+    idle = traffic.idle_seconds
+    terms = {
+        "port": port,
+        "latency": traffic.latency,
+        "failing": traffic.failing,
+        "headers": HEADERS,
+        "hosts": [(one, files.get(one), idle[n % len(idle)]) for n, one in enumerate(addresses)],
+    }
+    argv = bound_to_parent([sys.executable, "-I", "-S", hosts.__file__])
+    pipe = subprocess.PIPE
+    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
+        running = Customers(process, list(urls), db)
+        running.ask(terms)
+        yield running
+
+
+def _subscribe(db: Database, urls: dict[str, str]) -> None:
+    entries = [
+        {"name": "receiver", "tenant": tenant, "url": url, "backoff_base_seconds": 1}
+        for tenant, url in urls.items()
+    ]
+    path = db.folder / "subscriptions.yaml"
+    path.write_text(json.dumps({"subscriptions": entries}, indent=0), encoding="utf-8")
+    db.run("apply", "-f", str(path))
+
+
+def _certify(addresses: Sequence[str], root_file: Path) -> dict[str, str]:
+    """Write the root's certificate, and return the file with each address's key and chain."""
+    root = issue("Benchmark root")
+    root_file.write_bytes(root.pem)
+    middle = issue("Benchmark intermediate", root)
+    files: dict[str, str] = {}
+    for first in range(0, len(addresses), _PER_CERTIFICATE):
+        group = addresses[first : first + _PER_CERTIFICATE]
+        leaf, path = issue("Receiver", middle, group), root_file.with_name(f"host-{first}.pem")
+        path.write_bytes(leaf.key_pem + leaf.pem + middle.pem)
+        files |= dict.fromkeys(group, str(path))
+    return files
