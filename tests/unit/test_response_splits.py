@@ -4,8 +4,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fencepost.bench import responder
 from fencepost.worker.transport.call import MAX_BODY_READ
-from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_LINE_BYTES
+from fencepost.worker.transport.head import (
+    MAX_HEAD_BYTES,
+    MAX_HEADERS,
+    MAX_LINE_BYTES,
+    MAX_NAME,
+    MAX_VALUE,
+    Head,
+)
 from support.responses import SAMPLES, check, parse
 
 LINES = sorted({line for sample in SAMPLES for line in sample.splitlines(keepends=True)})
@@ -58,3 +66,27 @@ def test_a_split_at_a_limit_does_too(before, limit, after):
     for size in range(limit - 7, limit + 3):
         data = before + b"x" * size + after
         check(data, range(len(data) - 12, len(data)))
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        responder.HEADERS.encode(),
+        b"Content-Length: 0\r\nSet-Cookie: a\r\nVary: b\r\nset-cookie: c\r\n\r\n",
+        b"A: b: c\r\nCONNECTION: Close\r\n\r\n",
+        b"A:  b \r\nB:\r\nC:c\r\n\r\n",
+        *(b"A: %s\r\n\r\n" % (b"x" * size) for size in (MAX_VALUE, MAX_VALUE + 1)),
+        *(b"%s: x\r\n\r\n" % (b"A" * size) for size in (MAX_NAME, MAX_NAME + 1)),
+        *(
+            b"".join(b"A%d: x\r\n" % n for n in range(count)) + b"\r\n"
+            for count in (MAX_HEADERS, MAX_HEADERS + 1)
+        ),
+    ],
+    ids=range(10),
+)
+def test_a_head_that_arrives_whole_is_read_as_it_is_line_by_line(headers):
+    check(STATUS + headers, [len(STATUS)])
+
+
+def test_a_usual_head_is_read_in_one_step():
+    assert len(Head.of_ordinary(responder.response()).pairs) == 12

@@ -19,14 +19,13 @@ from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import Endpoint, check_url
 from fencepost.worker.transport import errors, tcp
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.head import MAX_VALUE, Head
+from fencepost.worker.transport.head import Head
 from fencepost.worker.transport.proxy import Proxy
 from fencepost.worker.transport.resolver import Lookup, Resolver
 from fencepost.worker.transport.tls import Context
 
 MAX_BODY_READ: Final = 64 * 1024
 MAX_AGE_SECONDS: Final = 120.0  # of a connection, and so of the DNS answer behind it
-_MAX_RECENT_HEADS: Final = 128
 _CLOSED_EARLY_NOTE: Final = "the receiver closed the connection without reading the whole request"
 Done = Callable[[Outgoing, Reply], None]
 
@@ -78,7 +77,6 @@ Key = tuple[Zone, str, str, tuple[str, str] | None, str | None]
 
 
 _NO_HEAD: Final = Head()
-_recent_heads: Final[dict[bytes, Head]] = {}  # many receivers repeat theirs until the date changes
 
 
 class Call:
@@ -116,17 +114,25 @@ class Call:
             self.detail[timing] = round((now - self.phase_at) * 10_000) / 10
         self.phase_ends_at, self.phase, self.phase_at = inf, phase, now
 
+    @property
+    def has_response(self) -> bool:
+        """Whether a line of the response has arrived."""
+        return self.head is not _NO_HEAD
+
+    def begin_response(self, head: Head) -> None:
+        """Record the response's head, which may be complete already."""
+        self.enter(Phase.HEAD, "first_byte_ms")
+        self.head = head
+        self._note_status()
+
     def add_head(self, lines: list[bytes]) -> None:
         """Record lines of the response head."""
-        if self.head is not _NO_HEAD:
-            self.head.add(lines)
-        else:
-            self.enter(Phase.HEAD, "first_byte_ms")
-            raw = b"".join(lines)
-            self.head = _recent_heads.get(raw) or Head()
-            if not self.head.is_complete:
-                self.head.add(lines)
-                _remember(raw, self.head)
+        if not self.has_response:
+            self.begin_response(Head())
+        self.head.add(lines)
+        self._note_status()
+
+    def _note_status(self) -> None:
         if self.head.is_complete:
             self.status, self.phase = self.head.status, Phase.BODY
 
@@ -197,7 +203,7 @@ class Call:
     def _may_be_rejection(self, failure: TransportError) -> bool:
         """Node rejects a client certificate by hanging up after the handshake, without an alert."""
         is_hang_up = failure.error_class is ErrorClass.RESET and not failure.detail
-        follows_handshake = "tls_ms" in self.detail and self.head is _NO_HEAD
+        follows_handshake = "tls_ms" in self.detail and not self.has_response
         return is_hang_up and follows_handshake and bool(self.outgoing.certificate)
 
     def _explain(self, error: BaseException) -> TransportError:
@@ -207,13 +213,6 @@ class Call:
             in_handshake=self.phase is Phase.TLS,
             has_certificate=bool(self.outgoing.certificate),
         )
-
-
-def _remember(raw: bytes, head: Head) -> None:
-    if head.is_complete and len(raw) < MAX_VALUE:
-        if len(_recent_heads) >= _MAX_RECENT_HEADS:
-            _recent_heads.clear()
-        _recent_heads[raw] = head
 
 
 def split_target(endpoint: Endpoint) -> tuple[Endpoint, str]:

@@ -7,7 +7,7 @@ from typing import Final
 
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.call import Call
-from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_LINE_BYTES
+from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_LINE_BYTES, Head
 
 _LINE: Final = re.compile(rb"[^\n]*\n")
 _BLANK_LINE: Final = re.compile(rb"(?:^|\n)\r?\n")
@@ -54,6 +54,9 @@ class Answer:
 
     def _read_head(self) -> bool:
         call = self._call
+        if not call.has_response and (head := Head.of_ordinary(self.unread)):
+            self.unread = self.unread[head.size :]
+            call.begin_response(head)
         while call.status is None:
             end = self.unread.rfind(b"\n") + 1
             if not end:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from functools import lru_cache
 from itertools import chain
-from typing import Final
+from typing import Final, Self
 
 from fencepost.deliveries.retry import clean_bytes
 from fencepost.worker.transport import errors
@@ -19,6 +18,12 @@ MAX_VALUE: Final = 1000
 _INTERIM: Final = frozenset(range(100, 200)) - {101}  # no upgrade was requested, so 101 is final
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.(\S*)[ \t]+([1-9][0-9]{2})(?:[ \t].*)?\r?\n")
 _HEADER_NAME: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
+_ORDINARY: Final = re.compile(  # within every limit, and with nothing to clean
+    rb"HTTP/1\.1 ([2-5][0-9]{2})(?: [ -~]{0,200})?\r\n"
+    rb"((?:[!-9;-~]{1,%d}: [!-~][ -~]{0,%d}(?<! )\r\n){0,%d})\r\n"
+    % (MAX_NAME, MAX_VALUE - 1, MAX_HEADERS)
+)
+_ORDINARY_HEADER: Final = re.compile(r"([^:]+): ([^\r]+)\r\n")
 _KEEP_ALIVE: Final = re.compile(r"\btimeout\s*=\s*\"?([0-9]{1,9})", re.IGNORECASE)
 
 
@@ -28,18 +33,34 @@ class Head:
     def __init__(self) -> None:
         self.status: int | None = None
         self.is_complete = self._is_http_10 = False
-        self.headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
+        self._headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
+        self._values: dict[str, str] = {}  # the same, joined
         self.pairs: tuple[tuple[str, str], ...] = ()
         self.allows_reuse = False
         self.idle_seconds: float | None = None
-        self._size = self._line_count = 0
+        self.size = self._line_count = 0
         self._last_header: list[tuple[str, str]] | None = None
+
+    @classmethod
+    def of_ordinary(cls, data: bytes) -> Self | None:
+        """Read a whole, tidy head in a third of the time. Return None if it needs ``add``."""
+        if not (match := _ORDINARY.match(data)):
+            return None
+        head = cls()
+        head.pairs = tuple(_ORDINARY_HEADER.findall(match[2].decode()))
+        head._values = {name.lower(): value for name, value in head.pairs}
+        if len(head._values) < len(head.pairs):
+            return None
+        head.status = int(match[1])
+        head.size = match.end()
+        head._complete()
+        return head
 
     def add(self, lines: list[bytes]) -> None:
         """Record more lines. Interim responses and junk lines are skipped."""
         for line in lines:
-            self._size += len(line)
-            if len(line) > MAX_LINE_BYTES or self._size > MAX_HEAD_BYTES:
+            self.size += len(line)
+            if len(line) > MAX_LINE_BYTES or self.size > MAX_HEAD_BYTES:
                 raise errors.bad_response("its head is too long")
             if self.status is None:
                 if not (match := _STATUS_LINE.fullmatch(line)):
@@ -47,16 +68,17 @@ class Head:
                 self._is_http_10, self.status = match[1] == b"0", int(match[2])
             elif line in {b"\r\n", b"\n"}:
                 if self.status not in _INTERIM:
+                    self._join_headers()
                     self._complete()
                     return
-                self.status, self.headers, self._line_count = None, {}, 0
+                self.status, self._headers, self._line_count = None, {}, 0
             else:
                 self._line_count += 1
                 if self._line_count > MAX_HEADERS:
                     raise errors.bad_response(f"it has more than {MAX_HEADERS} headers")
-                key, name, value = _split_cached(line) if len(line) < MAX_VALUE else _split(line)
+                key, name, value = _split(line)
                 if key:
-                    self._last_header = self.headers.setdefault(key, [])
+                    self._last_header = self._headers.setdefault(key, [])
                     self._last_header.append((name, value))
                 elif value and self._last_header:
                     name, start = self._last_header[-1]
@@ -64,11 +86,14 @@ class Head:
 
     def header(self, key: str) -> str:
         """Return a header's values in lower case, joined by commas."""
-        headers = self.headers.get(key)
-        return ", ".join([value for _, value in headers]).lower() if headers else ""
+        return self._values.get(key, "").lower()
+
+    def _join_headers(self) -> None:
+        self.pairs = tuple(chain.from_iterable(self._headers.values()))
+        for key, headers in self._headers.items():
+            self._values[key] = ", ".join([value for _, value in headers])
 
     def _complete(self) -> None:
-        self.pairs = tuple(chain.from_iterable(self.headers.values()))
         connection = self.header("connection")
         closes = "keep-alive" not in connection if self._is_http_10 else "close" in connection
         self.allows_reuse = not closes and self.status not in {101, 205} and self._is_delimited()
@@ -92,9 +117,6 @@ def _split(line: bytes) -> tuple[str, str, str]:
     if len(value) > MAX_VALUE or not (value.isascii() and value.isprintable()):
         value = clean_bytes(line.strip(), limit=MAX_VALUE)
     return name.lower(), name, value
-
-
-_split_cached = lru_cache(maxsize=4096)(_split)  # receivers repeat most of their headers
 
 
 def idle_seconds(keep_alive: str | None) -> float | None:
