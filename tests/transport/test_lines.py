@@ -102,4 +102,7 @@ def test_a_line_is_as_long_as_the_host_is_quick(monkeypatch):
     for _ in range(4):
         waiting.start("host")
     waiting.end("host", 0.1)
-    assert [waiting.join("host", n) for n in range(7)] == [True] * 6 + [False]
+    for n in range(6):
+        assert waiting.is_short("host")
+        waiting.join("host", n)
+    assert not waiting.is_short("host")

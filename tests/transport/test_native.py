@@ -18,6 +18,7 @@ from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport import base, tls
 from fencepost.worker.transport.native import NativeTransport
+from fencepost.worker.transport.pace import HandshakePace
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import (
     OK,
@@ -249,3 +250,14 @@ def test_a_session_does_not_outlive_its_failure(serve, authority, trusted, failu
         resumed.append(context.session_stats()["hits"])
     client.close()
     assert resumed == [0, 1, 1, 2]
+
+
+def test_handshakes_are_timed_for_their_pace(serve, valid, trusted, monkeypatch):
+    client = made(resolving({}), trust=trusted)
+    noted = []
+    monkeypatch.setattr(HandshakePace, "note", lambda _, seconds: noted.append(seconds))
+    server = serve(answering(OK), tls=valid)
+    replies = [client.post(server.url) for _ in range(2)]
+    client.close()
+    (seconds,) = noted
+    assert 0 < seconds * 1000 <= replies[0].detail["tls_ms"] + 0.1

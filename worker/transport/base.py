@@ -28,7 +28,7 @@ from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.headers import is_name, is_value
 from fencepost.subscriptions.urls import Endpoint, known_addresses
-from fencepost.worker.transport import errors, lines, proxy
+from fencepost.worker.transport import errors, lines, pace, proxy
 from fencepost.worker.transport.call import Call, Client, Connection, Done, Key, Phase, Upload, Zone
 from fencepost.worker.transport.dial import Dial, interleave
 from fencepost.worker.transport.errors import TransportError
@@ -91,6 +91,7 @@ class Transport(ABC):
         self._tasks: deque[Callable[[], None]] = deque()
         self._pool: Pool[Connection] = Pool()
         self._lines: lines.Lines[Call] = lines.Lines()
+        self.pace = pace.HandshakePace()
         self._freed: deque[Key] = deque()  # one for each ended request that others waited for
         self._scans_at = self._stops_at = inf
         self._is_closed = self._is_woken = False
@@ -226,7 +227,7 @@ class Transport(ABC):
 
     def _on_timer(self, call: Call, now: float) -> None:
         if call.phase is Phase.IN_LINE:
-            self._leave_line(call)
+            self._reconsider_line(call, now)
         elif call.lookup:
             self._resolved(call)
         elif call.phase is Phase.LOAD:
@@ -261,12 +262,31 @@ class Transport(ABC):
         call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
         to, request = call.endpoint, call.outgoing
         call.key = call.zone, to.origin, to.host, request.certificate, request.authority
-        is_thrifty = self._pool.is_crowded and not self._pool.find(call.key, monotonic())
-        if is_thrifty and self._lines.join(call.key, call):
-            call.phase = Phase.IN_LINE
-            self._limit_phase(call, monotonic() + lines.LONGEST_SECONDS)
+        if self._join_line(call):
+            call.enter(Phase.IN_LINE)
+            self._limit_phase(call, call.phase_at + lines.LONGEST_SECONDS)
         else:
             self._find_connection(call)
+
+    def _join_line(self, call: Call) -> bool:
+        """Queue a request behind its host's running ones, if that is better than to connect."""
+        now = monotonic()
+        if not self._lines.is_busy(call.key) or self._pool.find(call.key, now):
+            return False
+        is_worth_waiting = self._pool.is_crowded and self._lines.is_short(call.key)
+        if not is_worth_waiting and self._may_connect(call, now):
+            return False
+        self._lines.join(call.key, call)
+        return True
+
+    def _may_connect(self, call: Call, now: float) -> bool:
+        return call.endpoint.scheme != "https" or self.pace.admit(now)
+
+    def _reconsider_line(self, call: Call, now: float) -> None:
+        if self._may_connect(call, now) or now - call.phase_at >= pace.LONGEST_WAIT_SECONDS:
+            self._leave_line(call)
+        else:
+            self._limit_phase(call, now + lines.LONGEST_SECONDS)
 
     def _leave_line(self, call: Call) -> None:
         self._lines.leave(call.key, call)

@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 
 from fencepost.caches import remember
 
-EXPECTED_SECONDS: Final = 0.25  # a request does not join a line that is longer
+EXPECTED_SECONDS: Final = 0.25  # a request prefers a new connection to a line that is longer
 LONGEST_SECONDS: Final = 0.4  # and leaves it after this long
 _FADING: Final = 0.9
 _MOST_HOSTS: Final = 20_000
@@ -34,15 +34,18 @@ class Lines(Generic[_R]):
         """Count a request that has a connection, or opens one."""
         self._running[host] = self._running.get(host, 0) + 1
 
-    def join(self, host: Hashable, request: _R) -> bool:
-        """Queue a request if its turn would come soon, and return whether it was queued."""
-        if not (running := self._running.get(host)):
-            return False
-        rounds = len(self._waiting.get(host, ())) // running + 1
-        if rounds * self._took.get(host, inf) > EXPECTED_SECONDS:
-            return False
+    def is_busy(self, host: Hashable) -> bool:
+        """Return whether a host has a running request."""
+        return host in self._running
+
+    def is_short(self, host: Hashable) -> bool:
+        """Return whether another request's turn at a busy host would come soon."""
+        rounds = len(self._waiting.get(host, ())) // self._running[host] + 1
+        return rounds * self._took.get(host, inf) <= EXPECTED_SECONDS
+
+    def join(self, host: Hashable, request: _R) -> None:
+        """Queue a request for a busy host."""
         self._waiting.setdefault(host, deque()).append(request)
-        return True
 
     def leave(self, host: Hashable, request: _R) -> None:
         """Take a request out of its line."""

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from selectors import EVENT_READ, EVENT_WRITE
+from time import monotonic
 from typing import Final, cast
 
 from fencepost.subscriptions.urls import Endpoint
@@ -53,6 +54,7 @@ class _Client:
         self._send_error: OSError | None = None
         self._answer: Answer | None = None  # while it is being read
         self._offered_session = False
+        self._handshake_seconds = 0.0  # of this thread's time
         self._is_session_unproven = False  # from the handshake to the first response
 
     def start(self, call: Call) -> None:
@@ -107,9 +109,11 @@ class _Client:
     def _handshake(self, call: Call) -> bool:
         """Continue the handshake, and return whether it is complete."""
         tls = cast("ssl.SSLSocket", self._socket)
+        began = monotonic()
         try:
             tls.do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as wanted:
+            self._handshake_seconds += monotonic() - began
             self._watch(writes=isinstance(wanted, ssl.SSLWantWriteError))
             return False
         except OSError as error:
@@ -118,6 +122,7 @@ class _Client:
                 raise errors.NothingSentError("the TLS session was refused") from None
             legacy = self._transport.legacy_ciphers
             raise errors.failed_handshake(error, tls, legacy_ciphers=legacy) from None
+        self._transport.pace.note(self._handshake_seconds + monotonic() - began)
         call.enter(Phase.SEND, "tls_ms")
         return True
 

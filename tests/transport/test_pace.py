@@ -1,0 +1,87 @@
+"""While handshakes have used up their share of the time, a burst waits for an open connection."""
+
+import threading
+import time
+
+import pytest
+
+from fencepost.worker.transport import lines, pace
+from support.transports import OK
+from support.waiting import eventually
+
+
+@pytest.fixture
+def go():
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+@pytest.fixture
+def host(serve, valid, go):
+    """Starts a server that answers at once, except that /held waits for ``go``."""
+
+    def play(peer):
+        while request := peer.read_request():
+            if request.startswith(b"POST /held"):
+                go.wait(20)
+            peer.send(OK)
+
+    return lambda tls=valid: serve(play, tls=tls)
+
+
+@pytest.fixture
+def client(make_client, trusted, monkeypatch):
+    """A client that has just spent ten minutes on a handshake."""
+    monkeypatch.setattr(lines, "LONGEST_SECONDS", 0.01)
+    monkeypatch.setattr(pace, "LONGEST_WAIT_SECONDS", 600)
+    client = make_client(trust=trusted)
+    client.transport.pace.note(600)
+    assert client.transport.pace.admit(time.monotonic())
+    return client
+
+
+def hold(client, server):
+    held = client.start(server.url + "/held")
+    eventually(lambda: server.requests)
+    return held
+
+
+def test_a_burst_shares_a_connection_and_other_hosts_get_their_first(client, host, go):
+    busy = host()
+    burst = [hold(client, busy), *(client.start(busy.url) for _ in range(5))]
+    assert client.post(host().url).status == 200
+    assert len(busy.requests) == 1
+    go.set()
+    assert [one.reply().status for one in burst] == [200] * 6
+    assert busy.connections == 1
+
+
+def test_a_waiting_request_connects_once_there_is_time(client, host):
+    busy = host()
+    held, waiting = hold(client, busy), client.start(busy.url)
+    assert client.post(host().url).status == 200
+    client.transport.pace = pace.HandshakePace()
+    assert (waiting.reply().status, held.is_done) == (200, False)
+
+
+def test_no_request_waits_longer_than_the_limit(client, host, monkeypatch):
+    monkeypatch.setattr(pace, "LONGEST_WAIT_SECONDS", 0.05)
+    busy = host()
+    held = hold(client, busy)
+    assert (client.post(busy.url).status, held.is_done) == (200, False)
+
+
+def test_plain_http_never_waits(client, host):
+    busy = host(None)
+    held = hold(client, busy)
+    assert (client.post(busy.url).status, held.is_done) == (200, False)
+
+
+@pytest.mark.parametrize("cost", [0.001, 0.01])
+def test_handshakes_get_their_share_of_the_time(cost):
+    bucket = pace.HandshakePace()
+    for _ in range(200):
+        bucket.note(cost)
+    admitted = sum(bucket.admit(1 + tick / 10_000) for tick in range(100_000))
+    assert admitted * cost == pytest.approx(10 * pace.SHARE + pace.BURST_SECONDS, rel=0.01)
