@@ -97,7 +97,7 @@ def main() -> None:
         for _ in range(args.backlog // args.endpoints):
             with conn.transaction():
                 publish(conn, "bench.big", PAYLOAD, tenant="big", producer=producer)
-                rows = fanout.lock_outbox(conn, 1)
+                rows = fanout.read_outbox(conn, 1)
                 fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench")
         conn.execute("VACUUM ANALYZE webhook_deliveries, webhook_subscriptions")
         catch_up(conn)

@@ -415,7 +415,7 @@ def _producer_of_this_process() -> Producer:
 @cache
 def _in_schema(statement: str, schema: str) -> str:
     quoted = '"' + schema.replace('"', '""').replace("%", "%%") + '"'
-    return statement.replace("{schema}", quoted)
+    return statement.replace("{node}", _SQL.node).replace("{schema}", quoted)
 
 
 def _is_plain(event: NewEvent) -> bool:

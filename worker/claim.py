@@ -15,7 +15,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.store.fanout import Direct, fan_out_and_lease
+from fencepost.store.fanout import FannedOut, Leasing
 from fencepost.store.leases import (
     FIRST,
     Claimed,
@@ -26,7 +26,6 @@ from fencepost.store.leases import (
     claim_due,
     find_live,
 )
-from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.start import Starter
@@ -179,21 +178,12 @@ class Claim:
                     self._starter.start(conn, taken)
             return wait
 
-    def direct(self, conn: Connection[Any], batch: int) -> Direct:
-        """Fan out fewer than ``batch`` events, and send those deliveries that need not wait."""
+    def direct(self, conn: Connection[Any], fan_out: Callable[[Leasing], FannedOut]) -> FannedOut:
+        """Run a fan-out with the room that is free, and send the deliveries that it has leased."""
         with self._directing:
             with self._take_turn(TURN_SECONDS) as has_turn:
                 room = self._direct_room() if has_turn else _NO_ROOM
-                made = fan_out_and_lease(
-                    conn,
-                    worker_id=self._worker_id,
-                    lease=self._lease,
-                    room=room,
-                    batch=batch,
-                    environment=self._environment,
-                )
-                if made.outcome == "done" and made.events:
-                    hooks.reach("fanned_out", made)
+                made = fan_out(Leasing(room, self._lease, self._environment))
                 if not made.claimed:
                     return made
                 # If any must wait, a claim follows and notes why.

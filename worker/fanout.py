@@ -20,18 +20,14 @@ from fencepost.expressions.sandbox import Job, Rejected, Subject
 from fencepost.expressions.source import read_source, reads_refs
 from fencepost.store import fanout, refused
 from fencepost.store.connections import is_lent
-from fencepost.store.events import index_refs, read_stored_refs
-from fencepost.store.fanout import Direct, Filtered, Look, OutboxRow, Sealed
-from fencepost.store.schema_checks import queue_checks
+from fencepost.store.events import HashKey, RefsIndex, get_hash_key
+from fencepost.store.fanout import FannedOut, Filtered, Leasing, Look, OutboxRow, Sealed
 from fencepost.worker import hooks
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
 log = logging.getLogger(__name__)
 
-LARGEST_BATCH, LARGEST_DIRECT = 200, 1000
-DIRECT_EVERY = 5
-"""While the outbox stays full, how often it is tried whether ``direct`` can take all of it."""
-
+LARGEST_BATCH = 400
 MAX_DELIVERIES = 20_000
 BREATH_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
@@ -40,7 +36,7 @@ BUSY_RATE, BURST = 250, 30
 """Polling replaces notifications once producers are a burst ahead of this many events a second."""
 
 STANDBY_SECONDS = 2.0
-"""How long a worker ignores notifications after another one was quicker to take the lock."""
+"""How long a worker ignores notifications after another one was quicker."""
 
 KEYLESS_SECONDS = 0.5
 """Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
@@ -60,11 +56,23 @@ PROOF_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
 
 
+_Write = Callable[[Leasing], FannedOut]
+
+
+def _without_room(_: Connection[Any], write: _Write) -> FannedOut:
+    return write(Leasing(fanout.NO_LEASING.room))
+
+
 class FanOut:
     """Encrypts plaintext payloads and creates a delivery for each matching subscription.
 
-    ``direct`` fans out and sends in one go. It is tried first while batches are small and plain.
-    ``on_unchecked`` is called after events were queued for their schema checks.
+    It reads a batch and writes it in one statement, and holds no lock while it encrypts in between.
+    A batch that the database does not take whole is done again in a transaction, in parts.
+
+    Args:
+        direct: runs the write with the worker's free room, and sends what that has leased.
+        on_new: called when deliveries wait for a claim.
+        on_unchecked: called after events were queued for their schema checks.
     """
 
     def __init__(
@@ -75,7 +83,7 @@ class FanOut:
         worker_id: str,
         on_new: Callable[[], None],
         idle_wait: IdleWait,
-        direct: Callable[[Connection[Any], int], Direct] | None = None,
+        direct: Callable[[Connection[Any], _Write], FannedOut] = _without_room,
         lanes: Lanes | None = None,
         on_unchecked: Callable[[], None] = lambda: None,
     ) -> None:
@@ -87,9 +95,9 @@ class FanOut:
         self._direct = direct
         self._lanes = lanes or Lanes()
         self._on_unchecked = on_unchecked
-        self._is_plain = True
-        self._full_batches = 0  # in a row
         self._seen: Look | None = None
+        self._hash_key: HashKey | None = None
+        self._is_heavy = False  # the last batch had too many deliveries to lease any
         self._opened = 0
         self._last_tenant = ""
 
@@ -99,129 +107,136 @@ class FanOut:
             if self._db.opened != self._opened:
                 self._idle_wait.reset()  # a server crash loses the sleep mark
                 self._opened, self._seen = self._db.opened, None
-            may_fit = self._is_plain and self._full_batches % DIRECT_EVERY == 0
-            direct = self._direct if may_fit else None
             # After a notification the last poll will do: an older one only delays sleep.
-            seen = self._seen if self._idle_wait.take_ring() and direct else None
+            seen = self._seen if self._idle_wait.take_ring() else None
             if seen is None:
                 seen = self._seen = fanout.look(conn)
                 if not seen.is_waiting:
-                    self._full_batches = 0
                     return self._idle_wait.rest(conn, seen)
             if not self._keyring.can_seal:
                 return KEYLESS_SECONDS
-            if direct:
-                if (wait := self._try_direct(conn, seen, direct)) is not None:
-                    return wait
-                seen = self._seen = fanout.look(conn)  # a producer may have stayed silent since
             try:
-                return self._make_batch(conn, seen, self._write)
+                if (wait := self._fan_out_whole(conn, seen)) is not None:
+                    return wait
             except psycopg.Error as error:
+                self._on_new()  # the claim step finishes whatever was leased
                 if refused.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
                     raise
-            # Only as a fallback: savepoints would cost every batch two round trips and a multixact.
-            return self._make_batch(conn, seen, self._write_in_parts)
+                log.warning("outbox.batch_failed error=%r", refused.reason_of(error))
+            return self._fan_out_in_parts(conn)
 
-    def _try_direct(
-        self, conn: Connection[Any], seen: Look, direct: Callable[[Connection[Any], int], Direct]
-    ) -> float | None:
-        """Return the wait until the next batch, or None if this one needs the general fan-out."""
-        try:
-            made = direct(conn, LARGEST_DIRECT)
-        except psycopg.Error as error:
-            self._on_new()  # the claim step finishes whatever was leased
-            if refused.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
-                raise
-            log.warning("outbox.direct_failed error=%r", refused.reason_of(error))
+    def _fan_out_whole(self, conn: Connection[Any], seen: Look) -> float | None:
+        """Return the wait until the next batch, or None if this one must be written in parts."""
+        rows, is_all = self._read(conn, lock=False)
+        if any(row.was_refused for row in rows):
             return None
-        if made.outcome == "declined":
-            return None
-        if made.outcome == "locked":
-            return self._idle_wait.stand_by()
+        if not rows:
+            return self._after_batch(conn, seen, rows, is_all=is_all)
+        write = self._prepare(conn, rows)
+        made = write(fanout.NO_LEASING) if self._is_heavy else self._direct(conn, write)
+        match made.outcome:
+            case "taken":
+                return self._idle_wait.stand_by()
+            case "locked":
+                return None
+            case "too_many":
+                self._is_heavy = True
+                return self._fan_out_whole(conn, seen)
+            case "done":
+                self._is_heavy &= made.deliveries > fanout.TENANT_SHARE or not is_all
         if made.deliveries > len(made.claimed):
             self._on_new()
-        if made.events:
-            log.debug("outbox.fanned_out events=%d deliveries=%d", made.events, made.deliveries)
         seen = self._seen = replace(seen, last_silent=made.last_silent)
-        return self._idle_wait.after_batch(conn, seen, events=made.events, newest=made.newest)
+        return self._after_batch(conn, seen, rows, is_all=is_all)
 
-    def _make_batch(
-        self,
-        conn: Connection[Any],
-        seen: Look,
-        write: Callable[[Connection[Any], Sequence[OutboxRow]], int],
-    ) -> float:
+    def _fan_out_in_parts(self, conn: Connection[Any]) -> float:
+        """Fan out what is not locked and the database accepts. Refused events are set aside."""
+
+        def write(part: Sequence[OutboxRow]) -> list[FannedOut]:
+            self._hash_key = None  # it may be the cause, or be rolled back with a part
+            retried = [row.event_id for row in part if row.was_refused]
+            refused.clear_refused(conn, "fan-out", retried)
+            return [self._prepare(conn, part)(fanout.NO_LEASING)]
+
+        seen = self._seen = fanout.look(conn)  # a producer may have stayed silent since the last
         with conn.transaction():
             if not fanout.take_fan_out(conn):
                 return self._idle_wait.stand_by()
-            locked = fanout.lock_outbox(conn, LARGEST_BATCH, most_bytes=fanout.LOCKED_BYTES)
-            if len(locked) == LARGEST_BATCH:
-                locked, self._last_tenant = fanout.add_turns(
-                    conn, locked, after=self._last_tenant, most_bytes=fanout.LOCKED_BYTES
-                )
-            rows = fanout.with_plaintexts(conn, fanout.within(conn, locked, most=MAX_DELIVERIES))
-            self._is_plain = all(row.is_plain for row in rows)
-            made = write(conn, rows)
-        if made:
+            rows, is_all = self._read(conn, lock=True)
+            refused.limit_lock_waits(conn)
+            parts, errors = refused.write_batch(conn, rows, write)
+            refused.note_refused(conn, "fan-out", {row.event_id: error for row, error in errors})
+        if any(part.deliveries for part in parts):
             self._on_new()
+        return self._after_batch(conn, seen, rows, is_all=is_all)
+
+    def _after_batch(
+        self, conn: Connection[Any], seen: Look, rows: Sequence[OutboxRow], *, is_all: bool
+    ) -> float:
         if any(row.is_checked for row in rows):
             self._on_unchecked()
-        if rows:
-            log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), made)
-            hooks.reach("fanned_out", rows)
-        is_all = len(rows) == len(locked) < LARGEST_BATCH
-        self._is_plain &= made <= fanout.TENANT_SHARE
-        self._full_batches = 0 if is_all else self._full_batches + 1
         newest = rows[-1].id if rows else None
         wait = self._idle_wait.after_batch(conn, seen, events=len(rows), newest=newest)
         return wait if is_all else 0
 
-    def _write(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> int:
-        if retried := [row.event_id for row in rows if row.was_refused]:
-            refused.limit_lock_waits(conn)
-            refused.clear_refused(conn, "fan-out", retried)
-        if with_refs := [row.event_id for row in rows if row.has_refs]:
-            index_refs(conn, self._keyring, with_refs)
-        if checked := [row.event_id for row in rows if row.is_checked]:
-            queue_checks(conn, checked)
-        filtered = []
-        if open_rows := [row for row in rows if row.may_be_filtered and not row.is_for_one]:
-            filtered = self._filter(conn, open_rows)
+    def _read(self, conn: Connection[Any], *, lock: bool) -> tuple[Sequence[OutboxRow], bool]:
+        """Return the next batch, and whether that is all that waits."""
+        found = fanout.read_outbox(conn, LARGEST_BATCH, most_bytes=fanout.ROW_BYTES, lock=lock)
+        if len(found) == LARGEST_BATCH:
+            found, self._last_tenant = fanout.add_turns(
+                conn, found, after=self._last_tenant, most_bytes=fanout.ROW_BYTES, lock=lock
+            )
+        rows: Sequence[OutboxRow] = found
+        if lock or self._is_heavy or any(row.needs_large_read for row in found):
+            rows = fanout.with_payloads(conn, fanout.within(conn, found, most=MAX_DELIVERIES))
+        return rows, len(rows) == len(found) < LARGEST_BATCH
+
+    def _prepare(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> _Write:
+        """Encrypt, hash and filter. Return the function that writes the result."""
         sealed = [self._seal(row) for row in rows]
-        return fanout.fan_out(conn, sealed, worker_id=self._worker_id, filtered=filtered)
+        refs = self._index_refs(conn, rows)
+        open_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
+        filtered = self._filter(conn, open_rows) if open_rows else []
+
+        def write(leasing: Leasing) -> FannedOut:
+            made = fanout.fan_out(
+                conn,
+                sealed,
+                worker_id=self._worker_id,
+                refs=refs,
+                filtered=filtered,
+                leasing=leasing,
+            )
+            if rows and made.outcome == "done":
+                log.debug("outbox.fanned_out events=%d deliveries=%d", len(rows), made.deliveries)
+                hooks.reach("fanned_out", rows)
+            return made
+
+        return write
+
+    def _index_refs(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> RefsIndex | None:
+        if not (stored := [refs for row in rows if (refs := row.refs)]):
+            return None
+        self._hash_key = self._hash_key or get_hash_key(conn, self._keyring)
+        return RefsIndex.of(stored, self._keyring, self._hash_key)
 
     def _filter(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> list[Filtered]:
         """Return what filters leave out, as far as that is known at once.
 
         Every other case makes a delivery, and the filter decides before its first attempt.
         """
-        if not (candidates := fanout.list_filters(conn, rows)):
-            return []
-        self._is_plain = False
-        are_read = {
-            row.event_id: any(read_source(one.text).reads_payload for one in filters)
-            for row, filters in candidates
-        }
-        stored = fanout.read_subjects(conn, are_read)
-        all_refs = read_stored_refs(
-            conn,
-            [
-                row.event_id
-                for row, filters in candidates
-                if row.has_refs and reads_refs(*(one.text for one in filters))
-            ],
-        )
         jobs, subscriptions = [], []
-        for row, filters in candidates:
-            created_at, sealed = stored[row.event_id]
+        for row, filters in fanout.list_filters(conn, rows):
+            texts = [one.text for one in filters]
+            is_read = any(read_source(text).reads_payload for text in texts)
             try:
-                payload = self._open(row, sealed) if are_read[row.event_id] else b""
-                refs = (
-                    all_refs[row.event_id].open(self._keyring) if row.event_id in all_refs else {}
-                )
+                payload = self._open(row) if is_read else b""
+                refs = row.refs.open(self._keyring) if row.refs and reads_refs(*texts) else {}
             except (KeyUnavailableError, UndecryptableError):
                 continue
-            subject = Subject(row.event_id, row.event_type, row.tenant, created_at, payload, refs)
+            subject = Subject(
+                row.event_id, row.event_type, row.tenant, row.created_at, payload, refs
+            )
             for id_, tenant, text in filters:
                 jobs.append(Job("filter", text, subject, tenant))
                 subscriptions.append(id_)
@@ -232,22 +247,15 @@ class FanOut:
             if isinstance(result, Rejected)
         ]
 
-    def _open(self, row: OutboxRow, sealed: bytes | None) -> bytes:
+    def _open(self, row: OutboxRow) -> bytes:
         if row.payload is not None:
             return row.payload
         return self._keyring.open_payload(
-            sealed or b"",
+            row.stored or b"",
             event_id=row.event_id,
             content_type=row.content_type,
             event_type=row.event_type,
         )
-
-    def _write_in_parts(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> int:
-        """Fan out what the database accepts. The other events stay in the outbox, set aside."""
-        refused.limit_lock_waits(conn)
-        made, errors = refused.write_batch(conn, rows, lambda part: [self._write(conn, part)])
-        refused.note_refused(conn, "fan-out", {row.event_id: error for row, error in errors})
-        return sum(made)
 
     def _seal(self, row: OutboxRow) -> tuple[OutboxRow, Sealed | None]:
         if row.payload is None:

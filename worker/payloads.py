@@ -75,7 +75,7 @@ class Payloads:
             admitted.append(claimed)
         copies = {id_: copy for id_ in large if (copy := self._copies.get(id_))}
         wanted = {claimed.event_id for claimed in admitted} & copies.keys()
-        unread = {id_ for id_ in wanted if not copies[id_].payload and not payloads[id_].sealed}
+        unread = {id_ for id_ in wanted if not copies[id_].payload and payloads[id_].sealed is None}
         for part in _in_parts({id_: large[id_] for id_ in unread}):
             payloads |= read_payloads(conn, part)
         for id_ in wanted:

@@ -13,7 +13,7 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from fencepost.store.fanout import Direct
+from fencepost.store.fanout import FannedOut
 from fencepost.store.leases import (
     Claimed,
     SealedEndpoint,
@@ -130,7 +130,7 @@ class Starter:
         return [need.claimed.subscription_id for need in self._payloads.waiting.copy().values()]
 
     def start(
-        self, conn: Connection[Any], taken: Sequence[Claimed], made: Direct | None = None
+        self, conn: Connection[Any], taken: Sequence[Claimed], made: FannedOut | None = None
     ) -> None:
         """Send the deliveries that need not wait. After an error, ``resume`` goes on with them."""
         hooks.reach("claimed", taken)
@@ -159,7 +159,7 @@ class Starter:
             with db.use() as conn:
                 self._advance(conn, self._interrupted.popleft())
 
-    def _advance(self, conn: Connection[Any], batch: _Batch, made: Direct | None = None) -> None:
+    def _advance(self, conn: Connection[Any], batch: _Batch, made: FannedOut | None = None) -> None:
         try:
             if batch.taken:
                 self._prepare(conn, batch, made)
@@ -170,7 +170,7 @@ class Starter:
             if batch.taken or batch.ready:
                 self._interrupted.append(batch)
 
-    def _prepare(self, conn: Connection[Any], batch: _Batch, made: Direct | None) -> None:
+    def _prepare(self, conn: Connection[Any], batch: _Batch, made: FannedOut | None) -> None:
         claims, batch.taken = batch.taken, ()
         if self.is_stopping():
             self._end(release(claimed, "draining") for claimed in claims)

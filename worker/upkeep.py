@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
 from fencepost.publish import Producer, publish_own
 from fencepost.stats.alerts import Notice, Reading
@@ -24,6 +25,7 @@ from fencepost.store.connections import (
     limit_statements,
 )
 from fencepost.store.diagnoses import forget_signs
+from fencepost.store.events import index_refs
 from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import reach
 from fencepost.store.refused import forget_refused
@@ -76,6 +78,22 @@ class Upkeep:
             for forget in (forget_refused, forget_keyless, forget_signs, workers.forget_workers):
                 afterwards.callback(forget, conn)
         return IDLE_SECONDS
+
+
+class MissedReferences:
+    """Indexes the references that a worker has fanned out without having their key."""
+
+    def __init__(self, db: StepConnection, keyring: Keyring) -> None:
+        self._db = db
+        self._keyring = keyring
+
+    def __call__(self) -> float:
+        """Index one batch and return the seconds until the next."""
+        if not self._keyring.can_seal:
+            return IDLE_SECONDS
+        with self._db.use() as conn, conn.transaction():
+            has_more = index_refs(conn, self._keyring)
+        return 0 if has_more else IDLE_SECONDS
 
 
 class RollupStep:

@@ -250,6 +250,7 @@ class Worker:
         moves = EndMoves(db, url=url, schema=settings.schema, worker_id=self.worker_id)
         return RoundRobin(
             self._polling_job("upkeep", upkeep.Upkeep(db)),
+            self._polling_job("references", upkeep.MissedReferences(db, keyring)),
             self._jobs.add("alerts", alerts),
             self._jobs.add("notices", notices),
             self._jobs.add("slowdowns", slowdowns),

@@ -72,7 +72,7 @@ def add_waiting(db: Database, count: int, *, show: Callable[[int], None]) -> Non
 def _fan_out(conn: Connection[Any]) -> int:
     """Fan out one batch and return its size."""
     with conn.transaction():
-        rows = fanout.lock_outbox(conn, _BATCH)
+        rows = fanout.read_outbox(conn, _BATCH)
         fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench")
     return len(rows)
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import hmac
 import secrets
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Self
 from uuid import UUID, uuid4
 
 from psycopg import Connection, sql
@@ -16,18 +15,20 @@ from psycopg.rows import dict_row
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import open_refs, seal_refs
-from fencepost.encryption.sealing import KEY_BYTES
+from fencepost.encryption.sealing import KEY_BYTES, digest
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Event
 from fencepost.store.audit import check_reason, log_action, need_transaction
 from fencepost.store.lists import fetch_all, fetch_one
-from fencepost.store.queries import byteas, load, uuids
+from fencepost.store.queries import byteas, load, raw_uuids, uuids
 
 _SQL = load("events.sql")
 COLUMNS: Final = sql.SQL(_SQL.columns)
 
 WAITING_SEARCHED: Final = 500
 """How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
+
+_MISSED_BATCH: Final = 200
 
 
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
@@ -124,6 +125,7 @@ class StoredRefs:
     event_id: UUID
     clear: dict[str, str] | None = field(repr=False)
     sealed: bytes | None = field(repr=False)
+    was_missed: bool = False  # by a worker that lacked their key
 
     def open(self, keyring: Keyring) -> dict[str, str]:
         """Return them, or raise like ``Keyring.open``."""
@@ -185,41 +187,81 @@ def _open_each(
         yield id_, refs, key
 
 
-def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]) -> None:
-    """Seal the references that are in clear, and store the hashes that find these events.
+class HashKey(NamedTuple):
+    """A key of the references' hashes."""
+
+    id: UUID
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"HashKey({self.id})"
+
+
+@dataclass(slots=True)
+class RefsIndex:
+    """Some events' references in the form in which they are stored: encrypted, and as hashes.
 
     References never hold up a delivery: damaged ones are skipped, and those whose key is missing
-    are left to a later call.
+    are left to ``index_refs``.
     """
-    rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, {"ids": uuids(event_ids)})
-    if not rows:
-        return
-    key = next(iter(_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
-    hashes: list[tuple[UUID, UUID]] = []
-    missed: list[UUID] = []
-    for row in rows:
-        try:
-            hashes += [(row.event_id, _hash(key, term)) for term in _terms(row.open(keyring))]
-        except KeyUnavailableError:
-            missed.append(row.event_id)
-        except UndecryptableError:
-            continue
-    params = {
-        "ids": uuids(row.event_id for row in rows),
-        "sealed": byteas(
-            None if row.clear is None else seal_refs(keyring, row.event_id, row.clear)
-            for row in rows
-        ),
-        "missed": uuids(missed),
-        "hashed_ids": uuids(event_id for event_id, _ in hashes),
-        "hashes": uuids(hash_ for _, hash_ in hashes),
-    }
-    conn.execute(_SQL.index_refs, params)
+
+    key: HashKey | None = None
+    changed: dict[UUID, bytes | None] = field(default_factory=dict)  # with what was encrypted now
+    missed: list[UUID] = field(default_factory=list)
+    hashes: list[tuple[UUID, bytes]] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, rows: Iterable[StoredRefs], keyring: Keyring, key: HashKey) -> Self:
+        """Encrypt and hash references. Nothing is written."""
+        index = cls(key)
+        for row in rows:
+            id_ = row.event_id
+            if row.clear is not None:
+                index.changed[id_] = seal_refs(keyring, id_, row.clear)
+            elif row.was_missed:
+                index.changed[id_] = None
+            try:
+                index.hashes += [(id_, _hash(key, term)) for term in _terms(row.open(keyring))]
+            except KeyUnavailableError:
+                index.missed.append(id_)
+                index.changed[id_] = None
+            except UndecryptableError:
+                continue
+        return index
+
+    def parameters(self) -> dict[str, object]:
+        """Return the arguments of ``webhook_index_references``."""
+        return {
+            "hash_key": self.key and self.key.id,
+            "changed_refs": uuids(self.changed),
+            "sealed_refs": byteas(self.changed.values()),
+            "missed_refs": uuids(self.missed),
+            "hashed_ids": uuids(event_id for event_id, _ in self.hashes),
+            "hashes": raw_uuids(hash_ for _, hash_ in self.hashes),
+        }
+
+
+def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID] = ()) -> bool:
+    """Index these events' references, and a batch of those that the fan-out has missed.
+
+    Return whether more may be waiting. Needs a transaction.
+    """
+    params = {"ids": uuids(event_ids), "batch": _MISSED_BATCH}
+    rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, params)
+    if rows:
+        index = RefsIndex.of(rows, keyring, get_hash_key(conn, keyring))
+        conn.execute(_SQL.index_refs, index.parameters())
+    return len(rows) >= _MISSED_BATCH
+
+
+def get_hash_key(conn: Connection[Any], keyring: Keyring) -> HashKey:
+    """Return the key for new hashes, and add one if this keyring opens none."""
+    return next(iter(_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
 
 
 def hash_ref(conn: Connection[Any], keyring: Keyring, text: str) -> tuple[UUID, ...]:
     """Return the hashes that ``4711`` or ``order:4711`` may be stored under."""
-    return tuple(sorted(_hash(key, _term(text)) for key in _hash_keys(conn, keyring)))
+    return tuple(sorted(UUID(bytes=_hash(key, _term(text))) for key in _hash_keys(conn, keyring)))
 
 
 def find_waiting(
@@ -244,20 +286,20 @@ def _term(text: str) -> str:
     return " ".join(text.split())
 
 
-def _hash(key: bytes, term: str) -> UUID:
-    return UUID(bytes=hmac.digest(key, term.encode(errors="surrogatepass"), "sha256")[:16])
+def _hash(key: HashKey, term: str) -> bytes:
+    return digest(key.secret, term.encode(errors="surrogatepass"))[:16]
 
 
-def _hash_keys(conn: Connection[Any], keyring: Keyring) -> list[bytes]:
+def _hash_keys(conn: Connection[Any], keyring: Keyring) -> list[HashKey]:
     keys = []
     for id_, sealed in conn.execute(_SQL.read_hash_keys):
         with suppress(KeyUnavailableError, UndecryptableError):
-            keys.append(keyring.open(sealed, context=("reference-key", str(id_))))
+            keys.append(HashKey(id_, keyring.open(sealed, context=("reference-key", str(id_)))))
     return keys
 
 
-def _add_hash_key(conn: Connection[Any], keyring: Keyring) -> bytes:
-    id_, key = uuid4(), secrets.token_bytes(KEY_BYTES)
-    sealed = keyring.seal(key, context=("reference-key", str(id_)))
-    conn.execute(_SQL.add_hash_key, {"id": id_, "sealed": sealed})
+def _add_hash_key(conn: Connection[Any], keyring: Keyring) -> HashKey:
+    key = HashKey(uuid4(), secrets.token_bytes(KEY_BYTES))
+    sealed = keyring.seal(key.secret, context=("reference-key", str(key.id)))
+    conn.execute(_SQL.add_hash_key, {"id": key.id, "sealed": sealed})
     return key

@@ -76,29 +76,18 @@ SELECT r.event_id, r.clear, r.sealed
                                 ORDER BY o.id DESC LIMIT %(most)s))
 
 -- name: read_unhashed
--- Store the hashes of references that have none yet. Lock the references, or an erasure could delete them before their hashes are
+-- Also the references that were missed for lack of a key. They are locked, or an erasure could delete them before their hashes are
 -- stored.
 WITH missed AS MATERIALIZED (
     SELECT r.event_id FROM webhook_references r WHERE r.retry_at <= (SELECT fencepost_now())
-     ORDER BY r.retry_at LIMIT 200 FOR NO KEY UPDATE SKIP LOCKED
+     ORDER BY r.retry_at LIMIT %(batch)s FOR NO KEY UPDATE SKIP LOCKED
 )
-SELECT r.event_id, r.clear, r.sealed
+SELECT r.event_id, r.clear, r.sealed, r.retry_at IS NOT NULL AS was_missed
   FROM webhook_references r
  WHERE r.event_id = ANY (%(ids)s::uuid[] || ARRAY(SELECT event_id FROM missed))
 
 -- name: index_refs
-WITH noted AS (
-    UPDATE webhook_references r
-       SET clear = NULL, sealed = coalesce(i.sealed, r.sealed),
-           retry_at = CASE WHEN i.id = ANY (%(missed)s::uuid[]) THEN fencepost_now() + interval '1 minute' END
-      FROM unnest(%(ids)s::uuid[], %(sealed)s::bytea[]) AS i(id, sealed)
-     WHERE r.event_id = i.id AND r.event_id = ANY (%(ids)s::uuid[])
-       AND (i.sealed IS NOT NULL OR r.retry_at IS NOT NULL OR i.id = ANY (%(missed)s::uuid[]))
-)
-INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
-SELECT h.hash, h.event_id, (SELECT e.tenant FROM webhook_events e WHERE e.id = h.event_id)
-  FROM unnest(%(hashes)s::uuid[], %(hashed_ids)s::uuid[]) AS h(hash, event_id)
-    ON CONFLICT DO NOTHING
+SELECT webhook_index_references(%(hash_key)s, %(changed_refs)s, %(sealed_refs)s, %(missed_refs)s, %(hashed_ids)s, %(hashes)s)
 
 -- name: read_hash_keys
 SELECT id, sealed FROM webhook_reference_keys ORDER BY id

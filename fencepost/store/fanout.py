@@ -3,83 +3,90 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import cache
 from itertools import accumulate, takewhile
-from typing import Any, Final, Literal, NamedTuple, cast
+from operator import itemgetter
+from typing import Any, Final, Literal, LiteralString, NamedTuple, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import class_row, scalar_row, tuple_row
+from psycopg.rows import args_row, class_row, scalar_row, tuple_row
 
 from fencepost.models import Lease
 from fencepost.store.connections import GIVE_WAY
 from fencepost.store.environment import IS_OURS
+from fencepost.store.events import RefsIndex, StoredRefs
 from fencepost.store.leases import Claimed, Room, SealedPayload
-from fencepost.store.queries import bigints, bools, byteas, load, run, texts, uuids
+from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
 
 _SQL = load("fanout.sql")
-MATCHES: Final = _SQL.matches.format(routing=_SQL.routing, takes_kind=_SQL.takes_kind)
-_NOT_HELD: Final = _SQL.is_not_held.format(tenant="o.tenant")
-_PARTS: Final = {
-    "matches": MATCHES,
-    "recipients": _SQL.recipients.format(routing=_SQL.routing),
-    "pairs": _SQL.pairs,
-    "past_held": _SQL.past_held,
+_IS_READY: Final = _SQL.is_ready.format(tenant="o.tenant")
+_OUTBOXES: Final = {
     "in_outbox": _SQL.waiting.format(
-        outbox="webhook_outbox",
-        may_have_refs="false",
-        is_not_held=_SQL.is_not_held.format(tenant="NULL::text"),
+        outbox="webhook_outbox", is_ready=_SQL.is_ready.format(tenant="NULL::text")
     ),
-    "in_tenant_outbox": _SQL.waiting.format(
-        outbox="webhook_tenant_outbox", may_have_refs="true", is_not_held=_NOT_HELD
-    ),
+    "in_tenant_outbox": _SQL.waiting.format(outbox="webhook_tenant_outbox", is_ready=_IS_READY),
 }
-_FAN_OUT_AND_LEASE: Final = _SQL.fan_out_and_lease.format(is_our_environment=IS_OURS)
-_LOOK = _SQL.look.format(is_not_held=_NOT_HELD)
-_COUNT_MATCHES = _SQL.count_matches.format(**_PARTS)
-_LIST_FILTERS = _SQL.list_filters.format(**_PARTS)
-_LOCK_OUTBOX = _SQL.lock_outbox.format(**_PARTS)
-_LOCK_TURNS = _SQL.lock_turns.format(**_PARTS)
-_FAN_OUT = _SQL.fan_out.format(**_PARTS)
+_LOOK = _SQL.look.format(held=_SQL.held, is_ready=_IS_READY)
+_FAN_OUT = _SQL.fan_out.format(is_our_environment=IS_OURS)
 
 TENANT_SHARE: Final = 1000
 """Deliveries of one tenant in a batch. Events that arrive during a batch wait for it to end."""
 TENANTS_PER_TURN: Final = 50
 
-LOCKED_BYTES, BATCH_BYTES = 16 * 1024, 2 * 1024 * 1024
-"""The largest plaintext that is read with its lock, and how much of larger ones a batch reads."""
+ROW_BYTES, BATCH_BYTES = 16 * 1024, 2 * 1024 * 1024
+"""The largest payload that is read with its row, and how much of larger ones a batch reads."""
 
+_FIRST_TOKEN: Final = 1
 _RECENT_SHARES: Final = 64
 """Grown shares passed with each event. The others count as new, and the claim takes the rest."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class OutboxRow:
-    """A committed event awaiting fan-out. ``payload`` is None if the producer encrypted it."""
+    """A committed event awaiting fan-out.
+
+    Its payload is in ``payload``, or in ``stored`` if the producer encrypted it. A large one is
+    empty until ``with_payloads`` has read it.
+    """
 
     id: int
     event_id: UUID
-    payload: bytes | None = field(repr=False)
     event_type: str
     content_type: str
+    size: int  # of its payload
+    tenant: str | None
+    created_at: datetime
+    traceparent: str | None
+    payload: bytes | None = field(repr=False)
+    key_id: str | None
+    stored: bytes | None = field(repr=False)
+    stored_size: int | None
+    clear_refs: dict[str, str] | None = field(repr=False)
+    sealed_refs: bytes | None = field(repr=False)
     is_keyed: bool  # has an idempotency key
-    was_refused: bool = False
-    tenant: str | None = None
-    is_for_one: bool = False  # names its subscription
-    has_refs: bool = False
-    is_checked: bool = False  # its type asks for a schema check
-    may_be_filtered: bool = False  # some subscription has a filter
-    size: int = 0  # of its payload
+    is_for_one: bool  # names its subscription
+    was_refused: bool
+    is_checked: bool  # its type asks for a schema check
+    may_be_filtered: bool  # a subscription of its tenant, or for every tenant, has a filter
 
     @property
-    def is_plain(self) -> bool:
-        """Whether the database can fan it out without the worker's help."""
-        return self.payload is None and not (self.was_refused or self.has_refs or self.is_checked)
+    def needs_large_read(self) -> bool:
+        """Whether its payload is large, and is to be encrypted or may be filtered."""
+        return self.size > ROW_BYTES and (self.payload is not None or self.may_be_filtered)
+
+    @property
+    def refs(self) -> StoredRefs | None:
+        """Its references, if it has any."""
+        if self.clear_refs is None and self.sealed_refs is None:
+            return None
+        return StoredRefs(self.event_id, self.clear_refs, self.sealed_refs)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Sealed:
     """A payload encrypted at fan-out. ``mac`` fingerprints it if it has an idempotency key."""
 
@@ -99,35 +106,42 @@ def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, most: int) -> li
     if any(row.tenant for row in rows) and not _keeps_one_order(conn):
         rows = _in_turn(rows, sizes)
     fitting = takewhile(lambda total: total <= most, accumulate(sizes[row.id] for row in rows))
-    read = accumulate(row.size if _is_large_and_read(row) else 0 for row in rows)
+    read = accumulate(row.size if row.needs_large_read else 0 for row in rows)
     count = min(sum(1 for _ in fitting), sum(total <= BATCH_BYTES for total in read))
     return sorted(rows[: max(1, count)], key=lambda row: row.id)
 
 
-def _is_large_and_read(row: OutboxRow) -> bool:
-    return row.size > LOCKED_BYTES and (row.payload is not None or row.may_be_filtered)
-
-
-def with_plaintexts(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
-    """Return the rows with the plaintexts that were too large to be read with their locks."""
-    if not (ids := [row.id for row in rows if row.payload == b"" and row.size]):
+def with_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
+    """Return the rows with the large payloads that the fan-out needs."""
+    if not (large := {row.event_id: row for row in rows if row.needs_large_read}):
         return rows
-    found = run(conn, _SQL.read_plaintexts, {"ids": bigints(ids)}, tuple_row)
-    read: dict[int, bytes] = dict(found)
-    return [replace(row, payload=read[row.id]) if row.id in read else row for row in rows]
+    taken = set()  # by another worker, since the rows were read
+    for id_, payload, stored in run(conn, _SQL.read_payloads, {"ids": uuids(large)}, tuple_row):
+        row = large[id_]
+        if row.payload is None:
+            row.stored = stored
+        elif payload is None:
+            taken.add(id_)
+        else:
+            row.payload = payload
+    return [row for row in rows if row.event_id not in taken]
 
 
 def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
-    counts = {(type_, tenant): n for type_, tenant, n in conn.execute(_COUNT_MATCHES, _pairs(rows))}
-    return {row.id: 1 if row.is_for_one else counts[row.event_type, row.tenant] for row in rows}
-
-
-def _pairs(rows: Sequence[OutboxRow]) -> dict[str, object]:
-    pairs = {(row.event_type, row.tenant) for row in rows}
+    counts = {kind: count for kind, (count,) in _ask_by_kind(conn, _SQL.count_matches, rows)}
     return {
-        "types": texts(type_ for type_, _ in pairs),
-        "tenants": texts(tenant for _, tenant in pairs),
+        row.id: 1 if row.is_for_one else counts.get((row.event_type, row.tenant), 0) for row in rows
     }
+
+
+def _ask_by_kind(
+    conn: Connection[Any], query: LiteralString, rows: Sequence[OutboxRow]
+) -> list[tuple[tuple[str, str | None], Sequence[Any]]]:
+    """Run a query for the newest event of each type and tenant, and return its rows with those."""
+    newest = {(row.event_type, row.tenant): row.event_id for row in rows if not row.is_for_one}
+    kinds = list(newest)
+    found = run(conn, query, {"ids": uuids(newest.values())}, tuple_row)
+    return [(kinds[place - 1], rest) for place, *rest in found]
 
 
 def _in_turn(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> list[OutboxRow]:
@@ -154,36 +168,48 @@ def take_fan_out(conn: Connection[Any]) -> bool:
     return row is not None and bool(row[0])
 
 
-def lock_outbox(
-    conn: Connection[Any], batch: int, *, most_bytes: int | None = None
+def read_outbox(
+    conn: Connection[Any], batch: int, *, most_bytes: int | None = None, lock: bool = False
 ) -> list[OutboxRow]:
-    """Lock the oldest outbox rows that are neither locked nor set aside.
+    """Return the oldest outbox rows that are not set aside.
 
-    A plaintext above ``most_bytes`` is left for ``with_plaintexts``.
+    A payload above ``most_bytes`` is left for ``with_payloads``. With ``lock``, rows that
+    others have locked are passed over, which keeps the order only under the fan-out lock.
     """
-    with conn.cursor(row_factory=class_row(OutboxRow)) as cur:
-        return cur.execute(_LOCK_OUTBOX, {"batch": batch, "most_bytes": most_bytes}).fetchall()
+    params = {"batch": batch, "most_bytes": most_bytes}
+    return run(conn, _describe(_SQL.oldest, lock=lock), params, args_row(OutboxRow))
+
+
+@cache
+def _describe(rows: LiteralString, *, lock: bool) -> LiteralString:
+    clause: LiteralString = "FOR UPDATE OF o SKIP LOCKED" if lock else ""
+    return _SQL.describe.format(held=_SQL.held, rows=rows.format(lock=clause, **_OUTBOXES))
 
 
 def add_turns(
-    conn: Connection[Any], locked: list[OutboxRow], *, after: str, most_bytes: int | None = None
+    conn: Connection[Any],
+    oldest: list[OutboxRow],
+    *,
+    after: str,
+    most_bytes: int | None = None,
+    lock: bool = False,
 ) -> tuple[list[OutboxRow], str]:
-    """Lock about as many rows again, shared among the next waiting tenants, so they pass a burst.
+    """Read about as many rows again, shared among the next waiting tenants, so they pass a burst.
 
     Return all rows in publishing order, and ``after`` for the next call. It starts out empty.
     """
     found = conn.execute(_SQL.waiting_tenants, {"after": after, "most": TENANTS_PER_TURN})
     tenants = [tenant for (tenant,) in found]
     if not tenants or _keeps_one_order(conn):
-        return locked, ""
+        return oldest, ""
     params = {
         "tenants": texts(tenants),
-        "each": max(1, len(locked) // len(tenants)),
+        "each": max(1, len(oldest) // len(tenants)),
         "most_bytes": most_bytes,
-        "locked": bigints(row.id for row in locked),
+        "known": bigints(row.id for row in oldest),
     }
-    with conn.cursor(row_factory=class_row(OutboxRow)) as cur:
-        rows = sorted([*locked, *cur.execute(_LOCK_TURNS, params)], key=lambda row: row.id)
+    others = run(conn, _describe(_SQL.turns, lock=lock), params, args_row(OutboxRow))
+    rows = sorted([*oldest, *others], key=lambda row: row.id)
     return rows, tenants[-1] if len(tenants) == TENANTS_PER_TURN else ""
 
 
@@ -208,55 +234,57 @@ def list_filters(
 ) -> list[tuple[OutboxRow, list[Filter]]]:
     """Return the events that match a subscription with a filter, each with those filters."""
     filters = defaultdict(list)
-    for type_, tenant, *one in conn.execute(_LIST_FILTERS, _pairs(rows)):
-        if one[-1] is not None:
-            filters[type_, tenant].append(Filter(*one))
+    for kind, one in _ask_by_kind(conn, _SQL.list_filters, rows):
+        filters[kind].append(Filter(*one))
     return [(row, found) for row in rows if (found := filters.get((row.event_type, row.tenant)))]
 
 
-def read_subjects(
-    conn: Connection[Any], are_read: Mapping[UUID, bool]
-) -> dict[UUID, tuple[datetime, bytes | None]]:
-    """Return when each event was published, and its sealed payload where ``are_read`` asks."""
-    params = {"ids": uuids(are_read), "are_read": bools(are_read.values())}
-    return {
-        id_: (at, sealed) for id_, at, sealed in run(conn, _SQL.read_subjects, params, tuple_row)
-    }
+@dataclass(frozen=True, slots=True)
+class Leasing:
+    """What a worker has room to lease.
 
-
-def fan_out(
-    conn: Connection[Any],
-    rows: Sequence[tuple[OutboxRow, Sealed | None]],
-    *,
-    worker_id: str,
-    filtered: Sequence[Filtered] = (),
-) -> int:
-    """Turn outbox rows locked by this transaction into deliveries, and return how many.
-
-    Each plaintext row comes paired with its encrypted payload.
+    Its claims wait for a fan-out that leases, so one that ``is_bounded`` makes at most
+    ``TENANT_SHARE`` deliveries.
     """
-    params = _pairs([row for row, _ in rows]) | {
-        "worker_id": worker_id,
-        "outbox_ids": bigints(row.id for row, _ in rows),
-        "key_ids": texts(sealed.key_id if sealed else None for _, sealed in rows),
-        "sealed": byteas(sealed.sealed if sealed else None for _, sealed in rows),
-        "macs": byteas(sealed.mac if sealed else None for _, sealed in rows),
-        "filtered_events": uuids(one.event_id for one in filtered),
-        "filtered_subscriptions": uuids(one.subscription_id for one in filtered),
-        "conditions": texts(one.condition for one in filtered),
-    }
-    row = conn.execute(_FAN_OUT, params).fetchone()
-    return 0 if row is None else int(row[1])
+
+    room: Room
+    lease: timedelta = timedelta()
+    environment: str | None = None
+    is_bounded: bool = True
+
+    def parameters(self) -> dict[str, object]:
+        """Return its part of the arguments of ``webhook_fan_out``."""
+        room = self.room
+        rooms = {id_: share for id_, share in room.shares.items() if share < room.share}
+        rooms.update(list(room.shares.items())[-_RECENT_SHARES:])
+        rooms |= {id_: room.shares.get(id_, room.share) - held for id_, held in room.held.items()}
+        return {
+            "max_deliveries": TENANT_SHARE if self.is_bounded else None,
+            "lease": self.lease,
+            "environment": self.environment,
+            "slots": room.slots,
+            "room": room.share,
+            "subscriptions": uuids(rooms),
+            "rooms": bigints(rooms.values()),
+            "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
+            "tenants": texts(room.tenant_rooms),
+            "tenant_rooms": bigints(room.tenant_rooms.values()),
+        }
+
+
+NO_LEASING: Final = Leasing(Room(slots=0, share=0), is_bounded=False)
 
 
 @dataclass(slots=True)
-class Direct:
-    """The result of ``fan_out_and_lease``. Nothing was written unless it is ``done``."""
+class FannedOut:
+    """The result of ``fan_out``.
+
+    Nothing was written if another worker has ``taken`` one of the events or the fan-out lock,
+    another transaction has ``locked`` an outbox row, or the deliveries would be ``too_many``.
+    """
 
     last_silent: int | None  # as in Look
-    outcome: Literal["done", "locked", "declined"]
-    events: int
-    newest: int | None  # the highest outbox id
+    outcome: Literal["done", "taken", "locked", "too_many"]
     deliveries: int
     now: datetime
     claimed: list[Claimed] = field(default_factory=list)
@@ -264,53 +292,65 @@ class Direct:
     endpoint_versions: dict[UUID, str] = field(default_factory=dict)
 
 
-def fan_out_and_lease(
+def fan_out(
     conn: Connection[Any],
+    rows: Sequence[tuple[OutboxRow, Sealed | None]],
     *,
     worker_id: str,
-    lease: timedelta,
-    room: Room,
-    batch: int,
-    environment: str | None = None,
-) -> Direct:
-    """Empty the outbox, and lease what no pause, limit, order or backlog holds back.
+    refs: RefsIndex | None = None,
+    filtered: Sequence[Filtered] = (),
+    leasing: Leasing = NO_LEASING,
+) -> FannedOut:
+    """Turn outbox rows into deliveries, and lease those that nothing holds back.
 
-    It declines unless all events are plain, fewer than ``batch``, meet no filter and fit one
-    tenant's share. The commit of leases is asynchronous: recording their attempts makes it durable.
+    The rows are in publishing order, each plaintext paired with its encrypted payload. A commit
+    with leases is asynchronous: recording their attempts makes it durable.
     """
-    rooms = {id_: share for id_, share in room.shares.items() if share < room.share}
-    rooms.update(list(room.shares.items())[-_RECENT_SHARES:])
-    rooms |= {id_: room.shares.get(id_, room.share) - held for id_, held in room.held.items()}
     params = {
         "worker_id": worker_id,
-        "lease": lease,
-        "environment": environment,
-        "most_events": batch,
-        "most_deliveries": TENANT_SHARE,
-        "slots": room.slots,
-        "room": room.share,
-        "subscriptions": uuids(rooms),
-        "rooms": bigints(rooms.values()),
-        "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
-        "tenants": texts(room.tenant_rooms),
-        "tenant_rooms": bigints(room.tenant_rooms.values()),
+        "event_ids": uuids(row.event_id for row, _ in rows),
+        "positions": bigints(row.id for row, _ in rows),
+        "key_ids": texts((sealed or row).key_id for row, sealed in rows),
+        "payloads": byteas(sealed.sealed if sealed else None for _, sealed in rows),
+        "macs": byteas(sealed.mac if sealed else None for _, sealed in rows),
+        **(refs or RefsIndex()).parameters(),
+        "checked": uuids(row.event_id for row, _ in rows if row.is_checked),
+        "filtered_events": uuids(one.event_id for one in filtered),
+        "filtered_subscriptions": uuids(one.subscription_id for one in filtered),
+        "conditions": texts(one.condition for one in filtered),
+        **leasing.parameters(),
     }
-    rows = run(conn, _FAN_OUT_AND_LEASE, params, tuple_row)
-    direct = Direct(*rows[0][:6])
-    for row in rows:
-        id_, token, event, type_, to, attempts, tenant, version, content, trace, sealed = row[6:]
-        if id_ is None:
-            break
-        held = Lease(id_, worker_id, token)
-        direct.claimed.append(
-            Claimed(held, event, type_, to, 0, 0, attempts, None, is_suspect=False, tenant=tenant)
-        )
-        direct.endpoint_versions[to] = version
-        if sealed is not None:
-            direct.payloads[event] = SealedPayload(
-                event, content, is_erased=False, traceparent=trace, sealed=sealed
+    results = run(conn, _FAN_OUT, params, tuple_row)
+    made = FannedOut(*results[0][:4])
+    leases = sorted((result[4:-1] for result in results if result[4]), key=itemgetter(1))
+    for id_, place, subscription, attempts, tenant, version in leases:
+        row, sealed = rows[place - 1]
+        lease = Lease(id_, worker_id, _FIRST_TOKEN)
+        made.claimed.append(
+            Claimed(
+                lease, row.event_id, row.event_type, subscription, 0, 0, attempts, None,
+                is_suspect=False, tenant=tenant,
             )
-    return direct
+        )  # fmt: skip
+        made.endpoint_versions[subscription] = version
+        made.payloads[row.event_id] = _to_send(row, sealed)
+    return made
+
+
+def _to_send(row: OutboxRow, sealed: Sealed | None) -> SealedPayload:
+    payload = SealedPayload(
+        row.event_id,
+        row.content_type,
+        is_erased=False,
+        traceparent=row.traceparent,
+        sealed=row.stored or None,
+        size=row.stored_size or 0,
+    )
+    if sealed is not None:
+        payload.sealed = b""
+        payload.size = len(sealed.sealed)
+        payload.opened = row.payload
+    return payload
 
 
 # Notifications: see IdleWait in worker/fanout.py for the protocol

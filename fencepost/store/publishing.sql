@@ -32,45 +32,41 @@ SELECT version, schema FROM {schema}.webhook_refusing_schema(%(type)s::text);
 -- name: is_key_used
 SELECT {schema}.webhook_is_key_used(%(key)s::text, %(tenant)s::text);
 
--- name: publish_sealed
+-- name: node
 -- The trace is passed as a transaction setting. The node argument depends on it so that it is set first.
+CASE WHEN %(traceparent)s::text IS NULL OR set_config('fencepost.traceparent', %(traceparent)s::text, true) IS NOT NULL
+     THEN %(node)s::text END
+
+-- name: publish_sealed
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
-  FROM (SELECT set_config('fencepost.traceparent',
-                          coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
- CROSS JOIN LATERAL {schema}.webhook_publish_sealed(
+  FROM {schema}.webhook_publish_sealed(
            %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(idempotency_key)s::text,
            %(payload_bytes)s::integer, %(key_id)s::text, %(sealed)s::bytea, %(mac)s::bytea,
-           CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
+           {node}) p;
 
 -- name: publish_sealed_many
 -- Missing keys and MACs are sent as empty values: with array_nulls off, NULL would be parsed as a string.
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
-  FROM (SELECT set_config('fencepost.traceparent',
-                          coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
- CROSS JOIN LATERAL {schema}.webhook_publish_sealed_many(
+  FROM {schema}.webhook_publish_sealed_many(
            %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
            array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
            %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
-           CASE WHEN t.set IS NOT NULL THEN %(node)s::text END) p;
+           {node}) p;
 
 -- name: publish_sealed_for
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
-  FROM (SELECT set_config('fencepost.traceparent',
-                          coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
- CROSS JOIN LATERAL {schema}.webhook_publish_sealed_for(
+  FROM {schema}.webhook_publish_sealed_for(
            %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(idempotency_key)s::text,
            %(payload_bytes)s::integer, %(key_id)s::text, %(sealed)s::bytea, %(mac)s::bytea,
-           CASE WHEN t.set IS NOT NULL THEN %(node)s::text END, %(tenant)s::text, %(refs)s::bytea, %(subscription)s::uuid) p;
+           {node}, %(tenant)s::text, %(refs)s::bytea, %(subscription)s::uuid) p;
 
 -- name: publish_sealed_many_for
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
-  FROM (SELECT set_config('fencepost.traceparent',
-                          coalesce(%(traceparent)s::text, current_setting('fencepost.traceparent', true), ''), true) AS set) t
- CROSS JOIN LATERAL {schema}.webhook_publish_sealed_many_for(
+  FROM {schema}.webhook_publish_sealed_many_for(
            %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
            array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
            %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
-           CASE WHEN t.set IS NOT NULL THEN %(node)s::text END, array_replace(%(tenants)s::text[], '', NULL),
+           {node}, array_replace(%(tenants)s::text[], '', NULL),
            array_replace(%(refs)b::bytea[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) p;
 
 -- name: publish_calls

@@ -136,6 +136,11 @@ def uuids(values: Iterable[UUID]) -> _Array:
     return _uuids([_UUID_LENGTH + value.int.to_bytes(16) for value in values])
 
 
+def raw_uuids(values: Iterable[bytes]) -> _Array:
+    """Encode a ``uuid[]`` from 16 bytes each."""
+    return _uuids([_UUID_LENGTH + value for value in values])
+
+
 def bigints(values: Iterable[int | None]) -> _Array:
     """Encode a ``bigint[]``."""
     return _bigints([_NULL if value is None else _bigint(8, value) for value in values])

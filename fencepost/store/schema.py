@@ -29,7 +29,7 @@ ROLES = rights.ROLES
 RIGHTS_LOST = "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
 
 _LOCK = 0x66656E6365  # "fence": one migration at a time in one database
-_INDEX = re.compile(r"^CREATE INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
+_INDEX = re.compile(r"^CREATE (UNIQUE |)INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
 _SQL = load("schema.sql")
 _DECLARED_FROM = "0089"
 """Earlier revisions have GRANT statements of their own."""
@@ -351,11 +351,13 @@ def execute_sql(*names: str) -> Connection[Any]:
 def build_indexes(conn: Connection[Any], name: str) -> None:
     """Commit, and build the missing indexes of a file from ``migrations/sql`` concurrently."""
     text = (resource("migrations") / "sql" / name).read_text(encoding="utf-8")
-    for index, table, definition in _INDEX.findall(text):
-        build_index(conn, index, table, definition)
+    for unique, index, table, definition in _INDEX.findall(text):
+        build_index(conn, index, table, definition, is_unique=bool(unique))
 
 
-def build_index(conn: Connection[Any], index: str, table: str, definition: str) -> None:
+def build_index(
+    conn: Connection[Any], index: str, table: str, definition: str, *, is_unique: bool = False
+) -> None:
     """Commit, and build an index concurrently unless it is there."""
     conn.commit()
     conn.autocommit = True
@@ -367,7 +369,8 @@ def build_index(conn: Connection[Any], index: str, table: str, definition: str) 
         how, wait = ("CONCURRENTLY", "30s") if size else ("", ddl.LOCK_TIMEOUT)
         conn.execute("SELECT set_config('lock_timeout', %s, false)", (wait,))
         conn.execute(f"DROP INDEX {how} IF EXISTS {index}".encode())  # left by a failed build
-        conn.execute(f"CREATE INDEX {how} {index} ON {table} {definition}".encode())
+        kind = "UNIQUE INDEX" if is_unique else "INDEX"
+        conn.execute(f"CREATE {kind} {how} {index} ON {table} {definition}".encode())
     finally:
         if not conn.closed:
             conn.autocommit = False
@@ -397,14 +400,23 @@ def moves_in_sql() -> list[str]:
     return sorted(f"{origin}>{to}+{rows}" for (origin, to), rows in legal_moves().items())
 
 
-def statements() -> Iterator[str]:
-    """Yield the DDL that installs or replaces the guards on deliveries and the trail.
+def state_lists() -> bytes:
+    """Return the DDL of the function from which the database's guards take states and moves.
 
     A change to ``states.TRANSITIONS`` needs a migration that runs this again; a test checks that.
-
-    Locks: ACCESS EXCLUSIVE on both tables. Validating the CHECKs reads the tables, so a future
-    revision should add them NOT VALID first.
     """
+    template = (resource("migrations") / "sql" / "0097_state_lists.sql").read_text("utf-8")
+    return template.format(
+        moves=_listed(moves_in_sql()),
+        states=_listed(State),
+        trail=_listed([*State, *Fact]),
+        held=_listed(HELD),
+        unfinished=_listed(WAITING | HELD),
+    ).encode()
+
+
+def statements() -> Iterator[str]:
+    """Yield the DDL of the guards on deliveries and the trail, as the first revisions have them."""
     held, unfinished = _listed(HELD), _listed(WAITING | HELD)
     deliveries = "ALTER TABLE webhook_deliveries"
     checks = {

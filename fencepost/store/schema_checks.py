@@ -28,11 +28,6 @@ class Unchecked:
     sealed: bytes | None = field(repr=False)
 
 
-def queue_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
-    """Queue events, in the transaction that fans them out."""
-    conn.execute(_SQL.queue_checks, {"ids": uuids(event_ids)})
-
-
 def take_checks(conn: Connection[Any], batch: int, *, is_slow: bool) -> list[Unchecked]:
     """Return the oldest events, which other workers then leave alone for a while."""
     return run(conn, _SQL.take_checks, {"batch": batch, "is_slow": is_slow}, args_row(Unchecked))

@@ -1,8 +1,5 @@
 -- The queue of events whose payloads are to be checked against their types' schemas.
 
--- name: queue_checks
-INSERT INTO webhook_unchecked_events (event_id) SELECT unnest(%(ids)s::uuid[]) ON CONFLICT DO NOTHING;
-
 -- name: take_checks
 -- If this worker dies, another takes them a minute later. Checking an event twice does no harm.
 WITH

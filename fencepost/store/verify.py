@@ -20,7 +20,6 @@ from psycopg.rows import class_row, scalar_row
 
 from fencepost.deliveries.states import FINISHED, HELD, TRANSITIONS, Fact
 from fencepost.publish import uuid7
-from fencepost.store.fanout import MATCHES
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load
 
@@ -121,15 +120,13 @@ def verify_events(
     query = (
         _SQL.events
         .replace("{rules}", _union(Subject.EVENT))
-        .replace("{matches}", MATCHES)
         .replace("{event_ids}", event_ids)
         .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
         .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))
     )  # fmt: skip
     params = _bounds(stretch)
     types = fetch_column(conn, _SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
-    # As if none had a tenant: that list has the subscriptions for all tenants, too.
-    params |= {"types": types, "tenants": None, "grace": grace}
+    params |= {"types": types, "grace": grace}
     return _find(conn, query, params)
 
 

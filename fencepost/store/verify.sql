@@ -143,7 +143,17 @@ SELECT DISTINCT e.event_type FROM webhook_events e WHERE {event_ids}
 -- name: events
 -- Every table gets the same id range; otherwise the planner would scan whole tables for these events.
 WITH
-{matches},
+-- Not webhook_recipients, so that a fault in that would show.
+without_tenant AS MATERIALIZED (
+    SELECT k.event_type, s.id, s.tenant
+      FROM unnest(%(types)s::text[]) AS k(event_type)
+      JOIN webhook_subscriptions s ON s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')]
+    UNION
+    SELECT k.event_type, s.id, s.tenant
+      FROM webhook_subscriptions s
+      JOIN unnest(%(types)s::text[]) AS k(event_type) ON fencepost_takes_type(s.event_type_patterns, k.event_type)
+     WHERE s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
+),
 e AS MATERIALIZED (
     SELECT e.id, e.event_type, e.idempotency_key, e.only_subscription_id, e.tenant, e.created_at
       FROM webhook_events e

@@ -10,7 +10,7 @@ GRANT USAGE ON SCHEMA public TO fencepost_tenant;
 
 -- The schema's revision. Programs that need a revision below serves_from refuse to start.
 CREATE TABLE fencepost_schema_version (
-    version_num character varying(32) DEFAULT '0094'::character varying NOT NULL,
+    version_num character varying(32) DEFAULT '0098'::character varying NOT NULL,
     serves_from character varying(32) DEFAULT '0085'::character varying NOT NULL
 );
 ALTER TABLE ONLY fencepost_schema_version
@@ -28,8 +28,11 @@ GRANT SELECT ON TABLE public_fencepost_tenant.fencepost_schema_version TO fencep
 
 -- The clock of all leases, due times and signatures.
 CREATE FUNCTION fencepost_now() RETURNS timestamp with time zone
-    LANGUAGE sql STABLE PARALLEL SAFE
-    AS $$SELECT clock_timestamp()$$;
+    LANGUAGE plpgsql STABLE PARALLEL SAFE
+    AS $$
+BEGIN
+    RETURN pg_catalog.clock_timestamp();
+END $$;
 COMMENT ON FUNCTION fencepost_now() IS 'The only clock. STABLE so that it may be an index condition; statements take it once, in a CTE.';
 
 
@@ -58,9 +61,15 @@ CREATE FUNCTION fencepost_uuid7_floor(at timestamp with time zone) RETURNS uuid
 
 -- Whether a text is valid as a tenant's id or a reference, in any server encoding.
 CREATE FUNCTION fencepost_is_short_text(value text) RETURNS boolean
-    LANGUAGE sql STABLE PARALLEL SAFE
-    AS $$ SELECT btrim(value) <> '' AND length(convert_to(value, 'UTF8'), 'UTF8') <= 128
-             AND encode(convert_to(value, 'UTF8'), 'hex') !~ '^(?:..)*(?:[01]|7f|c2[89]|e280a[89a-e]|e281a[6-9])' $$;
+    LANGUAGE plpgsql STABLE PARALLEL SAFE
+    AS $_$
+BEGIN
+    IF value COLLATE "C" ~ '^[!-~]+$' THEN
+        RETURN octet_length(value) <= 128;
+    END IF;
+    RETURN btrim(value) <> '' AND length(convert_to(value, 'UTF8'), 'UTF8') <= 128
+       AND encode(convert_to(value, 'UTF8'), 'hex') !~ '^(?:..)*(?:[01]|7f|c2[89]|e280a[89a-e]|e281a[6-9])';
+END $_$;
 
 
 -- Turns synchronous_commit on for this transaction if it is off, so that nothing is acknowledged before it is on disk.

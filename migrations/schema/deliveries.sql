@@ -39,12 +39,15 @@ CREATE TABLE webhook_deliveries (
     CONSTRAINT budget_in_count CHECK (((budget_start >= 0) AND (budget_start <= attempt_count))),
     CONSTRAINT dead_says_why CHECK ((((current_state = 'DLQ'::text) = (dead_at IS NOT NULL)) AND ((dead_at IS NULL) = (dead_reason IS NULL)))),
     CONSTRAINT discarded_is_dead CHECK (((discarded_at IS NULL) OR (dead_at IS NOT NULL))),
-    CONSTRAINT held_has_lease CHECK ((((current_state = ANY (ARRAY['ATTEMPTED'::text, 'LEASED'::text])) = (worker_id IS NOT NULL)) AND ((worker_id IS NULL) = (lease_expires_at IS NULL)))),
-    CONSTRAINT lane_known CHECK ((lane = ANY (ARRAY[0, 1, 2]))),
-    CONSTRAINT state_known CHECK ((current_state = ANY (ARRAY['ATTEMPTED'::text, 'DELIVERED'::text, 'DLQ'::text, 'ENCRYPTED'::text, 'LEASED'::text, 'RECEIVED'::text, 'RETRIED'::text]))),
-    CONSTRAINT unfinished_has_due CHECK (((current_state = ANY (ARRAY['ATTEMPTED'::text, 'ENCRYPTED'::text, 'LEASED'::text, 'RETRIED'::text])) = (next_attempt_at IS NOT NULL)))
+    CONSTRAINT lane_known CHECK ((lane = ANY (ARRAY[0, 1, 2])))
 )
 WITH (autovacuum_vacuum_scale_factor='0.01', autovacuum_vacuum_threshold='1000', autovacuum_vacuum_cost_delay='0', autovacuum_analyze_scale_factor='0.05', fillfactor='50');
+ALTER TABLE webhook_deliveries
+    ADD CONSTRAINT held_has_lease CHECK ((((current_state = ANY (webhook_states('held'::text))) = (worker_id IS NOT NULL)) AND ((worker_id IS NULL) = (lease_expires_at IS NULL)))) NOT VALID;
+ALTER TABLE webhook_deliveries
+    ADD CONSTRAINT state_known CHECK ((current_state = ANY (webhook_states('all'::text)))) NOT VALID;
+ALTER TABLE webhook_deliveries
+    ADD CONSTRAINT unfinished_has_due CHECK (((current_state = ANY (webhook_states('unfinished'::text))) = (next_attempt_at IS NOT NULL))) NOT VALID;
 ALTER TABLE ONLY webhook_deliveries
     ADD CONSTRAINT webhook_deliveries_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_deliveries_dead ON webhook_deliveries USING btree (dead_at, id, last_status, last_error) WHERE (dead_at IS NOT NULL);
@@ -69,15 +72,9 @@ CREATE INDEX webhook_deliveries_waiting_of_tenant ON webhook_deliveries USING bt
 CREATE STATISTICS webhook_deliveries_owner (dependencies) ON subscription_id, tenant FROM webhook_deliveries;
 CREATE TRIGGER webhook_deliveries_legal_end BEFORE DELETE ON webhook_deliveries FOR EACH ROW WHEN ((old.current_state <> ALL (ARRAY['DELIVERED'::text, 'DLQ'::text]))) EXECUTE FUNCTION webhook_refuse_move();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_end;
-CREATE TRIGGER webhook_deliveries_legal_move AFTER UPDATE ON webhook_deliveries FOR EACH ROW WHEN ((((((((old.current_state || '>'::text) || new.current_state) || '+'::text) || ((new.seq - old.seq))::text) <> ALL ('{ATTEMPTED>DELIVERED+1,ATTEMPTED>DLQ+2,ATTEMPTED>RETRIED+2,DELIVERED>RETRIED+2,DLQ>DLQ+2,DLQ>RETRIED+2,ENCRYPTED>DLQ+2,ENCRYPTED>LEASED+1,LEASED>ATTEMPTED+1,LEASED>DLQ+2,LEASED>RETRIED+2,RECEIVED>ENCRYPTED+1,RETRIED>DLQ+2,RETRIED>LEASED+1,RETRIED>RETRIED+2}'::text[])) AND ((new.current_state <> old.current_state) OR (new.seq <> old.seq))) OR (new.fencing_token <> (old.fencing_token + (((new.current_state = 'LEASED'::text) AND (old.current_state <> 'LEASED'::text)))::integer)) OR (new.attempt_count <> (old.attempt_count + (((new.current_state = 'ATTEMPTED'::text) AND (old.current_state <> 'ATTEMPTED'::text)))::integer)) OR (new.worker_id <> old.worker_id))) EXECUTE FUNCTION webhook_refuse_move();
+CREATE TRIGGER webhook_deliveries_legal_move AFTER UPDATE ON webhook_deliveries FOR EACH ROW WHEN (webhook_is_illegal_move(old.current_state, new.current_state, old.seq, new.seq, old.fencing_token, new.fencing_token, old.attempt_count, new.attempt_count, old.worker_id, new.worker_id, webhook_states('moves'::text))) EXECUTE FUNCTION webhook_refuse_move();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_move;
-CREATE TRIGGER webhook_deliveries_legal_start BEFORE INSERT ON webhook_deliveries FOR EACH ROW WHEN ((((new.seq =
-        CASE new.current_state
-            WHEN 'RECEIVED'::text THEN 1
-            WHEN 'ENCRYPTED'::text THEN 2
-            WHEN 'LEASED'::text THEN 3
-            ELSE NULL::integer
-        END) IS NOT TRUE) OR (new.fencing_token <> ((new.current_state = 'LEASED'::text))::integer) OR (new.attempt_count <> 0) OR (new.budget_start <> 0) OR (new.expiries <> 0))) EXECUTE FUNCTION webhook_refuse_move();
+CREATE TRIGGER webhook_deliveries_legal_start BEFORE INSERT ON webhook_deliveries FOR EACH ROW WHEN (webhook_is_illegal_start(new.current_state, new.seq, new.fencing_token, new.attempt_count, new.budget_start, new.expiries)) EXECUTE FUNCTION webhook_refuse_move();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_start;
 CREATE TRIGGER webhook_deliveries_legal_values AFTER UPDATE OF budget_start, id, event_id, subscription_id, event_type, created_at ON webhook_deliveries FOR EACH ROW WHEN (((new.budget_start < old.budget_start) OR (new.id <> old.id) OR (new.event_id <> old.event_id) OR (new.subscription_id <> old.subscription_id) OR (new.event_type <> old.event_type) OR (new.created_at <> old.created_at))) EXECUTE FUNCTION webhook_refuse_move();
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_values;
@@ -131,6 +128,47 @@ ALTER TABLE ONLY public_fencepost_tenant.webhook_deliveries ALTER COLUMN tenant 
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_deliveries TO fencepost_tenant;
 GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, expiries, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
     ON TABLE public_fencepost_tenant.webhook_deliveries TO fencepost_tenant;
+
+
+-- Returns a list of fencepost/deliveries/states.py to the guards.
+CREATE FUNCTION webhook_states(list text) RETURNS text[]
+    LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE
+    AS $$
+BEGIN
+    RETURN CASE list
+        WHEN 'all' THEN ARRAY['ATTEMPTED', 'DELIVERED', 'DLQ', 'ENCRYPTED', 'LEASED', 'RECEIVED', 'RETRIED']
+        WHEN 'held' THEN ARRAY['ATTEMPTED', 'LEASED']
+        WHEN 'unfinished' THEN ARRAY['ATTEMPTED', 'ENCRYPTED', 'LEASED', 'RETRIED']
+        WHEN 'trail' THEN ARRAY['ATTEMPTED', 'DELIVERED', 'DISCARDED', 'DLQ', 'ENCRYPTED', 'FAILED', 'LEASED', 'LEASE_EXPIRED', 'RECEIVED', 'RELEASED', 'REPLAYED', 'RETRIED']
+        WHEN 'moves' THEN ARRAY['ATTEMPTED>DELIVERED+1', 'ATTEMPTED>DLQ+2', 'ATTEMPTED>RETRIED+2', 'DELIVERED>RETRIED+2', 'DLQ>DLQ+2', 'DLQ>RETRIED+2', 'ENCRYPTED>DLQ+2', 'ENCRYPTED>LEASED+1', 'LEASED>ATTEMPTED+1', 'LEASED>DLQ+2', 'LEASED>RETRIED+2', 'RECEIVED>ENCRYPTED+1', 'RETRIED>DLQ+2', 'RETRIED>LEASED+1', 'RETRIED>RETRIED+2']
+    END;
+END $$;
+
+
+-- Whether a delivery may not begin like this.
+CREATE FUNCTION webhook_is_illegal_start(state text, seq integer, token bigint, attempts integer, budget_start integer, expiries integer) RETURNS boolean
+    LANGUAGE plpgsql IMMUTABLE
+    AS $$
+BEGIN
+    RETURN (seq = CASE state WHEN 'RECEIVED' THEN 1 WHEN 'ENCRYPTED' THEN 2 WHEN 'LEASED' THEN 3 END) IS NOT TRUE
+        OR token <> (state = 'LEASED')::int
+        OR attempts <> 0
+        OR budget_start <> 0
+        OR expiries <> 0;
+END $$;
+
+
+-- Whether a delivery may not change like this.
+CREATE FUNCTION webhook_is_illegal_move(old_state text, new_state text, old_seq integer, new_seq integer, old_token bigint, new_token bigint, old_attempts integer, new_attempts integer, old_worker text, new_worker text, moves text[]) RETURNS boolean
+    LANGUAGE plpgsql IMMUTABLE
+    AS $$
+BEGIN
+    RETURN (old_state || '>' || new_state || '+' || (new_seq - old_seq)::text <> ALL (moves)
+            AND (new_state <> old_state OR new_seq <> old_seq))
+        OR new_token <> old_token + (new_state = 'LEASED' AND old_state <> 'LEASED')::int
+        OR new_attempts <> old_attempts + (new_state = 'ATTEMPTED' AND old_state <> 'ATTEMPTED')::int
+        OR new_worker <> old_worker;
+END $$;
 
 
 -- Raises the error for an illegal move. The triggers' WHEN clauses do the checking.

@@ -26,7 +26,7 @@ END,
     CONSTRAINT webhook_events_sealed_by_check CHECK ((sealed_by = ANY (ARRAY['producer'::text, 'fan-out'::text])))
 );
 ALTER TABLE webhook_events
-    ADD CONSTRAINT event_type_form CHECK (((length(event_type) <= 128) AND (event_type ~ '^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$'::text))) NOT VALID;
+    ADD CONSTRAINT event_type_form CHECK (fencepost_is_event_type(event_type)) NOT VALID;
 ALTER TABLE ONLY webhook_events
     ADD CONSTRAINT webhook_events_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_events_erased ON webhook_events USING btree (id) WHERE (erased_at IS NOT NULL);
@@ -131,9 +131,8 @@ CREATE TABLE webhook_reference_hashes (
     tenant text COLLATE pg_catalog."C"
 );
 ALTER TABLE ONLY webhook_reference_hashes
-    ADD CONSTRAINT webhook_reference_hashes_pkey PRIMARY KEY (hash, event_id);
-CREATE INDEX webhook_reference_hashes_of_event ON webhook_reference_hashes USING btree (event_id);
-CREATE INDEX webhook_reference_hashes_of_tenant ON webhook_reference_hashes USING btree (tenant, hash, event_id) WHERE (tenant IS NOT NULL);
+    ADD CONSTRAINT webhook_reference_hashes_pkey PRIMARY KEY (event_id, hash);
+CREATE INDEX webhook_reference_hashes_search ON webhook_reference_hashes USING btree (hash, tenant, event_id);
 ALTER TABLE ONLY webhook_reference_hashes
     ADD CONSTRAINT hash_has_reference FOREIGN KEY (event_id) REFERENCES webhook_references(event_id) ON DELETE CASCADE;
 GRANT SELECT,INSERT ON TABLE webhook_reference_hashes TO fencepost_worker;
@@ -168,6 +167,34 @@ CREATE VIEW public_fencepost_tenant.webhook_reference_keys AS
     sealed
    FROM webhook_reference_keys;
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_keys TO fencepost_tenant;
+
+
+-- Stores references that a worker has encrypted, and their hashes. Those that it missed for lack of a key are tried again.
+CREATE FUNCTION webhook_index_references(hash_key uuid, event_ids uuid[], sealed_refs bytea[], missed uuid[], hashed_ids uuid[], hashes uuid[]) RETURNS void
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_seqscan TO 'off'
+    AS $$
+BEGIN
+    -- A restore can take away a key that a worker remembers, and no search would find its hashes.
+    PERFORM FROM webhook_reference_keys k WHERE k.id = hash_key;
+    IF NOT FOUND THEN
+        RAISE foreign_key_violation USING MESSAGE = 'the key of the references'' hashes is not in the database';
+    END IF;
+    IF cardinality(event_ids) > 0 THEN
+        UPDATE webhook_references r
+           SET clear = NULL, sealed = coalesce(sealed_refs[array_position(event_ids, r.event_id)], r.sealed),
+               retry_at = CASE WHEN r.event_id = ANY (missed) THEN fencepost_now() + interval '1 minute' END
+         WHERE r.event_id = ANY (event_ids);
+    END IF;
+    INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
+    SELECT h.hash, h.event_id, (SELECT e.tenant FROM webhook_events e WHERE e.id = h.event_id)
+      FROM (SELECT unnest(hashes), unnest(hashed_ids)) AS h(hash, event_id)
+        ON CONFLICT DO NOTHING;
+END $$;
+REVOKE ALL ON FUNCTION webhook_index_references(hash_key uuid, event_ids uuid[], sealed_refs bytea[], missed uuid[], hashed_ids uuid[], hashes uuid[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_index_references(hash_key uuid, event_ids uuid[], sealed_refs bytea[], missed uuid[], hashed_ids uuid[], hashes uuid[]) TO fencepost_worker;
 
 
 -- Deletes an event's references when it is erased. Skips the erasure if the event is not fanned out yet.

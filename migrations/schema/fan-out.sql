@@ -7,13 +7,13 @@ CREATE TABLE webhook_outbox (
     payload bytea,
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
 )
-WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000');
+WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000', toast_tuple_target='4064');
 ALTER TABLE ONLY webhook_outbox ALTER COLUMN payload SET STORAGE EXTERNAL;
 ALTER TABLE ONLY webhook_outbox
     ADD CONSTRAINT webhook_outbox_event_id_key UNIQUE (event_id);
 ALTER TABLE ONLY webhook_outbox
     ADD CONSTRAINT webhook_outbox_pkey PRIMARY KEY (id);
-CREATE CONSTRAINT TRIGGER webhook_outbox_doorbell AFTER INSERT ON webhook_outbox DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((pg_sequence_last_value('webhook_asleep_until'::regclass))::double precision > date_part('epoch'::text, fencepost_now()))) EXECUTE FUNCTION webhook_ring();
+CREATE CONSTRAINT TRIGGER webhook_outbox_doorbell AFTER INSERT ON webhook_outbox DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (webhook_is_worker_asleep()) EXECUTE FUNCTION webhook_ring();
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_outbox FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_outbox_id_seq');
 ALTER TABLE webhook_outbox ENABLE REPLICA TRIGGER webhook_sequence;
 GRANT SELECT,DELETE ON TABLE webhook_outbox TO fencepost_worker;
@@ -30,7 +30,7 @@ CREATE TABLE webhook_tenant_outbox (
     payload bytea,
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
 )
-WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000');
+WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000', toast_tuple_target='4064');
 ALTER TABLE ONLY webhook_tenant_outbox ALTER COLUMN payload SET STORAGE EXTERNAL;
 ALTER TABLE ONLY webhook_tenant_outbox
     ADD CONSTRAINT webhook_tenant_outbox_event_id_key UNIQUE (event_id);
@@ -40,7 +40,7 @@ CREATE INDEX webhook_tenant_outbox_others ON webhook_tenant_outbox USING btree (
 CREATE INDEX webhook_tenant_outbox_turns ON webhook_tenant_outbox USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_tenant_outbox FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_outbox_id_seq');
 ALTER TABLE webhook_tenant_outbox ENABLE REPLICA TRIGGER webhook_sequence;
-CREATE CONSTRAINT TRIGGER webhook_tenant_outbox_doorbell AFTER INSERT ON webhook_tenant_outbox DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((pg_sequence_last_value('webhook_asleep_until'::regclass))::double precision > date_part('epoch'::text, fencepost_now()))) EXECUTE FUNCTION webhook_ring();
+CREATE CONSTRAINT TRIGGER webhook_tenant_outbox_doorbell AFTER INSERT ON webhook_tenant_outbox DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (webhook_is_worker_asleep()) EXECUTE FUNCTION webhook_ring();
 CREATE TRIGGER webhook_tenant_outbox_erasures AFTER DELETE ON webhook_tenant_outbox REFERENCING OLD TABLE AS gone FOR EACH STATEMENT EXECUTE FUNCTION webhook_queue_erasures();
 GRANT SELECT,DELETE ON TABLE webhook_tenant_outbox TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_tenant_outbox TO fencepost_dashboard;
@@ -115,6 +115,16 @@ CREATE UNLOGGED SEQUENCE webhook_asleep_until
 GRANT SELECT,UPDATE ON SEQUENCE webhook_asleep_until TO fencepost_worker;
 
 
+-- Whether that time is still to come.
+CREATE FUNCTION webhook_is_worker_asleep() RETURNS boolean
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    RETURN pg_sequence_last_value('webhook_asleep_until') > date_part('epoch', fencepost_now());
+END $$;
+
+
 -- The last transaction that did not notify because another one did.
 CREATE UNLOGGED SEQUENCE webhook_silent_commits
     START WITH 0
@@ -152,161 +162,72 @@ END $$;
 REVOKE ALL ON FUNCTION webhook_ring() FROM PUBLIC;
 
 
--- Fans out the waiting events and leases their deliveries in one round trip.
--- Writes nothing if the result is 'locked' or 'declined'; the worker's general fan-out then takes them.
-CREATE FUNCTION webhook_fan_out_and_lease(worker text, lease interval, most_events bigint, most_deliveries bigint, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) RETURNS TABLE(outcome text, events integer, newest bigint, deliveries bigint, made_at timestamp with time zone, id uuid, fencing_token bigint, event_id uuid, event_type text, subscription_id uuid, max_attempts integer, tenant text, endpoint_version text, content_type text, traceparent text, sealed bytea)
+-- Replaces events' outbox rows with their payloads, deliveries and first trail rows, and leases what nothing holds back.
+-- Writes nothing if the events are 'taken' by another worker or 'locked' by another transaction, or their deliveries 'too_many'.
+CREATE FUNCTION webhook_fan_out(worker text, event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid, changed_refs uuid[], sealed_refs bytea[], missed_refs uuid[], hashed_ids uuid[], hashes uuid[], checked uuid[], filtered_events uuid[], filtered_subscriptions uuid[], conditions text[], max_deliveries bigint, lease interval, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) RETURNS TABLE(outcome text, deliveries bigint, made_at timestamp with time zone, id uuid, place integer, subscription_id uuid, max_attempts integer, tenant text, endpoint_version text)
     LANGUAGE plpgsql
     SET search_path TO 'public', 'pg_temp'
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
-    SET enable_bitmapscan TO 'on'
     SET jit TO 'off'
     SET lock_timeout TO '100ms'
     AS $$
 #variable_conflict use_column
 DECLARE
-    positions bigint[];
-    event_ids uuid[];
-    event_types text[];
-    event_tenants text[];
-    received timestamptz[];
-    are_plain boolean;
-    are_fitting boolean;
-    leased uuid[];
-    moved bigint;
+    of_tenants bigint;   -- how many of the events are in each outbox
+    plain bigint := 0;
+    held uuid[];
 BEGIN
-    events := 0;
     deliveries := 0;
+    -- One worker at a time, so that deliveries are created in publishing order.
     IF NOT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) THEN
-        outcome := 'locked';
+        outcome := 'taken';
         RETURN NEXT;
         RETURN;
     END IF;
-
-    SELECT count(*), max(o.id), array_agg(o.id), array_agg(o.event_id), array_agg(o.created_at),
-           array_agg(e.event_type), array_agg(e.tenant),
-           -- The result carries the payloads, all at once.
-           (count(*) = 1 OR sum(e.payload_bytes) <= 4194304) AND
-           bool_and(o.is_plain
-                    AND (SELECT true FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.id = o.event_id) IS NULL
-                    AND (SELECT t.validation = 'off' FROM webhook_event_types t WHERE t.name = e.event_type) IS NOT FALSE)
-      INTO events, newest, positions, event_ids, received, event_types, event_tenants, are_plain
-      FROM (SELECT * FROM (SELECT o.id, o.event_id, o.created_at, o.payload IS NULL AS is_plain
-                             FROM webhook_outbox o ORDER BY o.id LIMIT most_events FOR UPDATE SKIP LOCKED) o
-            UNION ALL
-            SELECT * FROM (SELECT o.id, o.event_id, o.created_at,
-                                  o.payload IS NULL AND (SELECT true FROM webhook_references r WHERE r.event_id = o.event_id) IS NULL
-                             FROM webhook_tenant_outbox o ORDER BY o.id LIMIT most_events FOR UPDATE SKIP LOCKED) o) o
-     CROSS JOIN LATERAL (SELECT e.event_type, e.tenant, e.payload_bytes FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e;
-    outcome := CASE WHEN events >= most_events OR NOT are_plain THEN 'declined' ELSE 'done' END;
-    IF EXISTS (SELECT FROM webhook_nodes) THEN
-        IF webhook_held_tenants() <> '{}' OR webhook_held_subscriptions() <> '{}' THEN
-            outcome := 'declined';
+    -- The id must match too, because positions repeat after a restore or a failover.
+    PERFORM FROM webhook_tenant_outbox o
+     WHERE o.id = ANY (positions) AND o.event_id = event_ids[array_position(positions, o.id)] FOR UPDATE SKIP LOCKED;
+    GET DIAGNOSTICS of_tenants = ROW_COUNT;
+    IF of_tenants < cardinality(positions) THEN
+        PERFORM FROM webhook_outbox o
+         WHERE o.id = ANY (positions) AND o.event_id = event_ids[array_position(positions, o.id)] FOR UPDATE SKIP LOCKED;
+        GET DIAGNOSTICS plain = ROW_COUNT;
+        IF of_tenants + plain < cardinality(positions) THEN
+            outcome := CASE WHEN (SELECT count(*) FROM webhook_outboxes o WHERE o.event_id = ANY (event_ids)) < cardinality(event_ids)
+                            THEN 'taken' ELSE 'locked' END;
+            RETURN NEXT;
+            RETURN;
         END IF;
     END IF;
-    IF events = 0 OR outcome = 'declined' THEN
-        RETURN NEXT;
-        RETURN;
-    END IF;
 
+    held := webhook_held_subscriptions();
     made_at := fencepost_now();
-    -- "matches" and the recipients are those of store/fanout.sql. A test keeps them equal.
+    RETURN QUERY
     WITH
-    kinds AS MATERIALIZED (
-        SELECT k.event_type, replace(k.event_type, '_', '\_') AS pattern, k.event_type LIKE 'fencepost.%' AS is_ours,
-               bool_or(k.tenant IS NULL) AS lacks_tenant
-          FROM unnest((SELECT event_types::text[]), (SELECT event_tenants::text[])) AS k(event_type, tenant)
-         GROUP BY k.event_type
-    ),
-    without_tenant AS MATERIALIZED (
-        SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
-               s.filter IS NOT NULL AS has_filter
-          FROM kinds k
-         CROSS JOIN LATERAL (
-               SELECT s.* FROM webhook_subscriptions s
-                WHERE s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[k.pattern]) s
-         WHERE k.lacks_tenant
-        UNION
-        SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
-               s.filter IS NOT NULL AS has_filter
-          FROM webhook_subscriptions s
-          JOIN kinds k
-            ON CASE WHEN k.is_ours THEN EXISTS (
-                         SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
-                          WHERE p.pattern LIKE 'fencepost.%' AND k.event_type LIKE p.pattern)
-                    ELSE k.event_type LIKE ANY (s.event_type_patterns) END
-         WHERE k.lacks_tenant AND s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
-    ),
-    with_tenant AS MATERIALIZED (
-        SELECT k.event_type, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
-               s.filter IS NOT NULL AS has_filter
-          FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
-                       s.filter, s.removed_at, s.event_type_patterns, s.tenant_patterns, s.former_types
-                  FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
-          JOIN kinds k
-            ON CASE WHEN k.is_ours THEN EXISTS (
-                         SELECT FROM unnest(s.event_type_patterns) AS p(pattern)
-                          WHERE p.pattern LIKE 'fencepost.%' AND k.event_type LIKE p.pattern)
-                    ELSE k.event_type LIKE ANY (s.event_type_patterns) END
-         WHERE s.removed_at IS NULL
-    ),
     matched AS MATERIALIZED (
-        SELECT fencepost_uuid7(made_at) AS id, o.*, e.event_type, e.node, s.id AS subscription_id, s.max_attempts, s.ordered,
-               s.tenant, s.has_filter, (SELECT p.key_id FROM webhook_payloads p WHERE p.event_id = e.id) AS key_id
-          FROM unnest(positions, event_ids, received) AS o(position, event_id, received_at)
-         CROSS JOIN LATERAL (SELECT e.id, e.event_type, e.node, e.tenant, e.only_subscription_id, e.created_at
-                               FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e
-         CROSS JOIN LATERAL (
-               SELECT s.id, s.max_attempts, s.ordered, nullif(s.tenant, '*') AS tenant, s.has_filter
-                 FROM (SELECT m.id, m.created_at, m.max_attempts, m.ordered, m.tenant, m.tenant_since, m.has_filter
-                         FROM (SELECT * FROM without_tenant WHERE e.tenant IS NULL UNION ALL SELECT * FROM with_tenant WHERE e.tenant IS NOT NULL) m
-                        WHERE m.event_type = e.event_type AND e.only_subscription_id IS NULL AND (m.types_since > e.created_at) IS NOT TRUE
-                       UNION ALL
-                       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
-                         -- A closed range, and no condition on the tenant, so that only the index of changed types looks cheap.
-                         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
-                                      s.filter, s.removed_at, s.event_type_patterns, s.tenant_patterns, s.former_types
-                                 FROM webhook_subscriptions s
-                                WHERE s.types_since > e.created_at AND s.types_since < 'infinity' AND s.tenant_patterns IS NULL OFFSET 0) s
-                        WHERE e.only_subscription_id IS NULL AND s.removed_at IS NULL AND coalesce(s.tenant, '*') = '*'
-                          AND fencepost_took_type(s.former_types, e.created_at, e.event_type)
-                       UNION ALL
-                       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
-                         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
-                                      s.filter, s.removed_at, s.event_type_patterns, s.tenant_patterns, s.former_types
-                                 FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
-                        WHERE e.tenant IS NOT NULL AND e.only_subscription_id IS NULL
-                          AND s.removed_at IS NULL
-                          AND CASE WHEN s.types_since > e.created_at THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
-                                   ELSE e.event_type LIKE ANY (s.tenant_patterns) END
-                       UNION ALL
-                       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter IS NOT NULL AS has_filter
-                         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.types_since,
-                                      s.filter, s.removed_at, s.event_type_patterns, s.tenant_patterns, s.former_types
-                                 FROM webhook_subscriptions s WHERE s.id = e.only_subscription_id OFFSET 0) s
-                        WHERE e.only_subscription_id IS NOT NULL AND s.removed_at IS NULL) s
-                WHERE s.created_at <= e.created_at
-                  AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
-                  AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)
-                  AND CASE WHEN s.tenant <> '*' AND e.event_type = ANY (ARRAY(
-                           SELECT t.name FROM webhook_event_types t WHERE t.internal OR t.feature IS NOT NULL))
-                           THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END) s
-         LIMIT most_deliveries + 1
+        SELECT fencepost_uuid7(made_at) AS id, r.place, r.event_type, r.node, r.received_at, r.subscription_id, r.tenant, r.max_attempts, r.ordered
+          FROM webhook_recipients(event_ids) r
+         WHERE r.filter IS NULL
+            OR (event_ids[r.place], r.subscription_id) NOT IN (SELECT unnest(filtered_events), unnest(filtered_subscriptions))
+         LIMIT max_deliveries + 1
     ),
-    verdict AS MATERIALIZED (
-        SELECT count(*) AS deliveries, count(*) <= most_deliveries AND NOT coalesce(bool_or(m.has_filter), false) AS fits
-          FROM matched m
-    ),
-    fitting AS MATERIALIZED (SELECT * FROM matched WHERE (SELECT fits FROM verdict)),
-    -- Pauses, limits across workers, order and backlogs are left to the claim.
+    fitting AS MATERIALIZED (SELECT count(*) AS deliveries FROM matched HAVING (count(*) > max_deliveries) IS NOT TRUE),
+    -- Pauses, limits across workers, order, backlogs and edits that this node of a fleet lacks are left to the claim.
     free AS (
-        SELECT f.id, f.n, m.tenant, row_number() OVER (PARTITION BY m.tenant ORDER BY f.n) AS of_tenant
-          FROM (SELECT subscription_id, tenant, array_agg(id ORDER BY position) AS ids FROM fitting GROUP BY 1, 2 OFFSET 0) m
-         CROSS JOIN unnest(m.ids[:coalesce(rooms[array_position(subscriptions, m.subscription_id)], room)])
-               WITH ORDINALITY AS f(id, n)
-         WHERE (SELECT s.state = 'active' AND NOT s.ordered AND s.max_in_flight IS NULL AND s.rate_limit_per_second IS NULL
-                       AND (s.needs_revision IS NULL OR s.needs_revision <= (SELECT w.revision FROM webhook_workers w WHERE w.worker_id = worker))
-                  FROM webhook_subscriptions s WHERE s.id = m.subscription_id)
+        SELECT f.id, f.n, m.tenant, s.version, row_number() OVER (PARTITION BY m.tenant ORDER BY f.n) AS of_tenant
+          FROM (SELECT subscription_id, tenant, array_agg(id ORDER BY place) AS ids FROM matched WHERE slots > 0 GROUP BY 1, 2 OFFSET 0) m
+         CROSS JOIN LATERAL (
+               -- The version changes with every write to the subscription or its secrets, and when a secret expires.
+               SELECT concat(s.xmin, ARRAY(SELECT k.xmin FROM webhook_signing_secrets k
+                                            WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > made_at))) AS version,
+                      s.state = 'active' AND NOT s.ordered AND s.max_in_flight IS NULL AND s.rate_limit_per_second IS NULL
+                      AND (s.needs_revision IS NULL
+                           OR s.needs_revision <= (SELECT w.revision FROM webhook_workers w WHERE w.worker_id = worker)) AS is_open
+                 FROM webhook_subscriptions s WHERE s.id = m.subscription_id OFFSET 0) s
+         CROSS JOIN unnest(m.ids[:coalesce(rooms[array_position(subscriptions, m.subscription_id)], room)]) WITH ORDINALITY AS f(id, n)
+         WHERE s.is_open
+           AND m.subscription_id <> ALL (held)
            AND (SELECT num_nonnulls(t.paused_reason, t.max_in_flight, t.rate_limit_per_second, t.removed_at) = 0
                   FROM webhook_tenants t WHERE t.id = m.tenant) IS NOT FALSE
            AND (SELECT d.next_attempt_at > made_at FROM webhook_deliveries d
@@ -314,76 +235,213 @@ BEGIN
                  ORDER BY d.next_attempt_at LIMIT 1) IS NOT FALSE
     ),
     picked AS MATERIALIZED (
-        SELECT f.id FROM free f
+        SELECT f.id, f.version, (SELECT fencepost_now()) AS leased_at FROM free f
          WHERE f.tenant IS NULL OR f.of_tenant <= coalesce(tenant_rooms[array_position(tenants, f.tenant)], tenant_room)
          ORDER BY CASE WHEN f.tenant IS NULL THEN f.n ELSE f.of_tenant END
          LIMIT slots
     ),
-    t AS MATERIALIZED (SELECT fencepost_now() AS now),
+    -- Only a hash or a merge can make a full join, so a large batch never compares each row with every other.
+    decided AS MATERIALIZED (
+        SELECT m.*, p.version, p.leased_at FROM matched m FULL JOIN picked p ON p.id = m.id WHERE EXISTS (SELECT FROM fitting)
+    ),
     made AS (
         INSERT INTO webhook_deliveries
                (id, event_id, subscription_id, event_type, current_state, seq, fencing_token, worker_id, lease_expires_at,
                 max_attempts, next_attempt_at, position, is_ordered, tenant, created_at, updated_at)
-        SELECT m.id, m.event_id, m.subscription_id, m.event_type, CASE WHEN m.is_leased THEN 'LEASED' ELSE 'ENCRYPTED' END,
-               2 + m.is_leased::int, m.is_leased::int, CASE WHEN m.is_leased THEN worker END,
-               CASE WHEN m.is_leased THEN m.now + lease END, m.max_attempts, made_at, m.position, m.ordered, m.tenant, made_at,
-               CASE WHEN m.is_leased THEN m.now ELSE made_at END
-          FROM (SELECT m.*, m.id IN (SELECT p.id FROM picked p) AS is_leased, (SELECT now FROM t) FROM fitting m OFFSET 0) m
+        SELECT m.id, event_ids[m.place], m.subscription_id, m.event_type, CASE WHEN m.leased_at IS NULL THEN 'ENCRYPTED' ELSE 'LEASED' END,
+               2 + num_nonnulls(m.leased_at), num_nonnulls(m.leased_at), CASE WHEN m.leased_at IS NOT NULL THEN worker END,
+               m.leased_at + lease, m.max_attempts, made_at, positions[m.place], m.ordered, m.tenant, made_at, coalesce(m.leased_at, made_at)
+          FROM decided m
     ),
     trail AS (
         INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, detail, created_at)
-        SELECT m.id, 1, 'RECEIVED', m.node, 0, jsonb_build_object('node', m.node), m.received_at FROM fitting m
-        UNION ALL
-        SELECT m.id, 2, 'ENCRYPTED', worker, 0, jsonb_build_object('key_id', m.key_id, 'sealed_by', 'producer'), made_at
-          FROM fitting m
-        UNION ALL
-        SELECT p.id, 3, 'LEASED', worker, 1,
-               jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker'), (SELECT now FROM t)
-          FROM picked p
+        SELECT m.id, r.*
+          FROM decided m
+         CROSS JOIN LATERAL (
+               SELECT 1, 'RECEIVED', m.node, 0, jsonb_build_object('node', m.node), m.received_at
+               UNION ALL
+               SELECT 2, 'ENCRYPTED', worker, 0,
+                      jsonb_build_object('key_id', key_ids[m.place],
+                                         'sealed_by', CASE WHEN payloads[m.place] IS NULL THEN 'producer' ELSE 'fan-out' END), made_at
+               UNION ALL
+               SELECT 3, 'LEASED', worker, 1, jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker'),
+                      m.leased_at
+                WHERE m.leased_at IS NOT NULL) r
     )
-    SELECT v.deliveries, v.fits, ARRAY(SELECT p.id FROM picked p)
-      INTO deliveries, are_fitting, leased
-      FROM verdict v;
-
-    IF NOT are_fitting THEN
-        outcome := 'declined';
-    ELSE
-        DELETE FROM webhook_outbox o WHERE o.id = ANY (positions);
-        GET DIAGNOSTICS moved = ROW_COUNT;
-        IF moved < events THEN
-            DELETE FROM webhook_tenant_outbox o WHERE o.id = ANY (positions);
-        END IF;
-    END IF;
-    IF cardinality(leased) = 0 THEN
+    -- A row for each lease, or else one for the count.
+    SELECT 'done', c.deliveries, made_at, m.id, m.place, m.subscription_id, m.max_attempts, m.tenant, m.version
+      FROM fitting c
+      LEFT JOIN decided m ON m.leased_at IS NOT NULL;
+    IF NOT FOUND THEN
+        outcome := 'too_many';
         RETURN NEXT;
         RETURN;
     END IF;
 
-    -- The commit of the attempts makes this one durable before any request. A crash in between undoes the deliveries
-    -- along with their leases. They are made again under new ids, so no fencing token is issued twice.
-    PERFORM set_config('synchronous_commit', 'off', true);
-    RETURN QUERY
-    SELECT outcome, events, newest, deliveries, made_at,
-           h.id, h.fencing_token, h.event_id, h.event_type, h.subscription_id, h.max_attempts, h.tenant,
-           -- Changes with every write to the subscription or its secrets, and when a secret expires.
-           concat((SELECT s.xmin FROM webhook_subscriptions s WHERE s.id = h.subscription_id),
-                  ARRAY(SELECT k.xmin FROM webhook_signing_secrets k
-                         WHERE k.subscription_id = h.subscription_id AND (k.expires_at IS NULL OR k.expires_at > made_at))),
-           e.content_type, e.traceparent,
-           -- Only an event's first row carries the payload.
-           CASE WHEN h.position IS DISTINCT FROM lag(h.position) OVER (ORDER BY h.position)
-                THEN (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = h.event_id) END
-      FROM webhook_deliveries h
-     CROSS JOIN LATERAL (SELECT e.content_type, e.traceparent FROM webhook_events e WHERE e.id = h.event_id OFFSET 0) e
-     WHERE h.id = ANY (leased)
-     ORDER BY h.position;
-    GET DIAGNOSTICS moved = ROW_COUNT;
-    IF moved <> cardinality(leased) THEN
-        RAISE EXCEPTION 'a trigger on webhook_deliveries skipped a lease';
+    IF plain > 0 THEN
+        DELETE FROM webhook_outbox o WHERE o.id = ANY (positions);
     END IF;
+    IF of_tenants > 0 THEN
+        DELETE FROM webhook_tenant_outbox o WHERE o.id = ANY (positions);
+    END IF;
+
+    IF num_nonnulls(VARIADIC payloads) > 0 THEN
+        WITH
+        stored AS (
+            INSERT INTO webhook_payloads (event_id, key_id, sealed)
+            SELECT * FROM (SELECT unnest(event_ids), unnest(key_ids), unnest(payloads)) AS i(id, key_id, sealed) WHERE i.sealed IS NOT NULL
+            RETURNING event_id
+        ),
+        marked AS (
+            UPDATE webhook_events e SET sealed_by = 'fan-out' WHERE e.id = ANY (ARRAY(SELECT s.event_id FROM stored s))
+            RETURNING e.tenant, e.idempotency_key AS key
+        ),
+        -- The MAC lets a later publish detect a different payload under the same idempotency key. With a join or a plain
+        -- condition on the tenant, a plan that was made for an empty table could read all keys, or all of a tenant's.
+        keyed AS (
+            UPDATE webhook_idempotency_keys k SET mac = macs[array_position(event_ids, k.event_id)]
+             WHERE k.key = ANY (ARRAY(SELECT m.key FROM marked m WHERE m.tenant IS NULL)) AND k.mac IS NULL
+        )
+        UPDATE webhook_tenant_idempotency_keys k SET mac = macs[array_position(event_ids, k.event_id)]
+         WHERE k.ctid = ANY (ARRAY(SELECT (SELECT t.ctid FROM webhook_tenant_idempotency_keys t
+                                            WHERE (t.key, t.tenant) >= (m.key, m.tenant) ORDER BY t.key, t.tenant LIMIT 1)
+                                     FROM marked m WHERE m.tenant IS NOT NULL))
+           AND k.mac IS NULL AND array_position(event_ids, k.event_id) IS NOT NULL;
+    END IF;
+    IF hash_key IS NOT NULL THEN
+        PERFORM webhook_index_references(hash_key, changed_refs, sealed_refs, missed_refs, hashed_ids, hashes);
+    END IF;
+    IF cardinality(checked) > 0 THEN
+        INSERT INTO webhook_unchecked_events (event_id) SELECT unnest(checked) ON CONFLICT DO NOTHING;
+    END IF;
+    IF cardinality(conditions) > 0 THEN
+        INSERT INTO webhook_filtered (event_id, subscription_id, condition)
+        SELECT * FROM unnest(filtered_events, filtered_subscriptions, conditions);
+    END IF;
+END $$;
+REVOKE ALL ON FUNCTION webhook_fan_out(worker text, event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid, changed_refs uuid[], sealed_refs bytea[], missed_refs uuid[], hashed_ids uuid[], hashes uuid[], checked uuid[], filtered_events uuid[], filtered_subscriptions uuid[], conditions text[], max_deliveries bigint, lease interval, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_fan_out(worker text, event_ids uuid[], positions bigint[], key_ids text[], payloads bytea[], macs bytea[], hash_key uuid, changed_refs uuid[], sealed_refs bytea[], missed_refs uuid[], hashed_ids uuid[], hashes uuid[], checked uuid[], filtered_events uuid[], filtered_subscriptions uuid[], conditions text[], max_deliveries bigint, lease interval, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) TO fencepost_worker;
+
+
+-- Returns the subscriptions that get each event, by the event types that they had when it was published.
+CREATE FUNCTION webhook_recipients(event_ids uuid[]) RETURNS TABLE(place integer, event_type text, node text, received_at timestamp with time zone, subscription_id uuid, tenant text, max_attempts integer, ordered boolean, filter text)
+    LANGUAGE sql STABLE
+    AS $$
+WITH
+events AS MATERIALIZED (
+    SELECT i.place::integer, e.*
+      FROM unnest((SELECT event_ids)) WITH ORDINALITY AS i(id, place)
+     CROSS JOIN LATERAL (SELECT e.event_type, e.tenant, e.only_subscription_id AS addressee, e.created_at, e.node
+                           FROM webhook_events e WHERE e.id = i.id OFFSET 0) e
+),
+shared AS MATERIALIZED (
+    SELECT * FROM webhook_shared_subscribers(ARRAY(SELECT e.event_type FROM events e WHERE e.tenant IS NOT NULL),
+                                             ARRAY(SELECT e.event_type FROM events e WHERE e.tenant IS NULL))
+)
+SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'), s.max_attempts, s.ordered, s.filter
+  FROM events e
+ CROSS JOIN LATERAL (
+       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
+         FROM shared s
+        WHERE s.event_type = e.event_type AND s.has_tenant = (e.tenant IS NOT NULL) AND e.addressee IS NULL
+          AND (s.types_since > e.created_at) IS NOT TRUE
+       UNION ALL
+       -- Those whose types have changed since. A closed range, and no condition on the tenant, so that only their index looks cheap.
+       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
+         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at, s.former_types
+                 FROM webhook_subscriptions s
+                WHERE s.types_since > e.created_at AND s.types_since < 'infinity' AND s.tenant_patterns IS NULL OFFSET 0) s
+        WHERE e.addressee IS NULL AND s.removed_at IS NULL AND coalesce(s.tenant, '*') = '*'
+          AND fencepost_took_type(s.former_types, e.created_at, e.event_type)
+       UNION ALL
+       -- The tenant's own. A range and no other condition, so that no statistics make another path look cheaper than its index.
+       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
+         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at, s.former_types,
+                      s.types_since, s.tenant_patterns
+                 FROM webhook_subscriptions s WHERE s.tenant BETWEEN e.tenant AND e.tenant OFFSET 0) s
+        WHERE e.tenant IS NOT NULL AND e.addressee IS NULL AND s.removed_at IS NULL
+          AND CASE WHEN s.types_since > e.created_at THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
+                   ELSE e.event_type LIKE ANY (s.tenant_patterns) END
+       UNION ALL
+       -- The one that the event is addressed to, whatever its types.
+       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
+         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at
+                 FROM webhook_subscriptions s WHERE s.id = e.addressee OFFSET 0) s
+        WHERE e.addressee IS NOT NULL AND s.removed_at IS NULL) s
+ WHERE s.created_at <= e.created_at
+   AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
+   AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)
+   AND CASE WHEN s.tenant <> '*' AND e.event_type = ANY (ARRAY(
+            SELECT t.name FROM webhook_event_types t WHERE t.internal OR t.feature IS NOT NULL))
+            THEN cardinality(webhook_closed_types(s.tenant, e.event_type)) = 0 ELSE true END
+$$;
+REVOKE ALL ON FUNCTION webhook_recipients(event_ids uuid[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_recipients(event_ids uuid[]) TO fencepost_worker;
+
+
+-- Declines every batch. Workers of 0.4.0 call it, and then fan out with statements of their own.
+CREATE FUNCTION webhook_fan_out_and_lease(worker text, lease interval, most_events bigint, most_deliveries bigint, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) RETURNS TABLE(outcome text, events integer, newest bigint, deliveries bigint, made_at timestamp with time zone, id uuid, fencing_token bigint, event_id uuid, event_type text, subscription_id uuid, max_attempts integer, tenant text, endpoint_version text, content_type text, traceparent text, sealed bytea)
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    outcome := 'declined';
+    RETURN NEXT;
 END $$;
 REVOKE ALL ON FUNCTION webhook_fan_out_and_lease(worker text, lease interval, most_events bigint, most_deliveries bigint, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_fan_out_and_lease(worker text, lease interval, most_events bigint, most_deliveries bigint, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) TO fencepost_worker;
+
+
+-- Returns the subscriptions to an event type that belong to no single tenant.
+CREATE FUNCTION webhook_shared_subscribers(types_with_tenant text[], types_without_tenant text[]) RETURNS TABLE(event_type text, has_tenant boolean, id uuid, created_at timestamp with time zone, max_attempts integer, ordered boolean, tenant text, tenant_since timestamp with time zone, filter text, types_since timestamp with time zone)
+    LANGUAGE plpgsql STABLE ROWS 10
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_bitmapscan TO 'on'
+    AS $$
+#variable_conflict use_column
+BEGIN
+    IF cardinality(types_with_tenant) > 0 THEN
+        PERFORM FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' ORDER BY s.tenant LIMIT 1;
+    END IF;
+    IF FOUND THEN
+        RETURN QUERY
+        SELECT k.event_type, true, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since
+          FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since, s.removed_at,
+                       s.event_type_patterns
+                  FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' OFFSET 0) s
+          JOIN (SELECT DISTINCT unnest(types_with_tenant)) AS k(event_type) ON k.event_type LIKE ANY (s.event_type_patterns)
+         WHERE s.removed_at IS NULL AND fencepost_takes_type(s.event_type_patterns, k.event_type);
+    END IF;
+    IF cardinality(types_without_tenant) > 0 THEN
+        RETURN QUERY
+        WITH kinds AS MATERIALIZED (SELECT DISTINCT unnest(types_without_tenant) AS event_type)
+        SELECT k.event_type, false, s.*
+          FROM kinds k
+         CROSS JOIN LATERAL (
+               SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since
+                 FROM webhook_subscriptions s
+                WHERE s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')] OFFSET 0) s
+        UNION
+        SELECT k.event_type, false, s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.types_since
+          FROM webhook_subscriptions s
+          JOIN kinds k ON k.event_type LIKE ANY (s.event_type_patterns)
+         WHERE s.removed_at IS NULL AND fencepost_has_wildcard(s.event_type_patterns)
+           AND fencepost_takes_type(s.event_type_patterns, k.event_type);
+    END IF;
+END $$;
+REVOKE ALL ON FUNCTION webhook_shared_subscribers(types_with_tenant text[], types_without_tenant text[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_shared_subscribers(types_with_tenant text[], types_without_tenant text[]) TO fencepost_worker;
+
+
+-- Whether a subscription's patterns match an event type. '*' never matches Fencepost's own events.
+CREATE FUNCTION fencepost_takes_type(patterns text[], event_type text) RETURNS boolean
+    LANGUAGE plpgsql IMMUTABLE COST 10
+    AS $$
+BEGIN
+    IF event_type LIKE 'fencepost.%' THEN
+        RETURN EXISTS (SELECT FROM unnest(patterns) AS p(pattern) WHERE p.pattern LIKE 'fencepost.%' AND event_type LIKE p.pattern);
+    END IF;
+    RETURN event_type LIKE ANY (patterns);
+END $$;
 
 
 -- Whether any of a subscription's patterns has a wildcard. The others are matched through an index.

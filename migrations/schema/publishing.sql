@@ -12,49 +12,33 @@ CREATE FUNCTION webhook_publish(event_type character, payload bytea, content_typ
 CREATE FUNCTION webhook_publish(event_type text, payload bytea, content_type text DEFAULT 'application/json'::text, idempotency_key text DEFAULT NULL::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
-    AS $_$
+    AS $$
 DECLARE
+    moment CONSTANT timestamptz := fencepost_now();
+    must_be_sealed boolean;
+    max_bytes integer;
     taken record;
 BEGIN
-    IF (SELECT s.require_sealed FROM webhook_publish_settings s) THEN
+    SELECT s.require_sealed, s.max_payload_bytes INTO must_be_sealed, max_bytes FROM webhook_publish_settings s;
+    IF must_be_sealed THEN
         RAISE EXCEPTION USING ERRCODE = 'insufficient_privilege',
             MESSAGE = 'only sealed payloads are accepted here (FENCEPOST_REQUIRE_SEALED)',
             HINT = 'Publish with fencepost.publish() or POST /api/v1/events, which seal first.';
     END IF;
-    refs := nullif(nullif(refs, 'null'), '{}');
-    IF jsonb_typeof(refs) <> 'object' THEN
-        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = 'refs must be a JSON object of names and values';
-    ELSIF refs IS NOT NULL THEN
-        -- A whole number counts as its text.
-        refs := (SELECT jsonb_object_agg(r.key, CASE WHEN r.value::text ~ '^-?[0-9]+$' THEN to_jsonb(r.value::text) ELSE r.value END)
-                   FROM jsonb_each(refs) r);
-        IF (SELECT count(*) > 10 OR bool_or(r.key !~ '^[A-Za-z0-9_.-]{1,64}$' OR jsonb_typeof(r.value) <> 'string'
-                                            OR NOT fencepost_is_short_text(r.value #>> '{}'))
-              FROM jsonb_each(refs) r) THEN
-            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
-                MESSAGE = 'refs must be at most 10 names of 1 to 64 letters, digits, _, - and dots, '
-                    'each with a whole number or a string of 1 to 128 characters, without control characters';
-        END IF;
-    END IF;
     -- A tenant read from the caller's column brings that column's collation, which would conflict with ours.
-    SELECT t.event_id, t.is_alike, t.refusal INTO taken
-      FROM fencepost_take_in_for(
-               ARRAY[fencepost_uuid7(fencepost_now())], ARRAY[event_type], ARRAY[content_type],
-               ARRAY[idempotency_key], ARRAY[octet_length(payload)], ARRAY[payload], '{}', '{}', '{}',
-               coalesce(nullif(current_setting('application_name'), ''), 'sql')
-               || '@' || coalesce(host(inet_client_addr()), 'local'),
-               ARRAY[tenant COLLATE "default"], ARRAY[subscription], ARRAY[refs], '{}') AS t;
-    IF taken.refusal IS NOT NULL THEN
+    taken := fencepost_take_in_one(
+        fencepost_uuid7(moment), event_type, content_type, idempotency_key, octet_length(payload), max_bytes, payload, NULL, NULL, NULL,
+        concat(coalesce(nullif(current_setting('application_name'), ''), 'sql'), '@', coalesce(host(inet_client_addr()), 'local')),
+        tenant COLLATE "default", subscription, CASE WHEN refs IS NOT NULL THEN fencepost_checked_refs(refs) END, NULL, moment);
+    IF taken.is_alike THEN
+        RETURN taken.event_id;
+    ELSIF taken.refusal IS NOT NULL THEN
         RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = taken.refusal;
-    ELSIF NOT taken.is_alike THEN
-        RAISE EXCEPTION USING ERRCODE = 'unique_violation',
-            MESSAGE = 'idempotency_key was used before, with another event type, content type or payload, '
-                'or for another subscription',
-            CONSTRAINT = 'webhook_idempotency_keys_pkey';
     END IF;
-    RETURN taken.event_id;
-END
-$_$;
+    RAISE EXCEPTION USING ERRCODE = 'unique_violation',
+        MESSAGE = 'idempotency_key was used before, with another event type, content type or payload, or for another subscription',
+        CONSTRAINT = 'webhook_idempotency_keys_pkey';
+END $$;
 COMMENT ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) IS 'Publish an event in this transaction: commit and it exists, roll back and it never did.';
 REVOKE ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
@@ -119,14 +103,18 @@ CREATE FUNCTION webhook_publish_sealed(event_id uuid, event_type text, content_t
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
+DECLARE
+    refused text;
 BEGIN
-    RETURN QUERY
-    SELECT t.event_id, t.is_duplicate, t.is_alike, t.first_mac
-      FROM fencepost_take_in(
-               ARRAY[event_id], ARRAY[event_type], ARRAY[content_type], ARRAY[idempotency_key],
-               ARRAY[payload_bytes], '{}', ARRAY[key_id], ARRAY[sealed], ARRAY[mac], node) AS t;
-END
-$$;
+    SELECT t.first_event_id, t.is_duplicate, t.is_alike, t.first_mac, t.refusal
+      INTO first_event_id, is_duplicate, is_alike, first_mac, refused
+      FROM webhook_publish_sealed_for(event_id, event_type, content_type, idempotency_key, payload_bytes, key_id, sealed, mac, node,
+                                      NULL, NULL, NULL) t;
+    IF refused IS NOT NULL THEN
+        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = refused;
+    END IF;
+    RETURN NEXT;
+END $$;
 REVOKE ALL ON FUNCTION webhook_publish_sealed(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_sealed(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_sealed(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text) TO fencepost_dashboard;
@@ -137,13 +125,21 @@ CREATE FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, conte
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
+DECLARE
+    max_bytes integer;
+    taken record;
 BEGIN
-    RETURN QUERY
-    SELECT * FROM fencepost_take_in_for(
-        ARRAY[event_id], ARRAY[event_type], ARRAY[content_type], ARRAY[idempotency_key], ARRAY[payload_bytes], '{}',
-        ARRAY[key_id], ARRAY[sealed], ARRAY[mac], node, ARRAY[tenant COLLATE "default"], ARRAY[subscription], '{}', ARRAY[refs]);
-END
-$$;
+    SELECT s.max_payload_bytes INTO max_bytes FROM webhook_publish_settings s;
+    taken := fencepost_take_in_one(event_id, event_type, content_type, idempotency_key, payload_bytes, max_bytes, NULL, key_id, sealed,
+                                   mac, node, tenant COLLATE "default", subscription, NULL, refs, fencepost_now());
+    place := 1;
+    first_event_id := taken.event_id;
+    is_duplicate := taken.is_duplicate;
+    is_alike := taken.is_alike;
+    first_mac := taken.first_mac;
+    refusal := taken.refusal;
+    RETURN NEXT;
+END $$;
 REVOKE ALL ON FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text, tenant text, refs bytea, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text, tenant text, refs bytea, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text, tenant text, refs bytea, subscription uuid) TO fencepost_dashboard;
@@ -372,178 +368,298 @@ $$;
 REVOKE ALL ON FUNCTION fencepost_take_in(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, only_for uuid) FROM PUBLIC;
 
 
--- Checks events and writes them with their payloads, idempotency keys and outbox rows: all or none.
+-- Checks an event, and writes it with its payload, idempotency key, references and outbox row.
+CREATE FUNCTION fencepost_take_in_one(new_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, max_bytes integer, clear bytea, key_id text, sealed bytea, mac bytea, at_node text, tenant text, subscription uuid, clear_refs jsonb, sealed_refs bytea, moment timestamp with time zone, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+#variable_conflict use_variable
+DECLARE
+    bound CONSTANT text := nullif(current_setting('fencepost.tenant', true), '');
+    fault text;
+    earlier record;
+BEGIN
+    fault := coalesce(
+        CASE WHEN new_id IS NULL THEN 'event_id must not be null' END,
+        fencepost_event_fault(event_type, content_type, idempotency_key, payload_bytes, max_bytes, false),
+        CASE WHEN clear IS NULL THEN fencepost_sealing_fault(payload_bytes, key_id, sealed) ELSE fencepost_json_fault(clear, content_type) END,
+        fencepost_node_fault(at_node),
+        CASE WHEN sealed_refs IS NOT NULL THEN fencepost_sealed_refs_fault(sealed_refs) END);
+    IF fault IS NOT NULL THEN
+        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault;
+    END IF;
+    tenant := coalesce(tenant, bound);
+    refusal := fencepost_address_fault(tenant, subscription, bound);
+    is_duplicate := false;
+    is_alike := refusal IS NULL;
+    IF refusal IS NOT NULL THEN
+        RETURN;
+    ELSIF idempotency_key IS NOT NULL THEN
+        earlier := fencepost_take_key(idempotency_key, tenant, new_id, mac);
+        IF earlier.first_id <> new_id THEN
+            event_id := earlier.first_id;
+            first_mac := earlier.first_mac;
+            is_duplicate := true;
+            is_alike := fencepost_is_alike(event_id, event_type, content_type, payload_bytes, subscription);
+            RETURN;
+        END IF;
+    END IF;
+
+    event_id := new_id;
+    INSERT INTO webhook_events
+           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant, created_at)
+    VALUES (new_id, event_type, content_type, payload_bytes, idempotency_key, at_node, CASE WHEN clear IS NULL THEN 'producer' END,
+            subscription, tenant, moment);
+    IF clear IS NULL THEN
+        INSERT INTO webhook_payloads (event_id, key_id, sealed) VALUES (new_id, key_id, sealed);
+    END IF;
+    IF clear_refs IS NOT NULL OR sealed_refs IS NOT NULL THEN
+        INSERT INTO webhook_references (event_id, clear, sealed) VALUES (new_id, clear_refs, sealed_refs);
+    ELSIF tenant IS NULL AND subscription IS NULL THEN
+        INSERT INTO webhook_outbox (event_id, payload, created_at) VALUES (new_id, clear, moment);
+        RETURN;
+    END IF;
+    INSERT INTO webhook_tenant_outbox (event_id, tenant, payload, created_at) VALUES (new_id, tenant, clear, moment);
+END $$;
+REVOKE ALL ON FUNCTION fencepost_take_in_one(new_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, max_bytes integer, clear bytea, key_id text, sealed bytea, mac bytea, at_node text, tenant text, subscription uuid, clear_refs jsonb, sealed_refs bytea, moment timestamp with time zone, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) FROM PUBLIC;
+
+
+-- The same for a batch: all or none.
 CREATE FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean DEFAULT false) RETURNS TABLE(place bigint, event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea, refusal text)
     LANGUAGE plpgsql
     SET search_path TO 'public', 'pg_temp'
-    AS $_$
-#variable_conflict use_column
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+#variable_conflict use_variable
 DECLARE
+    total CONSTANT integer := greatest(cardinality(event_ids), cardinality(event_types), cardinality(content_types),
+                                       cardinality(idempotency_keys), cardinality(payload_bytes), cardinality(clear),
+                                       cardinality(key_ids), cardinality(sealed), 0);
     bound CONSTANT text := nullif(current_setting('fencepost.tenant', true), '');
-    has_tenants CONSTANT boolean := bound IS NOT NULL OR coalesce(num_nonnulls(VARIADIC tenants), 0) > 0;
-    -- Version 0.2 fans these out correctly.
-    are_plain CONSTANT boolean := NOT has_tenants AND (is_test OR num_nonnulls(VARIADIC subscriptions) = 0)
-        AND num_nonnulls(VARIADIC clear_refs) + num_nonnulls(VARIADIC sealed_refs) = 0;
-    keyed CONSTANT integer := num_nonnulls(VARIADIC idempotency_keys);
-    owned integer;
-    tenants_owned integer := 0;
+    has_refs CONSTANT boolean := num_nonnulls(VARIADIC clear_refs) > 0 OR num_nonnulls(VARIADIC sealed_refs) > 0;
+    -- These go into webhook_outbox.
+    are_plain CONSTANT boolean := bound IS NULL AND coalesce(num_nonnulls(VARIADIC tenants), 0) = 0
+        AND (is_test OR num_nonnulls(VARIADIC subscriptions) = 0) AND NOT has_refs;
+    max_bytes CONSTANT integer := (SELECT s.max_payload_bytes FROM webhook_publish_settings s);
+    moment CONSTANT timestamptz := fencepost_now();
+    fault text;
+    n integer;
+    earlier record;
     first_ids uuid[] := event_ids;   -- for each event, the one that owns its key
-    first_macs bytea[] := '{}';
-    fault record;
-    moment timestamptz := fencepost_now();
-    most_bytes integer;
-    -- RFC 9110 section 8.3.1: it becomes a header, so nothing else may pass. (No backslash in any
-    -- pattern here: a caller's standard_conforming_strings would decide what it means.)
-    media_type CONSTANT text := '^[A-Za-z0-9!#$&^_.+-]+/[A-Za-z0-9!#$&^_.+-]+'
-        '( *; *[A-Za-z0-9!#$&^_.+-]+=([A-Za-z0-9!#$&^_.+-]+|"[] !#-[^-~]*"))*$';
+    first_macs bytea[];
+    fresh integer[];                 -- the places of those that are no duplicates
 BEGIN
-    -- A test database from a schema-only dump has no settings.
-    most_bytes := coalesce((SELECT s.max_payload_bytes FROM webhook_publish_settings s), 262144);
-    -- What cannot be taken in, and why. Values are never quoted: messages end up in logs.
-    SELECT i.place, f.message INTO fault
-      FROM unnest(event_ids, event_types, content_types, idempotency_keys, payload_bytes, clear, key_ids, sealed)
-           WITH ORDINALITY AS i(event_id, event_type, content_type, key, bytes, clear, key_id, sealed, place),
-           LATERAL (SELECT CASE
-               WHEN i.event_id IS NULL THEN 'event_id must not be null'
-               WHEN i.event_type IS NULL THEN 'event_type must not be null'
-               WHEN length(i.event_type) > 128 OR i.event_type !~ '^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$' THEN
-                   'event_type must be words of letters, digits, _, - and : with dots or slashes between, at most 128 characters'
-               WHEN i.event_type LIKE 'fencepost.%' AND NOT is_test THEN
-                   'event_type must not begin with fencepost., which is for our own events'
-               WHEN i.content_type IS NULL THEN 'content_type must not be null'
-               WHEN length(i.content_type) > 255 OR i.content_type !~ media_type THEN
-                   'content_type must be a media type such as application/json, at most 255 characters'
-               WHEN i.key !~ '^[!-~]{1,255}$' THEN
-                   'idempotency_key must be 1 to 255 visible ASCII characters, without spaces'
-               WHEN i.bytes IS NULL THEN 'payload must not be null'
-               WHEN i.bytes NOT BETWEEN 0 AND most_bytes THEN
-                   'payload has ' || i.bytes::text || ' bytes, the limit is ' || most_bytes::text
-               WHEN i.clear IS NULL AND (i.key_id IS NULL OR i.sealed IS NULL) THEN
-                   'key_id and sealed must not be null'
-               WHEN i.key_id !~ '^[A-Za-z0-9_-]{1,32}$' THEN 'key_id must be 1 to 32 letters, digits, _ and -'
-               -- Sealing adds little: what is stored is about as long as was claimed.
-               WHEN octet_length(i.sealed) NOT BETWEEN i.bytes AND i.bytes + 1024 THEN
-                   'sealed must be as long as the payload and what sealing adds to it'
-               WHEN i.clear IS NOT NULL THEN fencepost_json_fault(i.clear, i.content_type)
-           END) AS f(message)
-     WHERE f.message IS NOT NULL
-     ORDER BY i.place
-     LIMIT 1;
-    IF FOUND THEN
-        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault.message
-            || CASE WHEN cardinality(event_ids) > 1 THEN format(' (event %s)', fault.place) ELSE '' END;
-    END IF;
-    IF at_node IS NULL OR at_node !~ '^[ -~]{1,128}$' THEN
-        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
-            MESSAGE = 'node must be 1 to 128 printable ASCII characters';
-    END IF;
-
-    IF are_plain IS NOT TRUE THEN
-        IF cardinality(tenants) IS DISTINCT FROM cardinality(event_ids) THEN
-            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = 'tenants must have one element for each event';
-        ELSIF EXISTS (SELECT FROM unnest(sealed_refs) AS r(sealed) WHERE octet_length(r.sealed) NOT BETWEEN 1 AND 32768) THEN
-            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = 'refs must be 1 to 32768 bytes when sealed';
+    FOR n IN 1 .. total LOOP
+        fault := coalesce(
+            CASE WHEN event_ids[n] IS NULL THEN 'event_id must not be null' END,
+            fencepost_event_fault(event_types[n], content_types[n], idempotency_keys[n], payload_bytes[n], max_bytes, is_test),
+            CASE WHEN clear[n] IS NULL THEN fencepost_sealing_fault(payload_bytes[n], key_ids[n], sealed[n])
+                 ELSE fencepost_json_fault(clear[n], content_types[n]) END);
+        IF fault IS NOT NULL THEN
+            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
+                MESSAGE = fault || CASE WHEN cardinality(event_ids) > 1 THEN format(' (event %s)', n) ELSE '' END;
         END IF;
-        RETURN QUERY
-        SELECT r.place, NULL::uuid, false, false, NULL::bytea, r.refusal FROM webhook_publish_refusal(tenants, subscriptions) r;
+    END LOOP;
+    fault := fencepost_node_fault(at_node);
+    IF are_plain IS NOT TRUE THEN
+        fault := coalesce(
+            fault,
+            CASE WHEN cardinality(tenants) IS DISTINCT FROM cardinality(event_ids) THEN 'tenants must have one element for each event' END,
+            (SELECT max(fencepost_sealed_refs_fault(r)) FROM unnest(sealed_refs) r));
+    END IF;
+    IF fault IS NOT NULL THEN
+        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault;
+    END IF;
+    IF are_plain IS NOT TRUE THEN
+        RETURN QUERY SELECT r.place, NULL::uuid, false, false, NULL::bytea, r.refusal FROM webhook_publish_refusal(tenants, subscriptions) r;
         IF FOUND THEN
             RETURN;
         END IF;
         tenants := array_replace(tenants, NULL, bound);
     END IF;
 
-    -- Whoever inserts a key first owns it; the others wait here for that transaction and then see
-    -- its event. A key that vanished meanwhile (rolled back, or its event was removed) is tried again.
-    WHILE keyed > 0 LOOP
-        INSERT INTO webhook_idempotency_keys (key, event_id, mac)
-        SELECT DISTINCT ON (i.key) i.key, i.event_id, i.mac
-          FROM unnest(idempotency_keys, tenants, event_ids, macs) WITH ORDINALITY AS i(key, tenant, event_id, mac, place)
-         WHERE i.key IS NOT NULL AND i.tenant IS NULL
-         ORDER BY i.key, i.place   -- one order for all batches: two of them never deadlock
-            ON CONFLICT ON CONSTRAINT webhook_idempotency_keys_pkey DO NOTHING;
-        GET DIAGNOSTICS owned = ROW_COUNT;
-        IF has_tenants THEN
-            INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id, mac)
-            SELECT DISTINCT ON (i.key, i.tenant) i.key, i.tenant, i.event_id, i.mac
-              FROM unnest(idempotency_keys, tenants, event_ids, macs) WITH ORDINALITY AS i(key, tenant, event_id, mac, place)
-             WHERE i.key IS NOT NULL AND i.tenant IS NOT NULL
-             ORDER BY i.key, i.tenant, i.place
-                ON CONFLICT ON CONSTRAINT webhook_tenant_idempotency_keys_pkey DO NOTHING;
-            GET DIAGNOSTICS tenants_owned = ROW_COUNT;
-        END IF;
-        first_ids := event_ids;
-        EXIT WHEN owned + tenants_owned = keyed;   -- all are new
-        -- Until we commit, nobody removes what we are about to answer with.
-        SELECT array_agg(CASE WHEN i.key IS NULL THEN i.event_id ELSE coalesce(k.event_id, t.event_id) END ORDER BY i.place),
-               array_agg(coalesce(k.mac, t.mac) ORDER BY i.place)
-          INTO first_ids, first_macs
-          FROM (SELECT * FROM unnest(idempotency_keys, tenants, event_ids) WITH ORDINALITY AS u(key, tenant, event_id, place)
-                 ORDER BY u.key COLLATE "C", u.tenant) i
-          LEFT JOIN LATERAL (
-               SELECT k.event_id, k.mac FROM webhook_idempotency_keys k
-                WHERE k.key = i.key AND i.tenant IS NULL FOR KEY SHARE) k ON true
-          LEFT JOIN LATERAL (
-               SELECT t.event_id, t.mac FROM webhook_tenant_idempotency_keys t
-                WHERE t.key = i.key AND t.tenant = i.tenant FOR KEY SHARE) t ON true;
-        EXIT WHEN num_nulls(VARIADIC first_ids) = 0;
+    -- One order for all batches, so that two of them never deadlock.
+    FOR n IN SELECT k FROM generate_series(1, total) k WHERE idempotency_keys[k] IS NOT NULL
+              ORDER BY tenants[k] IS NOT NULL, idempotency_keys[k], tenants[k], k LOOP
+        earlier := fencepost_take_key(idempotency_keys[n], tenants[n], event_ids[n], macs[n]);
+        first_ids[n] := coalesce(earlier.first_id, event_ids[n]);
+        first_macs[n] := earlier.first_mac;
     END LOOP;
+    fresh := ARRAY(SELECT i FROM generate_series(1, total) i WHERE first_ids[i] = event_ids[i]);
 
-    WITH
-    ours AS MATERIALIZED (
-        SELECT i.*
-          FROM unnest(event_ids, first_ids, event_types, content_types, idempotency_keys, payload_bytes, key_ids, sealed,
-                      tenants, subscriptions)
-               AS i(event_id, first_id, event_type, content_type, key, bytes, key_id, sealed, tenant, subscription)
-         WHERE i.event_id = i.first_id
-    ),
-    events AS (
-        INSERT INTO webhook_events
-               (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant,
-                created_at)
-        SELECT o.event_id, o.event_type, o.content_type, o.bytes, o.key, at_node,
-               CASE WHEN o.key_id IS NOT NULL THEN 'producer' END, o.subscription, o.tenant, moment
-          FROM ours o
-    )
+    INSERT INTO webhook_events
+           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant, created_at)
+    SELECT event_ids[i], event_types[i], content_types[i], payload_bytes[i], idempotency_keys[i], at_node,
+           CASE WHEN clear[i] IS NULL THEN 'producer' END, subscriptions[i], tenants[i], moment
+      FROM unnest(fresh) i;
     INSERT INTO webhook_payloads (event_id, key_id, sealed)
-    SELECT o.event_id, o.key_id, o.sealed FROM ours o WHERE o.key_id IS NOT NULL;
-
+    SELECT event_ids[i], key_ids[i], sealed[i] FROM unnest(fresh) i WHERE clear[i] IS NULL;
+    IF has_refs THEN
+        INSERT INTO webhook_references (event_id, clear, sealed)
+        SELECT event_ids[i], clear_refs[i], sealed_refs[i] FROM unnest(fresh) i WHERE num_nonnulls(clear_refs[i], sealed_refs[i]) > 0;
+    END IF;
     IF are_plain THEN
-        INSERT INTO webhook_outbox (event_id, payload, created_at)
-        SELECT i.event_id, i.clear, moment
-          FROM unnest(event_ids, first_ids, clear) WITH ORDINALITY AS i(event_id, first_id, clear, place)
-         WHERE i.event_id = i.first_id
-         ORDER BY i.place;
+        INSERT INTO webhook_outbox (event_id, payload, created_at) SELECT event_ids[i], clear[i], moment FROM unnest(fresh) i;
     ELSE
-        WITH refs AS (
-            INSERT INTO webhook_references (event_id, clear, sealed)
-            SELECT i.event_id, i.clear, i.sealed
-              FROM unnest(event_ids, first_ids, clear_refs, sealed_refs) AS i(event_id, first_id, clear, sealed)
-             WHERE i.event_id = i.first_id AND num_nonnulls(i.clear, i.sealed) > 0
-        )
         INSERT INTO webhook_tenant_outbox (event_id, tenant, payload, created_at)
-        SELECT i.event_id, i.tenant, i.clear, moment
-          FROM unnest(event_ids, first_ids, tenants, clear) WITH ORDINALITY AS i(event_id, first_id, tenant, clear, place)
-         WHERE i.event_id = i.first_id
-         ORDER BY i.place;
+        SELECT event_ids[i], tenants[i], clear[i], moment FROM unnest(fresh) i;
     END IF;
 
-    IF first_ids = event_ids THEN
-        RETURN QUERY
-        SELECT i.place, i.event_id, false, true, NULL::bytea, NULL::text
-          FROM unnest(event_ids) WITH ORDINALITY AS i(event_id, place);
-    ELSE
-        RETURN QUERY
-        SELECT i.place, i.first_id, i.first_id <> i.event_id,
-               (SELECT e.event_type = i.event_type AND e.content_type = i.content_type AND e.payload_bytes = i.bytes
-                       AND e.only_subscription_id IS NOT DISTINCT FROM i.subscription
-                  FROM webhook_events e WHERE e.id = i.first_id) IS NOT FALSE,
-               i.mac, NULL::text
-          FROM unnest(event_ids, first_ids, first_macs, event_types, content_types, payload_bytes, subscriptions)
-               WITH ORDINALITY AS i(event_id, first_id, mac, event_type, content_type, bytes, subscription, place);
-    END IF;
-END
-$_$;
+    RETURN QUERY
+    SELECT i::bigint, first_ids[i], first_ids[i] <> event_ids[i],
+           first_ids[i] = event_ids[i]
+           OR fencepost_is_alike(first_ids[i], event_types[i], content_types[i], payload_bytes[i], subscriptions[i]),
+           first_macs[i], NULL::text
+      FROM generate_series(1, total) i;
+END $$;
 REVOKE ALL ON FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean) FROM PUBLIC;
+
+
+-- Returns why an event's type, content type, idempotency key or size is refused, or NULL.
+CREATE FUNCTION fencepost_event_fault(event_type text, content_type text, idempotency_key text, payload_bytes integer, max_bytes integer, is_test boolean) RETURNS text
+    LANGUAGE plpgsql IMMUTABLE
+    AS $_$
+BEGIN
+    IF fencepost_is_event_type(event_type) IS NOT TRUE THEN
+        RETURN CASE WHEN event_type IS NULL THEN 'event_type must not be null' ELSE
+            'event_type must be words of letters, digits, _, - and : with dots or slashes between, at most 128 characters' END;
+    ELSIF event_type LIKE 'fencepost.%' AND NOT is_test THEN
+        RETURN 'event_type must not begin with fencepost., which is for our own events';
+    END IF;
+    IF content_type IS DISTINCT FROM 'application/json' THEN
+        IF content_type IS NULL THEN
+            RETURN 'content_type must not be null';
+        -- RFC 9110 section 8.3.1: it becomes a header, so nothing else may pass.
+        ELSIF length(content_type) > 255 OR content_type !~ '^[A-Za-z0-9!#$&^_.+-]+/[A-Za-z0-9!#$&^_.+-]+'
+                '( *; *[A-Za-z0-9!#$&^_.+-]+=([A-Za-z0-9!#$&^_.+-]+|"[] !#-[^-~]*"))*$' THEN
+            RETURN 'content_type must be a media type such as application/json, at most 255 characters';
+        END IF;
+    END IF;
+    IF octet_length(idempotency_key) > 255 OR idempotency_key !~ '^[!-~]+$' THEN
+        RETURN 'idempotency_key must be 1 to 255 visible ASCII characters, without spaces';
+    END IF;
+    max_bytes := coalesce(max_bytes, 262144);   -- a test database from a schema-only dump has no settings
+    IF (payload_bytes BETWEEN 0 AND max_bytes) IS NOT TRUE THEN
+        RETURN coalesce('payload has ' || payload_bytes::text || ' bytes, the limit is ' || max_bytes::text, 'payload must not be null');
+    END IF;
+    RETURN NULL;
+END $_$;
+REVOKE ALL ON FUNCTION fencepost_event_fault(event_type text, content_type text, idempotency_key text, payload_bytes integer, max_bytes integer, is_test boolean) FROM PUBLIC;
+
+
+-- Whether a text has the form of an event type.
+CREATE FUNCTION fencepost_is_event_type(event_type text) RETURNS boolean
+    LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE
+    AS $_$
+BEGIN
+    RETURN octet_length(event_type) <= 128 AND event_type COLLATE "C" ~ '^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$';
+END $_$;
+
+
+-- Returns why an encrypted payload is refused, or NULL.
+CREATE FUNCTION fencepost_sealing_fault(payload_bytes integer, key_id text, sealed bytea) RETURNS text
+    LANGUAGE plpgsql IMMUTABLE
+    AS $_$
+BEGIN
+    IF key_id IS NULL OR sealed IS NULL THEN
+        RETURN 'key_id and sealed must not be null';
+    ELSIF octet_length(key_id) > 32 OR key_id !~ '^[A-Za-z0-9_-]+$' THEN
+        RETURN 'key_id must be 1 to 32 letters, digits, _ and -';
+    -- Sealing adds little: what is stored is about as long as was claimed.
+    ELSIF octet_length(sealed) NOT BETWEEN payload_bytes AND payload_bytes + 1024 THEN
+        RETURN 'sealed must be as long as the payload and what sealing adds to it';
+    END IF;
+    RETURN NULL;
+END $_$;
+REVOKE ALL ON FUNCTION fencepost_sealing_fault(payload_bytes integer, key_id text, sealed bytea) FROM PUBLIC;
+
+
+-- The same for encrypted references.
+CREATE FUNCTION fencepost_sealed_refs_fault(sealed bytea) RETURNS text
+    LANGUAGE plpgsql IMMUTABLE
+    AS $$
+BEGIN
+    RETURN CASE WHEN octet_length(sealed) NOT BETWEEN 1 AND 32768 THEN 'refs must be 1 to 32768 bytes when sealed' END;
+END $$;
+REVOKE ALL ON FUNCTION fencepost_sealed_refs_fault(sealed bytea) FROM PUBLIC;
+
+
+-- Returns references in clear with their numbers as text, or NULL for none. Raises an error for invalid ones.
+CREATE FUNCTION fencepost_checked_refs(refs jsonb) RETURNS jsonb
+    LANGUAGE plpgsql STABLE
+    AS $_$
+DECLARE
+    pairs jsonb;
+    name text;
+    value text;
+BEGIN
+    IF jsonb_typeof(refs) <> 'object' THEN
+        IF refs = 'null' THEN
+            RETURN NULL;
+        END IF;
+        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = 'refs must be a JSON object of names and values';
+    END IF;
+    pairs := jsonb_path_query_array(refs, '$.keyvalue().key');
+    FOR n IN 0 .. jsonb_array_length(pairs) - 1 LOOP
+        name := pairs ->> n;
+        value := refs ->> name;
+        IF jsonb_typeof(refs -> name) <> 'string' THEN   -- a whole number counts as its text
+            value := substring(value FROM '^-?[0-9]+$');
+            refs := refs || jsonb_build_object(name, value);
+        END IF;
+        IF (n < 10 AND octet_length(name) <= 64 AND name ~ '^[A-Za-z0-9_.-]+$' AND fencepost_is_short_text(value)) IS NOT TRUE THEN
+            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
+                MESSAGE = 'refs must be at most 10 names of 1 to 64 letters, digits, _, - and dots, '
+                    'each with a whole number or a string of 1 to 128 characters, without control characters';
+        END IF;
+    END LOOP;
+    RETURN CASE WHEN name IS NOT NULL THEN refs END;
+END $_$;
+REVOKE ALL ON FUNCTION fencepost_checked_refs(refs jsonb) FROM PUBLIC;
+
+
+-- Returns why a producer's name is refused, or NULL.
+CREATE FUNCTION fencepost_node_fault(node text) RETURNS text
+    LANGUAGE plpgsql IMMUTABLE
+    AS $_$
+BEGIN
+    RETURN CASE WHEN (octet_length(node) <= 128 AND node ~ '^[ -~]+$') IS NOT TRUE THEN 'node must be 1 to 128 printable ASCII characters' END;
+END $_$;
+REVOKE ALL ON FUNCTION fencepost_node_fault(node text) FROM PUBLIC;
+
+
+-- Takes an idempotency key for a new event, or returns the event that has it.
+CREATE FUNCTION fencepost_take_key(new_key text, for_tenant text, new_id uuid, new_mac bytea, OUT first_id uuid, OUT first_mac bytea) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    LOOP
+        IF for_tenant IS NULL THEN
+            INSERT INTO webhook_idempotency_keys (key, event_id, mac) VALUES (new_key, new_id, new_mac) ON CONFLICT DO NOTHING;
+            EXIT WHEN FOUND;
+            SELECT k.event_id, k.mac INTO first_id, first_mac FROM webhook_idempotency_keys k WHERE k.key = new_key FOR KEY SHARE;
+        ELSE
+            INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id, mac) VALUES (new_key, for_tenant, new_id, new_mac)
+                ON CONFLICT DO NOTHING;
+            EXIT WHEN FOUND;
+            SELECT k.event_id, k.mac INTO first_id, first_mac FROM webhook_tenant_idempotency_keys k
+             WHERE k.key = new_key AND k.tenant = for_tenant FOR KEY SHARE;
+        END IF;
+        EXIT WHEN FOUND;
+    END LOOP;
+END $$;
+REVOKE ALL ON FUNCTION fencepost_take_key(new_key text, for_tenant text, new_id uuid, new_mac bytea, OUT first_id uuid, OUT first_mac bytea) FROM PUBLIC;
+
+
+-- Whether an earlier event has the same type, content type, size and addressee.
+CREATE FUNCTION fencepost_is_alike(first_id uuid, new_type text, new_content_type text, new_bytes integer, addressee uuid) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RETURN (SELECT e.event_type = new_type AND e.content_type = new_content_type AND e.payload_bytes = new_bytes
+                   AND e.only_subscription_id IS NOT DISTINCT FROM addressee
+              FROM webhook_events e WHERE e.id = first_id) IS NOT FALSE;
+END $$;
+REVOKE ALL ON FUNCTION fencepost_is_alike(first_id uuid, new_type text, new_content_type text, new_bytes integer, addressee uuid) FROM PUBLIC;
 
 
 -- Returns the first event that may not go where it is addressed, and why.
@@ -554,37 +670,52 @@ CREATE FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid[]) RE
 DECLARE
     bound CONSTANT text := nullif(current_setting('fencepost.tenant', true), '');
 BEGIN
-    RETURN QUERY
-    SELECT f.place, f.message
-      FROM (SELECT i.place, CASE
-                WHEN NOT fencepost_is_short_text(i.tenant) THEN 'tenant must be 1 to 128 characters, without control characters'
-                WHEN i.tenant = '*' THEN 'tenant must name one tenant; * is for subscriptions'
-                WHEN i.tenant <> bound THEN 'tenant must be the one that this transaction is bound to'
-                WHEN (SELECT t.removed_at IS NOT NULL FROM webhook_tenants t WHERE t.id = i.tenant) THEN
-                    'tenant was removed; its events are refused until it is created again'
-                WHEN i.subscription IS NOT NULL AND (
-                         SELECT s.removed_at IS NULL
-                                AND (s.tenant IS NOT DISTINCT FROM i.tenant OR s.tenant = '*' AND bound IS NULL)
-                           FROM webhook_subscriptions s WHERE s.id = i.subscription) IS NOT TRUE THEN
-                    'subscription must be the id of a subscription with the same tenant as the event'
-                END AS message
-              FROM (SELECT coalesce(u.tenant, bound) AS tenant, u.subscription, u.place
-                      FROM unnest(tenants, subscriptions) WITH ORDINALITY AS u(tenant, subscription, place)) i
-            OFFSET 0) f
-     WHERE f.message IS NOT NULL
-     ORDER BY f.place
-     LIMIT 1;
-END
-$$;
+    FOR n IN 1 .. greatest(cardinality(tenants), cardinality(subscriptions), 0) LOOP
+        refusal := fencepost_address_fault(coalesce(tenants[n], bound), subscriptions[n], bound);
+        IF refusal IS NOT NULL THEN
+            place := n;
+            RETURN NEXT;
+            RETURN;
+        END IF;
+    END LOOP;
+END $$;
 REVOKE ALL ON FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid[]) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid[]) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_refusal(tenants text[], subscriptions uuid[]) TO fencepost_dashboard;
 
 
+-- Returns why an event may not go to a tenant or subscription, or NULL.
+CREATE FUNCTION fencepost_address_fault(for_tenant text, for_subscription uuid, bound text) RETURNS text
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+    IF for_tenant IS NOT NULL THEN
+        IF NOT fencepost_is_short_text(for_tenant) THEN
+            RETURN 'tenant must be 1 to 128 characters, without control characters';
+        ELSIF for_tenant = '*' THEN
+            RETURN 'tenant must name one tenant; * is for subscriptions';
+        ELSIF for_tenant <> bound THEN
+            RETURN 'tenant must be the one that this transaction is bound to';
+        END IF;
+        PERFORM FROM webhook_tenants t WHERE t.id = for_tenant AND t.removed_at IS NOT NULL;
+        IF FOUND THEN
+            RETURN 'tenant was removed; its events are refused until it is created again';
+        END IF;
+    END IF;
+    IF for_subscription IS NOT NULL THEN
+        IF (SELECT s.removed_at IS NULL AND (s.tenant IS NOT DISTINCT FROM for_tenant OR s.tenant = '*' AND bound IS NULL)
+              FROM webhook_subscriptions s WHERE s.id = for_subscription) IS NOT TRUE THEN
+            RETURN 'subscription must be the id of a subscription with the same tenant as the event';
+        END IF;
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION fencepost_address_fault(for_tenant text, for_subscription uuid, bound text) FROM PUBLIC;
+
+
 -- Returns why a JSON payload is refused, or NULL. It never quotes the payload.
 CREATE FUNCTION fencepost_json_fault(payload bytea, content_type text) RETURNS text
     LANGUAGE plpgsql STABLE
-    SET search_path TO 'public', 'pg_temp'
     AS $_$
 DECLARE
     too_deep CONSTANT text := 'payload: JSON may be nested 64 deep at most';
@@ -592,11 +723,14 @@ DECLARE
     parsed json;
     brackets text;
 BEGIN
-    IF lower(btrim(split_part(content_type, ';', 1)) COLLATE "C") !~ '^application/json$|[+]json$' THEN
-        RETURN NULL;
-    ELSIF btrim(substring(lower(content_type COLLATE "C") FROM '; *charset="?([^;"]*)')) NOT IN ('utf-8', 'utf8') THEN
-        RETURN 'content_type: JSON must be UTF-8; other charsets are refused';
-    ELSIF substring(payload FOR 3) = decode('efbbbf', 'hex') THEN
+    IF content_type <> 'application/json' THEN
+        IF lower(btrim(split_part(content_type, ';', 1)) COLLATE "C") !~ '^application/json$|[+]json$' THEN
+            RETURN NULL;
+        ELSIF btrim(substring(lower(content_type COLLATE "C") FROM '; *charset="?([^;"]*)')) NOT IN ('utf-8', 'utf8') THEN
+            RETURN 'content_type: JSON must be UTF-8; other charsets are refused';
+        END IF;
+    END IF;
+    IF substring(payload FOR 3) = decode('efbbbf', 'hex') THEN
         RETURN 'payload: JSON must not begin with a byte order mark';
     END IF;
     -- This block writes nothing, so its subtransaction gets no id. (IS JSON needs PostgreSQL 16.)
@@ -629,8 +763,7 @@ BEGIN
         END IF;
     END LOOP;
     RETURN too_deep;
-END
-$_$;
+END $_$;
 REVOKE ALL ON FUNCTION fencepost_json_fault(payload bytea, content_type text) FROM PUBLIC;
 
 
@@ -701,7 +834,7 @@ CREATE TABLE webhook_tenant_idempotency_keys (
 );
 ALTER TABLE ONLY webhook_tenant_idempotency_keys
     ADD CONSTRAINT webhook_tenant_idempotency_keys_pkey PRIMARY KEY (key, tenant);
-CREATE INDEX webhook_tenant_idempotency_keys_of ON webhook_tenant_idempotency_keys USING btree (tenant, key);
+CREATE INDEX webhook_tenant_idempotency_keys_of_tenant ON webhook_tenant_idempotency_keys USING btree (tenant, event_id) INCLUDE (key);
 GRANT SELECT ON TABLE webhook_tenant_idempotency_keys TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_tenant_idempotency_keys TO fencepost_dashboard;
 GRANT UPDATE (mac)

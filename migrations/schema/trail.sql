@@ -14,10 +14,11 @@ CREATE TABLE webhook_delivery_attempts (
     detail jsonb,
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     written_in bigint DEFAULT ((pg_current_xact_id())::text)::bigint,
-    CONSTRAINT trail_state_known CHECK ((state = ANY (ARRAY['ATTEMPTED'::text, 'DELIVERED'::text, 'DISCARDED'::text, 'DLQ'::text, 'ENCRYPTED'::text, 'FAILED'::text, 'LEASED'::text, 'LEASE_EXPIRED'::text, 'RECEIVED'::text, 'RELEASED'::text, 'REPLAYED'::text, 'RETRIED'::text]))),
     CONSTRAINT webhook_delivery_attempts_seq_check CHECK ((seq >= 1))
 )
 WITH (autovacuum_vacuum_scale_factor='0.05');
+ALTER TABLE webhook_delivery_attempts
+    ADD CONSTRAINT trail_state_known CHECK ((state = ANY (webhook_states('trail'::text)))) NOT VALID;
 ALTER TABLE ONLY webhook_delivery_attempts
     ADD CONSTRAINT webhook_delivery_attempts_pkey PRIMARY KEY (delivery_id, seq);
 CREATE INDEX webhook_delivery_attempts_new ON webhook_delivery_attempts USING brin (created_at) WITH (autosummarize='on');

@@ -155,10 +155,10 @@ def fan_out(worker_connection: Connection[Any]) -> Callable[[], int]:
 
     def run() -> int:
         with worker_connection.transaction():
-            rows = fanout.lock_outbox(worker_connection, 1000)
+            rows = fanout.read_outbox(worker_connection, 1000)
             assert all(row.payload is None for row in rows), "it came in clear"
             sealed_already = [(row, None) for row in rows]
-            return fanout.fan_out(worker_connection, sealed_already, worker_id="fan-out")
+            return fanout.fan_out(worker_connection, sealed_already, worker_id="fan-out").deliveries
 
     return run
 

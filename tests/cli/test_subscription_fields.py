@@ -49,7 +49,7 @@ def flags(tmp_path, monkeypatch):
 
 def fan_out(db):
     with db.transaction():
-        fanout.fan_out(db, [(row, None) for row in fanout.lock_outbox(db, 10)], worker_id="a")
+        fanout.fan_out(db, [(row, None) for row in fanout.read_outbox(db, 10)], worker_id="a")
 
 
 def differing(one, other):

@@ -121,7 +121,7 @@ def test_the_page_of_a_test_asks_until_the_answer_is_there(customer, records, su
     htmx = {"HX-Request": "true", "HX-Target": "div#result"}
     assert customer.get(poll, headers=htmx).status_code == 204
     with records.conn.transaction():
-        fanout.fan_out(records.conn, [(*fanout.lock_outbox(records.conn, 1), None)], worker_id="w")
+        fanout.fan_out(records.conn, [(*fanout.read_outbox(records.conn, 1), None)], worker_id="w")
     delivery = records.value("SELECT id FROM webhook_deliveries")
     records.send(delivery, 503)
     records.answer(delivery, 1, b"the <disk> is full")

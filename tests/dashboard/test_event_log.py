@@ -35,7 +35,7 @@ def send(app, records):
                 producer=state.producer(),
             )  # fmt: skip
             if not waits:
-                rows = fanout.lock_outbox(conn, 9)
+                rows = fanout.read_outbox(conn, 9)
                 fanout.fan_out(conn, [(row, None) for row in rows], worker_id="a")
                 events.index_refs(conn, state.keyring, [id_])
         return str(id_)

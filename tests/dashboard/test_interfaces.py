@@ -226,7 +226,7 @@ def prepare(records, before):
     with conn.transaction():
         conn.execute("SELECT webhook_publish('a.b', '{}', tenant => %s)", (tenant,))
         sealed = fanout.Sealed("k", b"sealed", None)
-        rows = [(row, row.payload and sealed) for row in fanout.lock_outbox(conn, 100)]
+        rows = [(row, row.payload and sealed) for row in fanout.read_outbox(conn, 100)]
         fanout.fan_out(conn, rows, worker_id="w")
     late = records.subscription("late", tenant=tenant).id
     records.user(tenant)

@@ -33,7 +33,7 @@ def send(conn, keyring, tenant, order=ORDER):
 
 def index(conn, keyring, *ids):
     with acting_as(conn, "worker"):
-        fanout.fan_out(conn, [(row, None) for row in fanout.lock_outbox(conn, 10)], worker_id="a")
+        fanout.fan_out(conn, [(row, None) for row in fanout.read_outbox(conn, 10)], worker_id="a")
         events.index_refs(conn, keyring, ids)
 
 

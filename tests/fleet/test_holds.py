@@ -44,7 +44,7 @@ def api(shared, new_app, monkeypatch):
 def free_to_fan_out(node):
     """Return the tenants and types of the events that a worker may fan out."""
     with connect(node.url, role="worker") as conn, conn.transaction():
-        rows = fanout.lock_outbox(conn, 100)
+        rows = fanout.read_outbox(conn, 100)
         assert fanout.look(conn).is_waiting == bool(rows)
     return [(row.tenant, row.event_type) for row in rows]
 
@@ -92,7 +92,7 @@ def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
         with conn.transaction():
             assert fanout.look(conn).is_waiting
             fanout.take_fan_out(conn)
-            rows, _ = fanout.add_turns(conn, fanout.lock_outbox(conn, 200), after="")
+            rows, _ = fanout.add_turns(conn, fanout.read_outbox(conn, 200), after="")
             assert [row.tenant for row in rows] == [other]
             assert rows_read(conn, "webhook_tenant_outbox") < 100
 
@@ -118,7 +118,7 @@ def test_fan_out_does_not_read_held_events_without_a_tenant(shared, api, tenant,
             before = conn.execute(read).fetchone()[0]
             assert fanout.look(conn).is_waiting
             fanout.take_fan_out(conn)
-            rows, _ = fanout.add_turns(conn, fanout.lock_outbox(conn, 200), after="")
+            rows, _ = fanout.add_turns(conn, fanout.read_outbox(conn, 200), after="")
             assert [row.event_type for row in rows] == ["fencepost.alert", "a.b"]
             assert conn.execute(read).fetchone()[0] - before < 100
 
@@ -172,7 +172,7 @@ def test_held_events_keep_the_types_of_their_time_through_a_repair(shared, api, 
         shared.join("b")
     conn, sealed = shared.b.records.conn, fanout.Sealed("k", b"sealed", None)
     with conn.transaction():
-        fanout.fan_out(conn, [(row, sealed) for row in fanout.lock_outbox(conn, 10)], worker_id="w")
+        fanout.fan_out(conn, [(row, sealed) for row in fanout.read_outbox(conn, 10)], worker_id="w")
     while missed.make_up(conn):
         pass
     made = shared.b.rows("SELECT event_id FROM webhook_deliveries WHERE tenant = %s", tenant)

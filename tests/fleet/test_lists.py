@@ -38,7 +38,7 @@ def send(node, tenant, key):
             conn, f"paid.{tenant}", {"by": tenant}, tenant=tenant, idempotency_key=key,
             refs={"order": key[-1]}, producer=Producer(keyring=keyring),
         )  # fmt: skip
-        fanout.fan_out(conn, [(row, None) for row in fanout.lock_outbox(conn, 9)], worker_id="w")
+        fanout.fan_out(conn, [(row, None) for row in fanout.read_outbox(conn, 9)], worker_id="w")
         events.index_refs(conn, keyring, [id_])
     return node.value("SELECT id FROM webhook_deliveries WHERE event_id = %s", id_)
 

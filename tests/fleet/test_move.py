@@ -66,7 +66,7 @@ def has_parcel(node):
 def fan_out(node):
     conn, sealed = node.records.conn, fanout.Sealed("k", b"sealed", None)
     with conn.transaction():
-        rows = [(row, row.payload and sealed) for row in fanout.lock_outbox(conn, 1000)]
+        rows = [(row, row.payload and sealed) for row in fanout.read_outbox(conn, 1000)]
         fanout.fan_out(conn, rows, worker_id="worker-a")
 
 

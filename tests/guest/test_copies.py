@@ -9,8 +9,8 @@ from psycopg.conninfo import conninfo_to_dict
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
 from fencepost.store import environment, mail
-from fencepost.store.fanout import fan_out_and_lease
 from fencepost.store.leases import Room, claim_due
+from support.fan_outs import fan_out_and_lease
 from support.host import as_login, pay, run
 from support.programs import PREVIOUS, migrate_as, of_release
 from support.receiver import Receiver, in_turn
@@ -89,7 +89,7 @@ def test_the_statements_hold_back_before_a_running_worker_learns_of_a_restore(ur
     with psycopg.connect(url) as conn:
         conn.execute(QUEUE_MAIL)
         publish(conn, "a.b", {}, tenant="acme", producer=Producer.of(settings(url)))
-        made = fan_out_and_lease(conn, batch=9, environment="staging", **asked)
+        made = fan_out_and_lease(conn, environment="staging")
         assert (made.deliveries, made.claimed) == (1, [])
         for name in ("staging", "", "production"):
             claims = claim_due(conn, environment=name, has_tenants=True, **asked)

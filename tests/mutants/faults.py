@@ -37,7 +37,7 @@ FAULTS: Final = [
     *(
         Fault(
             f"a direct lease ignores {what}",
-            "migrations/sql/0083_direct_leases.sql",
+            "migrations/sql/0096_one_fan_out.sql",
             condition,
             "true",
             ("tests/postgres/fan_out/test_direct_leases.py",),
@@ -48,6 +48,20 @@ FAULTS: Final = [
             ("a rate limit", "s.rate_limit_per_second IS NULL"),
             ("a backlog", "d.next_attempt_at > made_at"),
         )
+    ),
+    Fault(
+        "the fan-out writes a batch although another worker has taken a part of it",
+        "migrations/sql/0096_one_fan_out.sql",
+        "of_tenants + plain < cardinality(positions)",
+        "false",
+        ("tests/postgres/fan_out/test_between_read_and_write.py",),
+    ),
+    Fault(
+        "the fan-out stores hashes under a key that the database has lost",
+        "migrations/sql/0096_one_fan_out.sql",
+        "WHERE k.id = hash_key",
+        "RIGHT JOIN (SELECT) always ON true",
+        ("tests/postgres/fan_out/test_between_read_and_write.py",),
     ),
     Fault(
         "requests leave before their ATTEMPTED rows are committed",

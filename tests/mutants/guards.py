@@ -66,7 +66,7 @@ def of_moves(root: Path) -> Iterator[Mutant]:
 
 
 def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
-    """Drop each CHECK and each trigger, or, of one with several clauses, each clause.
+    """Drop each CHECK and each trigger, or each of its clauses, also those in its function.
 
     Args:
         conn: of a migrated database.
@@ -98,6 +98,16 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
                 )
             what = f"{table}, {name}: without {clause or 'it'}"
             yield _migration(conn, what, statement, head, *_WATCHES.get(name, _GUARDS))
+    functions = conn.execute(
+        "SELECT proname, pg_get_functiondef(oid) FROM pg_proc"
+        " WHERE proname ~ '^webhook_is_illegal_' ORDER BY 1"
+    ).fetchall()
+    for name, definition in functions:
+        before, returns, rest = definition.partition("    RETURN ")
+        condition, end, after = rest.partition(";")
+        for clause, others in without_each(condition):
+            statement = f"{before}{returns}{others}{end}{after}"
+            yield _migration(conn, f"{name}: without {clause}", statement, head, *_GUARDS)
 
 
 _CHECKS: Final = "tests/postgres/schema/test_constraints.py"

@@ -133,7 +133,7 @@ def furnish(app, records, word, tenant):
             conn, word, {"a": word}, idempotency_key=word, refs={"order": word},
             tenant=bound, producer=state.producer(),
         )  # fmt: skip
-        fanout.fan_out(conn, [(*fanout.lock_outbox(conn, 1), None)], worker_id=word)
+        fanout.fan_out(conn, [(*fanout.read_outbox(conn, 1), None)], worker_id=word)
         events.index_refs(conn, state.keyring, [event])
     delivery = records.value("SELECT id FROM webhook_deliveries WHERE subscription_id = %s", sub)
     stale = records.claim(delivery, word)

@@ -109,7 +109,7 @@ def publish(conn: Connection[Any], event_type: str, count: int = 1) -> list[UUID
 def fan_out(conn: Connection[Any], *, worker: str = "a") -> None:
     """Fan out all published events. Their payloads cannot be decrypted."""
     sealed = fanout.Sealed("k", b"sealed", None)
-    while rows := fanout.lock_outbox(conn, 1000):
+    while rows := fanout.read_outbox(conn, 1000):
         fanout.fan_out(conn, [(row, sealed) for row in rows], worker_id=worker)
 
 

@@ -1,17 +1,16 @@
-"""The two ways in which a worker fans out."""
-
-from datetime import timedelta
+"""The statements of a worker's fan-out, for events that their producers have encrypted."""
 
 from fencepost.store import fanout
 from fencepost.store.leases import Room
+from support.moves import LEASE
+
+ROOM = Room(slots=100, share=100)
 
 
-def in_general(db):
-    rows = fanout.within(db, fanout.lock_outbox(db, 200), most=20_000)
-    fanout.list_filters(db, rows)
-    fanout.fan_out(db, [(row, None) for row in rows], worker_id="w")
-
-
-def directly(db):
-    terms = {"lease": timedelta(seconds=30), "room": Room(slots=100, share=100), "batch": 200}
-    assert fanout.fan_out_and_lease(db, worker_id="w", **terms).outcome == "done"
+def fan_out_and_lease(conn, room=ROOM, environment=None):
+    rows = fanout.within(conn, fanout.read_outbox(conn, 200), most=20_000)
+    fanout.list_filters(conn, rows)
+    leasing = fanout.Leasing(room, LEASE, environment)
+    made = fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w", leasing=leasing)
+    assert made.outcome == "done"
+    return made

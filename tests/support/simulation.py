@@ -181,7 +181,7 @@ class Simulation:
         Returns:
             False: there was no such statement to execute.
         """
-        self._give_work(name)
+        self._give_work(who, name)
 
         def meet(execute: Callable[[], Any]) -> Any:
             if fault == "away":
@@ -199,7 +199,7 @@ class Simulation:
         Returns:
             False: there was no such statement to execute.
         """
-        self._give_work(name)
+        self._give_work(who, name)
 
         def meet(execute: Callable[[], Any]) -> Any:
             found = execute()
@@ -214,9 +214,11 @@ class Simulation:
             self.drain(worker)
         return happened
 
-    def _give_work(self, name: str) -> None:
+    def _give_work(self, who: int, name: str) -> None:
         if name == "fanout":
             self.publish(1)
+        elif name == "claim" or (name == "attempt" and who):  # the fan-out's attempts fail too
+            self.workers[who].fan_out_without_room()
         elif name == "settle":
             self.answer(0, Reply(200))
 

@@ -12,6 +12,7 @@ from unittest.mock import patch
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.settings import Settings
 from fencepost.store import environment
+from fencepost.store.fanout import NO_LEASING
 from fencepost.store.workers import beat
 from fencepost.worker.loop import Loop, Step, StepConnection
 from fencepost.worker.transport.call import Done
@@ -129,6 +130,11 @@ class SteppedWorker(Worker):
         """End the evaluators that its steps have started."""
         self._lanes.close()
         self._checks.close()
+
+    def fan_out_without_room(self) -> None:
+        """Fan out as a busy worker does, which leaves every delivery to a claim."""
+        with patch.object(self._claim, "_direct_room", lambda: NO_LEASING.room):
+            self.steps["fanout"]()
 
     def stop_claiming(self) -> None:
         """Act on a signal that arrives during a step."""

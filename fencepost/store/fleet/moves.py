@@ -419,7 +419,7 @@ class Transfer:
         yield Phase.SWITCHING
 
     def _copy_keys(self) -> Iterator[Phase]:
-        after = ""
+        after = str(UUID(int=0))
         while True:
             with _step(self._from) as source:
                 ((content, after),) = source.execute(_SQL.read_keys, self.params | {"after": after})

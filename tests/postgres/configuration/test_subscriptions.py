@@ -18,7 +18,7 @@ from fencepost.publish import Producer
 from fencepost.shapes.convert import subscription_json
 from fencepost.store import events, subscriptions
 from fencepost.store.audit import list_actions
-from fencepost.store.fanout import fan_out, lock_outbox
+from fencepost.store.fanout import fan_out, read_outbox
 from fencepost.store.leases import SealedEndpoint, read_endpoints
 from fencepost.store.publishing import publish_test
 from fencepost.subscriptions import signing
@@ -389,8 +389,8 @@ def test_a_test_event_meets_its_subscription_alone(
     payload = json.loads(events.read_payload(db, keyring, event_id))
     assert payload["subscription"] == {"id": str(found.id), "name": "orders"}
     with acting_as(db, "worker"):
-        rows = lock_outbox(db, 10)
-        assert fan_out(db, [(row, None) for row in rows], worker_id="w-1") == 1
+        rows = read_outbox(db, 10)
+        assert fan_out(db, [(row, None) for row in rows], worker_id="w-1").deliveries == 1
     assert events.get_event(db, event_id).is_fanned_out
     with db.cursor(row_factory=dict_row) as cur:
         (made,) = cur.execute("SELECT * FROM webhook_deliveries").fetchall()

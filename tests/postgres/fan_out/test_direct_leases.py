@@ -1,20 +1,21 @@
 """The fan-out leases and sends what nothing holds back, and leaves the rest to the claim."""
 
 import random
-import re
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
 from unittest import mock
+from uuid import UUID
 
 import psycopg
 import pytest
 
-from fencepost.errors import DatabaseUnavailableError
+from fencepost.errors import DatabaseUnavailableError, IdempotencyConflictError
 from fencepost.models import Reply
 from fencepost.publish import Producer, publish
 from fencepost.store import fanout
-from fencepost.store.fanout import _PARTS
+from fencepost.store.deliveries import find
+from fencepost.store.events import read_payload
 from fencepost.store.leases import Room
 from fencepost.store.refused import read_refused
 from fencepost.store.subscriptions import rotate_secret
@@ -22,11 +23,11 @@ from fencepost.worker import hooks
 from fencepost.worker.loop import Loop, StepConnection
 from support import factories
 from support.factories import make_deliveries, make_subscription, subscribe, trail
+from support.fan_outs import ROOM, fan_out_and_lease
 from support.invariants import check
 from support.moves import LEASE
 from support.workers import SteppedWorker
 
-ROOM = Room(slots=100, share=100)
 URL = "https://example.com/"
 
 
@@ -38,19 +39,6 @@ def send(keyring):
             return [publish(conn, "a.b", [n], producer=producer, **options) for n in range(count)]
 
     return publish_sealed
-
-
-def direct(conn, room=ROOM, batch=200):
-    return fanout.fan_out_and_lease(conn, worker_id="w", lease=LEASE, room=room, batch=batch)
-
-
-def test_both_fan_outs_match_subscriptions_with_the_same_sql(conn):
-    def words(text):
-        return " ".join(re.sub("--.*", "", text).split())
-
-    ((source,),) = conn.execute("SELECT pg_get_functiondef('webhook_fan_out_and_lease'::regproc)")
-    for part in (_PARTS["matches"], _PARTS["recipients"]):
-        assert words(part % {"types": "event_types", "tenants": "event_tenants"}) in words(source)
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
@@ -69,7 +57,7 @@ def test_a_subscription_with_a_pause_limit_or_order_is_left_to_the_claim(conn, s
     make_subscription(conn, tenant=tenant, **terms)
     make_subscription(conn, tenant="other")
     send(conn, tenant=tenant)
-    made = direct(conn)
+    made = fan_out_and_lease(conn)
     assert made.deliveries == 2
     assert [(one.subscription_id, one.tenant) for one in made.claimed] == [(free, tenant)]
     assert not fanout.look(conn).is_waiting
@@ -83,14 +71,14 @@ def test_a_tenant_with_a_pause_or_limit_is_left_to_the_claim(conn, send, change)
     make_subscription(conn, tenant="acme")
     conn.execute(f"UPDATE webhook_tenants SET {change}")
     send(conn, tenant="acme")
-    made = direct(conn)
+    made = fan_out_and_lease(conn)
     assert (made.deliveries, made.claimed) == (1, [])
 
 
 def test_a_lease_counts_from_its_row_in_the_trail(conn, send):
     make_subscription(conn)
     send(conn)
-    direct(conn)
+    fan_out_and_lease(conn)
     assert conn.execute(
         "SELECT d.lease_expires_at - a.created_at FROM webhook_deliveries d"
         " JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.state = 'LEASED'"
@@ -102,14 +90,14 @@ def test_due_deliveries_are_not_overtaken_but_sleeping_ones_are(conn, send):
     make_deliveries(conn, behind)
     make_deliveries(conn, sleeping, due="fencepost_now() + interval '1 day'")
     send(conn)
-    assert [one.subscription_id for one in direct(conn).claimed] == [sleeping]
+    assert [one.subscription_id for one in fan_out_and_lease(conn).claimed] == [sleeping]
 
 
 def test_each_subscription_gets_its_oldest_deliveries_up_to_its_share(conn, send):
     new, grown, over = (make_subscription(conn) for _ in range(3))
     events = send(conn, 5)
     room = Room(slots=100, share=2, shares={grown: 4, over: 1}, held={grown: 1, over: 3})
-    made = direct(conn, room)
+    made = fan_out_and_lease(conn, room)
     assert Counter(one.subscription_id for one in made.claimed) == {new: 2, grown: 3}
     assert list(made.payloads) == events[:3]
 
@@ -127,23 +115,35 @@ def test_tenants_share_the_slots_and_keep_to_their_room(conn, send, limits, leas
         make_subscription(conn, tenant=tenant)
     send(conn, 3, tenant="big")
     send(conn, 3, tenant="small")
-    assert Counter(one.tenant for one in direct(conn, replace(ROOM, **limits)).claimed) == leased
+    assert (
+        Counter(one.tenant for one in fan_out_and_lease(conn, replace(ROOM, **limits)).claimed)
+        == leased
+    )
 
 
-@pytest.mark.parametrize("why", ["plaintext", "refs", "schema", "events", "deliveries"])
-def test_a_batch_that_needs_the_general_fan_out_is_untouched(conn, send, monkeypatch, why):
+@pytest.mark.parametrize(("most", "outcome"), [(1, "too_many"), (2, "done")])
+def test_a_batch_with_too_many_deliveries_to_lease_is_untouched(
+    conn, send, monkeypatch, most, outcome
+):
+    monkeypatch.setattr(fanout, "TENANT_SHARE", most)
     make_subscription(conn)
-    send(conn, 2, refs={"order": "1"} if why == "refs" else None)
-    if why == "plaintext":
-        factories.publish(conn, "a.b")
-    elif why == "schema":
-        factories.describe(conn, "a.b", schema={}, validation="note")
-    elif why == "deliveries":
-        monkeypatch.setattr(fanout, "TENANT_SHARE", 1)
-    waiting = fanout.lock_outbox(conn, 10)
-    assert direct(conn, batch=2 if why == "events" else 200).outcome == "declined"
-    assert fanout.lock_outbox(conn, 10) == waiting
-    assert conn.execute("SELECT count(*) FROM webhook_deliveries").fetchone() == (0,)
+    send(conn, 2)
+    rows = [(row, None) for row in fanout.read_outbox(conn, 9)]
+    leasing = fanout.Leasing(ROOM, LEASE)
+    assert fanout.fan_out(conn, rows, worker_id="w", leasing=leasing).outcome == outcome
+    is_written = conn.execute("SELECT FROM webhook_delivery_attempts").rowcount > 0
+    assert (is_written, fanout.look(conn).is_waiting) == (most == 2, most == 1)
+
+
+def test_a_worker_of_the_release_before_is_told_to_use_its_own_fan_out(conn, send):
+    make_subscription(conn)
+    send(conn)
+    query = (
+        "SELECT outcome, id FROM webhook_fan_out_and_lease("
+        "'w', '30 s', 9, 9, 9, 9, '{}', '{}', 9, '{}', '{}')"
+    )
+    assert conn.execute(query).fetchall() == [("declined", None)]
+    assert fanout.look(conn).is_waiting
 
 
 # A whole worker
@@ -208,6 +208,34 @@ def test_requests_leave_without_a_claim_after_one_durable_commit(
     check(db)
 
 
+@pytest.mark.parametrize("size", [10, 100_000])
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_an_event_as_the_readme_publishes_it_leaves_without_a_claim(
+    db, worker, sent, keyring, endpoint_keyring, is_sealed, size
+):
+    subscribe(db, endpoint_keyring, URL, tenant="acme")
+    subscribe(db, endpoint_keyring, URL, tenant="acme", filter="payload.total > 100")
+    factories.describe(db, "a.b", schema={}, validation="note")
+    body = b'{"note": "%s", "total": 1}' % (b"x" * size)
+    options = {"tenant": "acme", "idempotency_key": "k", "producer": Producer(keyring)}
+    with db.transaction():
+        if is_sealed:
+            event = publish(db, "a.b", body, refs={"order": 7}, **options)
+        else:
+            query = "SELECT webhook_publish('a.b', %s, 'application/json', 'k', 'acme', %s)"
+            ((event,),) = db.execute(query, [body, '{"order": 7}'])
+    deliver(worker)
+    assert [(request.body, told[-2:]) for request, told in sent] == [
+        (body, ["LEASED", "ATTEMPTED"])
+    ]
+    assert [UUID(hit.id) for hit in find(db, "order:7", keyring=keyring).hits] == [event]
+    assert read_payload(db, keyring, event) == body
+    for table in ("webhook_filtered", "webhook_unchecked_events"):
+        assert db.execute(f"SELECT event_id FROM {table}").fetchall() == [(event,)]
+    with db.transaction(), pytest.raises(IdempotencyConflictError):
+        publish(db, "a.b", body.replace(b"1", b"2"), **options)
+
+
 def test_the_next_request_has_the_new_url_and_secrets(db, worker, sent, send, endpoint_keyring):
     def next_request():
         send(db)
@@ -259,6 +287,26 @@ def test_an_outage_between_lease_and_attempt_sends_the_event_once(
     assert len(sent) == 1
     assert worker.in_flight.wait_empty(0)
     check(db)
+
+
+def test_a_large_fan_out_keeps_no_claim_waiting_and_later_events_are_leased_again(
+    db, worker, sent, send, endpoint_keyring
+):
+    db.execute(
+        "INSERT INTO webhook_subscriptions (id, name, endpoint_sealed, endpoint_origin,"
+        " endpoint_masked) SELECT gen_random_uuid(), n, '', '', '' FROM generate_series(0, %s) n",
+        [fanout.TENANT_SHARE],
+    )
+    subscribe(db, endpoint_keyring, URL, tenant="acme")
+    send(db)
+    deliver(worker)
+    states = db.execute("SELECT current_state, count(*) FROM webhook_deliveries GROUP BY 1")
+    assert states.fetchall() == [("ENCRYPTED", fanout.TENANT_SHARE + 1)]
+    send(db, tenant="nobody")
+    deliver(worker)
+    send(db, tenant="acme")
+    deliver(worker)
+    assert len(sent) == 1
 
 
 def test_a_draining_worker_leases_nothing(db, worker, send, endpoint_keyring):

@@ -15,7 +15,7 @@ from fencepost.publish import Producer
 from fencepost.publish import publish as publish_sealed
 from fencepost.store import fanout
 from support.factories import make_subscription
-from support.fan_outs import directly, in_general
+from support.fan_outs import fan_out_and_lease
 from support.postgres import rows_read
 
 
@@ -41,7 +41,7 @@ def publish(conn: Connection[Any], event_type: str, *, only: UUID | None = None)
 def fan_out(conn: Connection[Any], *, most: int = 100) -> int:
     """Fan one batch out; give how many events it was."""
     with conn.transaction():
-        rows = fanout.within(conn, fanout.lock_outbox(conn, 200), most=most)
+        rows = fanout.within(conn, fanout.read_outbox(conn, 200), most=most)
         fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w")
     return len(rows)
 
@@ -115,8 +115,7 @@ def test_a_batch_is_as_large_as_what_its_events_meet_allows(db: Connection[Any])
     assert [fan_out(db, most=2), fan_out(db, most=2)] == [1, 1]
 
 
-@pytest.mark.parametrize("way", [in_general, directly])
-def test_a_tenants_events_read_no_subscription_without_a_tenant(db, keyring, way):
+def test_a_tenants_events_read_no_subscription_without_a_tenant(db, keyring):
     with db.transaction():
         db.execute(
             "INSERT INTO webhook_subscriptions"
@@ -125,7 +124,7 @@ def test_a_tenants_events_read_no_subscription_without_a_tenant(db, keyring, way
             " FROM generate_series(1, 1500) n, unnest('{%,a.x}'::text[]) pattern"
         )
         wanted = [
-            make_subscription(db, tenant="acme", filter="true" if way is in_general else None),
+            make_subscription(db, tenant="acme", filter="true"),
             make_subscription(db, tenant="*", event_type_patterns=["a.%"]),
             make_subscription(db, tenant="*", event_type_patterns=["a.x"]),
         ]
@@ -135,18 +134,17 @@ def test_a_tenants_events_read_no_subscription_without_a_tenant(db, keyring, way
     db.execute("ANALYZE")
     with db.transaction():
         before = rows_read(db, "webhook_subscriptions")
-        way(db)
+        fan_out_and_lease(db)
         assert rows_read(db, "webhook_subscriptions") - before < 100
     assert met(db) == sorted(wanted * 2)
 
 
-@pytest.mark.parametrize("way", [in_general, directly])
-def test_events_with_and_without_a_tenant_share_a_batch(db, keyring, way):
+def test_events_with_and_without_a_tenant_share_a_batch(db, keyring):
     with db.transaction():
         whose = {make_subscription(db, tenant=each): each for each in (None, "acme", "*")}
         for event_type, tenant in (("a", None), ("a", "acme"), ("b", None), ("c", "acme")):
             publish_sealed(db, event_type, {}, tenant=tenant, producer=Producer(keyring))
-        way(db)
+        fan_out_and_lease(db)
     made = db.execute("SELECT subscription_id, event_type FROM webhook_deliveries ORDER BY 2")
     types = dict.fromkeys(whose.values(), "")
     for id_, event_type in made:

@@ -109,7 +109,7 @@ def only_delivery(db):
 
 def fan_out_unfiltered(db):
     """Fan out without evaluating filters."""
-    fanout.fan_out(db, [(row, None) for row in fanout.lock_outbox(db, 9)], worker_id="old")
+    fanout.fan_out(db, [(row, None) for row in fanout.read_outbox(db, 9)], worker_id="old")
 
 
 def replay(db):
@@ -138,17 +138,12 @@ def test_a_filter_decides_who_gets_a_delivery(db, add, send, work, tenant, owner
     check(db)
 
 
-def test_the_direct_fan_out_declines_only_what_meets_a_filter(db, add, send):
-    def direct():
-        room = Room(slots=9, share=9)
-        return fanout.fan_out_and_lease(db, worker_id="w", lease=LEASE, room=room, batch=9).outcome
-
+def test_only_the_events_of_a_tenant_with_a_filter_are_examined(db, add, send):
     add(tenant="acme", filter=LARGE), add(tenant="globex")
-    send({}, tenant="globex")
-    assert direct() == "done"
-    send({}, tenant="acme")
-    assert direct() == "declined"
-    assert only_delivery(db)
+    send({}, tenant="globex"), send({}, tenant="acme")
+    assert [row.may_be_filtered for row in fanout.read_outbox(db, 9)] == [False, True]
+    add(tenant="*", filter=LARGE)
+    assert [row.may_be_filtered for row in fanout.read_outbox(db, 9)] == [True, True]
 
 
 @pytest.mark.slow
@@ -164,7 +159,7 @@ def test_payloads_are_opened_only_where_a_filter_reads_them(add, send, worker, m
 
     monkeypatch.setattr(Keyring, "open_payload", open_payload)
     worker.steps["fanout"]()
-    assert opened == events[2:]
+    assert opened == [events[2], events[0]], "for its filters, and to be sent"
 
 
 def test_without_expressions_no_process_is_started(add, send, work, monkeypatch):

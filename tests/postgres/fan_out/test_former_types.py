@@ -5,7 +5,7 @@ import pytest
 
 from fencepost.publish import Producer, publish, publish_own
 from support.factories import make_subscription
-from support.fan_outs import directly, in_general
+from support.fan_outs import fan_out_and_lease
 from support.postgres import rows_read
 
 
@@ -15,9 +15,8 @@ def db(superuser_url):
         yield conn
 
 
-@pytest.mark.parametrize("fan_out", [in_general, directly])
 @pytest.mark.parametrize(("whose", "tenant"), [(None, None), ("acme", "acme"), ("*", "acme")])
-def test_an_edit_of_event_types_is_not_retroactive(db, keyring, fan_out, whose, tenant):
+def test_an_edit_of_event_types_is_not_retroactive(db, keyring, whose, tenant):
     producer, wanted = Producer(keyring), []
     make_subscription(db, tenant=whose, event_type_patterns=["a.%"])
     for pattern, taken in (("a.%", "a"), ("b.x", "b"), ("%", "ab"), ("a.%", "a")):
@@ -29,7 +28,7 @@ def test_an_edit_of_event_types_is_not_retroactive(db, keyring, fan_out, whose, 
         if whose != "*":
             publish(db, "a.x", {}, tenant="other", producer=producer)
         db.commit()
-    fan_out(db)
+    fan_out_and_lease(db)
     made = db.execute("SELECT event_id FROM webhook_deliveries ORDER BY position").fetchall()
     assert [id_ for (id_,) in made] == wanted
 
@@ -53,5 +52,5 @@ def test_the_search_for_changed_types_reads_no_other_subscription(db, keyring):
         publish(db, "c", {}, producer=Producer(keyring))
     db.execute("ANALYZE")
     before = rows_read(db, "webhook_subscriptions")
-    in_general(db)
+    fan_out_and_lease(db)
     assert rows_read(db, "webhook_subscriptions") - before < 50 * 50

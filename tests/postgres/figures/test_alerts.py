@@ -60,7 +60,7 @@ class Watch:
         pass_time(self.conn, self.seconds)
 
     def told(self) -> list[dict[str, Any]]:
-        rows = fanout.lock_outbox(self.conn, 100)
+        rows = fanout.read_outbox(self.conn, 100)
         told = [json.loads(self._open(row)) for row in rows]
         assert [f"fencepost.{one['kind']}" for one in told] == [row.event_type for row in rows]
         if rows:

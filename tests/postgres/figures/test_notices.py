@@ -88,7 +88,7 @@ def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyrin
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(step, range(4)))
-    rows = fanout.lock_outbox(db, 100)
+    rows = fanout.read_outbox(db, 100)
     assert len(rows) == 2
     fanout.fan_out(db, [(row, None) for row in rows], worker_id="a")
     sent = db.execute("SELECT subscription_id, tenant FROM webhook_deliveries").fetchall()

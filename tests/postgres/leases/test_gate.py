@@ -9,13 +9,13 @@ import pytest
 from fencepost.cli.session import Session
 from fencepost.operations import subscriptions
 from fencepost.publish import Producer, publish
-from fencepost.store import fanout
 from fencepost.store.leases import Room, claim_due
 from fencepost.store.schema import head
 from fencepost.store.subscriptions import find_subscription
 from fencepost.subscriptions.options import OPTIONS
 from fencepost.worker.prepare import Preparer
 from support.commands import Commands
+from support.fan_outs import fan_out_and_lease
 from support.moves import LEASE
 
 ROOM = Room(slots=100, share=100)
@@ -63,7 +63,7 @@ def test_the_fan_out_leases_what_the_workers_revision_can_send(records, keyring)
     records.beat("w")
     with records.conn.transaction():
         publish(records.conn, "a.b", {}, producer=Producer(keyring))
-    made = fanout.fan_out_and_lease(records.conn, worker_id="w", lease=LEASE, room=ROOM, batch=9)
+    made = fan_out_and_lease(records.conn)
     assert (made.deliveries, [one.subscription_id for one in made.claimed]) == (2, [known.id])
 
 

@@ -150,7 +150,7 @@ def test_a_delivery_that_the_database_refuses_is_noted_and_holds_up_no_other(
     simulation: Simulation, step: str
 ) -> None:
     simulation.publish(1 if step == "renew" else 3)
-    simulation.workers[1].steps["fanout"]()
+    simulation.workers[1].fan_out_without_room()
     if step not in ("claim", "attempt"):
         simulation.work(simulation.workers[1])
     (bad,) = simulation.root.execute(

@@ -165,6 +165,13 @@ def test_what_is_at_the_border_is_taken_in(producer: Connection[Any]) -> None:
         assert only(producer, f"SELECT webhook_publish({arguments})")
 
 
+BATCH_OF_ONE = """
+    SELECT * FROM webhook_publish_sealed_many(
+        ARRAY[%(event_id)s::uuid], ARRAY[%(event_type)s::text], ARRAY[%(content_type)s::text],
+        ARRAY[%(idempotency_key)s::text], ARRAY[%(payload_bytes)s::integer],
+        ARRAY[%(key_id)s::text], ARRAY[%(sealed)s::bytea], ARRAY[%(mac)s::bytea], %(node)s)"""
+
+
 @pytest.mark.parametrize("changes", [
     {"event_id": None},
     {"event_type": None},
@@ -188,7 +195,10 @@ def test_what_is_at_the_border_is_taken_in(producer: Connection[Any]) -> None:
 def test_what_cannot_be_taken_in_sealed_is_22023(
     producer: Connection[Any], changes: dict[str, Any]
 ) -> None:
-    assert refusal(producer, SEALED, sealed_values(**changes)).sqlstate == "22023"
+    alone = refusal(producer, SEALED, sealed_values(**changes))
+    in_batch = refusal(producer, BATCH_OF_ONE, sealed_values(**changes))
+    assert (alone.sqlstate, in_batch.sqlstate) == ("22023", "22023")
+    assert alone.diag.message_primary == in_batch.diag.message_primary
     producer.execute(SEALED, sealed_values())
 
 
@@ -278,7 +288,7 @@ def test_every_door_runs_as_the_owner_with_a_fixed_path(conn: Connection[Any]) -
     rows = conn.execute(
         "SELECT proname, prosecdef, proconfig, proowner::regrole::text,"
         " proargtypes[0] IN ('bpchar'::regtype, 'anycompatible'::regtype) FROM pg_proc"
-        " WHERE proname ~ '^webhook_publish|^fencepost_take_in'"
+        " WHERE proname ~ '^webhook_publish|^fencepost_take_in(_for)?$'"
     ).fetchall()
     assert len(rows) == 19
     assert (

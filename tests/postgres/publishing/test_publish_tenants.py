@@ -16,6 +16,7 @@ from psycopg.types.json import Jsonb
 from fencepost import IdempotencyConflictError, InvalidInputError, publish, testing
 from fencepost.publish import NewEvent, Producer, publish_sealed_many, publish_test
 from fencepost.store import fanout
+from fencepost.store.fanout import NO_LEASING, Leasing
 from fencepost.store.refused import read_refused
 from fencepost.store.schema import migrate
 from fencepost.worker.fanout import FanOut
@@ -56,8 +57,15 @@ def in_sql(db):
 @pytest.fixture
 def step(db, keyring):
     """The worker's fan-out, in the test's transaction."""
+
+    def in_savepoint(conn, write):  # a worker's statement fails alone
+        with conn.transaction():
+            return write(Leasing(NO_LEASING.room))
+
     link = Mock(opened=0, use=lambda: nullcontext(db))
-    return FanOut(link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=Mock())
+    return FanOut(
+        link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock(), direct=in_savepoint
+    )
 
 
 def column(db, query, *values):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import nullcontext
 from itertools import product
@@ -265,23 +264,25 @@ def test_guards_cannot_be_switched_off_by_a_replication_role(owner: Connection[A
     assert [row for row in rows if row[2] not in ("A", b"A")] == []
 
 
-def test_the_catalog_holds_the_table_of_moves(owner: Connection[Any]) -> None:
-    row = owner.execute(
-        "SELECT pg_get_triggerdef(oid) FROM pg_trigger"
-        " WHERE tgname = 'webhook_deliveries_legal_move'"
-    ).fetchone()
-    assert row is not None
-    assert sorted(re.findall(r"[A-Z]+>[A-Z]+\+\d", row[0])) == schema.moves_in_sql()
-    checks = dict(
-        owner.execute(
-            "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint"
-            " WHERE conname IN ('state_known', 'trail_state_known', 'held_has_lease')"
-            "   AND conrelid::regclass::text IN ('webhook_deliveries', 'webhook_delivery_attempts')"
-        ).fetchall()
+@pytest.mark.parametrize(
+    ("name", "guard", "expected"),
+    [
+        ("moves", "webhook_deliveries_legal_move", schema.moves_in_sql()),
+        ("all", "state_known", State),
+        ("trail", "trail_state_known", {*State, *Fact}),
+        ("held", "held_has_lease", HELD),
+        ("unfinished", "unfinished_has_due", WAITING | HELD),
+    ],
+)
+def test_the_catalog_holds_the_table_of_moves(owner, name, guard, expected):
+    ((listed,),) = owner.execute("SELECT webhook_states(%s)", [name])
+    assert sorted(listed) == sorted(expected)
+    ((definition,),) = owner.execute(
+        "SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = %(guard)s"
+        " UNION SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conname = %(guard)s",
+        {"guard": guard},
     )
-    assert set(re.findall(r"'([A-Z_]+)'", checks["state_known"])) == set(State)
-    assert set(re.findall(r"'([A-Z_]+)'", checks["trail_state_known"])) == {*State, *Fact}
-    assert set(re.findall(r"'([A-Z_]+)'", checks["held_has_lease"])) == HELD
+    assert f"webhook_states('{name}'::text)" in definition
 
 
 ROLES = ("fencepost_worker", "fencepost_dashboard", "fencepost_producer")
