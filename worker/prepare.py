@@ -139,10 +139,8 @@ def _needs_refs(one: Prepared) -> bool:
     return one.claimed.first_attempt_at is None and reads_refs(sealed.filter, sealed.transform)
 
 
-def _name_tenants(conn: Connection[Any], ready: Sequence[Prepared]) -> None:
-    contexts = bodies.read_contexts(conn, [one.claimed.lease.delivery_id for one in ready])
-    for one in ready:
-        one.named_tenant = contexts[one.claimed.lease.delivery_id].tenant
+def _needs_jobs(one: Prepared) -> bool:
+    return _needs_filter(one) or one.endpoint.sealed.keeps_bodies
 
 
 class Preparer:
@@ -198,26 +196,47 @@ class Preparer:
                 ready.append(one)
             else:
                 set_aside.append(one)
-        if any(sealed.is_for_every_tenant for sealed in endpoints.values()):
-            _name_tenants(conn, [one for one in ready if one.endpoint.sealed.is_for_every_tenant])
-        if any(sealed.filter or sealed.keeps_bodies for sealed in endpoints.values()):
-            ended = self._add_jobs(conn, ready)
+        if any(s.is_for_every_tenant or s.filter or s.keeps_bodies for s in endpoints.values()):
+            ended = self._complete(conn, ready)
             ready = [one for one in ready if one.claimed.lease not in ended]
             set_aside += ended.values()
         for settlement in set_aside:
             self._log_once(settlement)
         return ready, set_aside
 
-    def _add_jobs(
+    def _complete(
         self, conn: Connection[Any], ready: Sequence[Prepared]
+    ) -> dict[Lease, Settlement]:
+        """Add what needs more of the event. Return settlements for the deliveries that end here."""
+        chosen = {
+            one.claimed.lease.delivery_id: one
+            for one in ready
+            if one.endpoint.sealed.is_for_every_tenant or _needs_jobs(one)
+        }
+        contexts = bodies.read_contexts(conn, chosen)
+        ended = {}
+        with_jobs = []
+        for id_, one in chosen.items():
+            if id_ not in contexts:  # a crash has undone its fan-out, so fencing refuses this too
+                ended[one.claimed.lease] = release(one.claimed, "unsupported")
+                continue
+            if one.endpoint.sealed.is_for_every_tenant:
+                one.named_tenant = contexts[id_].tenant
+            if _needs_jobs(one):
+                with_jobs.append(one)
+        return ended | self._add_jobs(conn, with_jobs, contexts)
+
+    def _add_jobs(
+        self,
+        conn: Connection[Any],
+        chosen: Sequence[Prepared],
+        contexts: Mapping[UUID, bodies.Context],
     ) -> dict[Lease, Settlement]:
         """Give deliveries their jobs or stored bodies. Return settlements for those that end here.
 
         The filter decides before a delivery's first attempt, since the fan-out may not have. A body
         is transformed before the first attempt after publishing or a replay, and retries reuse it.
         """
-        chosen = [one for one in ready if _needs_filter(one) or one.endpoint.sealed.keeps_bodies]
-        contexts = bodies.read_contexts(conn, [one.claimed.lease.delivery_id for one in chosen])
         refs = read_stored_refs(conn, {one.claimed.event_id for one in chosen if _needs_refs(one)})
         ended: dict[Lease, Settlement] = {}
         dropped = []

@@ -267,11 +267,19 @@ def test_a_refused_row_stops_no_other(db, worker, sent, send, endpoint_keyring, 
     check(db)
 
 
-@pytest.mark.parametrize("is_undone", [False, True])
+@pytest.mark.parametrize(
+    ("is_undone", "terms"),
+    [
+        (False, {}),
+        (True, {}),
+        (True, {"tenant": "*"}),
+        pytest.param(True, {"filter": "true"}, marks=pytest.mark.slow),
+    ],
+)
 def test_an_outage_between_lease_and_attempt_sends_the_event_once(
-    db, worker, sent, send, endpoint_keyring, monkeypatch, is_undone
+    db, worker, sent, send, endpoint_keyring, monkeypatch, is_undone, terms
 ):
-    subscribe(db, endpoint_keyring, URL)
+    subscribe(db, endpoint_keyring, URL, **terms)
     send(db)
     with worker.link.use() as conn:
         if is_undone:  # as a crash undoes an asynchronous commit
@@ -282,7 +290,8 @@ def test_an_outage_between_lease_and_attempt_sends_the_event_once(
         with pytest.raises(DatabaseUnavailableError):
             worker.steps["fanout"]()
     assert len(sent) == 0
-    worker.steps["claim"]()
+    for step in ("claim", "fanout", "quick_lane", "slow_lane", "claim"):
+        worker.steps[step]()
     deliver(worker)
     assert len(sent) == 1
     assert worker.in_flight.wait_empty(0)
