@@ -99,12 +99,13 @@ class _Source:
         count = max(4, int(self.plan.seconds * rate / size))
         batches = [self.seal(size) for _ in range(count)]
         began = time.monotonic()
-        marks = []
-        for index, batch in enumerate(batches, start=1):
+        for index, batch in enumerate(batches):
+            if index == count // 4:
+                before = self.to.report()["events"]
+                since = time.monotonic()
             self.insert(batch)
-            threading.Event().wait(began + index * size / rate - time.monotonic())
-            if index in {count // 4, count}:
-                marks.append((self.to.report()["events"], time.monotonic()))
+            threading.Event().wait(began + (index + 1) * size / rate - time.monotonic())
+        self.to.wait_for(before + 1, programs, seconds=0)  # a stall counts as slow, not as nothing
+        delivered = (self.to.report()["events"] - before) / (time.monotonic() - since)
         self.to.wait_for(self.sealed, programs, seconds=self.plan.seconds)
-        (before, since), (after, until) = marks
-        return float((after - before) / (until - since))
+        return float(delivered)

@@ -187,4 +187,6 @@ class _Run:
 
     def _cpu_seconds(self) -> dict[str, float]:
         others = {"receiver": self.to.process.pid, "application": self.app.process.pid}
-        return cpu_by_program(self.conn, self.programs, others)
+        used = cpu_by_program(self.conn, self.programs, others)
+        used.pop("caller", None)  # this process only waits
+        return used

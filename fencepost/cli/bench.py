@@ -228,7 +228,9 @@ def _print(figures: Figures) -> None:
 
 def _facts_of(part: str, found: Drained | Called, mark: str) -> dict[str, str | None]:
     unit = "events" if isinstance(found, Called) else "deliveries"
-    facts = {part: _number(found.per_second, f"{unit}/s{mark}")}
+    is_paced = part.endswith("latency") or part == "long-tail"
+    pace = "at a fixed rate" if is_paced else "at full speed"
+    facts = {part: _number(found.per_second, f"{unit}/s {pace}{mark}")}
     if cpu := found.cpu_seconds_per_1000:
         shares = ", ".join(f"{name} {seconds:.3f}" for name, seconds in cpu.items())
         facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 {unit} ({shares})"
@@ -251,8 +253,9 @@ def _facts_of_producers(producers: Producers) -> dict[str, str]:
     for way, added_ms in producers.added_ms.items():
         rate = producers.per_second[way]
         facts[f"no worker, {way}"] = (
-            f"{rate:,.0f} commits/s, {rate / plain:.2f} of that; adds {added_ms:.2f} ms when alone"
+            f"{rate:,.0f} commits/s, {rate / plain:.0%} of the plain table's"
         )
+        facts[f"no worker, {way}, one connection"] = f"an event adds {added_ms:.2f} ms"
     return facts
 
 
@@ -261,7 +264,7 @@ def _facts_of_overload(overload: Overload) -> dict[str, str]:
     facts = {"overload, best sustained": f"{best:,.0f} deliveries/s"}
     rates = {"offered twice that": overload.offered_twice, "from a backlog": overload.from_backlog}
     for name, rate in rates.items():
-        facts[f"overload, {name}"] = f"{rate:,.0f} deliveries/s, {rate / max(best, 1):.2f} of it"
+        facts[f"overload, {name}"] = f"{rate:,.0f} deliveries/s, {rate / best:.0%} of the best"
     return facts
 
 
