@@ -13,7 +13,7 @@ RETURNS TABLE (event_type text, has_tenant boolean, id uuid, created_at timestam
 LANGUAGE plpgsql STABLE ROWS 10 SET plan_cache_mode = force_generic_plan SET enable_bitmapscan = on AS $$
 #variable_conflict use_column
 BEGIN
-    IF cardinality(types_with_tenant) > 0 THEN
+    IF cardinality(types_with_tenant) > 0 THEN   -- most installations have none for every tenant, and this costs less to ask
         PERFORM FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' ORDER BY s.tenant LIMIT 1;
     END IF;
     IF FOUND THEN
