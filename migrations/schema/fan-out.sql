@@ -399,7 +399,7 @@ CREATE FUNCTION webhook_shared_subscribers(types_with_tenant text[], types_witho
     AS $$
 #variable_conflict use_column
 BEGIN
-    IF cardinality(types_with_tenant) > 0 THEN
+    IF cardinality(types_with_tenant) > 0 THEN   -- most installations have none for every tenant, and this costs less to ask
         PERFORM FROM webhook_subscriptions s WHERE s.tenant BETWEEN '*' AND '*' ORDER BY s.tenant LIMIT 1;
     END IF;
     IF FOUND THEN

@@ -56,6 +56,7 @@ def test_it_goes_on_for_weeks_and_the_subscriber_takes_over(guest, servers, rest
         eventually(lambda: errors() or not green.rows(copying), within=180)
         blue.rows("INSERT INTO webhook_event_types (name, internal) VALUES ('audit.run', true)")
         bury_and_replay(guest, blue.url)
+    pass_time(blue.records.conn, 0)  # from here on, the clocks differ in one line
     first_day = shape(blue.url)
     old_trail = "SELECT 1 FROM webhook_delivery_attempts WHERE created_at < now() LIMIT 1"
     pass_time(blue.records.conn, 40 * DAY)

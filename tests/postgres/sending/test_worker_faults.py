@@ -85,7 +85,11 @@ def test_a_batch_that_cannot_be_prepared_is_given_back_and_makes_no_suspects(
 ) -> None:
     with Receiver() as receiver, run(lease_seconds=1):
         subscribe(db, endpoint_keyring, receiver.url)
-        db.execute("REVOKE SELECT ON webhook_signing_secrets FROM fencepost_worker")
+        db.execute(  # the fan-out can see whether secrets changed, but nobody can read them
+            "REVOKE SELECT ON webhook_signing_secrets FROM fencepost_worker;"
+            " GRANT SELECT (xmin, id, subscription_id, expires_at) ON webhook_signing_secrets"
+            " TO fencepost_worker"
+        )
         event_id = publish(db)
         id_ = wait_for(db, event_id, "RETRIED")
         assert trail(db, id_)[2:] == ["LEASED", "RELEASED", "RETRIED"]
