@@ -99,12 +99,16 @@ class _Source:
         count = max(4, int(self.plan.seconds * rate / size))
         batches = [self.seal(size) for _ in range(count)]
         began = time.monotonic()
-        for index, batch in enumerate(batches):
-            if index == count // 4:
-                before = self.to.report()["events"]
-                since = time.monotonic()
-            self.insert(batch)
-            threading.Event().wait(began + (index + 1) * size / rate - time.monotonic())
+
+        def publish(indexes: range) -> None:
+            for index in indexes:
+                self.insert(batches[index])
+                threading.Event().wait(began + (index + 1) * size / rate - time.monotonic())
+
+        publish(range(count // 4))
+        before = self.to.report()["events"]
+        since = time.monotonic()
+        publish(range(count // 4, count))
         self.to.wait_for(before + 1, programs, seconds=0)  # a stall counts as slow, not as nothing
         delivered = (self.to.report()["events"] - before) / (time.monotonic() - since)
         self.to.wait_for(self.sealed, programs, seconds=self.plan.seconds)
