@@ -180,8 +180,9 @@ def aged(site: Site) -> Figures:
     events = 30_000
     wal = "SELECT (pg_current_wal_insert_lsn() - '0/0')::float8"
     disk = "SELECT pg_database_size(current_database())"
-    fill = """INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id, mac)
-              SELECT gen_random_uuid(), 'acme', gen_random_uuid(), sha256('')
+    # Without a MAC, like a new key. Longer rows would leave room for one new key in every page.
+    fill = """INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id)
+              SELECT gen_random_uuid(), 'acme', gen_random_uuid()
                 FROM generate_series(1, 2000000)"""
     site.conn.execute(fill)
     site.conn.execute("VACUUM ANALYZE")

@@ -105,7 +105,8 @@ events AS (
     SELECT id, 'bench.old', 'application/json', 0, key, 'bench', 'producer', tenant, at FROM old
 ),
 keys AS (
-    INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id, mac) SELECT key, tenant, id, sha256(key::bytea) FROM old
+    -- Without a MAC, like a new key. Longer rows would leave room for one new key in every page.
+    INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id) SELECT key, tenant, id FROM old
 ),
 refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)
 INSERT INTO webhook_reference_hashes (hash, event_id, tenant) SELECT gen_random_uuid(), id, tenant FROM old, generate_series(1, 2);
