@@ -19,7 +19,7 @@ def go():
 
 @pytest.fixture
 def host(serve, valid, go):
-    """Starts a server that answers at once, except that /held waits for ``go``."""
+    """Starts a server that responds at once, except that /held waits for ``go``."""
 
     def play(peer):
         while request := peer.read_request():
