@@ -181,10 +181,10 @@ class FanOut:
 
     def _read(self, conn: Connection[Any], *, lock: bool) -> tuple[Sequence[OutboxRow], bool]:
         """Return the next batch, and whether that is all that waits."""
-        found = fanout.read_outbox(conn, LARGEST_BATCH, most_bytes=fanout.ROW_BYTES, lock=lock)
+        found = fanout.read_outbox(conn, LARGEST_BATCH, max_bytes=fanout.ROW_BYTES, lock=lock)
         if len(found) == LARGEST_BATCH:
             found, self._last_tenant = fanout.add_turns(
-                conn, found, after=self._last_tenant, most_bytes=fanout.ROW_BYTES, lock=lock
+                conn, found, after=self._last_tenant, max_bytes=fanout.ROW_BYTES, lock=lock
             )
         rows: Sequence[OutboxRow] = found
         if lock or self._is_heavy or any(row.needs_large_read for row in found):

@@ -178,7 +178,7 @@ class Starter:
         try:
             if made is None:
                 events = {claimed.event_id for claimed in claims}
-                payloads = read_payloads(conn, events, most_bytes=SMALL_BYTES)
+                payloads = read_payloads(conn, events, max_bytes=SMALL_BYTES)
                 endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
             else:
                 payloads = made.payloads

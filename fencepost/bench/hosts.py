@@ -44,20 +44,20 @@ class Peer:
     sock: socket.socket
     host: Host
     in_handshake: bool
-    idle_since: float | None  # None while it waits for an answer
+    idle_since: float | None  # None while it waits for a response
     unread: bytes = b""
 
 
 @dataclass(slots=True)
 class Hosts:
-    """Answers each request after a latency, and fails a share of the first attempts."""
+    """Responds to each request after a latency, and fails a share of the first attempts."""
 
     latency: Sequence[float]  # the least and the most, in seconds
     failing: float
     headers: str  # the end of each response, with a place for its request id
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
     peers: set[Peer] = field(default_factory=set)
-    answers: list[tuple[float, int, Peer, bytes]] = field(default_factory=list)
+    responses: list[tuple[float, int, Peer, bytes]] = field(default_factory=list)
     order: itertools.count[int] = field(default_factory=itertools.count)
     delays_ms: dict[int, float] = field(default_factory=dict)  # of first arrivals, by event
     first_at: float = 0.0
@@ -69,7 +69,7 @@ class Hosts:
         self.selector.register(sys.stdin, selectors.EVENT_READ)
         sweeps_at = 0.0
         while True:
-            wakes_at = min(sweeps_at, self.answers[0][0]) if self.answers else sweeps_at
+            wakes_at = min(sweeps_at, self.responses[0][0]) if self.responses else sweeps_at
             for key, _ in self.selector.select(wakes_at - time.monotonic()):
                 if isinstance(key.data, Peer):
                     self._read(key.data)
@@ -80,8 +80,8 @@ class Hosts:
                 else:
                     return
             now = time.monotonic()
-            while self.answers and self.answers[0][0] <= now:
-                self._answer(*heapq.heappop(self.answers)[2:])
+            while self.responses and self.responses[0][0] <= now:
+                self._respond(*heapq.heappop(self.responses)[2:])
             if now >= sweeps_at:
                 sweeps_at = now + _SWEEP_SECONDS
                 for peer in [each for each in self.peers if _has_expired(each, now)]:
@@ -135,18 +135,18 @@ class Hosts:
             self.first_at = self.first_at or now
             if number * _FOR_FAILURE % 1 < self.failing:
                 status = _FAILED
-        answer = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
+        response = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
         least, most = self.latency
         if most:
             wait = least * (most / least) ** (number * _FOR_LATENCY % 1)
-            heapq.heappush(self.answers, (now + wait, next(self.order), peer, answer))
+            heapq.heappush(self.responses, (now + wait, next(self.order), peer, response))
         else:
-            self._answer(peer, answer)
+            self._respond(peer, response)
 
-    def _answer(self, peer: Peer, answer: bytes) -> None:
+    def _respond(self, peer: Peer, response: bytes) -> None:
         peer.idle_since = time.monotonic()
         try:
-            peer.sock.sendall(answer)
+            peer.sock.sendall(response)
         except OSError:
             self._close(peer)
 

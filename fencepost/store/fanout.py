@@ -169,14 +169,14 @@ def take_fan_out(conn: Connection[Any]) -> bool:
 
 
 def read_outbox(
-    conn: Connection[Any], batch: int, *, most_bytes: int | None = None, lock: bool = False
+    conn: Connection[Any], batch: int, *, max_bytes: int | None = None, lock: bool = False
 ) -> list[OutboxRow]:
     """Return the oldest outbox rows that are not set aside.
 
-    A payload above ``most_bytes`` is left for ``with_payloads``. With ``lock``, rows that
+    A payload above ``max_bytes`` is left for ``with_payloads``. With ``lock``, rows that
     others have locked are passed over, which keeps the order only under the fan-out lock.
     """
-    params = {"batch": batch, "most_bytes": most_bytes}
+    params = {"batch": batch, "max_bytes": max_bytes}
     return run(conn, _describe(_SQL.oldest, lock=lock), params, args_row(OutboxRow))
 
 
@@ -191,7 +191,7 @@ def add_turns(
     oldest: list[OutboxRow],
     *,
     after: str,
-    most_bytes: int | None = None,
+    max_bytes: int | None = None,
     lock: bool = False,
 ) -> tuple[list[OutboxRow], str]:
     """Read about as many rows again, shared among the next waiting tenants, so they pass a burst.
@@ -205,7 +205,7 @@ def add_turns(
     params = {
         "tenants": texts(tenants),
         "each": max(1, len(oldest) // len(tenants)),
-        "most_bytes": most_bytes,
+        "max_bytes": max_bytes,
         "known": bigints(row.id for row in oldest),
     }
     others = run(conn, _describe(_SQL.turns, lock=lock), params, args_row(OutboxRow))

@@ -635,10 +635,10 @@ class SealedEndpoint(Sending):
 
 
 def read_payloads(
-    conn: Connection[Any], event_ids: Collection[UUID], *, most_bytes: int | None = None
+    conn: Connection[Any], event_ids: Collection[UUID], *, max_bytes: int | None = None
 ) -> dict[UUID, SealedPayload]:
     """Read the payloads of these events by event id, but only the size of those that are larger."""
-    params = {"event_ids": uuids(event_ids), "most_bytes": most_bytes}
+    params = {"event_ids": uuids(event_ids), "max_bytes": max_bytes}
     rows = run(conn, _SQL.read_payloads, params, args_row(SealedPayload))
     return {row.event_id: row for row in rows}
 

@@ -737,7 +737,7 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
 
 -- name: read_payloads
 SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent,
-       CASE WHEN length(p.sealed) > %(most_bytes)s::bigint THEN NULL ELSE p.sealed END, coalesce(length(p.sealed), 0)
+       CASE WHEN length(p.sealed) > %(max_bytes)s::bigint THEN NULL ELSE p.sealed END, coalesce(length(p.sealed), 0)
   FROM (SELECT unnest(%(event_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
   JOIN webhook_events e ON e.id = i.id
   LEFT JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id OFFSET 0) p ON true;
