@@ -23,12 +23,12 @@ from fencepost.dashboard.ui import lists
 from fencepost.dashboard.views import own_tokens
 from fencepost.deliveries import explanation, filters, retry
 from fencepost.expressions import sandbox, saving
+from fencepost.health import alerts
+from fencepost.health.alerts import AlertKind
 from fencepost.operations import subscriptions
 from fencepost.operations.configuration import reading
 from fencepost.operations.switching import table as csv
 from fencepost.settings import Settings
-from fencepost.stats import alerts
-from fencepost.stats.alerts import AlertKind
 from fencepost.store import deliveries
 from fencepost.subscriptions import credentials, headers, options, signing, spec, urls
 from fencepost.worker.transport import call, head

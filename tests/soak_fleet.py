@@ -25,10 +25,10 @@ import psycopg
 from fencepost.dashboard.app import create_app
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
+from fencepost.health.alerts import AlertKind
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.settings import Settings
 from fencepost.shapes import NOT_IN_FORCE
-from fencepost.stats.alerts import AlertKind
 from fencepost.store import fleet, people
 from fencepost.store.connections import connect
 from fencepost.store.tenants import create_tenant

@@ -12,9 +12,9 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
+from fencepost.health.alerts import Notice, Reading
+from fencepost.health.messages import describe_alert
 from fencepost.publish import Producer, publish_own
-from fencepost.stats.alerts import Notice, Reading
-from fencepost.stats.news import describe_alert
 from fencepost.store import alerts, backlog, mail, rollups, tenants, workers
 from fencepost.store.answers import forget_answers
 from fencepost.store.connections import (

@@ -27,8 +27,8 @@ from fencepost.dashboard.ui.names import first_added
 from fencepost.dashboard.ui.periods import COMPARISONS, Period
 from fencepost.deliveries.filters import moment_texts
 from fencepost.deliveries.timeline import SegmentKind
+from fencepost.health import diagnosis
 from fencepost.models import SILENT_AFTER
-from fencepost.stats import health
 from fencepost.stats.figures import (
     MEASURES,
     TOTAL,
@@ -67,10 +67,10 @@ _MARKS: Final[Mapping[float, str]] = {
 }  # fmt: skip
 
 DEFINITIONS: Final[Mapping[str, str]] = {
-    "Health": f"Failing: {health.FAILING_SHARE:.0%} or more of the attempts of the last "
-    f"{health.RECENT.seconds // 60} minutes fail, or nothing gets through. Recovering: it was "
-    f"failing within {health.RECOVERY.seconds // 60} minutes. Degraded: over "
-    f"{health.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
+    "Health": f"Failing: {diagnosis.FAILING_SHARE:.0%} or more of the attempts of the last "
+    f"{diagnosis.RECENT.seconds // 60} minutes fail, or nothing gets through. Recovering: it was "
+    f"failing within {diagnosis.RECOVERY.seconds // 60} minutes. Degraded: over "
+    f"{diagnosis.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
     "Delivered": "Successful deliveries in this period. The rate leaves out the time before the "
     "subscription existed. A change is relative to the period under Compare with, or else to the "
     "previous one.",

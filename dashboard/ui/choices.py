@@ -15,7 +15,7 @@ from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import word
 from fencepost.dashboard.ui.names import names_of, subscriptions_of
 from fencepost.deliveries import filters
-from fencepost.stats.health import full_name
+from fencepost.health.diagnosis import full_name
 from fencepost.store.tenants import find_tenants
 
 blueprint = Blueprint("choices", __name__)

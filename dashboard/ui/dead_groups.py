@@ -14,7 +14,7 @@ from flask import request
 from fencepost.deliveries.causes import SharedCause
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.stats.health import Diagnosis, Health
+from fencepost.health.diagnosis import Diagnosis, Health
 
 _MARK_LENGTH: Final = 8
 

@@ -44,10 +44,10 @@ from fencepost.dashboard.runtime import (
 from fencepost.dashboard.ui import branding, choices, filters, markdown, names, presentation, zones
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.errors import InvalidInputError, NodeAwayError
+from fencepost.health.diagnosis import full_name
 from fencepost.models import Replay
 from fencepost.resources import resource
 from fencepost.settings.values import IMAGE_TYPES
-from fencepost.stats.health import full_name
 from fencepost.store import environment
 from fencepost.store.environment import Environment
 from fencepost.text import keep_lines

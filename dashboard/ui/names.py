@@ -17,7 +17,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, Tenant, db
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.stats.health import full_name
+from fencepost.health.diagnosis import full_name
 
 MOST_CHOICES: Final = 500  # in a form; other subscriptions link to it from their own page
 _MAX_PACKED_IDS: Final = 100

@@ -15,6 +15,7 @@ from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_du
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import tested_type
+from fencepost.health.diagnosis import Health
 from fencepost.models import (
     CERTIFICATE_WARNING,
     COUNT_CAP,
@@ -23,7 +24,6 @@ from fencepost.models import (
     Tenant,
     TrailRow,
 )
-from fencepost.stats.health import Health
 
 _MINUTE: Final = 60
 _HOUR: Final = 3600

@@ -27,9 +27,9 @@ from fencepost.dashboard.ui.htmx import render
 from fencepost.dashboard.ui.picker import described_types, event_groups, picker_form
 from fencepost.deliveries import retry
 from fencepost.errors import NotFoundError
+from fencepost.health.alerts import MOST_TOLD, Notice
 from fencepost.resources import resource
 from fencepost.schema_examples import resolve
-from fencepost.stats.alerts import MOST_TOLD, Notice
 from fencepost.store.event_types import get_event_type, get_event_types
 from fencepost.store.subscriptions import list_subscriptions
 from fencepost.subscriptions import signing

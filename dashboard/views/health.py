@@ -25,8 +25,8 @@ from fencepost.dashboard.runtime import runtime
 from fencepost.deliveries.reasons import REASONS, reason_of
 from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
+from fencepost.health import diagnosis as rules
 from fencepost.models import SILENT_AFTER
-from fencepost.stats import health as rules
 from fencepost.stats.figures import Figures, Window
 from fencepost.store import alerts, backlog, diagnoses, health
 from fencepost.store.figures import read_as_of, read_figures, read_totals

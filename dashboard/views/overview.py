@@ -32,10 +32,10 @@ from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.views.subscriptions import Table, read_table
 from fencepost.deliveries.explanation import FENCED_OUT
 from fencepost.deliveries.reasons import Whose
+from fencepost.health.alerts import Alert, AlertKind
+from fencepost.health.diagnosis import Diagnosis, Health, Survey
 from fencepost.models import Keyless, Worker
-from fencepost.stats.alerts import Alert, AlertKind
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Window
-from fencepost.stats.health import Diagnosis, Health, Survey
 from fencepost.store.alerts import read_open
 from fencepost.store.backlog import (
     Backlog,

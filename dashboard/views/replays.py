@@ -29,8 +29,8 @@ from fencepost.dashboard.ui.presentation import about
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.errors import InvalidInputError
+from fencepost.health.diagnosis import Health
 from fencepost.models import Replay
-from fencepost.stats.health import Health
 from fencepost.store import bulk
 from fencepost.store.lists import read_clock
 from fencepost.store.subscriptions import get_subscription

@@ -43,9 +43,9 @@ from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import EVERY_TENANT, tested_type
+from fencepost.health.diagnosis import Diagnosis, Health, Survey
 from fencepost.models import COUNT_CAP, Delivery, Subscription
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
-from fencepost.stats.health import Diagnosis, Health, Survey
 from fencepost.store import backlog, deliveries, subscriptions
 from fencepost.store.diagnoses import read_survey
 from fencepost.store.events import get_event

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from fencepost.health.diagnosis import Diagnosis
 from fencepost.models import Subscription, Tenant
-from fencepost.stats.health import Diagnosis
 
 
 def word(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:

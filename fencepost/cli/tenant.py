@@ -34,12 +34,12 @@ from fencepost.errors import (
     SettingsError,
 )
 from fencepost.files import read_at_most
+from fencepost.health.diagnosis import Diagnosis
 from fencepost.models import COUNT_CAP, Tenant
 from fencepost.settings import Settings
 from fencepost.settings.table import decode
 from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
-from fencepost.stats.health import Diagnosis
 from fencepost.store import people
 from fencepost.store import tenants as store
 from fencepost.store.configuration import all_event_types

@@ -15,9 +15,9 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
 from psycopg import Connection
 
+from fencepost.health.alerts import Alert
 from fencepost.models import Keyless, Slowdown, TenantActivity
 from fencepost.operations.context import Context
-from fencepost.stats.alerts import Alert
 from fencepost.stats.figures import Figures, TimeSeries
 from fencepost.stats.trends import Trend
 from fencepost.store import alerts, backlog, diagnoses, event_types, figures, tenants, trends

@@ -12,11 +12,11 @@ from uuid import UUID
 from psycopg import OperationalError
 
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.health.diagnosis import Diagnosis, Health, Survey, diagnose_tenants
 from fencepost.models import Subscription, Tenant
 from fencepost.operations.context import Context
 from fencepost.operations.figures import Reads
 from fencepost.operations.tenants import find_away
-from fencepost.stats.health import Diagnosis, Health, Survey, diagnose_tenants
 from fencepost.store import diagnoses
 
 

@@ -35,9 +35,9 @@ from fencepost.deliveries import filters, retry
 from fencepost.deliveries.filters import OUTCOMES
 from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.health.alerts import AlertKind
+from fencepost.health.diagnosis import Health
 from fencepost.models import FASTEST_REPLAY, MOST_CONTACTS, MOST_FEATURES, ErrorClass
-from fencepost.stats.alerts import AlertKind
-from fencepost.stats.health import Health
 from fencepost.subscriptions import credentials, headers, options, signing, spec
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import LONGEST_REASON

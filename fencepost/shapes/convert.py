@@ -21,9 +21,9 @@ from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.timeline import Timeline
 from fencepost.expressions.sandbox import Body
-from fencepost.stats.alerts import Alert
+from fencepost.health.alerts import Alert
+from fencepost.health.diagnosis import Diagnosis
 from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, Window
-from fencepost.stats.health import Diagnosis
 from fencepost.subscriptions.spec import MASK
 
 Shape = TypeVar("Shape")

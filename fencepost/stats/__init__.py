@@ -1,1 +1,1 @@
-"""Figures, histograms and alerts. No I/O."""
+"""Figures and histograms. No I/O."""

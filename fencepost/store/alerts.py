@@ -14,10 +14,10 @@ from psycopg import Connection, OperationalError, sql
 from psycopg.rows import class_row, kwargs_row
 
 from fencepost.events import JSON, encode
+from fencepost.health import alerts
+from fencepost.health.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Notice, Reading
 from fencepost.models import CERTIFICATE_WARNING, SILENT_AFTER
 from fencepost.publish import NewEvent, Producer, publish_own
-from fencepost.stats import alerts
-from fencepost.stats.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Notice, Reading
 from fencepost.stats.figures import OURS
 from fencepost.store import health, workers
 from fencepost.store.diagnoses import read_survey

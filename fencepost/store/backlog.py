@@ -20,8 +20,8 @@ from fencepost.deliveries.causes import Causes, merge
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, Tally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
+from fencepost.health import diagnosis
 from fencepost.models import COUNT_CAP, SILENT_AFTER
-from fencepost.stats import health
 from fencepost.stats.figures import Window
 from fencepost.store import lists
 from fencepost.store.deliveries import count_capped, find_reach, rows_looked_at
@@ -52,10 +52,10 @@ ANSWERED: Final = 2_000
 _DISCARDED_SCAN_LIMIT: Final = 100
 
 # Earlier names of the thresholds of health.
-LEAST_ATTEMPTS: Final = health.MANY
-LEAST_SHARE: Final = health.FAILING_SHARE
-FIRST_TRY_WINDOW: Final = health.RECENT
-DEATH_WINDOW: Final = health.RECOVERY
+LEAST_ATTEMPTS: Final = diagnosis.MANY
+LEAST_SHARE: Final = diagnosis.FAILING_SHARE
+FIRST_TRY_WINDOW: Final = diagnosis.RECENT
+DEATH_WINDOW: Final = diagnosis.RECOVERY
 
 FEW: Final = 10_000
 """Up to this many dead letters are counted on request (about 10 ms). A worker counts more."""
@@ -392,7 +392,7 @@ def count_answers(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[
 def list_failing(conn: Connection[Any], *, tenant: str | None = None) -> Sequence[Failing]:
     """Return the subscriptions whose health is failing, the worst first."""
     survey = read_survey(conn, tenant=tenant)
-    failing = ((id_, survey.found[id_]) for id_ in survey.having(health.Health.FAILING))
+    failing = ((id_, survey.found[id_]) for id_ in survey.having(diagnosis.Health.FAILING))
     return [Failing(id_, each.name, each.dead) for id_, each in failing]
 
 

@@ -14,9 +14,9 @@ from psycopg import Connection, sql
 from psycopg.rows import namedtuple_row
 
 from fencepost.deliveries.reasons import reason_of
-from fencepost.stats import health
+from fencepost.health import diagnosis
+from fencepost.health.diagnosis import Diagnosis, Health, Minute, Problem, Signs, Survey
 from fencepost.stats.figures import MINUTE, OURS
-from fencepost.stats.health import Diagnosis, Health, Minute, Problem, Signs, Survey
 from fencepost.store.each import merge_by_key
 from fencepost.store.lists import fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load, texts, uuids
@@ -32,8 +32,8 @@ MOST_EXAMINED: Final = 5_000
 
 _BATCH: Final = 1_000
 _PARAMS: Final[dict[str, Any]] = {
-    "period": health.RECOVERY + health.RECENT + MINUTE,
-    "late": health.LATE,
+    "period": diagnosis.RECOVERY + diagnosis.RECENT + MINUTE,
+    "late": diagnosis.LATE,
     "fresh": 3 * NOTE_EVERY,
     "newest": 10,  # deliveries searched for the last failure, and for the last success
     "most": 1_000,  # rows of the outbox, and rows that are set aside
@@ -91,7 +91,7 @@ def read_survey(
     estimates = Counter[str]()
     if others := len(suspects) - len(examined):
         sample = examined[-_BATCH:]
-        counts = health.count_words(found[id_] for id_ in sample if id_ in found)
+        counts = diagnosis.count_words(found[id_] for id_ in sample if id_ in found)
         estimates.update({word: round(n * others / len(sample)) for word, n in counts.items()})
     return Survey(found, estimates)
 
@@ -159,7 +159,7 @@ def _read_batch(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Diagno
             behind = Problem(reason_of("node_behind"), since)
             signs[id_] = Signs(since, str(id_), tenant, waits=[behind]), is_confined
     return {
-        id_: health.diagnose(each).for_customer() if is_confined else health.diagnose(each)
+        id_: diagnosis.diagnose(each).for_customer() if is_confined else diagnosis.diagnose(each)
         for id_, (each, is_confined) in signs.items()
     }
 

@@ -1,4 +1,4 @@
--- The signs from which stats/health.py decides a subscription's health. No statement reads more than a few deliveries of
+-- The signs from which health/diagnosis.py decides a subscription's health. No statement reads more than a few deliveries of
 -- a subscription, and finding the unhealthy ones costs nothing for those that are idle.
 
 -- name: read_signs

@@ -12,8 +12,8 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.stats.alerts import Notice
-from fencepost.stats.news import Item, News, describe
+from fencepost.health.alerts import Notice
+from fencepost.health.messages import Item, News, describe
 from fencepost.store.backlog import read_last_failures
 from fencepost.store.environment import IS_OURS
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value

@@ -13,8 +13,8 @@ from psycopg.rows import args_row, class_row, scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.states import Cause, Fact, State, move
+from fencepost.health.diagnosis import RECENT
 from fencepost.models import COUNT_CAP, ErrorClass, Keyless, Lease
-from fencepost.stats.health import RECENT
 from fencepost.store import queries
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, run, texts, uuids

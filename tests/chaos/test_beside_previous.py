@@ -12,7 +12,7 @@ from functools import partial
 import psycopg
 import requests
 
-from fencepost.stats.alerts import AlertKind, Reading
+from fencepost.health.alerts import AlertKind, Reading
 from fencepost.store import alerts
 from fencepost.store.schema import head, migrate
 from support.commands import Commands

@@ -9,11 +9,11 @@ import pytest
 
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
+from fencepost.health.alerts import AlertKind, Reading, readings_of
+from fencepost.health.diagnosis import Diagnosis, Health, diagnose_tenants
 from fencepost.models import ErrorClass, FailureCode, Tenant
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
-from fencepost.stats.alerts import AlertKind, Reading, readings_of
-from fencepost.stats.health import Diagnosis, Health, diagnose_tenants
 from fencepost.store import alerts, backlog, diagnoses
 from fencepost.store.backlog import read_last_failures
 from fencepost.store.publishing import publish_test

@@ -19,9 +19,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from fencepost.cli import doctor
 from fencepost.deliveries.reasons import REASONS, End, Source, Whose
 from fencepost.deliveries.states import Cause, State
+from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer
-from fencepost.stats.alerts import AlertKind
 from fencepost.store import alerts, refused, subscriptions, tenants
 from fencepost.store.leases import Room, claim_due
 from fencepost.store.settlements import Settlement

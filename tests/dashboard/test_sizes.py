@@ -9,7 +9,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from fencepost.stats.alerts import Alert, AlertKind
+from fencepost.health.alerts import Alert, AlertKind
 from fencepost.store import alerts, backlog, refused, settlements
 from support.factories import make_deliveries, make_subscription
 from support.moves import roll

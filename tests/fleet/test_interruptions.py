@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from fencepost.errors import ConflictError
-from fencepost.stats.alerts import AlertKind
+from fencepost.health.alerts import AlertKind
 from fencepost.store import alerts
 from fencepost.store.fleet import membership, moves, read_fleet
 from fencepost.store.fleet.nodes import Reached

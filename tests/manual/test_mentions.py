@@ -10,9 +10,9 @@ import click
 import pytest
 
 from fencepost.cli.root import cli
+from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
 from fencepost.settings import Settings
-from fencepost.stats.alerts import AlertKind
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]

@@ -17,8 +17,8 @@ from psycopg import Connection
 from conftest import MakeSettings
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
+from fencepost.health.alerts import RULES, AlertKind
 from fencepost.publish import Producer
-from fencepost.stats.alerts import RULES, AlertKind
 from fencepost.store import alerts, fanout
 from fencepost.store.diagnoses import Released, note_releases
 from fencepost.store.workers import Beat, beat

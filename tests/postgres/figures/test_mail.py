@@ -19,10 +19,10 @@ from aiosmtpd.smtp import AuthResult
 from fencepost.cli.doctor import check_mail
 from fencepost.deliveries.plain import NO_TLS
 from fencepost.errors import InvalidInputError, SettingsError
+from fencepost.health.alerts import AlertKind, Reading
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer, publish_own
 from fencepost.shapes.convert import alert_json
-from fencepost.stats.alerts import AlertKind, Reading
 from fencepost.store import alerts, mail, tenants
 from fencepost.store.settlements import note_health, pause_gone
 from fencepost.store.subscriptions import resume_subscription

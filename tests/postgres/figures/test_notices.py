@@ -9,8 +9,8 @@ from datetime import timedelta
 
 import pytest
 
+from fencepost.health.alerts import MOST_TOLD, AlertKind, Reading
 from fencepost.publish import Producer
-from fencepost.stats.alerts import MOST_TOLD, AlertKind, Reading
 from fencepost.store import alerts, fanout
 from fencepost.store.settlements import note_health, pause_failing, pause_gone
 from fencepost.store.subscriptions import pause_subscription, resume_subscription

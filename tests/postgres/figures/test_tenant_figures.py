@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from fencepost.stats.alerts import AlertKind
+from fencepost.health.alerts import AlertKind
 from fencepost.stats.figures import DAY, HOUR, Window, floor
 from fencepost.store import alerts, backlog, figures, rollups
 from support.factories import pass_time

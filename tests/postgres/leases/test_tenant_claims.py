@@ -13,7 +13,7 @@ from psycopg.types.numeric import Int8Dumper
 
 from fencepost.deliveries.explanation import describe
 from fencepost.deliveries.states import Cause
-from fencepost.stats.alerts import AlertKind
+from fencepost.health.alerts import AlertKind
 from fencepost.store.alerts import _composed
 from fencepost.store.connections import prefer_indexes
 from fencepost.store.fleet.moves import _LIST_BACKLOG

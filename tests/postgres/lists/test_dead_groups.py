@@ -14,7 +14,7 @@ from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.stats.alerts import MOST_COUNTED, AlertKind
+from fencepost.health.alerts import MOST_COUNTED, AlertKind
 from fencepost.store import alerts, backlog, deliveries
 from fencepost.store.backlog import read_groups, recount
 from fencepost.store.deliveries import get_delivery, list_deliveries

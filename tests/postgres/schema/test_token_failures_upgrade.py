@@ -10,7 +10,7 @@ from sqlalchemy import select
 
 from fencepost.dashboard.db.models import Delivery
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.stats.alerts import AlertKind
+from fencepost.health.alerts import AlertKind
 from fencepost.store import alerts, backlog
 from fencepost.store.deliveries import list_deliveries
 from fencepost.store.diagnoses import read_diagnoses

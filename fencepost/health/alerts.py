@@ -11,8 +11,8 @@ from typing import Final
 from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
+from fencepost.health.diagnosis import FAILING_SHARE, MANY, Survey, full_name
 from fencepost.models import CERTIFICATE_WARNING
-from fencepost.stats.health import FAILING_SHARE, MANY, Survey, full_name
 from fencepost.subscriptions.conventions import Conventions
 
 

@@ -9,7 +9,7 @@ from typing import Final, TypedDict
 from uuid import UUID
 
 from fencepost.deliveries import plain
-from fencepost.stats.alerts import Alert
+from fencepost.health.alerts import Alert
 
 _RESUME: Final = "Its events wait until you resume it."
 _RENEW: Final = "Edit the endpoint to replace it."
