@@ -23,7 +23,7 @@ BROWSER := tests/browser tests/acceptance/test_real_input.py
 ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py
 # Tests that need more of PostgreSQL than the packaged one has: TLS.
 ENCRYPTED := tests/encrypted
-# Tests whose hosts are network namespaces, which only root can make.
+# Tests that need root: network namespaces, a full disk and Postfix.
 HOSTS := tests/hosts
 # Tests of the image, in a Debian root, and of the Grafana queries, in Prometheus.
 DEPLOY := tests/deploy
@@ -61,7 +61,7 @@ PLAYWRIGHT := chromium libatomic1
 # What targets need of the machine. Each names needs.X first, so that it is checked before any long step.
 NEEDS.test := $(PLAYWRIGHT) loopback
 NEEDS.browser := $(PLAYWRIGHT) curl
-NEEDS.slow := $(PLAYWRIGHT) curl default-jdk-headless git iproute2 micromamba pgbouncer php-cli postgresql-client ruby systemd tinyproxy-bin
+NEEDS.slow := $(PLAYWRIGHT) curl default-jdk-headless git iproute2 micromamba pgbouncer php-cli postfix postgresql-client ruby systemd tinyproxy-bin
 NEEDS.wire := apache2-bin curl haproxy nginx-light nodejs
 NEEDS.browsers := firefox-esr webkit2gtk-driver xvfb
 NEEDS.pg15 := $(if $(wildcard $(PG15_BIN)/postgres),,postgresql-15)

@@ -54,6 +54,7 @@ nav:
           - Overview: reference/api/README.md
           - reference/api/events.md
           - reference/api/deliveries.md
+          - reference/api/incidents.md
           - reference/api/replays.md
           - reference/api/subscriptions.md
           - reference/api/tenants.md

@@ -351,6 +351,22 @@ def _actions(plan: Plan) -> Iterator[bytes]:
         )  # fmt: skip
 
 
+_OPEN_INCIDENT: Final = """
+WITH failed AS (
+    SELECT * FROM webhook_deliveries
+     WHERE subscription_id = %(sub)s::uuid AND id >= fencepost_uuid7_floor(to_timestamp(%(since)s))
+       AND last_error IS NOT NULL)
+INSERT INTO webhook_incidents
+       (id, subscription_id, tenant, health, cause, status, began_at, opened_at, streak,
+        failing_since, first_failure_id, first_failure_seq, last_failure_id, last_failure_seq,
+        last_failure_at, oldest_delivery_id)
+SELECT fencepost_uuid7(f.created_at), f.subscription_id, f.tenant, 'failing', l.last_error,
+       l.last_status, f.created_at, f.created_at, 10, f.created_at, f.id, f.seq - 1, l.id,
+       l.seq - 1, l.updated_at, f.id
+  FROM (SELECT * FROM failed ORDER BY id LIMIT 1) f,
+       (SELECT * FROM failed ORDER BY id DESC LIMIT 1) l"""
+
+
 class BenchmarkError(FencepostError):
     """The benchmark cannot run."""
 
@@ -400,9 +416,6 @@ def make_history(
 
 def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     with conn.transaction():
-        subs = writer.subscriptions
-        down = [row(uuid(sub.id), moment(sub.down_since)) for sub in subs if sub.down_since]
-        copy(conn, "webhook_failing_subscriptions", "subscription_id since", down)
         _write_workers(conn, plan, writer.fates)
         _write_replays(conn, plan, writer)
         _write_discards(conn, plan, writer)
@@ -410,6 +423,7 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
         copy(conn, "webhook_operator_actions", columns, _actions(plan))
         _note_counted(conn, plan, writer)
     conn.execute("VACUUM (ANALYZE)")
+    _open_incidents(conn, writer)
     with conn.transaction():
         recount(conn)
     while (day := rollups.read_progress(conn).whole_day) is not None:
@@ -417,6 +431,16 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
             rollups.sum_up(conn, day)
     with conn.transaction():
         rollups.sum_halves(conn)
+
+
+def _open_incidents(conn: Connection[Any], writer: Writer) -> None:
+    """Open an incident for each subscription that is down, and mark the history as tracked."""
+    with conn.transaction():
+        for sub in writer.subscriptions:
+            if sub.down_since:
+                conn.execute(_OPEN_INCIDENT, {"sub": sub.id.hex(), "since": sub.down_since / 1e6})
+        conn.execute("UPDATE webhook_incident_progress SET upto = DEFAULT, pending = DEFAULT")
+    conn.execute("ANALYZE webhook_incidents")
 
 
 def continue_clock(conn: Connection[Any]) -> None:

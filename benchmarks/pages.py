@@ -91,7 +91,7 @@ _SUBSCRIPTIONS: Final[Mapping[str, LiteralString]] = {
     "largest": "SELECT id FROM webhook_subscriptions WHERE name = 'acme-0'",
     "failing": "SELECT id FROM webhook_subscriptions WHERE name = 'umbrella-3'",
     "paused": "SELECT id FROM webhook_subscriptions WHERE state = 'paused' LIMIT 1",
-    "down": "SELECT subscription_id FROM webhook_failing_subscriptions LIMIT 1",
+    "down": "SELECT subscription_id FROM webhook_open_incidents LIMIT 1",
     "small": "SELECT id FROM webhook_subscriptions ORDER BY id DESC OFFSET 10 LIMIT %(each)s",
 }
 _TENANTS: Final[Mapping[str, LiteralString]] = {
@@ -108,6 +108,7 @@ SELECT key FROM webhook_idempotency_keys
 _SIGNERS: Final = "SELECT id FROM webhook_subscriptions WHERE signature_scheme = 'ed25519' LIMIT 1"
 _REPLAYS: Final = "SELECT id FROM webhook_replays ORDER BY requeued DESC LIMIT %(each)s"
 _DISCARDS: Final = "SELECT id FROM webhook_discards LIMIT %(each)s"
+_INCIDENTS: Final = "SELECT id FROM webhook_open_incidents ORDER BY id LIMIT %(each)s"
 _USERS: Final = "SELECT id FROM webhook_users LIMIT %(each)s"
 _EVENTS: Final = "SELECT event_id FROM webhook_deliveries ORDER BY id DESC LIMIT %(each)s"
 _DEEP: Final = """
@@ -153,6 +154,7 @@ _QUERIES: Final[Mapping[str, Mapping[str, Query]]] = {
         for by in ("name", "failing", "waiting", "retry_rate", "dlq", "p95")
     },
     "tenants.index": {"sort waiting": {"sort": "waiting"}},
+    "events.index": {"type": {"type": "invoice.*"}, "no such type": {"type": "nothing.like.this"}},
     "overview.waiting": {"live": {"live": "1"}},
 }
 _ACTIONS: Final = {"deliveries": "replay", "tenants": "pause"}  # to confirm, by section
@@ -183,6 +185,7 @@ class Samples:
     tenants: Mapping[str, Sequence[str]]  # only a fleet's history has any
     replays: Sequence[UUID]
     discards: Sequence[UUID]
+    incidents: Sequence[UUID]
     users: Sequence[UUID]
     events: Sequence[UUID]
     deep: UUID  # 80 to 90% of the way down the list
@@ -206,6 +209,7 @@ def read_samples(conns: Nodes) -> Samples:
         tenants=_of_each(conns, _TENANTS),
         replays=_ids(conns, _REPLAYS),
         discards=_ids(conns, _DISCARDS),
+        incidents=_ids(conns, _INCIDENTS),
         users=_ids(conns, _USERS),
         events=_ids(conns, _EVENTS),
         deep=fetch_row(conn, _DEEP)[0],
@@ -285,9 +289,11 @@ def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
         "event_id": {"": samples.events},
         "replay_id": {"": samples.replays},
         "discard_id": {"": samples.discards},
+        "incident_id": {"": samples.incidents},
         "user_id": {"": samples.users},
         "tenant": samples.tenants,
         "event_type": {},  # this history has no catalogue
+        "mail_id": {},  # and no mail
         "number": {"": ["1"]},
         "name": {"tenants": ["tenant"], "subscriptions": ["sub"]}
         if rule.endpoint == "choices.find"

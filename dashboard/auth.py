@@ -59,6 +59,15 @@ _PORTAL_ATTRIBUTE: Final = "in_portal"
 PUBLIC: Final = "public"
 
 _SINGULAR: Final = {"deliveries": "delivery"}
+_LOGGED_AS: Final = {
+    "incident.send_missing": "replay.start",
+    "mail.add": "mail.test",
+    "mail.tests": "mail.test",
+    "practice.subscription": "subscription.add",
+    "replay.new": "replay.draft",
+    "replay.redraft": "replay.draft",
+    "subscription.backfill": "replay.draft",
+}
 _CREATE_VERBS: Final = {
     "events": "publish",
     "replays": "draft",
@@ -72,7 +81,7 @@ _METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
 _PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _IN_HEX: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _INSTALLATION: Final = re.compile(
-    r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|metrics|password|end-sessions)\b"
+    r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|metrics|password|end-sessions|mail|practice)\b"
 )
 _GRANTS_A_USER: Final = frozenset(
     {"user.add", "user.enable", "user.reset_password", "user.set_role"}
@@ -499,8 +508,7 @@ def action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
     if not rest and method == "POST":
         verb = _CREATE_VERBS.get(subject, verb)
     name = f"{noun}.{verb}".replace("-", "_")
-    is_draft = name in {"replay.new", "replay.redraft", "subscription.backfill"}
-    return "replay.draft" if is_draft else name
+    return _LOGGED_AS.get(name, name)
 
 
 # Single sign-on. A signed cookie holds the logins that this browser has begun, one for each tab.

@@ -54,6 +54,7 @@ CREATING: Final = frozenset(
         "api.replay_delivery",
         "api.reset_password",
         "api.rotate_secret",
+        "api.send_test_mail",
         "api.test_subscription",
     }
 )

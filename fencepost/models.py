@@ -99,7 +99,7 @@ class Routing(StrEnum):
             Routing.FILTERED: "The filter of each endpoint for this type left it out",
             Routing.NOT_SUBSCRIBED: "No endpoint had chosen this type",
             Routing.NO_ENDPOINT: "There was no endpoint at the time",
-            Routing.PRIVATE_TYPE: "This type is not open to the tenant",
+            Routing.PRIVATE_TYPE: "This type was not open to the tenant",
         }.get(self)
 
 

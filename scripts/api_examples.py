@@ -151,6 +151,16 @@ def _publish(call: _Recorder) -> None:
     call("POST subscriptions/try", asked | {"filter": "payload.invoice > 8", "limit": 2})
 
 
+def _explain(call: _Recorder) -> None:
+    found = call.until("GET incidents?tenant=acme", lambda page: page["data"])
+    call.ids["incident_id"] = found["data"][0]["id"]
+    call("GET incidents/{incident_id}")
+    call("POST incidents/{incident_id}/send-missing")
+    call.until("GET deliveries?tenant=acme&state=dlq&min_attempts=2", lambda page: page["data"][2:])
+    call.ids["mail_id"] = call("POST mail/tests", {"recipient": "ops@example.com"})["id"]
+    call("GET mail/tests/{mail_id}")
+
+
 def _repair(call: _Recorder) -> None:
     wanted = {"filter": {"tenant": ["acme"], "state": ["dlq"]}, **_REASON}
     call.ids["discard_id"] = call("POST discards", wanted)["id"]
@@ -226,7 +236,7 @@ def record() -> None:
         site = run.read(r"Log in +(\S+)/login")
         call = _Recorder(site, run.command("token", "create", "manual", "--role", "admin"))
         _configure(call, f"{theirs}/hooks")
-        for part in (_publish, _repair, _operate, _give_access):
+        for part in (_publish, _explain, _repair, _operate, _give_access):
             part(call)
         _remove(call, f"{theirs}/hooks")
         receiver.shutdown()

@@ -13,6 +13,7 @@ from markdown_tables import table
 PAGES: Final = {
     "events": ("Events", ("ingest", "events", "listen")),
     "deliveries": ("Deliveries", ("deliveries", "exchanges", "lookups")),
+    "incidents": ("Incidents and e-mail", ("incidents", "mail")),
     "replays": ("Replays and discards", ("replays", "discards")),
     "subscriptions": ("Subscriptions", ("subscriptions",)),
     "tenants": ("Tenants", ("tenants",)),

@@ -22,12 +22,16 @@ if echo "$*" | grep -q 'postgresql-[0-9]' && [ ! -e $clusters ]; then
     echo 'create_main_cluster = false' >$clusters
 fi
 
+if echo "$*" | grep -qw postfix; then
+    echo 'postfix postfix/main_mailer_type select No configuration' | debconf-set-selections
+fi
+
 apt-get update -qq
 apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-confold "$@" >/dev/null
 
 # Keep the servers from starting at the next boot.
 for package in "$@"; do
     case $package in
-        haproxy | nginx-light | pgbouncer) update-rc.d "${package%-light}" disable ;;
+        haproxy | nginx-light | pgbouncer | postfix) update-rc.d "${package%-light}" disable ;;
     esac
 done

@@ -15,7 +15,7 @@ FIND_CHROMIUM: Final = Path(__file__).with_name("chromium.sh")
 
 
 def of_the_dashboard(page: Page, login: str, fenced: str) -> None:
-    """Photograph the list with the fenced delivery open, the overview and the dead letters."""
+    """Photograph the list with the fenced delivery open, the overview, an incident, the DLQ."""
     site, _, delivery = fenced.partition("/deliveries/")
     page.goto(login)
     page.get_by_role("button", name="Log in").click()
@@ -26,6 +26,8 @@ def of_the_dashboard(page: Page, login: str, fenced: str) -> None:
     page.get_by_test_id("fenced-mark").wait_for()
     page.screenshot(path=FOLDER / "overview.png")
     page.set_viewport_size({"width": 1440, "height": 700})
+    page.goto(f"{site}/incidents/latest?tenant=globex")
+    page.screenshot(path=FOLDER / "incident.png")
     page.goto(f"{site}/dlq")
     page.screenshot(path=FOLDER / "dead-letters.png")
 

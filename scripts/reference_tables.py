@@ -23,13 +23,13 @@ from fencepost.dashboard.ui import lists
 from fencepost.dashboard.views import own_tokens
 from fencepost.deliveries import explanation, filters, retry
 from fencepost.expressions import sandbox, saving
-from fencepost.health import alerts
+from fencepost.health import alerts, notices, story
 from fencepost.health.alerts import AlertKind
 from fencepost.operations import subscriptions
 from fencepost.operations.configuration import reading
 from fencepost.operations.switching import table as csv
 from fencepost.settings import Settings
-from fencepost.store import deliveries
+from fencepost.store import deliveries, event_log
 from fencepost.subscriptions import credentials, headers, options, signing, spec, urls
 from fencepost.worker.transport import call, head
 
@@ -136,7 +136,7 @@ _ALERTS: Final = {
     AlertKind.DLQ_GROWING: "{least:g} dead letters from the last hour remain",
     AlertKind.RETRIES_HIGH: "{least:.0%} of all attempts, and of at least {among}, are retries",
     AlertKind.QUEUE_OLD: "Work is {time} overdue, apart from replays and paused subscriptions",
-    AlertKind.SUBSCRIPTION_FAILING: "Its endpoint or settings [keep failing](health.md#alerts-and-notices)",
+    AlertKind.SUBSCRIPTION_FAILING: "Its endpoint or settings [keep failing](health.md#incidents)",
     AlertKind.SUBSCRIPTION_PAUSED: "It answered 410, failed for five days or was paused by hand",
     AlertKind.TENANT_PAUSED: "A paused tenant has kept a delivery waiting for {time}",
     AlertKind.DELIVERIES_BLOCKED: "[A reason of ours](health.md#reasons) blocks deliveries; one alert for each",
@@ -171,7 +171,7 @@ def notice_events() -> str:
     """Return what tenants are told about their endpoints."""
     rows = (
         (f"`fencepost.endpoint.{kind}`", f"`{reason}`", words)
-        for (kind, reason), words in alerts._NOTICES.items()
+        for (kind, reason), words in notices.EVENTS.items()
     )
     return table(("Event", "`reason`", "Your endpoint…"), rows)
 
@@ -275,6 +275,8 @@ def limits() -> str:
         "Dashboard": {
             "Rows in a CSV export": lists.MOST_ROWS,
             "Events searched for a part of a key or type": deliveries.EVENTS_SEARCHED,
+            "Events searched at a time for a type": event_log.LOOKED_AT,
+            "Deliveries counted in each part of an incident's account": story.MAX_COUNTED,
         },
     }
     rows = (

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
-import smtplib
-from contextlib import closing, suppress
 from email.headerregistry import Address
 from email.message import EmailMessage
 from email.policy import SMTP
 from email.utils import format_datetime
 from typing import Final
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import quote
 
 from jinja2 import Environment, FileSystemLoader, select_autoescape
 
@@ -19,16 +17,14 @@ from fencepost.settings import Settings
 from fencepost.store import mail
 from fencepost.store.mail import Mail
 from fencepost.text import one_line
-from fencepost.trust import client_context
+from fencepost.worker import smtp
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
 IDLE_SECONDS: Final = 5.0
-_TIMEOUT: Final = 15.0  # seconds for each answer of the server
 _MOST_SHOWN: Final = 50
 _LONGEST_SUBJECT: Final = 200
-_PERMANENT: Final = 500
 _ACCENT: Final = "#0b5fd0"
 
 _templates: Final = Environment(
@@ -54,35 +50,23 @@ class SendMail:
         with self._db.use() as conn:
             if (one := mail.claim(conn, self._environment)) is None:
                 return IDLE_SECONDS
-            if not (one.is_wanted if one.tenant else one.recipient in self._settings.alert_emails):
+            if not self._is_wanted(one):
                 mail.drop(conn, one)
                 return 0
-        error, is_final = None, True
-        try:
-            send(self._settings.smtp_url or "", compose(one, self._settings))
-        except smtplib.SMTPRecipientsRefused as refusal:
-            code, said = refusal.recipients[one.recipient]
-            error, is_final = _answered(code, said), code >= _PERMANENT
-        except (
-            smtplib.SMTPResponseException
-        ) as refusal:  # such as a wrong password, which gets fixed
-            error, is_final = _answered(refusal.smtp_code, refusal.smtp_error), False
-        except (OSError, UnicodeError) as fault:
-            error, is_final = _as_ascii(f"no connection to the mail server: {fault}"), False
+        settings = self._settings
+        domain = settings.mail_from.rpartition("@")[2]
+        refusal = smtp.send(settings.smtp_url or "", compose(one, settings), domain=domain)
+        error, is_final = refusal or (None, True)
         if error:
             log.warning("mail.failed id=%s attempt=%d error=%r", one.id, one.attempts, error)
         with self._db.use() as conn:
             mail.settle(conn, one, error, is_final=is_final)
         return 0 if is_final else IDLE_SECONDS
 
-
-def _answered(code: int, said: bytes | str) -> str:
-    text = said.decode(errors="replace") if isinstance(said, bytes) else said
-    return _as_ascii(f"the mail server answered {code} {text}")
-
-
-def _as_ascii(text: str) -> str:
-    return one_line(text).encode("ascii", "replace").decode()[:300]
+    def _is_wanted(self, one: Mail) -> bool:
+        if one.tenant or one.is_test:
+            return one.is_wanted
+        return one.recipient in self._settings.alert_emails
 
 
 def compose(one: Mail, settings: Settings) -> EmailMessage:
@@ -90,6 +74,8 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
     name = settings.portal_name if one.tenant else f"Fencepost {settings.environment}".strip()
     first = min(one.items, key=lambda item: item["is_good"])
     subject = one_line(first["title"])[:_LONGEST_SUBJECT]
+    if one.tenant:  # a person may be the contact of several accounts
+        subject = f"[{one_line(one.tenant)}] {subject}"
     subject += f" (and {len(one.items) - 1} more)" if one.items[1:] else ""
     message = EmailMessage(SMTP.clone(cte_type="7bit"))
     message["From"] = Address(one_line(name), addr_spec=settings.mail_from)
@@ -100,7 +86,8 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
     message["Auto-Submitted"] = "auto-generated"
     context = {
         "name": name,
-        "for_tenant": one.tenant is not None,
+        "account": one.tenant,
+        "is_test": one.is_test,
         "items": one.items[-_MOST_SHOWN:],
         "more": len(one.items[:-_MOST_SHOWN]),
         "link": one.tenant and settings.portal_page.replace("{tenant}", quote(one.tenant, safe="")),
@@ -110,23 +97,3 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
     message.set_content(_templates.get_template("message.txt").render(context))
     message.add_alternative(_templates.get_template("message.html").render(context), "html")
     return message
-
-
-def send(url: str, message: EmailMessage) -> None:
-    """Hand a message to the server, over verified TLS unless the URL turns that off."""
-    parts = urlsplit(url)
-    host = parts.hostname or ""
-    context = client_context(host)
-    server = (
-        smtplib.SMTP_SSL(host, parts.port or 465, timeout=_TIMEOUT, context=context)
-        if parts.scheme == "smtps"
-        else smtplib.SMTP(host, parts.port or 587, timeout=_TIMEOUT)
-    )
-    with closing(server):
-        if parts.scheme == "smtp" and parts.query != "tls=off":
-            server.starttls(context=context)
-        if parts.username:
-            server.login(unquote(parts.username), unquote(parts.password or ""))
-        server.send_message(message)
-        with suppress(OSError):  # it has been accepted
-            server.quit()

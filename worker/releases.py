@@ -8,18 +8,11 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.reasons import Source, Whose, reason_of
-from fencepost.deliveries.states import Cause, State
+from fencepost.deliveries.reasons import Source, reason_of
+from fencepost.deliveries.states import Cause
 from fencepost.models import ErrorClass
 from fencepost.store.diagnoses import NOTE_EVERY, Released, note_releases
 from fencepost.store.settlements import Settlement
-
-
-def is_about_receiver(item: Settlement) -> bool:
-    """Return whether an outcome shows how the endpoint and its settings are doing."""
-    if item.cause is Cause.REFUSE:
-        return reason_of(item.error or "").whose is Whose.RECEIVER
-    return item.state is State.ATTEMPTED and not (item.is_ours or item.was_aborted)
 
 
 class ReleaseNotes:

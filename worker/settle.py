@@ -7,7 +7,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
@@ -21,9 +20,7 @@ from fencepost.store.refused import is_transient, note_refused, wait_after_timeo
 from fencepost.store.settlements import (
     Settled,
     Settlement,
-    note_health,
     note_keyless,
-    pause_failing,
     pause_gone,
     settle_many,
 )
@@ -31,14 +28,12 @@ from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.prepare import KEY_UNAVAILABLE
-from fencepost.worker.releases import ReleaseNotes, is_about_receiver
+from fencepost.worker.releases import ReleaseNotes
 
 log = logging.getLogger(__name__)
 
 LARGEST_BATCH = 400
 IDLE_SECONDS = 0.5
-HEALTH_MEMORY = timedelta(minutes=1)
-"""How long a subscription's recorded health is cached. Other workers update it too."""
 
 LOCKED_SECONDS, REFUSED_SECONDS = 0.1, 30.0
 """Retry delays for an outcome whose row is locked, and for one that the database refused."""
@@ -85,11 +80,8 @@ class Settle:
         self._queue: BatchQueue[Settlement] = BatchQueue()
         self._batch: Sequence[Settlement] = ()
         self._deferred: dict[Lease, Deferred] = {}
-        self._health: dict[UUID, tuple[bool, float]] = {}
-        self._evict_at = 0.0
         self._releases = ReleaseNotes(clock)
         self._still_to_pause: set[UUID] = set()
-        self._still_to_clear: set[UUID] = set()  # ended failing streaks whose rows were locked
         self.is_well = True
         """Whether the last batch was written. Nothing is claimed while this is False."""
 
@@ -124,11 +116,6 @@ class Settle:
                 self._still_to_pause = pause_gone(
                     conn, self._still_to_pause, worker_id=self._worker_id
                 )
-        if self._still_to_clear:
-            with self._db.use() as conn:
-                self._still_to_clear = note_health(
-                    conn, failing=(), succeeding=self._still_to_clear
-                )
         return 0
 
     def _write(self, batch: Sequence[Settlement]) -> None:
@@ -149,26 +136,6 @@ class Settle:
             }:
                 note_keyless(conn, keyless)
             self._releases.note(conn, done, owners)
-            self._note_health(conn, self._health_changes(done, owners))
-
-    def _note_health(self, conn: Connection[Any], health: Mapping[UUID, bool]) -> None:
-        if not health:
-            return
-        failing = [id_ for id_, is_failing in health.items() if is_failing]
-        locked = note_health(conn, failing=failing, succeeding=health.keys() - set(failing))
-        self._still_to_clear |= locked.difference(failing)
-        if failing:
-            for subscription_id in pause_failing(conn, failing, worker_id=self._worker_id):
-                log.warning("subscription.paused reason=failing subscription=%s", subscription_id)
-        now = self._clock()
-        until = now + HEALTH_MEMORY.total_seconds()
-        # Evict expired entries, or removed subscriptions would pile up.
-        if now >= self._evict_at:
-            self._health = {id_: known for id_, known in self._health.items() if known[1] > now}
-            self._evict_at = until
-        self._health.update((id_, (is_failing, until)) for id_, is_failing in health.items())
-        for id_ in locked | self._still_to_clear:  # the database does not say so yet
-            self._health.pop(id_, None)
 
     def _settle(
         self, conn: Connection[Any], batch: Sequence[Settlement]
@@ -220,21 +187,6 @@ class Settle:
                 self._deferred[item.lease] = Deferred(item, now + wait, errors)
         self._in_flight.set_deferred(len(self._deferred))
         return done
-
-    def _health_changes(
-        self, done: Sequence[Settlement], owners: Sequence[UUID | None]
-    ) -> dict[UUID, bool]:
-        """Return whether each subscription is failing, unless the cache already says so."""
-        now = self._clock()
-        changes: dict[UUID, bool] = {}
-        for item, subscription_id in zip(done, owners, strict=True):
-            if subscription_id is None or not is_about_receiver(item):
-                continue
-            is_failing = item.cause is not Cause.SUCCEED
-            known = self._health.get(subscription_id)
-            if known is None or known[0] != is_failing or known[1] <= now:
-                changes[subscription_id] = is_failing
-        return changes
 
     def _report(self, settled: Sequence[Settled]) -> None:
         metrics.SETTLED.inc(sum(row.settled for row in settled))

@@ -1,38 +1,30 @@
-"""Background steps that all workers share: rollups, retention, alerts, DLQ counts."""
+"""Background steps that all workers share: rollups, retention, erasure, DLQ counts."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any, Final
 
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import DatabaseUnavailableError, WrongNodeError
-from fencepost.health.alerts import Notice, Reading
-from fencepost.health.messages import describe_alert
-from fencepost.publish import Producer, publish_own
-from fencepost.store import alerts, backlog, mail, rollups, tenants, workers
+from fencepost.store import backlog, mail, rollups, tenants, workers
 from fencepost.store.answers import forget_answers
 from fencepost.store.connections import (
     begin_batch,
-    connect,
-    errors_as_ours,
     give_way,
     limit_statements,
 )
-from fencepost.store.diagnoses import forget_signs
+from fencepost.store.diagnoses import forget_releases
 from fencepost.store.events import index_refs
-from fencepost.store.fleet import Node, read_fleet
-from fencepost.store.fleet.nodes import reach
 from fencepost.store.refused import forget_refused
 from fencepost.store.retention import expire_events, expire_trail
 from fencepost.store.rollups import Progress
 from fencepost.store.settlements import forget_keyless
-from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.store.tracking import forget_incidents
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
@@ -41,7 +33,6 @@ IDLE_SECONDS: Final = 60.0
 RECOUNT_SECONDS: Final = 10.0
 ERASURE_SECONDS: Final = 5.0
 STATEMENT_LIMIT: Final = timedelta(minutes=2)
-VISIT_LIMIT: Final = timedelta(seconds=5)
 
 INTERVAL: Final = timedelta(seconds=5)
 """Time between rollups, across all workers."""
@@ -53,29 +44,20 @@ ENOUGH: Final = 50_000
 """Target number of rows per rollup: about half a second's work."""
 
 
-def _visit(node: Node, url: str, schema: str) -> Connection[Any]:
-    """Connect to another node of the fleet with the login of ``url``."""
-    return connect(
-        node.url(url),
-        role="worker",
-        schema=schema,
-        name="fencepost worker alerts",
-        statement_limit=VISIT_LIMIT,
-    )
-
-
 class Upkeep:
     """Deletes stale bookkeeping. Safe to run concurrently."""
 
-    def __init__(self, db: StepConnection) -> None:
+    def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
         self._db = db
+        self._keep = keep
 
     def __call__(self) -> float:
         """Run every task. An error is raised only after the remaining tasks have run."""
         with self._db.use() as conn, ExitStack() as afterwards:
             afterwards.callback(forget_answers, conn)
-            afterwards.callback(mail.forget_mail, conn)
-            for forget in (forget_refused, forget_keyless, forget_signs, workers.forget_workers):
+            afterwards.callback(mail.forget_mail, conn, keep=self._keep)
+            afterwards.callback(forget_incidents, conn, keep=self._keep)
+            for forget in (forget_refused, forget_keyless, forget_releases, workers.forget_workers):
                 afterwards.callback(forget, conn)
         return IDLE_SECONDS
 
@@ -191,105 +173,6 @@ class Erasure:
             has_more = tenants.erase_batch(conn, tenant)
         # Leave half of the time to live traffic, and do not spin while another worker has the lock.
         return 2 * (self._clock() - began) if has_more else 0.5
-
-
-class Alerts:
-    """Opens and closes alerts, each in the same transaction as the event that announces it."""
-
-    def __init__(
-        self,
-        db: StepConnection,
-        *,
-        producer: Producer,
-        keep: timedelta,
-        url: str = "",
-        emails: Sequence[str] = (),
-    ) -> None:
-        self._emails = emails
-        self._db = db
-        self._url = url
-        self._producer = producer
-        self._keep = keep
-
-    def __call__(self) -> float:
-        """Evaluate the alerts if that is due and no other worker is doing it."""
-        with self._db.use() as conn:
-            if self._producer.keyring.can_seal and alerts.is_due(conn):
-                of_nodes = self._read_nodes(conn)  # this can take seconds, so not under the lock
-                with conn.transaction():
-                    give_way(conn)
-                    if not alerts.take_alerts(conn):
-                        return alerts.INTERVAL.total_seconds()
-                    changed = alerts.follow(conn, [*alerts.read_wrong(conn), *of_nodes])
-                    alerts.forget_alerts(conn, keep=self._keep)
-                    if changed:
-                        from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - 2 MB
-
-                        events = [(one.kind.event_type, alert_json(one)) for one in changed]
-                        publish_own(conn, events, producer=self._producer)
-                        mail.tell_operators(conn, self._emails, [*map(describe_alert, changed)])
-                for one in changed:
-                    state = "closed" if one.closed_at else "opened"
-                    log.warning("alert.%s kind=%s summary=%r", state, one.kind, one.summary)
-        return alerts.INTERVAL.total_seconds()
-
-    def _read_nodes(self, conn: Connection[Any]) -> Sequence[Reading]:
-        if not (fleet := read_fleet(conn)):
-            return ()
-        with reach(
-            fleet, conn, lambda node: _visit(node, self._url, self._producer.schema)
-        ) as reached:
-            return alerts.read_wrong_nodes(reached)
-
-
-class Notices:
-    """Tells customers of paused and failing endpoints, and everybody of expiring certificates."""
-
-    def __init__(
-        self,
-        db: StepConnection,
-        producer: Producer,
-        *,
-        url: str = "",
-        is_mailed: bool = False,
-        conventions: Conventions = USUAL,
-    ) -> None:
-        self._conventions = conventions
-        self._is_mailed = is_mailed
-        self._db = db
-        self._url = url
-        self._producer = producer
-
-    def __call__(self) -> float:
-        """Publish the notices that are due, unless another worker is doing it."""
-        # If a tenant begins to move meanwhile, all is rolled back. Its new node will tell it.
-        with suppress(WrongNodeError), errors_as_ours(), self._db.use() as conn, conn.transaction():
-            give_way(conn)
-            if self._producer.keyring.can_seal and (due := self._claim(conn)):
-                alerts.publish_notices(conn, due, self._producer, self._conventions)
-                mail.note_news(conn, due)
-                for one in due:
-                    if one.expires_at:
-                        log.warning(
-                            "certificate.%s subscription=%s expires_at=%s",
-                            one.reason, one.subscription_id, one.expires_at.isoformat(),
-                        )  # fmt: skip
-        with self._db.use() as conn:
-            mail.follow_news(conn, is_mailed=self._is_mailed)
-        return alerts.INTERVAL.total_seconds()
-
-    def _claim(self, conn: Connection[Any]) -> Sequence[Notice]:
-        """Claim the due notices. A copy has to ask the owner who paused a subscription."""
-        due = alerts.claim_notices(conn)
-        manual = [one.subscription_id for one in due if one.reason == "manual"]
-        if not manual or not (fleet := read_fleet(conn)) or fleet.here.is_owner:
-            return due
-        try:
-            with errors_as_ours(), _visit(fleet.owner, self._url, self._producer.schema) as owner:
-                untold = alerts.list_paused_by_customers(owner, manual)
-        except DatabaseUnavailableError:
-            alerts.put_off_notices(conn, untold := manual)
-        return [one for one in due if one.reason != "manual" or one.subscription_id not in untold]
 
 
 class CountDead:

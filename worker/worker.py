@@ -27,7 +27,7 @@ from fencepost.store.connections import STATEMENT_LIMIT
 from fencepost.store.keys import DatabaseKeyStore
 from fencepost.store.schema import check_revision
 from fencepost.store.workers import Beat, beat
-from fencepost.worker import metrics, upkeep
+from fencepost.worker import health, metrics, upkeep
 from fencepost.worker.bulk import DiscardStep, ReplayStep
 from fencepost.worker.claim import Claim, ReplayThrottle
 from fencepost.worker.expressions import Expressions
@@ -234,14 +234,21 @@ class Worker:
         producer = Producer(keyring, settings.schema, settings.node_name)
         keep = timedelta(days=settings.retention_days)
         url = settings.database_url or ""
-        alerts = upkeep.Alerts(
-            db, producer=producer, keep=keep, url=url, emails=settings.alert_emails
+        incidents = health.Incidents(db, worker_id=self.worker_id)
+        alerts = health.Alerts(
+            db,
+            producer=producer,
+            keep=keep,
+            incidents=incidents,
+            url=url,
+            emails=settings.alert_emails,
         )
-        notices = upkeep.Notices(
+        notices = health.Notices(
             db,
             producer,
+            incidents=incidents,
             url=url,
-            is_mailed=bool(settings.smtp_url),
+            operators=settings.alert_emails if settings.smtp_url else None,
             conventions=settings.conventions,
         )
         slowdowns = ReportSlowdowns(
@@ -249,8 +256,9 @@ class Worker:
         )
         moves = EndMoves(db, url=url, schema=settings.schema, worker_id=self.worker_id)
         return RoundRobin(
-            self._polling_job("upkeep", upkeep.Upkeep(db)),
+            self._polling_job("upkeep", upkeep.Upkeep(db, keep=keep)),
             self._polling_job("references", upkeep.MissedReferences(db, keyring)),
+            self._polling_job("incidents", incidents),
             self._jobs.add("alerts", alerts),
             self._jobs.add("notices", notices),
             self._jobs.add("slowdowns", slowdowns),

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import datetime
-from typing import Any, Final, cast
+from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from flask import g, request
@@ -24,8 +23,9 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui.event_list import read_event_filter
 from fencepost.dashboard.ui.names import locate_event
-from fencepost.deliveries.filters import DeliveryFilter, parse_id
+from fencepost.deliveries.filters import parse_id
 from fencepost.errors import (
     InvalidInputError,
     KeyUnavailableError,
@@ -36,8 +36,6 @@ from fencepost.ndjson import Address, read_address, read_entries
 from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.shapes import convert
 from fencepost.store import bodies, deliveries, events
-from fencepost.store.event_log import EventFilter
-from fencepost.store.lists import pin
 from fencepost.subscriptions.conventions import USUAL
 
 NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
@@ -51,21 +49,13 @@ _ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(/|$)", re.IG
 def list_events() -> Listed[shapes.LoggedEvent]:
     """List events, newest first, also those that went to no subscription.
 
-    A token with scopes needs `events` and `deliveries`.
+    With `type`, a page may be short or empty and still have a next page. A token with scopes
+    needs `events` and `deliveries`.
     """
-    given = {name: request.args.getlist(name) for name in ("tenant", "q", "from", "to")}
-    for name in (name for name, values in given.items() if values[1:]):
-        raise InvalidInputError(name, f"{name} is given more than once")
-    asked = DeliveryFilter.from_params(given)
-    cursor_scope = f"events {asked.fingerprint()}"
-    window, times = read_positions(cursor_scope), pin(connection(), asked)
-    bounds = cast("tuple[datetime | None, datetime | None]", (times.since, times.until))
+    scope, cursor_scope = read_event_filter(request.args)
+    window = read_positions(cursor_scope)
     page = ops.event_log.list_page(
-        ctx,
-        EventFilter(next(iter(asked.tenant), None), asked.q, *bounds),
-        limit=window.limit,
-        after=window.after,
-        before=window.before,
+        ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
     return as_page(page, convert.logged_event_json, scope=cursor_scope)
 

@@ -6,18 +6,10 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from flask import g
-
-from fencepost.dashboard.ui.periods import COMPARISONS, Period
-from fencepost.stats.figures import DAY, HOUR, MINUTE, WEEK, Window, ceil, floor
-from fencepost.store.rollups import MINUTES_KEPT
+from fencepost.dashboard.ui.periods import COMPARISONS, Period, resolution
+from fencepost.stats.figures import DAY, WEEK, Window, ceil, floor
 
 _SHIFTS: Final = {"day": DAY, "week": WEEK}
-
-
-def resolution(at: datetime) -> timedelta:
-    """Return the length of the rollups that hold a time."""
-    return HOUR if at < floor(g.now - MINUTES_KEPT, HOUR) else MINUTE
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 from flask import g, url_for
 from werkzeug.utils import cached_property  # Python 3.11's has one lock for all requests
 
 from fencepost import operations as ops
 from fencepost.dashboard.charts import lines_and_bars
-from fencepost.dashboard.charts.comparison import Comparison, resolution
+from fencepost.dashboard.charts.comparison import Comparison
 from fencepost.dashboard.charts.lines_and_bars import (
     Bars,
     Earlier,
@@ -23,11 +24,12 @@ from fencepost.dashboard.charts.lines_and_bars import (
 )
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.names import first_added
-from fencepost.dashboard.ui.periods import COMPARISONS, Period
+from fencepost.dashboard.ui.names import first_added, names_of
+from fencepost.dashboard.ui.periods import COMPARISONS, Period, resolution
 from fencepost.deliveries.filters import moment_texts
 from fencepost.deliveries.timeline import SegmentKind
-from fencepost.health import diagnosis
+from fencepost.health import incidents
+from fencepost.health.incidents import Incident
 from fencepost.models import SILENT_AFTER
 from fencepost.stats.figures import (
     MEASURES,
@@ -43,16 +45,15 @@ from fencepost.stats.histograms import RELATIVE_ERROR
 from fencepost.stats.trends import MOST_COUNTED, TREND_WINDOW, Trend, sizes_before
 from fencepost.store import backlog
 from fencepost.store.figures import read_figures, read_series
+from fencepost.store.incidents import IncidentFilter
 from fencepost.store.trends import read_trend
 from fencepost.store.workers import LATE_AFTER
 
 ENOUGH: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 
-OUTCOMES: Final[Mapping[str, str]] = {
-    "delivered": "delivered",
-    "failed": "failed, will retry",
-    "dead": "dead letters",
-}
+_MAX_MARKS: Final = 8
+
+OUTCOMES: Final = {name: presentation.FIGURES[name] for name in ("delivered", "failed", "dead")}
 PERCENTILES: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
 RETRIES: Final[Mapping[str, str]] = {"retries": "retry rate"}
 BACKLOG: Final[Mapping[str, str]] = {"backlog": "backlog"}
@@ -67,19 +68,22 @@ _MARKS: Final[Mapping[float, str]] = {
 }  # fmt: skip
 
 DEFINITIONS: Final[Mapping[str, str]] = {
-    "Health": f"Failing: {diagnosis.FAILING_SHARE:.0%} or more of the attempts of the last "
-    f"{diagnosis.RECENT.seconds // 60} minutes fail, or nothing gets through. Recovering: it was "
-    f"failing within {diagnosis.RECOVERY.seconds // 60} minutes. Degraded: over "
-    f"{diagnosis.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
-    "Delivered": "Successful deliveries in this period. The rate leaves out the time before the "
-    "subscription existed. A change is relative to the period under Compare with, or else to the "
-    "previous one.",
+    "Health": f"Failing: {incidents.MANY} attempts in a row have failed, or all for "
+    f"{incidents.LASTING.seconds} s, or {incidents.FAILING_SHARE:.0%} of those of the last "
+    f"{incidents.RECENT.seconds // 60} minutes; or nothing can be sent. Recovering: its incident "
+    f"ended within {incidents.RECOVERY.seconds // 60} minutes. Degraded: over "
+    f"{incidents.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
+    "Delivered": "Successful deliveries in this period, replayed ones too. The rate leaves out the "
+    "time before the subscription existed.",
     "First attempt": "Share of first attempts that succeeded in this period.",
-    "Retry rate": "Share of the attempts finished in this period that were retries.",
-    "Attempts": "Attempts in this period per delivery that succeeded or became a dead letter.",
+    "Retry rate": "Share of the attempts finished in this period that were retries. The attempt "
+    "that a replay asks for is neither a first attempt nor a retry, and is left out.",
+    "Attempts": "Requests in this period per delivery that succeeded or became a dead letter.",
     "Time in state": "Duration of each stage that finished in this period, accurate to "
-    f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {ENOUGH} samples. End to end is from receipt "
-    "to outcome.",
+    f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {ENOUGH} samples. Parked is the time from "
+    "a delivery's outcome to its replay or discard.",
+    "End to end": "From publishing to the success or the dead letter. A replay does not count "
+    "again: its delay is under Parked.",
     "Backlog": "Deliveries that are queued, in flight or waiting to retry, including those of "
     f"paused subscriptions. The trend covers the last {TREND_WINDOW.seconds // 60} minutes.",
     "Queued": "Due, but not yet claimed by a worker. Deliveries of paused subscriptions are "
@@ -88,10 +92,9 @@ DEFINITIONS: Final[Mapping[str, str]] = {
     "Waiting to retry": "Not due yet, usually because a retry is scheduled.",
     "Dead letters": "Deliveries that were given up, and not yet replayed or discarded.",
     "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
-    "Click a bar for the deliveries received at that time (not retries of older ones), or its red "
-    "part for the dead letters. Drag across any chart to zoom in; Esc cancels.",
-    "Last failure": f"The most recent one among the newest {backlog.NEWEST} failed deliveries "
-    "and the newest dead letter.",
+    "Click a part of a bar for its deliveries. Drag across any chart to zoom in; Esc cancels.",
+    "Current failure": "The most recent failure of a delivery that has not arrived since, among "
+    f"the newest {backlog.NEWEST} and the newest dead letter.",
     "Fenced": "Writes that were refused because the worker had lost its lease.",
     "Workers": f"Alive: last heartbeat within {LATE_AFTER.seconds} s. Late: within "
     f"{SILENT_AFTER.seconds} s. Silent: within the last hour.",
@@ -104,6 +107,15 @@ CHART_CONTEXT: Final[dict[str, Any]] = {
     "most_counted": MOST_COUNTED,
 }
 """Template variables for every page with charts or statistics."""
+
+
+class Mark(NamedTuple):
+    """Where an incident began, in percent of the chart's width. Only one has room for its label."""
+
+    x: float
+    incident: Incident
+    label: str
+    is_labelled: bool
 
 
 class Charts:
@@ -141,14 +153,10 @@ class Charts:
         )
 
     @property
-    def fenced(self) -> Sequence[tuple[float, int]]:
-        """The middle of each bar in whose time writes were fenced, and their number."""
+    def fenced(self) -> Sequence[float]:
+        """The middle of each bar in whose time writes were fenced."""
         steps = zip(self.outcomes.bars, self.course.steps, strict=True)
-        return [
-            (round(bar.x + bar.width / 2, 3), each.fenced)
-            for bar, (_, each) in steps
-            if each.fenced
-        ]
+        return [round(bar.x + bar.width / 2, 3) for bar, (_, each) in steps if each.fenced]
 
     @cached_property
     def trend(self) -> Trend:
@@ -245,14 +253,49 @@ class Charts:
         window = self.comparison.window
         return self._reads.add(read_figures, window, period.sub, tenant=period.whose)()
 
-    def links(self, endpoint: str) -> Sequence[str]:
-        """Return, for each step, the URL of a list that is filtered to it."""
-        period = self._period
-        url = url_for(endpoint, tenant=period.tenant, sub=period.sub)  # too slow for every step
+    @cached_property
+    def links(self) -> Mapping[str, Sequence[str]]:
+        """For each outcome, the URL of each step's deliveries."""
+        period, counted = self._period, self._period.counted
+        url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)  # slow, so once
         url += "&" if "?" in url else "?"
+        steps = []
+        for at, _ in self.course.steps:
+            (since,) = moment_texts(max(at, counted.since))
+            (until,) = moment_texts(min(at + period.step, counted.until))
+            steps.append(f"{url}from={since}&to={until}")
+        return {name: [f"{step}&counted={name}" for step in steps] for name in OUTCOMES}
+
+    @cached_property
+    def incidents(self) -> Sequence[Incident]:
+        """The newest incidents that began in the period."""
+        period, window = self._period, self._period.window
+        scope = IncidentFilter(
+            sub=period.sub, tenant=period.whose, since=window.since, until=window.until
+        )
+        return ops.incidents.list_page(ctx, scope, limit=_MAX_MARKS).rows
+
+    @property
+    def incident_ids(self) -> Sequence[tuple[UUID, bool]]:
+        """What the marks depend on: each incident, and whether it is open."""
+        return [(incident.id, incident.is_open) for incident in self.incidents]
+
+    @property
+    def marks(self) -> Sequence[Mark]:
+        """The incidents on the chart of outcomes. The label is the newest open one's."""
+        found = self.incidents
+        ids = {incident.subscription_id for incident in found}
+        names = names_of(ids, with_tenants=not self._period.whose)
+        labelled = next((incident for incident in found if incident.is_open), None)
         return [
-            f"{url}from={moment_texts(at)[0]}&to={moment_texts(at + period.step)[0]}"
-            for at, _ in self.course.steps
+            Mark(
+                x,
+                incident,
+                f"{names.get(incident.subscription_id, 'A subscription')} starts failing",
+                incident is (labelled or found[0]),
+            )
+            for incident in found
+            if (x := self.outcomes.x(incident.began_at)) is not None
         ]
 
     def _read(self, window: Window, step: timedelta, begins_at: datetime) -> TimeSeries:

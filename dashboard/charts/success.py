@@ -47,10 +47,10 @@ def read_success(ids: Sequence[UUID]) -> Mapping[UUID, Success]:
     sums = ops.figures.read(ctx, read_steps_of_each, day, HALF_HOUR, ids, tenant=g.actor.tenant)
 
     def bar(place: int, of: Figures) -> Bar:
-        return Bar(place, day.since + place * HALF_HOUR, min(of.delivered, of.ended), of.ended)
+        return Bar(place, day.since + place * HALF_HOUR, of.delivered, of.delivered + of.failed)
 
     bars: dict[UUID, list[Bar]] = {id_: [] for id_ in ids}
     for id_, place in sorted(sums):
-        if sums[id_, place].ended:
+        if sums[id_, place].delivered or sums[id_, place].failed:
             bars[id_].append(bar(place, sums[id_, place]))
     return {id_: Success(each) for id_, each in bars.items()}

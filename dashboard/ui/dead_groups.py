@@ -14,7 +14,8 @@ from flask import request
 from fencepost.deliveries.causes import SharedCause
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.health.diagnosis import Diagnosis, Health
+from fencepost.health.diagnosis import Diagnosis
+from fencepost.health.incidents import Health
 
 _MARK_LENGTH: Final = 8
 

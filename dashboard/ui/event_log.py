@@ -23,6 +23,7 @@ from fencepost.deliveries.filters import DeliveryFilter, Page, Position
 from fencepost.deliveries.states import HELD, State
 from fencepost.models import Delivery, Routing
 from fencepost.store.event_log import EventFilter, LoggedEvent
+from fencepost.store.events import Label
 
 SHOWS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
 ROWS: Final = 25
@@ -31,8 +32,6 @@ _SCOPES: Final = {
     "retrying": DeliveryFilter(state=(State.RETRIED,), min_attempts=1),
     "failed": dead_letters(DeliveryFilter()),
 }
-_NOT_SENT: Final = Look("Not sent", "quiet", "square")
-_PENDING: Final = Look("Pending", "quiet", "clock")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,9 +104,9 @@ def lines_of(events: Sequence[LoggedEvent]) -> list[Line]:
 
 
 def _lines_of_one(logged: LoggedEvent, sent: Mapping[UUID, Line]) -> Iterator[Line]:
-    event, refs = logged.event, logged.refs
-    label = ", ".join(refs[name] for name in sorted(refs)) or event.idempotency_key or ""
-    look = _PENDING if logged.routing is Routing.PENDING else _NOT_SENT
+    event = logged.event
+    label = Label.of(logged.refs, event.idempotency_key).text
+    look = presentation.PENDING if logged.routing is Routing.PENDING else presentation.NOT_SENT
     line = Line(event.id, event.event_type, label, event.created_at, look, logged.routing.why or "")
     yield from (replace(sent[each.id], at=event.created_at) for each in logged.deliveries)
     for each in logged.filtered:

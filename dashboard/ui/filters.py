@@ -20,7 +20,7 @@ from fencepost.dashboard.ui import names, presentation
 from fencepost.dashboard.ui.names import names_of
 from fencepost.dashboard.ui.window import QUICK
 from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, ids, moment, moment_texts
-from fencepost.deliveries.states import FINISHED, State
+from fencepost.deliveries.states import UNFINISHED, State
 from fencepost.errors import InvalidInputError
 from fencepost.store.lists import pin
 
@@ -28,7 +28,7 @@ _IN_BAR: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
 _LABELS: Final = {name: each.label for name, each in PARAMETERS.items()} | {"status": "status"}
 _STATUSES: Final[Mapping[str, set[str]]] = {
     "delivered": {"delivered"},
-    "pending": {state.lower() for state in State if state not in FINISHED},
+    "pending": {state.lower() for state in UNFINISHED},
     "failed": {"dlq"},
 }
 """The portal's ``status`` parameter, and the states that it stands for."""
@@ -121,6 +121,8 @@ def _shown(name: str, value: str, names: Mapping[UUID, str]) -> str:
         return presentation.STATES[value.upper()].label
     if name == "err":
         return presentation.CAUSES[value]
+    if name == "counted":
+        return presentation.FIGURES[value]
     if name == "from":
         return QUICK.get(value) or _bound(value)
     return _bound(value) if name == "to" else value

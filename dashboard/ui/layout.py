@@ -41,10 +41,21 @@ from fencepost.dashboard.runtime import (
     type_name,
     word,
 )
-from fencepost.dashboard.ui import branding, choices, filters, markdown, names, presentation, zones
+from fencepost.dashboard.ui import (
+    branding,
+    choices,
+    filters,
+    first_steps,
+    incidents,
+    markdown,
+    names,
+    presentation,
+    zones,
+)
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.errors import InvalidInputError, NodeAwayError
 from fencepost.health.diagnosis import full_name
+from fencepost.local import practice
 from fencepost.models import Replay
 from fencepost.resources import resource
 from fencepost.settings.values import IMAGE_TYPES
@@ -64,9 +75,9 @@ _MACROS: Final = {
 }
 """They are globals, so that a block that is rendered on its own can use them too."""
 _MOST_RUNNING: Final = 3
-_BELONGS_TO: Final = {"events": "deliveries", "discards": "dlq", "docs": "event_types"}
+_BELONGS_TO: Final = {"discards": "dlq", "docs": "event_types"}
 """The navigation section for pages that have no link of their own."""
-_IN_PORTAL_BELONGS_TO: Final = {"deliveries": "events"}
+_IN_PORTAL_BELONGS_TO: Final = {"deliveries": "events", "incidents": "subscriptions"}
 
 
 class Navigation:
@@ -111,6 +122,16 @@ def init_app(app: Flask) -> None:
     app.jinja_env.globals.update(all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable)
     app.jinja_env.globals.update(picker=choices.picker, opened=names.opened, full_name_of=full_name)
     app.jinja_env.globals.update(framed=is_framed, way_back=way_back)
+    app.jinja_env.globals.update(
+        stage_look=incidents.stage_look, cause_of=incidents.cause_of, lasted=incidents.lasted
+    )
+    app.jinja_env.globals.update(
+        first_event=first_steps.first_event,
+        has_practice=first_steps.has_practice,
+        is_practice=first_steps.is_practice,
+        practice_status=first_steps.practice_status,
+        practice_statuses=practice.STATUSES,
+    )
     app.jinja_env.filters["type_name"] = type_name
     app.jinja_env.globals["asset"] = _asset_url
     for name, template in _MACROS.items():  # last, because each sees only the globals before it

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final, cast
 from uuid import UUID
 
-from flask import g, request
+from flask import g, request, url_for
 from sqlalchemy import select
 
 from fencepost.dashboard.db import fleet
@@ -19,7 +19,8 @@ from fencepost.dashboard.ui.window import QUICK, check_order
 from fencepost.deliveries import filters as read
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.publish import time_of
-from fencepost.stats.figures import MEASURES, TOTAL, Window, floor
+from fencepost.stats.figures import HOUR, MEASURES, MINUTE, TOTAL, Window, ceil, floor
+from fencepost.stats.histograms import RELATIVE_ERROR
 from fencepost.store.rollups import MINUTES_KEPT
 
 DEFAULT: Final = timedelta(hours=1)
@@ -31,7 +32,6 @@ COMPARISONS: Final = {
 }
 _SHORTEST: Final = timedelta(minutes=15)
 _LONGER: Final = (timedelta(hours=6), *(timedelta(days=days) for days in (1, 7, 30)))
-_HOUR: Final = timedelta(hours=1)
 _MOST_STEPS: Final = 60
 _STEPS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
@@ -104,10 +104,36 @@ class Period:
             if value and (name, value) != ("seg", TOTAL)
         }
 
+    @property
+    def counted(self) -> Window:
+        """The whole rollups that make up the period's figures."""
+        since, until = self.window.since, self.window.until
+        return Window(floor(since, resolution(since)), ceil(until, resolution(until)))
+
+    def list_url(
+        self, figure: str, *, from_ms: float | None = None, sub: UUID | None = None
+    ) -> str:
+        """Return the URL of the deliveries behind a figure, or those at or above a percentile."""
+        counted = self.counted
+        params: dict[str, Any] = {
+            "tenant": None if self.tenant == EVERY_TENANT else self.tenant,
+            "sub": sub or self.sub,
+            "from": read.moment_texts(counted.since),
+            "to": None if self.until is None else read.moment_texts(counted.until),
+            "min_ms": None if from_ms is None else int(from_ms / (1 + RELATIVE_ERROR)),
+            "counted": figure,
+        }
+        return url_for("deliveries.index", **params)
+
     def list_params(self) -> dict[str, str]:
         """Return the parameters that filter a delivery list to this period."""
         params = {"from": self.text} | ({"tenant": self.tenant} if self.tenant else {})
         return params if self.until is None else params | {"to": read.moment_texts(self.until)[0]}
+
+
+def resolution(at: datetime) -> timedelta:
+    """Return the length of the rollups that hold a time."""
+    return HOUR if at < floor(g.now - MINUTES_KEPT, HOUR) else MINUTE
 
 
 def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period:
@@ -130,9 +156,7 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     since = asked or default or DEFAULT
     window = Window(_pin(since, now), now if until is None else _pin(until, now))
     check_order(window.since, window.until)
-    step = step_of(window)
-    if window.since < floor(now - MINUTES_KEPT, _HOUR):  # older rollups are hourly
-        step = max(step, _HOUR)
+    step = max(step_of(window), resolution(window.since))
     vs, is_default = one_of("vs", tuple(COMPARISONS)), since == default == DEFAULT
     return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
 

@@ -15,7 +15,7 @@ from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_du
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import tested_type
-from fencepost.health.diagnosis import Health
+from fencepost.health.incidents import Health
 from fencepost.models import (
     CERTIFICATE_WARNING,
     COUNT_CAP,
@@ -187,6 +187,11 @@ def limits(tenant: Tenant) -> str:
     return ", ".join(f"{value:,.9g} {unit}" for unit, value in given.items() if value) or "none"
 
 
+def change(percentage: float) -> str:
+    """Format a relative change, with its sign: ``+12 %``."""
+    return f"{percentage:+,.0f} %".replace("-", "\N{MINUS SIGN}")
+
+
 def points(change: float) -> str:
     """Format a change in percentage points, with its sign: ``+0.3 pp``."""
     shown = round(change, 1)
@@ -224,6 +229,8 @@ STATES: Final[Mapping[str, Look]] = {
 """The rows of a trail."""
 
 FILTERED: Final = Look("filtered out", "quiet", "square")
+NOT_SENT: Final = Look("Not sent", "quiet", "square")
+PENDING: Final = Look("Pending", "quiet", "clock")
 _DISCARDED: Final = replace(STATES[Fact.DISCARDED], label="Discarded")
 
 TRIALS: Final[Mapping[str, Look]] = {
@@ -280,8 +287,18 @@ SEGMENTS: Final[Mapping[SegmentKind, Look]] = {
     SegmentKind.PREPARING: Look("preparing", "busy", "hand"),
     SegmentKind.IN_FLIGHT: Look("in flight", "busy", "arrow"),
     SegmentKind.FENCED: Look("running without its lease", "fenced", "noentry"),
-    SegmentKind.PARKED: Look("closed or a dead letter", "quiet", "square"),
+    SegmentKind.PARKED: Look("parked", "quiet", "square"),
 }
+
+FIGURES: Final[Mapping[str, str]] = {
+    **{kind: look.label for kind, look in SEGMENTS.items()},
+    "total": "end to end",
+    "delivered": "delivered",
+    "failed": "failed, will retry",
+    "dead": "became dead letters",
+    "replayed": "replayed",
+}
+"""What each value of the filter ``counted`` is called, in charts too."""
 
 _PLAIN_STATUSES: Final[Mapping[str, Look]] = {
     **dict.fromkeys(State, Look("Pending", "quiet", "clock")),

@@ -27,7 +27,7 @@ from fencepost.dashboard.ui.htmx import render
 from fencepost.dashboard.ui.picker import described_types, event_groups, picker_form
 from fencepost.deliveries import retry
 from fencepost.errors import NotFoundError
-from fencepost.health.alerts import MOST_TOLD, Notice
+from fencepost.health.notices import MOST_TOLD, Notice
 from fencepost.resources import resource
 from fencepost.schema_examples import resolve
 from fencepost.store.event_types import get_event_type, get_event_types

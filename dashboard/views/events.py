@@ -1,13 +1,15 @@
-"""``/events``: the portal's event log, and each event with its deliveries."""
+"""``/events``: the list, each event with its deliveries, and the form that publishes one."""
 
 from __future__ import annotations
 
 import zlib
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
-from flask import Blueprint, Response, g, request
+from flask import Blueprint, Response, g, request, url_for
+from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, portal_only, requires
@@ -15,31 +17,76 @@ from fencepost.dashboard.charts import strips
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.ui.event_list import read_list, why_unsent
 from fencepost.dashboard.ui.event_log import ROWS, SHORT, lines_of, read_log
 from fencepost.dashboard.ui.exchange import Encoding, read_content
-from fencepost.dashboard.ui.htmx import render, render_region
+from fencepost.dashboard.ui.first_steps import has_practice
+from fencepost.dashboard.ui.htmx import go, render, render_list, render_region
 from fencepost.dashboard.ui.names import locate_event, names_of, one_of, shown_node
 from fencepost.dashboard.ui.revealing import read_own_payload
-from fencepost.errors import ConflictError, KeyUnavailableError, UndecryptableError
+from fencepost.errors import (
+    ConflictError,
+    InvalidInputError,
+    KeyUnavailableError,
+    UndecryptableError,
+)
 from fencepost.events import trace_id
+from fencepost.local import practice
 from fencepost.store import deliveries, events
 from fencepost.store.bodies import list_filtered
-from fencepost.store.event_log import complete, is_withheld
+from fencepost.store.event_log import complete, explain_unsent
 from fencepost.store.refused import read_refusals
 from fencepost.store.timelines import read_timelines
 
 blueprint = Blueprint("events", __name__)
 
 MOST_SHOWN: Final = 50  # deliveries on the page; the delivery list shows the rest
+_SAMPLE: Final = '{"id": 1}'
 _REDRAWN_EVERY: Final = 2  # seconds, while a delivery is in progress
 
 
 @blueprint.get("/events")
 @requires("viewer")
-@portal_only
+@in_portal
 def index() -> Response:
-    """Show a customer's event log."""
-    return render("events/log.html", **read_log())
+    """List events, also those that went nowhere. A customer gets a line for each delivery."""
+    if is_portal():
+        return render("events/log.html", **read_log())
+    return render_list("events/list.html", **read_list())
+
+
+@blueprint.get("/events/new")
+@requires("operator")
+def new() -> Response:
+    """Show the form that publishes an event."""
+    given = {name: request.args.get(name, "") for name in ("event_type", "tenant")}
+    return _form(given | {"payload": _SAMPLE})
+
+
+@blueprint.post("/events")
+@requires("operator")
+def publish() -> BaseResponse:
+    """Publish an event, and go to its page."""
+    given = {name: request.form.get(name, "").strip() for name in ("event_type", "tenant")}
+    given["payload"] = request.form.get("payload", "").replace("\r\n", "\n")  # browsers add \r
+    try:
+        id_ = ops.publishing.publish_by_hand(
+            ctx, given["event_type"], given["payload"].encode(), given["tenant"] or None
+        )
+    except InvalidInputError as error:
+        field = error.field if error.field in given else "payload"
+        return _form(given, faults={field: str(error)})
+    return go(url_for(".show", event_id=id_))
+
+
+def _form(given: Mapping[str, str], faults: Mapping[str, str] | None = None) -> Response:
+    return render(
+        "events/new.html",
+        status=422 if faults else 200,
+        given=given,
+        faults=faults,
+        is_for_practice=has_practice() and given["event_type"].startswith(practice.TYPE_PREFIX),
+    )
 
 
 @blueprint.get("/_f/events")
@@ -124,12 +171,14 @@ def _read(event_id: UUID) -> dict[str, Any]:
     event = events.get_event(conn, event_id)
     rows = deliveries.list_of_event(conn, event.id, limit=MOST_SHOWN + 1, failures_first=True)
     shown = rows[:MOST_SHOWN]
+    routing = None if rows else explain_unsent(conn, event)
     return {
         "event": event,
         "trace": event.traceparent and trace_id(event.traceparent),
         "refusals": read_refusals(conn, event.id),
         "left_out": list_filtered(conn, event.id, limit=MOST_SHOWN + 1),
-        "is_withheld": not rows and is_withheld(conn, event),
+        "routing": routing,
+        "why_unsent": routing and why_unsent(event, routing),
         "most_shown": MOST_SHOWN,
         "rows": shown,
         "is_cut": len(rows) > len(shown),

@@ -26,9 +26,10 @@ from fencepost.deliveries.reasons import REASONS, reason_of
 from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
 from fencepost.health import diagnosis as rules
+from fencepost.health import incidents
 from fencepost.models import SILENT_AFTER
 from fencepost.stats.figures import Figures, Window
-from fencepost.store import alerts, backlog, diagnoses, health
+from fencepost.store import backlog, diagnoses, health, notices
 from fencepost.store.figures import read_as_of, read_figures, read_totals
 from fencepost.store.fleet import Node, nodes
 from fencepost.store.schema import check_revision
@@ -223,9 +224,9 @@ def _standing() -> Iterator[Metric]:
 def _healths(survey: rules.Survey) -> Iterator[Metric]:
     """Count the subscriptions of all nodes together, since one may have deliveries on each."""
     totals, counts = diagnoses.count_subscriptions(connection()), survey.count()
-    healths = {health: counts.pop(health, 0) for health in rules.Health}
-    healths[rules.Health.PAUSED] = totals.paused + totals.tenant_paused
-    healths[rules.Health.HEALTHY] = max(0, totals.total - sum(healths.values()))
+    healths = {health: counts.pop(health, 0) for health in incidents.Health}
+    healths[incidents.Health.PAUSED] = totals.paused + totals.tenant_paused
+    healths[incidents.Health.HEALTHY] = max(0, totals.total - sum(healths.values()))
     counts.update(paused=totals.paused, tenant_paused=totals.tenant_paused)
     family = GaugeMetricFamily(
         "fencepost_subscriptions", "Subscriptions by health.", labels=["health"]
@@ -249,7 +250,7 @@ def _certificates() -> Metric:
         "Client certificates that expire within so many days, or have expired.",
         labels=["days"],
     )
-    for days, count in alerts.count_certificates(connection()).items():
+    for days, count in notices.count_certificates(connection()).items():
         certificates.add_metric([str(days)], count)
     return certificates
 

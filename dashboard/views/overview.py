@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cache
@@ -32,8 +32,10 @@ from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.views.subscriptions import Table, read_table
 from fencepost.deliveries.explanation import FENCED_OUT
 from fencepost.deliveries.reasons import Whose
+from fencepost.deliveries.states import UNFINISHED
 from fencepost.health.alerts import Alert, AlertKind
-from fencepost.health.diagnosis import Diagnosis, Health, Survey
+from fencepost.health.diagnosis import Diagnosis, Survey
+from fencepost.health.incidents import Health, Incident
 from fencepost.models import Keyless, Worker
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Window
 from fencepost.store.alerts import read_open
@@ -46,6 +48,7 @@ from fencepost.store.backlog import (
 )
 from fencepost.store.diagnoses import read_survey
 from fencepost.store.figures import COUNTERS, read_figures, read_pulse
+from fencepost.store.incidents import IncidentFilter
 from fencepost.store.refused import Refused, read_refused
 from fencepost.store.settlements import read_keyless
 from fencepost.store.trends import list_overdue, read_outbox_head
@@ -84,7 +87,6 @@ def index() -> Response:
         **_frame(period),
         **tiles,
         charts=charts,
-        outage=_outage(period, tiles["overview"].census.attention),
         **_tables_context(period, tiles["overview"]),
     )
 
@@ -131,17 +133,9 @@ def charts() -> Response:
     pulse = ops.figures.Reads(ctx, period.whose).add(
         read_pulse, period.drawn, period.sub, tenant=period.whose
     )()
-    survey = ops.figures.Reads(ctx, period.whose).add(read_survey, tenant=period.whose)()
-    outage = _outage(period, [(id_, survey.found[id_]) for id_ in survey.ranked()[:_NAMED]])
-    version = (period.params(), pulse, _ticks(_MINUTE), frame["is_empty"], outage)
-    return render_region(
-        "overview/index.html",
-        "charts",
-        version=version,
-        charts=Charts(period),
-        outage=outage,
-        **frame,
-    )
+    charts = Charts(period)
+    version = (period.params(), pulse, _ticks(_MINUTE), frame["is_empty"], charts.incident_ids)
+    return render_region("overview/index.html", "charts", version=version, charts=charts, **frame)
 
 
 @blueprint.get("/_f/overview/tables")
@@ -152,7 +146,7 @@ def tables() -> Response:
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
-    pulse = ops.figures.read(ctx, read_pulse, period.window, tenant=period.whose)
+    pulse = ops.figures.read(ctx, read_pulse, period.window, period.sub, tenant=period.whose)
     version = (period.params(), pulse, rows, _ticks(_MOMENT))
     return render_region(
         "overview/index.html", "tables", version=version, **_frame(period), **context
@@ -175,15 +169,6 @@ def _frame(period: Period) -> dict[str, Any]:
     return {"period": period, "link": link, "is_empty": is_empty(), **CHART_CONTEXT}
 
 
-def _outage(period: Period, worst: Sequence[tuple[UUID, Diagnosis]]) -> tuple[datetime, str] | None:
-    """Return when the worst subscription in the charts began to fail, and its name."""
-    for id_, each in worst:
-        since = next((problem.since for problem in each.problems), None)
-        if since and each.health is Health.FAILING and period.sub in {None, id_}:
-            return since, each.name if period.whose else each.full_name
-    return None
-
-
 def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, Any]:
     newest = names.subscriptions_of(period.whose)
     return {
@@ -191,7 +176,7 @@ def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, 
         "newest": db.session.scalar(newest.order_by(Subscription.id.desc()).limit(1)),
         "most_named": _TENANTS_NAMED,
         "fenced_out": FENCED_OUT,
-        "api_root": request.url_root.rstrip("/"),
+        "unfinished": [state.lower() for state in UNFINISHED],
     }
 
 
@@ -202,7 +187,7 @@ def _tables_context(period: Period, told: Overview | None = None) -> dict[str, A
     def survey() -> Survey:
         if told is not None:
             return told.survey
-        return ops.health.current(ctx, ops.figures.read(ctx, read_survey, tenant=period.whose))
+        return ops.health.survey(ctx, period.whose, period.sub)
 
     @cache
     def retries() -> Retries:
@@ -294,7 +279,7 @@ class Overview:
     now: datetime
     standing: Backlog
     figures: Figures
-    before: Figures  # of the period that it is compared with
+    before: Figures  # of the period that it is compared with; empty without one
     recent: int  # deliveries that succeeded within _RECENT
     fenced: Fenced
     workers: Workers
@@ -302,6 +287,7 @@ class Overview:
     keyless: Sequence[Keyless]
     refused: Sequence[Refused]
     alerts: Sequence[AlertNote]
+    unsettled: Sequence[tuple[str, Incident]] = ()  # by name, those that health does not show
     is_bound: bool = False  # seen by a tenant, who is told nothing about workers, keys and alerts
     is_partial: bool = False  # a node is away
     survey: Survey = field(default_factory=Survey)
@@ -362,7 +348,8 @@ class Overview:
             return "Deliveries are waiting, and none succeeded in the last 5 minutes"
         if self.census.failing:
             return "Nothing was delivered in the last 5 minutes"
-        if self.period.whose and self.census.paused_tenants:
+        is_filtered = self.period.whose or self.period.sub
+        if is_filtered and self.census.paused and self.census.paused >= self.census.total:
             return "Deliveries are held"
         return "Some figures are missing" if self.is_partial else "Nothing to deliver right now"
 
@@ -395,6 +382,7 @@ class Overview:
             self.period.params(), self.standing, self.figures, self.before, self.recent,
             self.fenced, self.census, self.workers.working, self.keyless,
             sorted(self.workers.troubled), self.workers.unserved, self.alerts, self.refused,
+            [(name, each.id, each.stage) for name, each in self.unsettled],
             [(worker.worker_id, health) for worker, health in self.workers.rows], self.verdict,
         )  # fmt: skip
 
@@ -404,21 +392,22 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     sub, tenant, is_bound = period.sub, period.whose, g.actor.tenant is not None
     reads = ops.figures.Reads(ctx, tenant)
     everywhere = ops.figures.Reads(ctx) if tenant else reads
-    keyless, refused, alerts = (
-        (tuple, tuple, tuple)
-        if is_bound
-        else (everywhere.add(read_keyless), everywhere.add(read_refused), everywhere.add(read_open))
-    )
-    compared = MEASURES[TOTAL] if period.vs else COUNTERS
-    before = reads.add(read_figures, Comparison(period).window, sub, of=compared, tenant=tenant)
+    is_filtered = bool(sub or tenant)  # its own health says if keys or refused rows concern it
+    keyless = tuple if is_filtered else reads.add(read_keyless)
+    refused = tuple if is_filtered else reads.add(read_refused)
+    alerts = tuple if is_bound else everywhere.add(read_open)
+    before: Callable[[], Figures] = Figures
+    if period.vs:
+        earlier = Comparison(period).window
+        before = reads.add(read_figures, earlier, sub, of=MEASURES[TOTAL], tenant=tenant)
     recent = reads.add(read_figures, Window(now - _RECENT, now), sub, of=COUNTERS, tenant=tenant)
     standing = reads.add(read_backlog, sub, tenant=tenant)
     fenced = reads.add(count_fenced, sub, tenant=tenant)
-    survey = reads.add(read_survey, tenant=tenant)
+    survey = reads.add(read_survey, tenant=tenant, sub=sub)
     if figures is None:
         figures = reads.add(read_figures, period.window, sub, of=MEASURES[TOTAL], tenant=tenant)()
     unhealthy = ops.health.current(ctx, survey())
-    census = count_subscriptions(tenant, unhealthy)
+    census = count_subscriptions(tenant, unhealthy, sub)
     return Overview(
         period=period,
         now=now,
@@ -432,10 +421,21 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         keyless=keyless(),
         refused=refused(),
         alerts=to_notes(each for each in alerts() if _adds_to(each, period, census)),
+        unsettled=_read_unsettled(period, unhealthy),
         is_bound=is_bound,
         is_partial=bool(fleet.away()),
         survey=unhealthy,
     )
+
+
+def _read_unsettled(period: Period, unhealthy: Survey) -> Sequence[tuple[str, Incident]]:
+    """Return the newest incidents that are paused, or over but for their missing events."""
+    scope = IncidentFilter(sub=period.sub, tenant=period.whose, only="stalled")
+    found = ops.incidents.list_page(ctx, scope, limit=2 * _NAMED).rows
+    shown = {unhealthy.found[id_].incident_id for id_ in unhealthy.worst(_NAMED)}
+    others = [each for each in found if each.id not in shown][:_NAMED]
+    named = names_of({each.subscription_id for each in others}, with_tenants=not period.whose)
+    return [(named[each.subscription_id], each) for each in others if each.subscription_id in named]
 
 
 def is_empty() -> bool:
@@ -459,13 +459,19 @@ def read_workers(now: datetime) -> Workers:
     return Workers(list(_expected(rows, now)), max(beats, default=None), unserved)
 
 
-def count_subscriptions(tenant: str | None, unhealthy: Survey) -> SubscriptionCounts:
-    """Count the subscriptions of a tenant, or all."""
+def count_subscriptions(
+    tenant: str | None, unhealthy: Survey, sub: UUID | None = None
+) -> SubscriptionCounts:
+    """Count all subscriptions, or those that the filters leave."""
     present = names.subscriptions_of(tenant)
     first = select(func.min(Subscription.created_at)).where(Subscription.tenant == tenant)
     paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
     if tenant is not None:
         paused = paused.where(Tenant.id == tenant)
+    if sub is not None:
+        present = present.where(Subscription.id == sub)
+        first = select(Subscription.created_at).where(Subscription.id == sub)
+        paused = paused.where(Tenant.id.in_(present.with_only_columns(Subscription.tenant)))
     failing, ranked = unhealthy.having(Health.FAILING), unhealthy.ranked()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_NAMED]}
     # Two conditions, since each has an index and their OR has none.
@@ -475,7 +481,7 @@ def count_subscriptions(tenant: str | None, unhealthy: Survey) -> SubscriptionCo
     return SubscriptionCounts(
         total=count_rows(present),
         paused=count_rows(held),
-        since=names.first_added() if tenant is None else db.session.scalar(first),
+        since=db.session.scalar(first) if tenant or sub else names.first_added(),
         ids_failing=failing,
         worst={id_: each.name if tenant else each.full_name for id_, each in worst.items()},
         affected=list_affected(connection(), failing) if tenant is None else (),
@@ -513,9 +519,7 @@ _LISTS: Final[Mapping[AlertKind, AlertLink]] = {
         "Retry rates", "subscriptions.index", {"sort": "retry_rate", "from": "-15m"}
     ),
     AlertKind.QUEUE_OLD: AlertLink("Oldest waiting", "overview.waiting", {"live": "1"}),
-    AlertKind.SUBSCRIPTION_FAILING: AlertLink(
-        "Subscriptions", "subscriptions.index", {"from": "-15m"}
-    ),
+    AlertKind.SUBSCRIPTION_FAILING: AlertLink("Incidents", "incidents.index", {"unsettled": "1"}),
     AlertKind.DELIVERIES_BLOCKED: AlertLink("Subscriptions", "subscriptions.index"),
     AlertKind.JOB_FAILING: AlertLink("Workers", "workers.index"),
     AlertKind.CLOCK_WRONG: AlertLink("Workers", "workers.index"),
@@ -535,8 +539,20 @@ class AlertNote:
     link: AlertLink
 
 
+_ABOUT_ALL_TRAFFIC: Final = frozenset(
+    {
+        AlertKind.DLQ_GROWING,
+        AlertKind.RETRIES_HIGH,
+        AlertKind.QUEUE_OLD,
+        AlertKind.DELIVERIES_BLOCKED,
+    }
+)
+
+
 def _adds_to(alert: Alert, period: Period, census: SubscriptionCounts) -> bool:
     """Return False for the failures of a subscription that is listed anyway, or filtered out."""
+    if alert.kind in _ABOUT_ALL_TRAFFIC:
+        return not (period.sub or period.whose)
     if alert.kind is not AlertKind.SUBSCRIPTION_FAILING:
         return True
     is_chosen = period.sub in {None, alert.subscription_id} and period.whose in {None, alert.tenant}
@@ -561,9 +577,11 @@ def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
 
 
 def _link(alerts: Sequence[Alert]) -> AlertLink:
-    """Link to the subscription if the alerts are about only one, and otherwise to a list."""
+    """Link to the incident or subscription of a single alert, and otherwise to a list."""
     first = alerts[0]
     if len(alerts) > 1 or first.subscription_id is None:
         return _LISTS[first.kind]
+    if first.incident_id:
+        return AlertLink("Incident", "incidents.show", {"incident_id": str(first.incident_id)})
     params = {"subscription_id": str(first.subscription_id)}
     return AlertLink("Inspect", "subscriptions.show", params)

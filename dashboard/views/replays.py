@@ -29,7 +29,7 @@ from fencepost.dashboard.ui.presentation import about
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.errors import InvalidInputError
-from fencepost.health.diagnosis import Health
+from fencepost.health.incidents import Health
 from fencepost.models import Replay
 from fencepost.store import bulk
 from fencepost.store.lists import read_clock

@@ -43,13 +43,14 @@ from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import EVERY_TENANT, tested_type
-from fencepost.health.diagnosis import Diagnosis, Health, Survey
+from fencepost.health.diagnosis import Diagnosis, Survey
+from fencepost.health.incidents import Health
 from fencepost.models import COUNT_CAP, Delivery, Subscription
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
 from fencepost.store import backlog, deliveries, subscriptions
-from fencepost.store.diagnoses import read_survey
 from fencepost.store.events import get_event
 from fencepost.store.figures import COUNTERS, read_figures_of_each, read_pulse
+from fencepost.store.incidents import IncidentFilter
 from fencepost.store.subscriptions import has_old_secrets
 from fencepost.store.tenants import get_tenant
 from fencepost.store.timelines import read_story
@@ -68,6 +69,7 @@ NEWEST: Final = "newest"  # the only order that supports pagination
 # Sorting by a metric considers this many by name, and the worst failing or waiting.
 _MOST_SORTED: Final = 1_000
 _RECENT_DELIVERIES: Final = 20
+_RECENT_INCIDENTS: Final = 5
 _ATTEMPTS_SHOWN: Final = 12
 _BEHIND_AFTER: Final = timedelta(seconds=5)
 _TEST_IS_LATE: Final = timedelta(minutes=1)
@@ -127,9 +129,10 @@ def charts_region(subscription_id: str) -> Response:
     pulse = ops.figures.Reads(ctx, period.whose).add(
         read_pulse, period.drawn, id_, tenant=period.whose
     )()
-    version = (pulse, minute(g.now), period.params())
+    charts = Charts(period)
+    version = (pulse, minute(g.now), period.params(), charts.incident_ids)
     return render_region(
-        _SHOW, "charts", version=version, subscription=subscription, charts=Charts(period), **frame
+        _SHOW, "charts", version=version, subscription=subscription, charts=charts, **frame
     )
 
 
@@ -142,7 +145,8 @@ def lists_region(subscription_id: str) -> Response:
     frame = _frame(subscription_id)
     context = read_lists(frame["id"], frame["period"], frame["tab"])
     newest = [(row.id, row.seq) for row in context.get("rows", ())]
-    version = (context.get("answers"), context.get("groups"), newest, frame["params"])
+    stages = [(each.id, each.stage, each.cause) for each in context.get("incidents", ())]
+    version = (context.get("answers"), context.get("groups"), newest, stages, frame["params"])
     return render_region(_SHOW, "lists", version=version, **frame | context)
 
 
@@ -290,7 +294,7 @@ def read_table(
 ) -> Table:
     """Load the table. Pass the ``survey`` if it is known. ``then`` follow the unhealthy ones."""
     if survey is None:
-        survey = ops.health.current(ctx, ops.figures.read(ctx, read_survey, tenant=period.whose))
+        survey = ops.health.survey(ctx, period.whose, period.sub)
     worst, unexamined = list(dict.fromkeys([*survey.ranked(), *then])), 0
     if state and state != Health.PAUSED:
         worst, unexamined = survey.having(Health(state)), 0 if name else survey.estimates[state]
@@ -485,6 +489,9 @@ def read_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
     }
     if tab == "settings":
         return context
+    if tab != "deliveries":
+        recent = ops.incidents.list_page(ctx, IncidentFilter(sub=id_), limit=_RECENT_INCIDENTS)
+        context["incidents"] = recent.rows
     if tab != "activity":
         rows = ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows
         return context | {"rows": rows, "drawn": Rows.of(rows)}

@@ -153,7 +153,7 @@ def _fill(targets: Receivers, settings: Settings) -> None:
         ids = setup.subscribe(conn, keyring, settings.endpoint_rules, targets.url, specs, actor=who)
         setup.describe_event_types(conn, actor=who)
         is_fleet = bool(read_fleet(conn))
-    targets.back_url = f"{base_url(settings)}/dlq?sub={ids[DOWN]}"
+    targets.back_url = f"{base_url(settings)}/incidents/latest?sub={ids[DOWN]}"
     targets.remember()
     if is_fleet:
         say("A fleet gets no generated history.")

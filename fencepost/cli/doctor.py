@@ -191,6 +191,7 @@ def _examine_database(
     if with_configuration:  # it is the same on every node
         yield from check_tenant_endpoints(conn, settings)
         yield from check_certificates(conn)
+        yield from check_mail_tried(owner or conn, settings)
         yield from check_fallback(conn, settings)
     yield from check_storage(conn)
 
@@ -764,8 +765,19 @@ def check_mail(conn: Connection[Any]) -> Iterator[Finding]:
             "warning",
             "mail",
             f"{count} e-mail{' was' if count == 1 else 's were'} not sent: {error}",
-            "check FENCEPOST_SMTP_URL and the address; unless that was refused, workers try again"
-            f" for {mail.PATIENCE.days} days",
+            "check FENCEPOST_SMTP_URL and the address, then run: fencepost mail test ADDRESS;"
+            f" workers try for {mail.PATIENCE.days} days, unless the address is unknown",
+        )
+
+
+def check_mail_tried(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+    """Warn of a mail server that nothing has tried. Only workers can reach it."""
+    if settings.mail_from and not mail.was_tried(conn):
+        yield Finding(
+            "warning",
+            "mail",
+            "no e-mail has been tried lately, so it is not known whether the mail server works",
+            "fencepost mail test ADDRESS",
         )
 
 

@@ -159,8 +159,7 @@ def _every_node() -> Iterator[tuple[Session, _Conns, Reached]]:
     """
     with connected(require=_NEEDED, role="owner") as db:
         reached = db.reach()
-        if db.fleet:
-            db.use_owner()
+        db.use_owner()
         reached.require_all("it may need any of the keys")
         before = _read_homes(reached)
         yield db, list(reached.conns.values()) or [db.conn], reached

@@ -33,6 +33,7 @@ COMMANDS: Final = {
     "export": ("configuration", "Print the configuration as a YAML file."),
     "import": ("switching", "Read another sender's endpoints into a file for apply."),
     "tenant": ("tenant", "Manage tenants: your customers, each with its own events."),
+    "incident": ("incident", "Explain an endpoint's trouble, and send what is missing."),
     "delivery": ("delivery", "Inspect, replay and discard deliveries."),
     "dlq": ("dlq", "List, replay and discard dead letters."),
     "replay": ("replay", "List, pause, resume and cancel bulk replays."),
@@ -47,6 +48,7 @@ COMMANDS: Final = {
     "node": ("node", "Spread Fencepost over several databases."),
     "bench": ("bench", "Measure delivery throughput and latency on this machine."),
     "doctor": ("doctor", "Diagnose problems with this installation."),
+    "mail": ("mail", "Test the workers' mail server."),
     "environment": ("environment", "Say whether this database is the original or a copy."),
     "uninstall": ("uninstall", "Remove Fencepost from the database."),
 }

@@ -28,6 +28,7 @@ from fencepost.cli.session import Session, actor, open_connection
 from fencepost.cli.terminal import say
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import ConflictError, FencepostError, NotFoundError, SettingsError
+from fencepost.local import practice
 from fencepost.local.postgres import Embedded, database
 from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
 from fencepost.resources import resource
@@ -217,15 +218,16 @@ def up_command(*, show_logs: bool | None) -> None:
 
     Uses an embedded PostgreSQL in FENCEPOST_HOME unless FENCEPOST_DATABASE_URL is set, and migrates
     it first. Prints the dashboard's URL, a one-time admin login link, an API token and the
-    embedded database's URL.
+    embedded database's URL. The dashboard offers a practice receiver, which runs on loopback.
 
     Crashed processes are restarted; Ctrl-C or SIGTERM stops everything. You can run other commands
     from any shell with the same settings.
     """
     if show_logs is None:
         show_logs = not sys.stderr.isatty()  # a script or service manager collects them
-    logs = None if show_logs else Settings.load(os.environ).home / "logs"
-    with running(os.environ, logs=logs) as services:
+    settings = Settings.load(os.environ)
+    logs = None if show_logs else settings.home / "logs"
+    with _with_practice(settings) as environ, running(environ, logs=logs) as services:
         if services is None:
             return
         print_access(services, token_name="up")  # noqa: S106 - its name, not its text
@@ -233,6 +235,17 @@ def up_command(*, show_logs: bool | None) -> None:
             click.echo(f"Logs       {logs}  (--show-logs prints them here)")
         click.echo("Ctrl-C stops everything.\n")
         supervise(services)
+
+
+@contextmanager
+def _with_practice(settings: Settings) -> Iterator[Mapping[str, str]]:
+    """Run the practice receiver, and yield the environment that lets workers reach it."""
+    name = "FENCEPOST_PRACTICE_PORT"
+    if name in os.environ or settings.outgoing_proxy:  # a proxy cannot reach our loopback
+        yield os.environ
+        return
+    with practice.running(settings.home) as port:
+        yield {**os.environ, name: str(port)}
 
 
 @click.command(

@@ -37,11 +37,13 @@ class Fencepost:
     def __init__(self, url: str, token: str, *, retries: int = 5) -> None:
         self._api = Connection(url, token, retries=retries)
         self.deliveries = resources.Deliveries(self._api)
+        self.incidents = resources.Incidents(self._api)
         self.replays = resources.Replays(self._api)
         self.discards = resources.Discards(self._api)
         self.subscriptions = resources.Subscriptions(self._api)
         self.event_types = resources.EventTypes(self._api)
         self.tenants = resources.Tenants(self._api)
+        self.mail = resources.Mail(self._api)
         self.users = resources.Users(self._api)
         self.tokens = resources.Tokens(self._api)
 
@@ -113,11 +115,13 @@ class Fencepost:
         *,
         tenant: payloads.Id | None = None,
         q: str | None = None,
+        event_type: str | None = None,
         since: resources.Bound = None,
         until: resources.Bound = None,
     ) -> Iterator[shapes.LoggedEvent]:
         """List events, newest first. ``q`` is a reference, an idempotency key or an id."""
-        given = {name: each for name, each in (("tenant", tenant), ("q", q)) if each is not None}
+        traits = {"tenant": tenant, "q": q, "type": event_type}
+        given = {name: each for name, each in traits.items() if each is not None}
         return self._api.list(shapes.LoggedEvent, "events", **resources.scope(since, until, given))
 
     def erase_event(self, event_id: Id, *, reason: str | None = None) -> shapes.Event:

@@ -108,6 +108,46 @@ class Deliveries(_Resource):
         return self._api.post(shapes.Delivery, "deliveries", delivery_id, "discard", reason=reason)
 
 
+class Incidents(_Resource):
+    """Endpoints' trouble, each from its first failure until no event is missing."""
+
+    def list(
+        self,
+        *,
+        sub: Id | None = None,
+        tenant: OwnId | None = None,
+        unsettled: bool = False,
+        since: Bound = None,
+        until: Bound = None,
+    ) -> Iterator[shapes.Incident]:
+        """List incidents, newest first. ``unsettled`` ones go on, or have events missing."""
+        traits = {"sub": sub, "tenant": tenant, "unsettled": "1" if unsettled else None}
+        given = {name: value for name, value in traits.items() if value is not None}
+        return self._api.list(shapes.Incident, "incidents", **scope(since, until, given))
+
+    def get(self, incident_id: Id) -> shapes.DetailedIncident:
+        """Return an incident with its timeline, and what has become of its events."""
+        return self._api.get(shapes.DetailedIncident, "incidents", incident_id)
+
+    def send_missing(self, incident_id: Id) -> shapes.SentMissing:
+        """Resume the subscription if it is paused, and replay all that is missing."""
+        return self._api.post(shapes.SentMissing, "incidents", incident_id, "send-missing")
+
+
+class Mail(_Resource):
+    """Test messages, which try the workers' mail server."""
+
+    def test(self, recipient: str, *, idempotency_key: str | None = None) -> shapes.TestMail:
+        """Queue a test message. A worker tries it once, within seconds."""
+        return self._api.create(
+            shapes.TestMail, "mail", "tests", recipient=recipient, idempotency_key=idempotency_key
+        )
+
+    def get_test(self, mail_id: Id) -> shapes.TestMail:
+        """Return what has become of a test message."""
+        return self._api.get(shapes.TestMail, "mail", "tests", mail_id)
+
+
 class Replays(_Resource):
     """Bulk replays. Create a draft, check its counts, then start it."""
 

@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args
 from uuid import UUID
 
 from fencepost.deliveries.states import Phase, State
+from fencepost.deliveries.timeline import SegmentKind
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_globs, check_tenant
 from fencepost.models import Delivery, ErrorClass
@@ -25,6 +26,11 @@ AUDIT_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
 
 Outcome: TypeAlias = Literal["done", "denied", "refused"]
 OUTCOMES: Final[tuple[str, ...]] = get_args(Outcome)
+
+COUNTS: Final = ("delivered", "failed", "dead", "replayed")
+DURATIONS: Final = (*(str(kind) for kind in SegmentKind if kind is not SegmentKind.FENCED), "total")
+FIGURES: Final = (*COUNTS, *DURATIONS)
+"""The figures of the statistics whose deliveries can be listed."""
 
 MOST_ATTEMPTS: Final = 2**31 - 1
 LONGEST_TEXT: Final = 200
@@ -73,9 +79,11 @@ class DeliveryFilter:
     ref_hash: tuple[UUID, ...] = ()
     as_sent: bool = False
     replay: UUID | None = None
+    incident: UUID | None = None
     worker: str | None = None
     fenced: bool | None = None
     discarded: bool | None = None
+    counted: str | None = None
     is_bound: bool = field(default=False, compare=False)  # read through a tenant's views
 
     @classmethod
@@ -189,6 +197,15 @@ class DeliveryFilter:
     def pinned(self, now: datetime) -> DeliveryFilter:
         """Return a copy with relative bounds resolved against ``now``."""
         return replace(self, since=_pin(self.since, now), until=_pin(self.until, now))
+
+    def with_own_times(self) -> DeliveryFilter:
+        """Keep only the time bounds that an index of deliveries can apply.
+
+        With ``counted`` they are about the trail, so a delivery may be of any earlier time.
+        """
+        if not self.counted:
+            return self
+        return replace(self, since=None, until=None if self.is_by_entry else self.until)
 
     def of_dead_letters(self) -> DeliveryFilter:
         """Default the state to the DLQ, as bulk actions do."""
@@ -371,6 +388,7 @@ class Parameter:
         value: what to write, as in ``--min-attempts N``. ``0|1`` makes it a switch.
         needs_scan: no index serves it, so a list searches a limited number of rows at a time.
         is_for_dlq: it can tell dead letters apart.
+        since: workers of an older schema revision cannot run a bulk action that has it.
     """
 
     name: str
@@ -384,6 +402,7 @@ class Parameter:
     needs_scan: bool = False
     is_for_dlq: bool = True
     is_in_portal: bool = False
+    since: str | None = None
 
     @property
     def attribute(self) -> str:
@@ -415,6 +434,10 @@ def _tenants(_name: str, texts: Iterable[str]) -> tuple[str, ...]:
 
 def _globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(check_globs(texts, field=name, most=MOST_VALUES)))
+
+
+def _figure(name: str, text: str) -> str:
+    return _require(name, text if text in FIGURES else None, f"one of {' '.join(FIGURES)}")
 
 
 def _one_id(name: str, text: str) -> UUID:
@@ -451,10 +474,15 @@ PARAMETERS: Final[Mapping[str, Parameter]] = {each.name: each for each in (
               flags=("--search", "--ref"), is_in_portal=True),
     Parameter("replay", _one_id, "ID", "replay", "the bulk replay that last touched it",
               is_in_portal=True),
+    Parameter("incident", _one_id, "ID", "incident", "an incident that delayed or lost it",
+              is_in_portal=True, since="0099"),
     Parameter("worker", text, "ID", "worker", "a worker that held it at any time", needs_scan=True),
     Parameter("fenced", flag, "0|1", "fenced out", "whether fencing refused a write to it"),
     Parameter("discarded", flag, "0|1", "discarded", "whether an operator discarded it",
               is_for_dlq=False),
+    Parameter("counted", _figure, "FIGURE", "counted as",
+              "a figure that counted it between from and to, such as delivered or in_flight",
+              needs_scan=True, is_for_dlq=False, since="0099"),
 )}
 """The filters of delivery lists. ``store/lists.py`` has their SQL."""
 # fmt: on

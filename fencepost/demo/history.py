@@ -69,8 +69,6 @@ def write_history(conn: Connection[Any], installation: Installation) -> None:
     params = {
         "since": since,
         "subs": [id_ for one, id_ in installation.subscriptions.items() if not one.expressions],
-        "failing": list(history.failing),
-        "failing_since": list(history.failing.values()),
     }
     with conn.transaction():
         conn.execute(_SQL.begin_history)
@@ -117,7 +115,6 @@ class _History:
             if not endpoint.expressions:
                 self._endpoints[endpoint.tenant].append((endpoint, rolls()))
         self.rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
-        self.failing: dict[UUID, datetime] = {}  # the first failure of each outage that goes on
 
     def add_event(self, event: Event, at: datetime, random: Random) -> None:
         id_, payload = _id(at, random), json.dumps(event.payload, separators=(",", ":")).encode()
@@ -168,10 +165,8 @@ class _History:
         outage, age = endpoint.outage, self._now - at
         if outage is None or age > outage.began or (outage.ended and age < outage.ended):
             return None
-        if outage.ended is None:
-            if not self._of.is_down:
-                return None
-            self.failing.setdefault(self._of.subscriptions[endpoint], at)
+        if outage.ended is None and not self._of.is_down:
+            return None
         return outage.answer
 
 

@@ -24,7 +24,7 @@ button {{ padding: .5em 1em; font: inherit; cursor: pointer }}</style>
 <main><h1>{title}</h1>
 <p>This page stands for the customer's own server, and is not part of Fencepost.
 Fencepost notices a change by the answers that it gets, within about half a minute.</p>
-<p><a href="{back_url}">{back}</a></p>
+<p><a href="{back_url}">See its incident</a></p>
 <form method="post" action="{action}"><button>{label}</button></form></main>"""
 
 
@@ -47,7 +47,7 @@ class Receivers(ThreadingHTTPServer):
         except OSError:
             super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.back_url = "/"  # the dead letters of the broken endpoint
+        self.back_url = "/"  # the incident of the broken endpoint
         self.stopping = threading.Event()
         self._lock = threading.Lock()
         self._rolls = {endpoint: rolls() for endpoint in ENDPOINTS}
@@ -99,13 +99,15 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = 60  # seconds an idle connection stays open
 
     def do_GET(self) -> None:
-        state, back, action, label = ("up", "Replay its dead letters", "/break", "Break it again")
+        state, action, label = ("up", "/break", "Break it again")
         if self.server.is_down:
-            state, back, action, label = ("down", "See its dead letters", "/repair", "Repair it")
+            state, action, label = ("down", "/repair", "Repair it")
         page = _PAGE.format(
             title=f"The server of {DOWN.tenant}/{DOWN.name} is {state}",
-            back=back, back_url=html.escape(self.server.back_url), action=action, label=label,
-        ).encode()  # fmt: skip
+            back_url=html.escape(self.server.back_url),
+            action=action,
+            label=label,
+        ).encode()
         headers = {"Content-Type": "text/html", "Cache-Control": "no-store"}
         self._send(HTTPStatus.OK, page, headers)
 
@@ -114,7 +116,8 @@ class _Handler(BaseHTTPRequestHandler):
         if self.path in {"/repair", "/break"}:
             self.server.is_down = self.path == "/break"
             self.server.remember()
-            self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": "/"})
+            location = "/" if self.server.is_down else self.server.back_url
+            self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": location})
             return
         answer = Answer(HTTPStatus.OK, b"")  # for endpoints that the user adds
         if endpoint := _BY_PATH.get(self.path):

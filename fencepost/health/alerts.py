@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
 from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
-from fencepost.health.diagnosis import FAILING_SHARE, MANY, Survey, full_name
-from fencepost.models import CERTIFICATE_WARNING
-from fencepost.subscriptions.conventions import Conventions
+from fencepost.health.diagnosis import Survey, full_name
+from fencepost.health.incidents import RECOVERY, TELL_AFTER
 
 
 class AlertKind(StrEnum):
@@ -85,12 +84,12 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
             0.5, _10_MIN, _5_MIN, "{share} of all attempts are retries", among=100
         ),
         AlertKind.QUEUE_OLD: Rule(60, _5_MIN, _5_MIN, "A delivery has been due for {time}"),
+        # These are the incident's own times.
         AlertKind.SUBSCRIPTION_FAILING: Rule(
-            FAILING_SHARE,
-            _10_MIN,
-            _5_MIN,
+            0,
+            TELL_AFTER,
+            RECOVERY,
             "{share} of the latest attempts for {subscription} fail{because}",
-            among=MANY,
         ),
         AlertKind.SUBSCRIPTION_PAUSED: Rule(
             0, _IMMEDIATELY, _IMMEDIATELY, "{subscription} is paused: {note}"
@@ -134,25 +133,20 @@ MOST_COUNTED: Final = 1_000
 class Reading:
     """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
 
-    In a reading about a node or a reason, ``subscription_id`` holds an id of that.
+    In a reading about a node or a reason, ``subscription_id`` holds an id of that. ``since`` is
+    when the problem began, if that is known.
     """
 
     kind: AlertKind
     subscription_id: UUID | None
     value: float
     note: str | None = None
+    since: datetime | None = None
 
 
 def readings_of(survey: Survey) -> Sequence[Reading]:
-    """Return a reading for each subscription that keeps failing, and each reason that blocks any.
-
-    A fault of the sender usually affects many subscriptions, so each such reason opens one alert.
-    """
-    readings = [
-        Reading(AlertKind.SUBSCRIPTION_FAILING, id_, each.failed_share, each.fault.detail)
-        for id_, each in survey.found.items()
-        if each.fault
-    ]
+    """Return one reading for each reason that blocks deliveries, however many subscriptions'."""
+    readings = []
     for reason, hit in survey.by_reason().items():
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
             example, problem = hit[0]
@@ -182,6 +176,7 @@ class Alert:
     """The subscription's. Customers choose their endpoints' names, so two may have the same."""
     is_quiet: bool = False
     """It is open, but no check has found its problem for a minute."""
+    incident_id: UUID | None = None
 
     @property
     def summary(self) -> str:
@@ -202,73 +197,3 @@ class Alert:
             return f"Not seen lately: {text}" if self.is_quiet else text
         lasted = (self.closed_at - self.since).total_seconds()
         return f"Resolved after {format_duration(lasted * 1000)}: {text}"
-
-
-# Notices: what customers are told about their own endpoints
-
-MOST_TOLD: Final = 20
-"""Recipients of one notice, or n endpoints that fail together would cause n * n events."""
-CERTIFICATE_STAGES: Final = (CERTIFICATE_WARNING.days, 7, 0)
-"""Days before a client certificate expires at which it is announced."""
-_NOTICES: Final = {
-    ("certificate_expiring", "expiring"): "has a client certificate that expires soon",
-    ("certificate_expiring", "expired"): "has a client certificate that has expired",
-    ("failing", "failing"): "keeps failing",
-    ("paused", "failing"): "was paused because it kept failing",
-    ("paused", "gone"): "was paused because it answered 410 Gone",
-    ("paused", "manual"): "was paused by our team",
-}
-
-
-@dataclass(frozen=True, slots=True)
-class Notice:
-    """A tenant's endpoint was paused or keeps failing, or any endpoint's certificate expires.
-
-    ``recipients`` are the tenant's other endpoints.
-    """
-
-    id: UUID
-    kind: str
-    reason: str
-    since: datetime
-    tenant: str | None
-    subscription_id: UUID
-    name: str
-    url: str  # masked
-    recipients: Sequence[UUID] = ()
-    subject: str | None = None  # of the certificate
-    expires_at: datetime | None = None
-
-    @property
-    def event_type(self) -> str:
-        """The type of the events published for this notice."""
-        return f"fencepost.endpoint.{self.kind}"
-
-    @property
-    def payload(self) -> dict[str, object]:
-        """The event, under its stored type."""
-        payload: dict[str, object] = {
-            "type": self.event_type,
-            "id": str(self.id),
-            "endpoint": {"id": str(self.subscription_id), "name": self.name, "url": self.url},
-            "reason": self.reason,
-            "since": _utc(self.since),
-            "summary": f"Your endpoint {self.name} {_NOTICES[self.kind, self.reason]}",
-        }
-        if self.expires_at:
-            payload["certificate"] = {"subject": self.subject, "expires_at": _utc(self.expires_at)}
-        return payload
-
-    def for_customer(self, conventions: Conventions) -> dict[str, object]:
-        """Return the payload that the tenant's endpoints get."""
-        return self.payload | {"type": conventions.for_customer(self.event_type)}
-
-    @property
-    def for_operator(self) -> tuple[str, dict[str, object]]:
-        """The type and payload of the event that the operator gets."""
-        event_type = "fencepost.certificate.expiring" if self.expires_at else self.event_type
-        return event_type, self.payload | {"type": event_type, "tenant": self.tenant}
-
-
-def _utc(moment: datetime) -> str:
-    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -6,39 +6,17 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from enum import StrEnum
 from itertools import chain
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.plain import EXPRESSION_ERRORS
-from fencepost.deliveries.reasons import OUR_SIDE, REASONS, End, Reason, Source, Whose
+from fencepost.deliveries.reasons import OUR_SIDE, REASONS, End, Reason, Source, Whose, reason_of
 from fencepost.events import EVERY_TENANT
+from fencepost.health.incidents import RECENT, Health
 from fencepost.models import Tenant
 
-RECENT: Final = timedelta(minutes=5)
-"""The attempts that count, from the start of that minute."""
-RECOVERY: Final = timedelta(minutes=15)
 LATE: Final = timedelta(minutes=1)
 """A shorter wait is no problem."""
-QUIET: Final = timedelta(seconds=15)
-"""Failing ends with a success and this long without a failure, so that a mixture stays failing."""
-
-FAILING_SHARE: Final = 0.5
-DEGRADED_SHARE: Final = 0.05
-MANY: Final = 10
-"""So many recent attempts make their share of failures meaningful enough for an alert."""
-
-
-class Health(StrEnum):
-    """How a subscription is doing. It is the first of these that applies."""
-
-    PAUSED = "paused"
-    FAILING = "failing"
-    RECOVERING = "recovering"
-    DEGRADED = "degraded"
-    HEALTHY = "healthy"
-
 
 _RANKS: Final = {health: rank for rank, health in enumerate(Health)}
 
@@ -58,43 +36,47 @@ class Problem:
         return f"{self.reason.detail}: {self.message}" if self.message else self.reason.detail
 
 
-class Minute(NamedTuple):
-    """A minute's outcomes. ``failed`` includes deliveries that were refused without a request."""
+class Trouble(NamedTuple):
+    """What health needs of an incident's record.
 
-    at: datetime
+    Attributes:
+        incident_id: None until the trouble counts.
+        since: its first failure, while it counts and goes on.
+    """
+
+    health: str
+    incident_id: UUID | None
+    cause: str
+    since: datetime | None
+    example_id: UUID
     failed: int
     delivered: int
     dead: int
 
+    @property
+    def problem(self) -> Problem:
+        """Its cause, or that there were failures if it is over."""
+        if self.health == Health.RECOVERING:
+            return Problem(REASONS["failed"])
+        return Problem(reason_of(self.cause), self.since, None, self.example_id)
 
-@dataclass(frozen=True, slots=True)
-class Signs:
-    """What one database knows about a subscription. Test events are in none of it.
+
+class Signs(NamedTuple):
+    """What one database knows about a subscription.
 
     Attributes:
-        minutes: those within ``RECENT`` and ``RECOVERY`` together.
-        failing_since: the first failure after the last success, as workers noted it.
-        failure: the latest failure among its newest unsuccessful deliveries.
-        is_overtaken: a later event than that failure's has passed its filter and was delivered.
-        is_own: that failure was of an alert or a notice.
-        is_retrying: one of those deliveries will be tried again.
-        waits: why its deliveries are given back or not taken.
+        trouble: its current incident or, failing that, one that still degrades it.
+        waits: why its deliveries are given back, not taken, or lost by us.
+        has_delivered: a request has succeeded within ``RECENT``. Known only if there are waits.
     """
 
     now: datetime
     name: str = ""
     tenant: str | None = None
     pause: Problem | None = None
-    minutes: Sequence[Minute] = ()
-    failing_since: datetime | None = None
-    recovered_at: datetime | None = None
-    succeeded_at: datetime | None = None
-    failure: Problem | None = None
-    is_overtaken: bool = False
-    is_dead: bool = False
-    is_own: bool = False
-    is_retrying: bool = False
+    trouble: Trouble | None = None
     waits: Sequence[Problem] = ()
+    has_delivered: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +85,6 @@ class Diagnosis:
 
     Attributes:
         failed: recent failures, like ``delivered`` and ``dead``.
-        fault: the receiver's problem, if it goes on and is not just one failure that is over.
     """
 
     health: Health = Health.HEALTHY
@@ -113,18 +94,12 @@ class Diagnosis:
     failed: int = 0
     delivered: int = 0
     dead: int = 0
-    fault: Problem | None = None
+    incident_id: UUID | None = None
 
     @property
     def full_name(self) -> str:
         """The subscription's name, after its tenant's."""
         return full_name(self.tenant, self.name)
-
-    @property
-    def failed_share(self) -> float:
-        """The share of recent attempts that failed. Without any, all do while it is failing."""
-        attempts = self.failed + self.delivered
-        return self.failed / attempts if attempts else float(self.health is Health.FAILING)
 
     @classmethod
     def merged(cls, parts: Sequence[Diagnosis]) -> Diagnosis:
@@ -138,6 +113,7 @@ class Diagnosis:
             failed=sum(part.failed for part in parts),
             delivered=sum(part.delivered for part in parts),
             dead=sum(part.dead for part in parts),
+            incident_id=next((part.incident_id for part in ranked if part.incident_id), None),
         )
 
     def for_customer(self) -> Diagnosis:
@@ -147,7 +123,7 @@ class Diagnosis:
             for each in self.problems
         )
         problems = _each_once(replace(each, message=None) for each in shown)
-        return replace(self, problems=problems, fault=None)
+        return replace(self, problems=problems)
 
 
 def full_name(tenant: str | None, name: str) -> str:
@@ -156,78 +132,38 @@ def full_name(tenant: str | None, name: str) -> str:
 
 
 def diagnose(signs: Signs) -> Diagnosis:
-    """Decide a subscription's health."""
+    """Decide a subscription's health: that of its incident, unless waits or a pause are worse."""
+    trouble = signs.trouble
+    incident_id = trouble.incident_id if trouble else None
     if signs.pause:
-        return Diagnosis(Health.PAUSED, (signs.pause,), signs.name, signs.tenant)
-    now, failure = signs.now, signs.failure
-    failed, delivered, dead = _add_up(signs.minutes, now)
-    failed_at = failure.since if failure else None
-    is_broken = _is_broken(signs)
-    has_succeeded = signs.succeeded_at is not None and all(
-        at < signs.succeeded_at for at in (failed_at, signs.failing_since) if at
-    )
-    if is_broken:  # refusing takes no time, so the request of an earlier event may end after it
-        has_succeeded = signs.is_overtaken
-    is_down = (signs.failing_since is not None or is_broken) and not has_succeeded
-    is_over = has_succeeded and (failed_at is None or now - failed_at >= QUIET)
-    fails_often = failed > DEGRADED_SHARE * (failed + delivered)
-    # One delivery that we lose is a problem, however many arrive.
-    is_lost_by_us = bool(
-        failure and failure.reason.whose is Whose.SENDER and signs.is_dead
-        and failed_at and now - failed_at < RECOVERY
-    )  # fmt: skip
-    waits = [each for each in signs.waits if _counts(each, now)]
-    is_stopped = is_down or any(each.reason.stops for each in waits)
-
-    if (_mostly_fails(failed, delivered) and not is_over) or (is_stopped and not delivered):
-        health = Health.FAILING
-    elif _was_failing(signs) and not is_broken:
-        health = Health.RECOVERING
-    elif fails_often or is_lost_by_us or is_broken or waits:
-        health = Health.DEGRADED
-    else:
-        return Diagnosis(Health.HEALTHY, (), signs.name, signs.tenant, failed, delivered, dead)
-
-    causes = []
-    if is_down or is_lost_by_us or is_broken or fails_often:
-        is_past = health is Health.RECOVERING and is_over and not is_lost_by_us
-        cause = failure if failure and not is_past else Problem(REASONS["failed"])
-        causes = [replace(cause, since=(signs.failing_since or failed_at) if is_down else None)]
-    problems = _ranked([*waits, *causes])
-    theirs = [one for one in problems if one.reason.whose is Whose.RECEIVER and one.reason.stops]
+        problems = (signs.pause,)
+        return Diagnosis(Health.PAUSED, problems, signs.name, signs.tenant, incident_id=incident_id)
+    waits = [wait for wait in signs.waits if _counts(wait, signs.now)]
+    health = _health_of_waits(waits, signs)
+    if trouble is None or trouble.health == Health.HEALTHY:
+        return Diagnosis(health, _ranked(waits), signs.name, signs.tenant)
     return Diagnosis(
-        health, problems, signs.name, signs.tenant, failed, delivered, dead,
-        fault=theirs[0] if _persists(signs, health, theirs, is_down=is_down) else None,
-    )  # fmt: skip
-
-
-def _is_broken(signs: Signs) -> bool:
-    """Return whether an expression has sent an event to the DLQ, where it still is."""
-    failure = signs.failure
-    return bool(failure and signs.is_dead and failure.reason.code in EXPRESSION_ERRORS)
-
-
-def _add_up(minutes: Iterable[Minute], until: datetime) -> tuple[int, int, int]:
-    """Return the failures, successes and dead letters of the ``RECENT`` minutes up to a time."""
-    since = (until - RECENT).replace(second=0, microsecond=0)
-    chosen = [each for each in minutes if since <= each.at <= until]
-    return (
-        sum(each.failed for each in chosen),
-        sum(each.delivered for each in chosen),
-        sum(each.dead for each in chosen),
+        min(health, Health(trouble.health), key=_RANKS.__getitem__),
+        _ranked([*waits, trouble.problem]) if waits else (trouble.problem,),
+        signs.name,
+        signs.tenant,
+        trouble.failed,
+        trouble.delivered,
+        trouble.dead,
+        incident_id,
     )
 
 
-def _mostly_fails(failed: int, delivered: int) -> bool:
-    return failed > 0 and failed >= FAILING_SHARE * (failed + delivered)
+def _health_of_waits(waits: Sequence[Problem], signs: Signs) -> Health:
+    if not waits:
+        return Health.HEALTHY
+    is_stopped = any(_stops(wait, signs.now) for wait in waits)
+    return Health.FAILING if is_stopped and not signs.has_delivered else Health.DEGRADED
 
 
-def _was_failing(signs: Signs) -> bool:
-    since = signs.now - RECOVERY
-    return (signs.recovered_at or since) > since or any(
-        each.failed and each.at > since and _mostly_fails(*_add_up(signs.minutes, each.at)[:2])
-        for each in signs.minutes
-    )
+def _stops(wait: Problem, now: datetime) -> bool:
+    is_past = wait.reason.source is Source.FAILURE and now - (wait.since or now) > RECENT
+    return wait.reason.stops and not is_past
 
 
 def _counts(wait: Problem, now: datetime) -> bool:
@@ -245,21 +181,6 @@ def _each_once(problems: Iterable[Problem]) -> Sequence[Problem]:
     for each in problems:
         first.setdefault(each.reason.code, each)
     return tuple(first.values())
-
-
-def _persists(signs: Signs, health: Health, theirs: Sequence[Problem], *, is_down: bool) -> bool:
-    """Return whether the receiver's failures go on. Those of our own events are left out."""
-    if not theirs:
-        return False
-    failed, delivered, dead = _add_up(signs.minutes, signs.now)
-    is_held = any(each.reason.source is Source.RELEASE for each in theirs)
-    if dead or (health is Health.FAILING and (is_held or failed + delivered >= MANY)):
-        return True
-    if not (is_down and signs.failure) or signs.is_own:
-        return False
-    latest = signs.failure.since or signs.now
-    has_recurred = latest - (signs.failing_since or latest) >= RECENT
-    return signs.is_retrying or has_recurred or _is_broken(signs)
 
 
 def diagnose_tenants(
@@ -304,6 +225,10 @@ class Survey:
     def ranked(self) -> list[UUID]:
         """Return all, in the order of ``Health``."""
         return [id_ for health in Health for id_ in self.having(health)]
+
+    def worst(self, most: int) -> list[UUID]:
+        """Return the first of ``ranked``."""
+        return self.ranked()[:most]
 
     def count(self) -> Counter[str]:
         """Count subscriptions by health and by the code of each reason, estimates included."""

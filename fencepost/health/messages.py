@@ -1,75 +1,162 @@
-"""What an e-mail says: tenants' news and operators' alerts, in words."""
+"""What an e-mail says, and how news joins a message that has not left yet."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final, TypedDict
+from typing import Final, Literal, NotRequired, TypedDict
 from uuid import UUID
 
-from fencepost.deliveries import plain
 from fencepost.health.alerts import Alert
+from fencepost.health.diagnosis import full_name
+from fencepost.health.notices import Notice
 
 _RESUME: Final = "Its events wait until you resume it."
 _RENEW: Final = "Edit the endpoint to replace it."
 _WORDS: Final = {
-    "failing failing": ("keeps failing", "It began at {at}. {cause}"),
-    "paused failing": ("was paused because it kept failing", f"{{cause}} {_RESUME}"),
-    "paused gone": ("was paused", f"Your server answered 410, which asks us to stop. {_RESUME}"),
-    "paused manual": ("was paused by our team", f"Contact support to learn why. {_RESUME}"),
-    "certificate_expiring expiring": (
-        "has a client certificate that expires soon", f"It is valid until {{at}}. {_RENEW}",
+    ("failing", "failing"): ("keeps failing", "It began at {since}. {cause}"),
+    ("reminder", "failing"): (
+        "will be paused",
+        "It has failed since {since}. If it still does after {due}, we pause it. {cause}",
     ),
-    "certificate_expiring expired": (
-        "has a client certificate that has expired", f"It was valid until {{at}}. {_RENEW}",
+    ("paused", "failing"): ("was paused because it kept failing", f"{{cause}} {_RESUME}"),
+    ("paused", "gone"): (
+        "was paused",
+        f"Your server answered 410, which asks us to stop. {_RESUME}",
     ),
-    "recovered": ("works again", "Events that failed for good can be replayed from the event log."),
-}  # fmt: skip
+    ("paused", "manual"): ("was paused by our team", f"Contact support to learn why. {_RESUME}"),
+    ("resumed", "manual"): ("was resumed", "We now send the events that have waited."),
+    ("recovered", "complete"): ("works again", "No event was lost."),
+    ("recovered", "incomplete"): (
+        "works again, but has missed {missing}",
+        "It began to fail at {since}. Open the endpoint's page to have what is missing sent again.",
+    ),
+    ("certificate_expiring", "expiring"): (
+        "has a client certificate that expires soon",
+        f"It is valid until {{due}}. {_RENEW}",
+    ),
+    ("certificate_expiring", "expired"): (
+        "has a client certificate that has expired",
+        f"It was valid until {{due}}. {_RENEW}",
+    ),
+}
+_GOOD: Final = {("resumed", "manual"), ("recovered", "complete")}
 
 
 class Item(TypedDict):
-    """One matter in a message. It has no payload, answer, secret or path of a URL."""
+    """One matter in a message. It has no payload, answer, secret or path of a URL.
+
+    Attributes:
+        topic: a later item on the same topic replaces it.
+        is_first: nothing on its topic has left before it.
+        kind: that of its notice, or ``alert``.
+    """
 
     title: str
     about: str
     text: str
     is_good: bool
+    topic: NotRequired[str]
+    is_first: NotRequired[bool]
+    kind: NotRequired[str]
+    incident_id: NotRequired[str]
 
 
 @dataclass(frozen=True, slots=True)
-class News:
-    """What a tenant's contacts have not been told of an endpoint."""
+class MailStatus:
+    """What has become of a message. For tenants, ``last_error`` is empty."""
 
-    tenant: str
-    contacts: Sequence[str]
-    subscription_id: UUID
-    name: str
-    origin: str
-    reason: str
-    since: datetime  # or when the certificate expires
+    id: UUID
+    tenant: str | None
+    recipient: str
+    items: Sequence[Item]
+    attempts: int
+    created_at: datetime
+    next_attempt_at: datetime | None
+    sent_at: datetime | None
+    last_error: str | None
+
+    @property
+    def state(self) -> Literal["sent", "failed", "retrying", "waiting"]:
+        """Whether it has left, was given up, or is still to be sent."""
+        if self.sent_at:
+            return "sent"
+        if self.next_attempt_at is None:
+            return "failed"
+        return "waiting" if self.last_error is None else "retrying"
 
 
-def describe(news: News, status: int | None, error: str | None, said: str | None) -> Item:
-    """Put news into words, given the endpoint's last failure. ``said`` only selects a hint."""
-    happened, text = _WORDS[news.reason]
-    cause = f"{plain.outcome(status, error)}. {plain.hint(status, error, said)}" if error else ""
-    return {
-        "title": f"Your webhook endpoint {news.name} {happened}",
-        "about": news.origin,
-        "text": text.format(at=_minute(news.since), cause=cause).strip(),
-        "is_good": news.reason == "recovered",
+NOT_TAKEN: Final = (
+    "no worker has sent it yet; check that one is running, with FENCEPOST_SMTP_URL set"
+)
+TEST: Final[Item] = {
+    "title": "This is a test message",
+    "about": "",
+    "text": "The mail server takes the workers' messages. You need not do anything.",
+    "is_good": True,
+}
+
+
+def topic_of(subscription_id: UUID, kind: str) -> str:
+    """Name what a kind of notice is about. An end has the topic of what it ends."""
+    topics = {"reminder": "failing", "recovered": "failing", "resumed": "paused"}
+    return f"{subscription_id} {topics.get(kind, kind)}"
+
+
+def describe(notice: Notice, cause: str = "", *, for_operator: bool = False) -> Item:
+    """Put a notice into words, given the endpoint's last failure in whole sentences."""
+    happened, text = _WORDS[notice.kind, notice.reason]
+    values = {
+        "since": _minute(notice.since),
+        "due": _minute(notice.due_at or notice.since),
+        "cause": cause,
+        "missing": "an event" if notice.missing == 1 else f"{notice.missing:,} events",
     }
+    who = f"Your webhook endpoint {notice.name}"
+    if for_operator:
+        who = full_name(notice.tenant, notice.name)
+    item: Item = {
+        "title": f"{who} {happened.format(**values)}",
+        "about": notice.origin,
+        "text": text.format(**values).strip(),
+        "is_good": (notice.kind, notice.reason) in _GOOD,
+        "topic": topic_of(notice.subscription_id, notice.kind),
+        "is_first": notice.kind in {"failing", "paused"},
+        "kind": notice.kind,
+    }
+    return _with_incident(item, notice.incident_id)
 
 
 def describe_alert(alert: Alert) -> Item:
     """Put an alert that has opened or closed into words."""
-    return {
+    item: Item = {
         "title": alert.summary,
         "about": str(alert.kind),
         "text": f"It began at {_minute(alert.since)}.",
         "is_good": alert.closed_at is not None,
+        "kind": "alert",
     }
+    return _with_incident(item, alert.incident_id)
+
+
+def _with_incident(item: Item, incident_id: UUID | None) -> Item:
+    if incident_id:
+        item["incident_id"] = str(incident_id)
+    return item
+
+
+def gather(waiting: Sequence[Item], news: Sequence[Item]) -> list[Item]:
+    """Add news to a message. What is over before anybody has heard of it is left out."""
+    items = {item.get("topic", place): item for place, item in enumerate(waiting)}
+    for place, item in enumerate(news, len(waiting)):
+        topic = item.get("topic", place)
+        earlier = items.pop(topic, None)
+        if earlier is None:
+            items[topic] = item
+        elif not (item["is_good"] and earlier.get("is_first")):
+            items[topic] = item | {"is_first": earlier.get("is_first", False)}
+    return list(items.values())
 
 
 def _minute(moment: datetime) -> str:

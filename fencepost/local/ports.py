@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from fencepost.errors import DatabaseUnavailableError
+
+T = TypeVar("T")
 
 HOST: Final = "127.0.0.1"
 _PORTS: Final = range(15432, 15932)  # below those that systems give to outgoing connections
@@ -22,20 +25,26 @@ class Port:
 
     def choose(self, *preferred: int) -> int:
         """Return the port of the last start or else a free one, and remember it."""
+        return self.bind(_probe, *preferred)
+
+    def bind(self, listen: Callable[[int], T], *preferred: int) -> T:
+        """Choose in the same way, by calling ``listen`` until it raises no OSError."""
         former: list[int] = []
         with suppress(OSError, ValueError):
             former.append(int(self.path.read_text("ascii")))
-        port: int | None = next(filter(_is_free, (*former, *preferred, *_PORTS)), None)
-        if port is None:
-            raise DatabaseUnavailableError(f"no port from {_PORTS[0]} to {_PORTS[-1]} is free")
-        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self.path.write_text(f"{port}\n", "ascii")
-        return port
+        for port in filter(None, (*former, *preferred, *_PORTS)):
+            try:
+                listening = listen(port)
+            except (OSError, OverflowError):
+                continue
+            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.path.write_text(f"{port}\n", "ascii")
+            return listening
+        raise DatabaseUnavailableError(f"no port from {_PORTS[0]} to {_PORTS[-1]} is free")
 
 
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe, suppress(OSError, OverflowError):
+def _probe(port: int) -> int:
+    with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((HOST, port))
-        return port > 0
-    return False
+    return port

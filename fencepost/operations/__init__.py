@@ -13,6 +13,8 @@ from fencepost.operations import (
     event_log,
     figures,
     health,
+    incidents,
+    mail,
     nodes,
     payloads,
     publishing,
@@ -23,5 +25,5 @@ from fencepost.operations import (
 
 __all__ = [
     "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "figures", "health",
-    "nodes", "payloads", "publishing", "subscriptions", "tenants", "workers",
+    "incidents", "mail", "nodes", "payloads", "publishing", "subscriptions", "tenants", "workers",
 ]  # fmt: skip

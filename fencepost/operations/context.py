@@ -177,8 +177,9 @@ class Context(ABC):
         """Tell the caller which nodes lack its edit."""
 
     def use_owner(self) -> None:
-        """Make the owner the current node. Raises NodeAwayError."""
-        self.use(self.fleet.owner)
+        """In a fleet, make the owner the current node. Raises NodeAwayError."""
+        if self.fleet:
+            self.use(self.fleet.owner)
 
     def read_copied(self, work: Callable[[Connection[Any]], T]) -> T:
         """Read from the configuration, of which every node has a copy."""

@@ -126,7 +126,6 @@ _MERGES: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {
     backlog.count_fenced: backlog.Fenced.merged,
     backlog.count_waiting: backlog.Waiting.merged,
     backlog.has_workers: any,
-    backlog.list_failing: backlog.Failing.merged,
     backlog.read_backlog: backlog.Backlog.merged,
     backlog.read_backlogs: partial(merge_by_key, backlog.StandingOfOne.merged),
     backlog.read_health: partial(merge_by_key, backlog.Health.merged),

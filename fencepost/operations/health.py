@@ -12,7 +12,8 @@ from uuid import UUID
 from psycopg import OperationalError
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.health.diagnosis import Diagnosis, Health, Survey, diagnose_tenants
+from fencepost.health.diagnosis import Diagnosis, Survey, diagnose_tenants
+from fencepost.health.incidents import Health
 from fencepost.models import Subscription, Tenant
 from fencepost.operations.context import Context
 from fencepost.operations.figures import Reads
@@ -51,6 +52,11 @@ def of_tenants(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str, Diagno
         known = [each for each in tenants if each.id not in away or each.paused_reason]
         return diagnose_tenants(known, found.values())
     return {}
+
+
+def survey(ctx: Context, tenant: str | None = None, sub: UUID | None = None) -> Survey:
+    """Find the unhealthy subscriptions on all nodes: all, a tenant's, or just ``sub``."""
+    return current(ctx, Reads(ctx).add(diagnoses.read_survey, tenant=tenant, sub=sub)())
 
 
 def current(ctx: Context, survey: Survey) -> Survey:

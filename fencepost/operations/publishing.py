@@ -6,9 +6,13 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Final, TypeVar
+from uuid import UUID
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
+from fencepost.events import JSON
 from fencepost.operations.context import Context
+from fencepost.publish import new_event, publish_sealed_many
+from fencepost.store.audit import log_change
 from fencepost.store.fleet import STALE_COPY, Node, edits, is_from_stale_copy, read_homes
 
 T = TypeVar("T")
@@ -51,6 +55,19 @@ def at_homes(ctx: Context, tenants: Collection[str | None], publish: Callable[[H
         else:
             ctx.note_homes(homes)
             return result
+
+
+def publish_by_hand(ctx: Context, event_type: str, payload: bytes, tenant: str | None) -> UUID:
+    """Publish a JSON event for a person, and record that in the audit log."""
+    event = new_event(event_type, payload, JSON, None, ctx.caller.own_tenant(tenant), None, None)
+
+    def publish(homes: Homes) -> UUID:
+        with ctx.on(homes[event.tenant]), ctx.acting("event.publish") as (conn, actor):
+            (published,) = publish_sealed_many(conn, [event], producer=ctx.producer())
+            log_change(conn, actor, "event.publish", published.id, {"type": event.event_type})
+        return published.id
+
+    return at_homes(ctx, [event.tenant], publish)
 
 
 def _not_taken(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:

@@ -159,6 +159,13 @@ class Settings:
     tenant_allow_networks: tuple[Network, ...] = setting(
         read.networks, "private CIDRs that tenants' endpoints may use", default=""
     )
+    practice_port: int = setting(
+        read.whole(0, 65535),
+        "the one port of 127.0.0.1 that is open, for the practice receiver; `fencepost up` sets it,"
+        " unless this is `0`",
+        default="0",
+        shown="none",
+    )
     outgoing_proxy: str | None = setting(
         read.proxy_url,
         "HTTP proxy that tunnels all requests (`CONNECT`), as `http://user:password@host:3128`",
@@ -399,7 +406,11 @@ class Settings:
         for url in (self.database_url, self.replica_url):
             own |= read.database_addresses(url) if url else set()
         return EndpointRules(
-            self.allow_http, self.allow_networks, frozenset(own), self.tenant_allow_networks
+            self.allow_http,
+            self.allow_networks,
+            frozenset(own),
+            self.tenant_allow_networks,
+            practice=("127.0.0.1", self.practice_port) if self.practice_port else None,
         )
 
     def __post_init__(self) -> None:

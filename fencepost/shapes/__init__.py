@@ -36,7 +36,8 @@ from fencepost.deliveries.filters import OUTCOMES
 from fencepost.deliveries.states import Fact, Phase, State
 from fencepost.deliveries.timeline import SegmentKind, WaitedFor
 from fencepost.health.alerts import AlertKind
-from fencepost.health.diagnosis import Health
+from fencepost.health.incidents import Health, Stage, StepKind
+from fencepost.health.story import EntryKind
 from fencepost.models import FASTEST_REPLAY, MOST_CONTACTS, MOST_FEATURES, ErrorClass
 from fencepost.subscriptions import credentials, headers, options, signing, spec
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
@@ -64,6 +65,7 @@ __all__ = [
     "DeliveryFilter",
     "DeliveryQuery",
     "DetailedCatalogueEntry",
+    "DetailedIncident",
     "DetailedReplay",
     "DetailedTenant",
     "Discard",
@@ -84,6 +86,10 @@ __all__ = [
     "IdempotencyKey",
     "ImportQuery",
     "Imported",
+    "Incident",
+    "IncidentAccount",
+    "IncidentEntry",
+    "IncidentQuery",
     "Key",
     "Keyless",
     "Keys",
@@ -96,6 +102,7 @@ __all__ = [
     "NewOAuth2",
     "NewSubscription",
     "NewTenant",
+    "NewTestMail",
     "NewUser",
     "OAuth2",
     "Opaque",
@@ -120,6 +127,7 @@ __all__ = [
     "Row",
     "SearchQuery",
     "Segment",
+    "SentMissing",
     "Session",
     "SessionChoice",
     "Start",
@@ -134,6 +142,7 @@ __all__ = [
     "TenantChange",
     "TenantId",
     "TestEvent",
+    "TestMail",
     "TimeSeries",
     "Timeline",
     "Token",
@@ -337,6 +346,7 @@ class DeadTraits(TypedDict, total=False):
         Text, Meta(description="delivery or event id prefix, or exact idempotency key or reference")
     ]
     replay: Annotated[Id, Meta(description="last touched by this replay")]
+    incident: Annotated[Id, Meta(description="delayed or lost by this incident")]
     worker: Annotated[Text, Meta(description="leased by this worker at any time")]
     fenced: Annotated[Flag, Meta(description="whether the delivery has a fenced write")]
 
@@ -347,6 +357,13 @@ class DeliveryTraits(DeadTraits, total=False):
     state: Many[Annotated[str, Meta(extra_json_schema={"enum": [*map(str.lower, State), *State]})]]
     phase: Annotated[str, Meta(description="current phase", extra_json_schema={"enum": [*Phase]})]
     discarded: Annotated[Flag, Meta(description="whether an operator discarded the delivery")]
+    counted: Annotated[
+        str,
+        Meta(
+            description="counted in this figure between `from` and `to`",
+            extra_json_schema={"enum": [*filters.FIGURES]},
+        ),
+    ]
 
 
 class DeliveryFilter(DeliveryTraits, Range, total=False):
@@ -393,6 +410,17 @@ class EventQuery(Window, Range, total=False):
 
     tenant: TenantId
     q: Annotated[Text, Meta(description="a reference, idempotency key or id")]
+    type: Annotated[Glob, Meta(description="an event type or pattern")]
+
+
+class IncidentQuery(Window, Range, total=False):
+    """Parameters for listing incidents. `from` and `to` apply to their first failure."""
+
+    tenant: TenantId
+    sub: Annotated[Id, Meta(description="subscription id")]
+    unsettled: Annotated[
+        Flag, Meta(description="`1` lists only those that go on, or have events missing")
+    ]
 
 
 class SubscriptionQuery(Window, total=False):
@@ -1665,6 +1693,7 @@ class Alert(TypedDict):
     summary: Annotated[str, Meta(description="a human-readable description of the problem")]
     subscription_id: Id | None
     tenant: Annotated[str | None, Meta(description="the subscription's")]
+    incident_id: Annotated[Id | None, Meta(description="the incident that it is about, if any")]
     node: NotRequired[Annotated[str, Meta(description="the node it is about; only in a fleet")]]
     value: Annotated[
         float, Meta(description="last measurement: seconds, bytes, a count or a fraction")
@@ -1678,6 +1707,93 @@ class Alerts(TypedDict):
     """Open alerts followed by closed ones, newest first."""
 
     data: list[Alert]
+
+
+# Incidents and e-mail
+
+
+class Incident(TypedDict):
+    """An endpoint's trouble, from its first failure until no event is missing."""
+
+    id: Id
+    subscription_id: Id
+    tenant: Annotated[str | None, Meta(description="the subscription's")]
+    stage: Annotated[
+        str, Meta(description="how far it has come", extra_json_schema={"enum": [*Stage]})
+    ]
+    cause: Annotated[str, Meta(description="the error class of its last failure")]
+    status: Annotated[int | None, Meta(description="the HTTP status of its last failure")]
+    began_at: Annotated[Moment, Meta(description="its first failure")]
+    told_at: Annotated[Moment | None, Meta(description="when its first notice was published")]
+    pauses_at: Annotated[
+        Moment | None, Meta(description="from when a failure pauses the subscription")
+    ]
+    pause_cause: Annotated[
+        str | None, Meta(description="while it is paused: gone, failing or manual")
+    ]
+    recovered_at: Annotated[Moment | None, Meta(description="the success that ended the trouble")]
+    settled_at: Annotated[Moment | None, Meta(description="when no event was missing any more")]
+    relapses: Annotated[int, Meta(description="how often it failed again soon after a recovery")]
+
+
+class IncidentAccount(TypedDict):
+    """What has become of the deliveries that an incident delayed or lost."""
+
+    touched: Annotated[int, Meta(description="all of them")]
+    arrived: Annotated[int, Meta(description="delivered since")]
+    waiting: Annotated[int, Meta(description="queued, in flight or waiting to retry")]
+    dead: Annotated[int, Meta(description="in the dead letter queue")]
+    discarded: Count
+    is_capped: Annotated[bool, Meta(description="a count has stopped above 100,000")]
+
+
+class IncidentEntry(TypedDict):
+    """A line of an incident's timeline."""
+
+    at: Moment
+    kind: Annotated[
+        str,
+        Meta(description="what it is about", extra_json_schema={"enum": [*EntryKind, *StepKind]}),
+    ]
+    summary: Annotated[str, Meta(description="what happened, for people")]
+    detail: Annotated[str | None, Meta(description="more about it, for people")]
+    delivery_id: Annotated[Id | None, Meta(description="the delivery of a failure")]
+    replay_id: Id | None
+
+
+class DetailedIncident(Incident):
+    """An incident with its timeline, and the account of its events."""
+
+    summary: Annotated[str, Meta(description="where it stands, for people")]
+    account: Annotated[IncidentAccount, Meta(description="what has become of its deliveries")]
+    timeline: Annotated[list[IncidentEntry], Meta(description="what happened, oldest first")]
+
+
+class SentMissing(TypedDict):
+    """What was done to send an incident's missing events."""
+
+    resumed: Annotated[bool, Meta(description="whether the subscription was resumed")]
+    replay: Annotated[Replay | None, Meta(description="null if nothing had to be sent again")]
+
+
+class NewTestMail(TypedDict):
+    """A request for a test message."""
+
+    recipient: Annotated[
+        str, Meta(description="an e-mail address", max_length=254, examples=["ops@example.com"])
+    ]
+
+
+class TestMail(TypedDict):
+    """A test message, and what has become of it."""
+
+    id: Id
+    recipient: Annotated[str, Meta(description="an e-mail address")]
+    state: Annotated[
+        Literal["waiting", "sent", "failed"], Meta(description="`sent` if the server took it")
+    ]
+    last_error: Annotated[str | None, Meta(description="why it was not sent")]
+    created_at: Moment
 
 
 # The names that 0.3.0 had for these.

@@ -23,6 +23,9 @@ from fencepost.deliveries.timeline import Timeline
 from fencepost.expressions.sandbox import Body
 from fencepost.health.alerts import Alert
 from fencepost.health.diagnosis import Diagnosis
+from fencepost.health.incidents import Incident
+from fencepost.health.story import Story, headline
+from fencepost.health.story import timeline as tell
 from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, Window
 from fencepost.subscriptions.spec import MASK
 
@@ -297,6 +300,32 @@ def alert_json(alert: Alert) -> shapes.Alert:
     if alert.node is None:
         del shown["node"]
     return shown
+
+
+def incident_json(incident: Incident) -> shapes.Incident:
+    """Convert an incident."""
+    return to_shape(shapes.Incident, incident)
+
+
+def story_json(story: Story, *, for_customer: bool) -> shapes.DetailedIncident:
+    """Convert an incident with its account and timeline."""
+    entries = [
+        to_shape(
+            shapes.IncidentEntry, entry, delivery_id=entry.failure and entry.failure.delivery_id
+        )
+        for entry in tell(story, for_customer=for_customer)
+    ]
+    return {
+        **incident_json(story.incident),
+        "summary": headline(story, for_customer=for_customer),
+        "account": to_shape(shapes.IncidentAccount, story.account),
+        "timeline": entries,
+    }
+
+
+def sent_json(replay: models.Replay | None, *, was_resumed: bool) -> shapes.SentMissing:
+    """Convert what was done to send an incident's missing events."""
+    return {"resumed": was_resumed, "replay": replay_json(replay) if replay else None}
 
 
 def action_json(

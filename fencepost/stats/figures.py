@@ -144,7 +144,7 @@ class Figures:
     Attributes:
         received: deliveries created.
         attempts: requests sent.
-        ended: attempts that got a response, failed or lost their lease.
+        ended: attempts that got a response, failed or lost their lease, except each replay's first.
         retries: ended attempts other than a delivery's first.
         first_delivered: successful first attempts.
         failed: failed attempts and claims.
@@ -193,8 +193,8 @@ class Figures:
 
     @property
     def retry_rate(self) -> float | None:
-        """The fraction of ended attempts that were retries."""
-        return _share(self.retries, self.ended)
+        """The fraction of ended attempts that were retries. It is 0 if there were only replays."""
+        return _share(self.retries, self.ended or self.delivered + self.failed)
 
     @property
     def first_try_rate(self) -> float | None:
@@ -203,8 +203,8 @@ class Figures:
 
     @property
     def tries_per_delivery(self) -> float | None:
-        """Ended attempts per delivered or dead-lettered delivery."""
-        return _share(self.ended, self.delivered + self.dead)
+        """Requests per delivered or dead-lettered delivery."""
+        return _share(self.attempts, self.delivered + self.dead)
 
     @property
     def dead_by_reason(self) -> Mapping[str, int]:
@@ -259,7 +259,7 @@ _COUNTERS: Final = tuple(each.name for each in fields(Figures) if each.name != "
 class TimeSeries:
     """Figures for a whole window, and for each step by its start time.
 
-    The first step may start before the window, and the last one is incomplete.
+    The steps add up to the whole, so the first and the last may be incomplete.
     """
 
     whole: Figures

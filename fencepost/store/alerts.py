@@ -1,4 +1,4 @@
-"""Evaluates the alert rules, keeps the alerts, and publishes notices to customers."""
+"""Evaluates the alert rules, and keeps the alerts."""
 
 from __future__ import annotations
 
@@ -11,21 +11,20 @@ from typing import Any, Final, LiteralString
 from uuid import UUID
 
 from psycopg import Connection, OperationalError, sql
-from psycopg.rows import class_row, kwargs_row
+from psycopg.rows import kwargs_row
 
-from fencepost.events import JSON, encode
+from fencepost.deliveries.reasons import reason_of
 from fencepost.health import alerts
-from fencepost.health.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Notice, Reading
-from fencepost.models import CERTIFICATE_WARNING, SILENT_AFTER
-from fencepost.publish import NewEvent, Producer, publish_own
+from fencepost.health.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Reading
+from fencepost.health.incidents import TELL_AFTER
+from fencepost.models import SILENT_AFTER
 from fencepost.stats.figures import OURS
 from fencepost.store import health, workers
 from fencepost.store.diagnoses import read_survey
 from fencepost.store.fleet.nodes import Health, Problem, Reached
-from fencepost.store.lists import fetch_column, fetch_value
+from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load
 from fencepost.store.rollups import EVERYTHING
-from fencepost.subscriptions.conventions import Conventions
 
 _SQL = load("alerts.sql")
 
@@ -59,6 +58,7 @@ def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
         for kind in _READ
         for row in conn.execute(_composed(kind), _params(kind)).fetchall()
     ]
+    readings += _read_failing(conn)
     readings += alerts.readings_of(read_survey(conn, most=None))
     age = health.oldest_transaction(conn)
     if age >= RULES[AlertKind.TRANSACTION_OLD].least:
@@ -67,6 +67,15 @@ def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
         note = "; ".join(f"{job.name} ({job.error})" for job in jobs)
         readings.append(Reading(AlertKind.JOB_FAILING, None, len(jobs), note))
     return readings
+
+
+def _read_failing(conn: Connection[Any]) -> Sequence[Reading]:
+    query = sql.SQL(_SQL.subscription_failing).format(is_lasting=sql.SQL(_SQL.is_lasting))
+    rows = conn.execute(query, {"tell_after": TELL_AFTER}).fetchall()
+    return [
+        Reading(AlertKind.SUBSCRIPTION_FAILING, id_, share, reason_of(cause).detail, since)
+        for id_, share, cause, since in rows
+    ]
 
 
 def read_wrong_nodes(reached: Reached) -> Sequence[Reading]:
@@ -115,6 +124,7 @@ def follow(conn: Connection[Any], wrong: Sequence[Reading]) -> Sequence[Alert]:
         "subscription_ids": [reading.subscription_id or EVERYTHING for reading in wrong],
         "values": [reading.value for reading in wrong],
         "notes": [reading.note for reading in wrong],
+        "beginnings": [reading.since for reading in wrong],
     }
     changed = _fetch(conn, _SQL.follow, params)
     if gone is not None:
@@ -138,67 +148,6 @@ def forget_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
     conn.execute(_SQL.forget_alerts, {"keep": keep})
 
 
-def claim_notices(conn: Connection[Any], *, limit: int = 200) -> Sequence[Notice]:
-    """Return the notices that are due and mark them as told. Publish them in this transaction."""
-    if not fetch_value(conn, _SQL.take_notices):
-        return ()
-    conn.execute(_SQL.forget_notices)
-    params = {
-        "most_told": alerts.MOST_TOLD,
-        "limit": limit,
-        "warning": CERTIFICATE_WARNING,
-        "stages": list(alerts.CERTIFICATE_STAGES),
-    }
-    with conn.cursor(row_factory=class_row(Notice)) as cur:
-        due = cur.execute(_filled(_SQL.claim_notices), params).fetchall()
-        return due + cur.execute(_filled(_SQL.claim_certificate_notices), params).fetchall()
-
-
-def list_paused_by_customers(owner: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:
-    """Return those of the subscriptions that their own tenant paused. Only the owner knows."""
-    return fetch_column(owner, _filled(_SQL.list_paused_by_customers), {"ids": list(ids)})
-
-
-def put_off_notices(conn: Connection[Any], ids: Sequence[UUID]) -> None:
-    """Undo the claim of these subscriptions' pauses, so that they are due again."""
-    conn.execute(_SQL.put_off_notices, {"ids": list(ids)})
-
-
-def count_certificates(conn: Connection[Any]) -> dict[int, int]:
-    """Return how many client certificates expire within each stage's days, or have expired."""
-    params = {"stages": list(alerts.CERTIFICATE_STAGES)}
-    return dict(conn.execute(_SQL.count_certificates, params).fetchall())
-
-
-def publish_notices(
-    conn: Connection[Any], notices: Sequence[Notice], producer: Producer, conventions: Conventions
-) -> None:
-    """Publish each notice to its recipients, and with its tenant to the operator."""
-    hooks = [one.for_operator for one in notices]
-    publish_own(conn, hooks, producer=producer)
-    batch = [
-        producer.seal(
-            NewEvent(
-                one.event_type, encode(one.for_customer(conventions), JSON), subscription=recipient
-            )
-        )
-        for one in notices
-        for recipient in one.recipients
-        if conventions.endpoint_notices
-    ]
-    params = {
-        "event_ids": [each.id for each in batch],
-        "event_types": [each.event.event_type for each in batch],
-        "payload_bytes": [len(each.event.payload) for each in batch],
-        "key_ids": [each.key_id for each in batch],
-        "sealed": [each.sealed for each in batch],
-        "subscriptions": [each.event.subscription for each in batch],
-        "node": producer.node,
-    }
-    if batch:
-        conn.execute(_SQL.publish_notices, params)
-
-
 def _params(kind: AlertKind) -> dict[str, object]:
     return {
         "least": RULES[kind].least,
@@ -217,12 +166,6 @@ def _composed(kind: AlertKind) -> sql.Composed:
         everything=EVERYTHING,
         is_ours=sql.SQL(_SQL.is_ours),
         waits_with_tenant=sql.SQL(load("leases.sql").waits_with_tenant),
-    )
-
-
-def _filled(query: LiteralString) -> sql.Composed:
-    return sql.SQL(query).format(
-        is_ours=sql.SQL(_SQL.is_ours), is_paused_by_customer=sql.SQL(_SQL.is_paused_by_customer)
     )
 
 

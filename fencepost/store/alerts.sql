@@ -85,6 +85,19 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
          coalesce((SELECT t.node FROM webhook_tenants t WHERE t.id = s.tenant), (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
+-- name: subscription_failing
+-- A resumed subscription has to fail again first.
+SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delivered, 0), 1), i.cause, i.began_at
+  FROM webhook_incidents i
+  JOIN webhook_subscriptions s ON s.id = i.subscription_id
+ WHERE {is_lasting} AND i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
+
+-- name: is_lasting
+-- Whether people should hear of incident i of subscription s. They hear of a pause as that.
+i.closed_at IS NULL AND i.opened_at IS NOT NULL AND NOT i.is_of_own_events
+AND coalesce(i.recovered_at, (SELECT fencepost_now())) >= i.began_at + %(tell_after)s
+AND s.state = 'active' AND s.removed_at IS NULL AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
+
 -- name: subscription_paused
 -- Skips subscriptions to our own events only: an endpoint that rejects alerts should not cause another.
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
@@ -141,13 +154,14 @@ rule AS MATERIALIZED (
                   AS r(kind, opens_after, closes_after)
 ),
 wrong AS MATERIALIZED (
-    SELECT * FROM unnest(%(wrong_kinds)s::text[], %(subscription_ids)s::uuid[], %(values)s::float8[], %(notes)s::text[])
-                  AS w(kind, subscription_id, value, note)
+    SELECT * FROM unnest(%(wrong_kinds)s::text[], %(subscription_ids)s::uuid[], %(values)s::float8[], %(notes)s::text[],
+                         %(beginnings)s::timestamptz[])
+                  AS w(kind, subscription_id, value, note, since)
 ),
 lasting AS (
     UPDATE webhook_alerts a
        SET value = w.value, note = w.note, seen_at = t.now,
-           opened_at = coalesce(a.opened_at, CASE WHEN t.now - a.since >= r.opens_after THEN t.now END)
+           opened_at = coalesce(a.opened_at, CASE WHEN t.now - least(a.since, w.since) >= r.opens_after THEN t.now END)
       FROM wrong w
       JOIN rule r ON r.kind = w.kind
      CROSS JOIN t
@@ -156,8 +170,8 @@ lasting AS (
 ),
 begun AS (
     INSERT INTO webhook_alerts (id, kind, subscription_id, value, note, since, seen_at, opened_at)
-    SELECT fencepost_uuid7(t.now), w.kind, w.subscription_id, w.value, w.note, t.now, t.now,
-           CASE WHEN r.opens_after = interval '0' THEN t.now END
+    SELECT fencepost_uuid7(t.now), w.kind, w.subscription_id, w.value, w.note, least(w.since, t.now), t.now,
+           CASE WHEN t.now - least(w.since, t.now) >= r.opens_after THEN t.now END
       FROM wrong w
       JOIN rule r ON r.kind = w.kind
      CROSS JOIN t
@@ -190,7 +204,11 @@ SELECT {columns}
 
 -- name: columns
 a.id, a.kind, nullif(a.subscription_id, {everything}) AS subscription_id, s.name AS subscription, a.value, a.note, a.since,
-a.opened_at, a.closed_at, s.tenant, a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet
+a.opened_at, a.closed_at, s.tenant, a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet,
+(SELECT i.id FROM webhook_incidents i
+  WHERE i.subscription_id = a.subscription_id AND i.opened_at IS NOT NULL
+    AND i.began_at <= a.opened_at AND coalesce(i.closed_at, 'infinity') > a.since
+  ORDER BY i.id DESC LIMIT 1) AS incident_id
 
 -- name: note_past
 -- Records a problem that ended before it could be detected, as an already closed alert.
@@ -228,110 +246,3 @@ SELECT kind, subscription_id FROM webhook_alerts WHERE closed_at IS NULL AND ope
 
 -- name: forget_alerts
 DELETE FROM webhook_alerts WHERE closed_at < fencepost_now() - %(keep)s
-
--- name: take_notices
-SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
-       AND (EXISTS (SELECT FROM webhook_tenants)
-            OR EXISTS (SELECT FROM webhook_subscriptions WHERE certificate_expires_at IS NOT NULL AND removed_at IS NULL))
-       AS is_ours
-
--- name: forget_notices
-DELETE FROM webhook_notices n
- WHERE (SELECT CASE split_part(n.kind, ' ', 1)
-               WHEN 'paused' THEN s.state = 'paused' AND s.paused_at = n.since
-               WHEN 'certificate' THEN s.certificate_expires_at = n.since
-               ELSE EXISTS (SELECT FROM webhook_failing_subscriptions f WHERE f.subscription_id = s.id)
-                    OR EXISTS (SELECT FROM webhook_alerts a
-                                WHERE a.closed_at IS NULL AND a.kind = 'subscription.failing' AND a.subscription_id = s.id) END
-          FROM webhook_subscriptions s WHERE s.id = n.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
-
--- name: claim_notices
-WITH
-t AS MATERIALIZED (SELECT fencepost_now() AS now),
-wrong AS (
-    SELECT s.id, 'paused' AS kind, s.paused_at AS since
-      FROM webhook_subscriptions s WHERE s.state = 'paused' AND s.removed_at IS NULL
-    UNION ALL
-    SELECT a.subscription_id, 'failing', a.since
-      FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.opened_at IS NOT NULL AND a.kind = 'subscription.failing'
-),
-told AS (
-    INSERT INTO webhook_notices (subscription_id, kind, since)
-    SELECT w.id, w.kind, min(w.since)
-      FROM wrong w
-      JOIN webhook_subscriptions s ON s.id = w.id AND s.tenant <> '*' AND s.removed_at IS NULL
-     WHERE (w.kind = 'paused' OR s.state = 'active') AND w.since >= coalesce(s.resumed_at, '-infinity') AND {is_ours}
-       -- One lookup per row. With stale statistics, NOT EXISTS could compare every pair.
-       AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = w.id AND n.kind = w.kind) IS NULL
-     GROUP BY w.id, w.kind
-     ORDER BY min(w.since)
-     LIMIT %(limit)s
-    RETURNING *
-)
-SELECT fencepost_uuid7(t.now) AS id, n.kind, greatest(n.since, s.tenant_since) AS since,
-       s.tenant, s.id AS subscription_id, s.name, s.endpoint_masked AS url,
-       -- Leave out the operator's reason for a pause: it is not meant for customers.
-       CASE WHEN n.kind = 'failing' OR s.paused_reason LIKE 'failing without one success %%' THEN 'failing'
-            WHEN s.paused_reason = 'the endpoint answered 410 Gone' THEN 'gone'
-            ELSE 'manual' END AS reason,
-       -- Send an ordered endpoint only the notices that it subscribes to: if it rejected one, its later events would wait.
-       ARRAY(SELECT o.id FROM webhook_subscriptions o
-              WHERE o.tenant = s.tenant AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
-                AND (NOT o.ordered OR 'fencepost.endpoint.' || n.kind LIKE ANY (o.tenant_patterns))
-              ORDER BY EXISTS (SELECT FROM webhook_failing_subscriptions f WHERE f.subscription_id = o.id), o.id
-              LIMIT %(most_told)s) AS recipients
-  FROM told n
-  JOIN webhook_subscriptions s ON s.id = n.subscription_id
- CROSS JOIN t
- WHERE n.kind = 'failing' OR NOT ({is_paused_by_customer} OR s.paused_at = s.created_at)   -- or it was added paused
-
--- name: is_paused_by_customer
--- Send no notice if the customer paused subscription s itself.
-((SELECT o.tenant FROM webhook_operator_actions o
-   WHERE o.target = s.id::text AND o.action = 'subscription.pause' AND o.outcome = 'done'
-   ORDER BY o.id DESC LIMIT 1) IS NOT NULL)
-
--- name: list_paused_by_customers
-SELECT s.id FROM unnest(%(ids)s::uuid[]) AS s(id) WHERE {is_paused_by_customer}
-
--- name: put_off_notices
-DELETE FROM webhook_notices WHERE kind = 'paused' AND subscription_id = ANY (%(ids)s)
-
--- name: claim_certificate_notices
--- Once per certificate and stage. Such a row has the kind 'certificate DAYS', and the expiry as its time.
-WITH
-t AS MATERIALIZED (SELECT fencepost_now() AS now),
-told AS (
-    INSERT INTO webhook_notices (subscription_id, kind, since)
-    SELECT s.id, stage.kind, s.certificate_expires_at
-      FROM webhook_subscriptions s
-     CROSS JOIN LATERAL (
-           SELECT 'certificate ' || min(days) AS kind FROM unnest(%(stages)s::integer[]) AS days
-            WHERE s.certificate_expires_at <= (SELECT now FROM t) + days * interval '24 hours') stage
-     WHERE s.certificate_expires_at <= (SELECT now FROM t) + %(warning)s AND s.removed_at IS NULL AND {is_ours}
-       AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = stage.kind) IS NULL
-     ORDER BY s.certificate_expires_at
-     LIMIT %(limit)s
-    RETURNING *
-)
-SELECT fencepost_uuid7(t.now) AS id, 'certificate_expiring' AS kind, t.now AS since, nullif(s.tenant, '*') AS tenant,
-       s.id AS subscription_id, s.name, s.endpoint_masked AS url, s.certificate_subject AS subject, n.since AS expires_at,
-       CASE WHEN n.since > t.now THEN 'expiring' ELSE 'expired' END AS reason,
-       ARRAY(SELECT o.id FROM webhook_subscriptions o
-              WHERE o.tenant = nullif(s.tenant, '*') AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
-                AND (NOT o.ordered OR 'fencepost.endpoint.certificate_expiring' LIKE ANY (o.tenant_patterns))
-              ORDER BY EXISTS (SELECT FROM webhook_failing_subscriptions f WHERE f.subscription_id = o.id), o.id
-              LIMIT %(most_told)s) AS recipients
-  FROM told n
-  JOIN webhook_subscriptions s ON s.id = n.subscription_id
- CROSS JOIN t
-
--- name: count_certificates
-SELECT days, (SELECT count(*) FROM webhook_subscriptions s
-               WHERE s.certificate_expires_at <= (SELECT fencepost_now()) + days * interval '24 hours' AND s.removed_at IS NULL)
-  FROM unnest(%(stages)s::integer[]) AS days
-
--- name: publish_notices
-SELECT webhook_publish_notices(
-           %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
-           %(sealed)b::bytea[], %(subscriptions)s::uuid[], %(node)s::text)

@@ -20,12 +20,10 @@ from fencepost.deliveries.causes import Causes, merge
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, Tally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.health import diagnosis
 from fencepost.models import COUNT_CAP, SILENT_AFTER
 from fencepost.stats.figures import Window
 from fencepost.store import lists
 from fencepost.store.deliveries import count_capped, find_reach, rows_looked_at
-from fencepost.store.diagnoses import read_survey
 from fencepost.store.each import add_capped, earliest, latest, merge_by_key
 from fencepost.store.figures import COUNTERS, read_figures, read_sources
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
@@ -50,12 +48,6 @@ ANSWERED: Final = 2_000
 """The sample size of ``count_answers``. Each row may cost a disk read."""
 
 _DISCARDED_SCAN_LIMIT: Final = 100
-
-# Earlier names of the thresholds of health.
-LEAST_ATTEMPTS: Final = diagnosis.MANY
-LEAST_SHARE: Final = diagnosis.FAILING_SHARE
-FIRST_TRY_WINDOW: Final = diagnosis.RECENT
-DEATH_WINDOW: Final = diagnosis.RECOVERY
 
 FEW: Final = 10_000
 """Up to this many dead letters are counted on request (about 10 ms). A worker counts more."""
@@ -140,24 +132,6 @@ class Waiting:
 
         rows = merge_by_key(add, ({row.id: row for row in part} for part in parts))
         return sorted(rows.values(), key=lambda row: (-row.count, row.since, row.id))
-
-
-@dataclass(frozen=True, slots=True)
-class Failing:
-    """A failing subscription, and its recent entries into the DLQ."""
-
-    id: UUID
-    name: str
-    dead: int
-
-    @classmethod
-    def merged(cls, parts: Sequence[Sequence[Failing]]) -> Sequence[Failing]:
-        """Return those that fail on any node."""
-        rows = merge_by_key(
-            lambda same: replace(same[0], dead=sum(each.dead for each in same)),
-            ({row.id: row for row in part} for part in parts),
-        )
-        return sorted(rows.values(), key=lambda row: (-row.dead, row.name, row.id))
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,13 +361,6 @@ def count_answers(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[
     """Count a window's newest ``ANSWERED`` deliveries by last status, most frequent first."""
     params = {"sub": sub, "since": window.since, "until": window.until, "most": ANSWERED}
     return fetch_all(conn, Answers, _SQL.count_answers, params)
-
-
-def list_failing(conn: Connection[Any], *, tenant: str | None = None) -> Sequence[Failing]:
-    """Return the subscriptions whose health is failing, the worst first."""
-    survey = read_survey(conn, tenant=tenant)
-    failing = ((id_, survey.found[id_]) for id_ in survey.having(diagnosis.Health.FAILING))
-    return [Failing(id_, each.name, each.dead) for id_, each in failing]
 
 
 def list_affected(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:

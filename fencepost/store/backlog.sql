@@ -325,17 +325,17 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
 -- The time of an answer is not indexed, so search the newest deliveries. While the endpoint fails, all of those may still be
 -- waiting.
 SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
-       f.since AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
+       f.began_at AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
        webhook_error(a.last_error, a.last_status) AS error, s.updated_at AS changed_at
   FROM webhook_subscriptions s
   LEFT JOIN webhook_tenants n ON n.id = s.tenant AND n.paused_reason IS NOT NULL
-  LEFT JOIN webhook_failing_subscriptions f ON f.subscription_id = s.id
+  LEFT JOIN webhook_open_incidents f ON f.subscription_id = s.id
   LEFT JOIN LATERAL (
        SELECT d.*
          FROM ((SELECT d.* FROM webhook_deliveries d WHERE d.subscription_id = s.id ORDER BY d.id DESC LIMIT %(newest)s)
                UNION ALL
                (SELECT d.* FROM webhook_deliveries d
-                 WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL AND f.since IS NOT NULL
+                 WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL AND f.began_at IS NOT NULL
                  ORDER BY d.id DESC LIMIT 1)) d
         WHERE d.current_state IN ('DELIVERED', 'RETRIED', 'DLQ') AND d.attempt_count > d.budget_start AND d.discarded_at IS NULL
         ORDER BY d.updated_at DESC, d.id DESC
@@ -344,8 +344,8 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
 
 -- name: read_streaks
 -- The time of a success is not indexed. It is exact among the newest deliveries; otherwise the rollups tell its minute or hour.
-SELECT o.id, f.since AS failing_since,
-       CASE WHEN f.since IS NOT NULL THEN (
+SELECT o.id, f.began_at AS failing_since,
+       CASE WHEN f.began_at IS NOT NULL THEN (
            SELECT coalesce(d.dead_at, d.updated_at) FROM webhook_deliveries d
             WHERE d.last_error IS NOT NULL AND d.subscription_id = o.id
             ORDER BY d.id DESC LIMIT 1) END AS last_failure_at,
@@ -361,7 +361,7 @@ SELECT o.id, f.since AS failing_since,
                    WHERE r.delivered > 0
                    ORDER BY r.starts_at DESC LIMIT 1) r)) AS last_success_at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
-  LEFT JOIN LATERAL (SELECT f.since FROM webhook_failing_subscriptions f WHERE f.subscription_id = o.id OFFSET 0) f ON true
+  LEFT JOIN LATERAL (SELECT f.began_at FROM webhook_open_incidents f WHERE f.subscription_id = o.id OFFSET 0) f ON true
  CROSS JOIN LATERAL (
        SELECT max(d.updated_at) AS at
          FROM (SELECT d.updated_at

@@ -19,7 +19,14 @@ from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row, tuple_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import DeliveryFilter, Page, Position, moment, moment_texts
+from fencepost.deliveries.filters import (
+    PARAMETERS,
+    DeliveryFilter,
+    Page,
+    Position,
+    moment,
+    moment_texts,
+)
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import to_like
@@ -160,6 +167,7 @@ def draft(
     With ``portion_of``, this is a node's portion of the action with that id; see ``join_portion``.
     """
     need_transaction(conn)
+    _check_workers_know(conn, scope)
     scope = _storable(conn, pin(conn, scope.of_dead_letters()))
     period = moment_texts(failed_since) + moment_texts(scope.until) if failed_since else []
     conditions, params = _where(scope, period)
@@ -174,6 +182,16 @@ def draft(
         **terms,
     }
     return _store(conn, kind, statement, params, portion_of, conditions=conditions)
+
+
+def _check_workers_know(conn: Connection[Any], scope: DeliveryFilter) -> None:
+    for name in scope.to_params():
+        since = PARAMETERS[name].since
+        if since and since > (fetch_value(conn, _SQL.read_oldest_worker) or since):
+            raise ConflictError(
+                f"A worker that is still running does not know the filter {name}."
+                " Select by subscription and time until all workers are upgraded."
+            )
 
 
 def _store(
@@ -716,6 +734,7 @@ def _batch_size(replay: Replay, part: _Part) -> int:
 
 def _index_range(scope: DeliveryFilter) -> DeliveryFilter:
     """Return the part of a scope that bounds the index scan. The rest is checked row by row."""
+    scope = scope.with_own_times()
     states = scope.state if scope.is_by_entry else ()
     return replace(
         DeliveryFilter(), id=scope.id, state=states, since=scope.since, until=scope.until

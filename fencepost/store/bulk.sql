@@ -11,6 +11,9 @@ CASE WHEN fencepost_tenant() IS NULL OR {started_at} IS NULL
             WHERE o.target = {id}::text AND o.action IN ('replay.start', 'discard.start') AND o.outcome = 'done' LIMIT 1)
      THEN {column} ELSE {other} END AS {name}
 
+-- name: read_oldest_worker
+SELECT oldest FROM webhook_worker_revisions()
+
 -- name: get_one
 SELECT {columns} FROM {table} WHERE id = %(id)s
 

@@ -19,7 +19,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row, kwargs_row
 
-from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import DURATIONS, PARAMETERS, DeliveryFilter, Page, Position
 from fencepost.deliveries.states import Phase, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
@@ -481,11 +481,12 @@ def find_reach(
 
 def rows_looked_at(scope: DeliveryFilter) -> int:
     """Return the scan limit for one page."""
-    if scope.worker is not None:
+    if scope.worker is not None or scope.counted in DURATIONS:
         return TRAILS_LOOKED_AT
     if scope.is_bound or len(scope.tenant) == 1:
         return TENANT_LOOKED_AT
-    return APART_LOOKED_AT if scope.is_by_entry or len(scope.sub) == 1 else LOOKED_AT
+    is_costly = scope.is_by_entry or len(scope.sub) == 1 or scope.counted
+    return APART_LOOKED_AT if is_costly else LOOKED_AT
 
 
 def _matches_few(scope: DeliveryFilter) -> bool:
@@ -514,7 +515,7 @@ def _needs_scan(scope: DeliveryFilter) -> bool:
 def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
     """Reduce a filter to the conditions that an index can serve in list order."""
     return replace(
-        scope,
+        scope.with_own_times(),
         state=scope.state if lists.are_told(scope.state) else (),
         phase=None if scope.phase is Phase.PARKED else scope.phase,
         **_UNINDEXED,

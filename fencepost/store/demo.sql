@@ -39,11 +39,5 @@ subscriptions AS (
 ),
 tenants AS (
     UPDATE webhook_tenants t SET created_at = least(t.created_at, %(since)s) WHERE t.id IN (SELECT s.tenant FROM subscriptions s)
-),
-failing AS (
-    INSERT INTO webhook_failing_subscriptions (subscription_id, since)
-    SELECT * FROM unnest(%(failing)s::uuid[], %(failing_since)s::timestamptz[])
-        ON CONFLICT (subscription_id) DO UPDATE SET since = excluded.since
-     WHERE excluded.since > %(since)s + interval '1 minute'   -- it was up in between
 )
 UPDATE webhook_rollup_progress SET begun_at = least(begun_at, %(since)s)

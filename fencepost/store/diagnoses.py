@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final, LiteralString, NamedTuple, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import namedtuple_row
 
-from fencepost.deliveries.reasons import reason_of
+from fencepost.deliveries.reasons import REASONS, Source, Whose, reason_of
 from fencepost.health import diagnosis
-from fencepost.health.diagnosis import Diagnosis, Health, Minute, Problem, Signs, Survey
-from fencepost.stats.figures import MINUTE, OURS
+from fencepost.health.diagnosis import Diagnosis, Problem, Signs, Survey, Trouble
+from fencepost.health.incidents import RECENT, RECOVERY, Health
 from fencepost.store.each import merge_by_key
 from fencepost.store.lists import fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load, texts, uuids
@@ -28,14 +27,21 @@ NOTE_EVERY: Final = timedelta(seconds=5)
 """How often a worker notes one reason for one subscription."""
 
 MOST_EXAMINED: Final = 5_000
-"""Pages and metrics examine this many suspects, and estimate the rest."""
+"""Pages and metrics examine this many subscriptions with waits, and estimate the rest."""
 
 _BATCH: Final = 1_000
+_ANY_TIME: Final = datetime.fromtimestamp(0, UTC)  # only waits have an age
 _PARAMS: Final[dict[str, Any]] = {
-    "period": diagnosis.RECOVERY + diagnosis.RECENT + MINUTE,
+    "recent": RECENT,
+    "lost_for": RECOVERY,
+    "losses": [
+        code
+        for code, reason in REASONS.items()
+        if reason.source is Source.FAILURE and reason.whose is not Whose.RECEIVER
+    ],
     "late": diagnosis.LATE,
     "fresh": 3 * NOTE_EVERY,
-    "newest": 10,  # deliveries searched for the last failure, and for the last success
+    "newest": 10,  # of a subscription's lost deliveries
     "most": 1_000,  # rows of the outbox, and rows that are set aside
 }
 
@@ -75,25 +81,44 @@ def merge_diagnoses(parts: Sequence[Mapping[UUID, Diagnosis]]) -> Mapping[UUID, 
 
 
 def read_survey(
-    conn: Connection[Any], *, tenant: str | None = None, most: int | None = MOST_EXAMINED
+    conn: Connection[Any],
+    *,
+    tenant: str | None = None,
+    sub: UUID | None = None,
+    most: int | None = MOST_EXAMINED,
 ) -> Survey:
     """Find the unhealthy subscriptions, or a tenant's. A bound request must name its tenant."""
-    if tenant is None:
-        suspects = fetch_column(conn, _composed(_SQL.list_suspects), _PARAMS)
-    else:
-        suspects = _list_of_tenants(conn, [tenant])
+    if tenant is not None:
+        own = [id_ for id_ in _list_of_tenants(conn, [tenant]) if sub in {None, id_}]
+        return Survey(_unhealthy(read_diagnoses(conn, own)))
+    if sub is not None:
+        return Survey(_unhealthy(read_diagnoses(conn, [sub])))
+    troubled = _read_troubled(conn)
+    suspects = fetch_column(conn, _composed(_SQL.list_suspects), _PARAMS)
     examined = suspects[:most]
-    found = {
-        id_: each
-        for id_, each in read_diagnoses(conn, examined).items()
-        if each.health not in {Health.HEALTHY, Health.PAUSED}
-    }
+    found = troubled | _unhealthy(read_diagnoses(conn, examined))
     estimates = Counter[str]()
-    if others := len(suspects) - len(examined):
-        sample = examined[-_BATCH:]
+    others = [id_ for id_ in suspects[len(examined) :] if id_ not in troubled]
+    sample = [id_ for id_ in examined[-_BATCH:] if id_ not in troubled]
+    if others and sample:
         counts = diagnosis.count_words(found[id_] for id_ in sample if id_ in found)
-        estimates.update({word: round(n * others / len(sample)) for word, n in counts.items()})
+        for word, count in counts.items():
+            estimates[word] = round(count * len(others) / len(sample))
     return Survey(found, estimates)
+
+
+def _unhealthy(found: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
+    calm = {Health.HEALTHY, Health.PAUSED}
+    return {id_: each for id_, each in found.items() if each.health not in calm}
+
+
+def _read_troubled(conn: Connection[Any]) -> dict[UUID, Diagnosis]:
+    """Diagnose the subscriptions that have trouble, as if none of their deliveries waited."""
+    rows = conn.execute(_composed(_SQL.read_troubled), binary=True).fetchall()
+    return {
+        id_: diagnosis.diagnose(Signs(_ANY_TIME, name, tenant, trouble=Trouble(*trouble)))
+        for id_, name, tenant, *trouble in rows
+    }
 
 
 def merge_surveys(parts: Sequence[Survey]) -> Survey:
@@ -137,9 +162,9 @@ def note_releases(conn: Connection[Any], releases: Sequence[Released]) -> None:
     write_batch(conn, releases, write)
 
 
-def forget_signs(conn: Connection[Any]) -> None:
-    """Delete the releases and recoveries that are over."""
-    conn.execute(_SQL.forget_signs, _PARAMS)
+def forget_releases(conn: Connection[Any]) -> None:
+    """Delete the notes of releases that are over."""
+    conn.execute(_SQL.forget_releases, _PARAMS)
 
 
 def _list_of_tenants(conn: Connection[Any], tenants: Collection[str]) -> list[UUID]:
@@ -151,40 +176,33 @@ def _read_batch(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Diagno
     waits: defaultdict[UUID, list[Problem]] = defaultdict(list)
     for id_, code, *about in conn.execute(_composed(_SQL.read_waits), params).fetchall():
         waits[id_].append(Problem(reason_of(code), *about))
-    with conn.cursor(row_factory=namedtuple_row) as cur:
-        rows: Sequence[Any] = cur.execute(_composed(_SQL.read_signs), params).fetchall()
-    signs = {row.id: (_signs(row, waits[row.id]), row.is_confined) for row in rows}
+    ((now, is_confined),) = conn.execute(_SQL.read_context)
+    signs = {}
+    rows = conn.execute(_composed(_SQL.read_signs), params | {"waiting": uuids(waits)}).fetchall()
+    for id_, name, tenant, pause, paused_at, has_delivered, *trouble in rows:
+        signs[id_] = Signs(
+            now,
+            name,
+            tenant,
+            pause=Problem(reason_of(pause), paused_at) if pause else None,
+            trouble=Trouble(*trouble) if trouble[0] else None,
+            waits=waits[id_],
+            has_delivered=has_delivered,
+        )
     if len(signs) < len(ids):
-        for id_, tenant, since, is_confined in conn.execute(_composed(_SQL.read_absent), params):
+        for id_, tenant, since in conn.execute(_composed(_SQL.read_absent), params):
             behind = Problem(reason_of("node_behind"), since)
-            signs[id_] = Signs(since, str(id_), tenant, waits=[behind]), is_confined
-    return {
-        id_: diagnosis.diagnose(each).for_customer() if is_confined else diagnosis.diagnose(each)
-        for id_, (each, is_confined) in signs.items()
-    }
-
-
-def _signs(row: Any, waits: Sequence[Problem]) -> Signs:  # noqa: ANN401 - a row of read_signs
-    minutes = map(Minute, row.starts, row.failed, row.delivered, row.dead) if row.starts else ()
-    return Signs(
-        now=row.now,
-        name=row.name,
-        tenant=row.tenant,
-        pause=row.pause and Problem(reason_of(row.pause), row.paused_at),
-        minutes=list(minutes),
-        failing_since=row.failing_since,
-        recovered_at=row.recovered_at,
-        succeeded_at=row.succeeded_at,
-        failure=row.error and Problem(reason_of(row.error), row.failed_at, None, row.failure_id),
-        is_overtaken=bool(row.is_overtaken),
-        is_dead=bool(row.is_dead),
-        is_own=bool(row.is_own),
-        is_retrying=bool(row.is_retrying),
-        waits=waits,
-    )
+            signs[id_] = Signs(now, str(id_), tenant, waits=[behind])
+    found = {id_: diagnosis.diagnose(each) for id_, each in signs.items()}
+    if is_confined:
+        return {id_: each.for_customer() for id_, each in found.items()}
+    return found
 
 
 @cache
 def _composed(statement: LiteralString) -> sql.Composed:
-    stuck, failed = sql.SQL(_SQL.stuck), sql.SQL(_SQL.failed)
-    return sql.SQL(statement).format(stuck=stuck, failed=failed, ours=OURS)
+    return sql.SQL(statement).format(
+        stuck=sql.SQL(_SQL.stuck),
+        trouble=sql.SQL(_SQL.trouble),
+        is_troubled=sql.SQL(_SQL.is_troubled),
+    )

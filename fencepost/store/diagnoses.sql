@@ -1,59 +1,43 @@
--- The signs from which health/diagnosis.py decides a subscription's health. No statement reads more than a few deliveries of
--- a subscription, and finding the unhealthy ones costs nothing for those that are idle.
+-- The signs from which health/diagnosis.py decides a subscription's health: its incident, and why its deliveries wait. No statement
+-- reads more than a few deliveries of a subscription, and finding the unhealthy ones costs nothing for those that are idle.
 
 -- name: read_signs
--- The times of failures and successes are not indexed, so search the newest deliveries, and only if something may have failed.
-WITH t AS MATERIALIZED (SELECT fencepost_now() AS now, current_user = 'fencepost_tenant' AS is_confined)
-SELECT s.id, t.now, t.is_confined, s.name, s.tenant,
+SELECT s.id, s.name, s.tenant,
        CASE WHEN n.paused_reason IS NOT NULL THEN 'tenant_paused' WHEN s.state = 'paused' THEN 'paused' END AS pause,
-       CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at ELSE s.paused_at END AS paused_at,
-       m.starts, m.failed, m.delivered, m.dead, f.since AS failing_since,
-       (SELECT r.at FROM webhook_recoveries r WHERE r.subscription_id = s.id) AS recovered_at,
-       g.at AS succeeded_at, g.newest > d.id AS is_overtaken,
-       d.id AS failure_id, d.last_error AS error, d.at AS failed_at, d.is_dead, d.is_own, d.is_retrying
+       CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at WHEN s.state = 'paused' THEN s.paused_at END AS paused_at,
+       CASE WHEN s.id = ANY (%(waiting)s::uuid[]) THEN (
+           SELECT true FROM webhook_rollups r
+            WHERE r.subscription_id = s.id AND r.minutes = 1 AND r.delivered > 0
+              AND r.starts_at >= (SELECT date_bin('1 minute', fencepost_now() - %(recent)s, 'epoch'))
+            LIMIT 1) END IS TRUE AS has_delivered,
+       {trouble}
   FROM unnest(%(subs)s::uuid[]) AS o(id)
- CROSS JOIN t
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id AND s.removed_at IS NULL OFFSET 0) s
   LEFT JOIN LATERAL (SELECT * FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
-  LEFT JOIN LATERAL (SELECT f.since FROM webhook_failing_subscriptions f WHERE f.subscription_id = s.id OFFSET 0) f ON true
- CROSS JOIN LATERAL (
-       SELECT array_agg(r.starts_at) AS starts, array_agg(r.failed) AS failed, array_agg(r.delivered) AS delivered,
-              array_agg(r.dead) AS dead, bool_or(r.failed > 0) AS has_failed
-         FROM (SELECT r.starts_at, {failed} - own.failed AS failed, r.delivered - own.delivered AS delivered, r.dead
-                 FROM webhook_rollups r
-                -- Rollups that 0.2 wrote include our own events, and list them in their last cells.
-                CROSS JOIN LATERAL (
-                      SELECT coalesce(sum(u.count) FILTER (WHERE u.cell < {ours} + 2), 0) AS failed,
-                             coalesce(sum(u.count) FILTER (WHERE u.cell >= {ours} + 2), 0) AS delivered
-                        FROM unnest(r.cells[cardinality(r.cells) - 3:], r.counts[cardinality(r.counts) - 3:]) AS u(cell, count)
-                       WHERE r.cells[cardinality(r.cells)] >= {ours} AND u.cell >= {ours}) own
-                WHERE r.subscription_id = s.id AND r.minutes = 1
-                  AND r.starts_at >= greatest(t.now - %(period)s, s.tenant_since)) r) m
   LEFT JOIN LATERAL (
-       SELECT d.id, webhook_error(d.last_error, d.last_status) AS last_error,
-              coalesce(d.dead_at, d.updated_at) AS at, d.event_type LIKE 'fencepost.%%' AS is_own,
-              d.dead_at IS NOT NULL AND d.discarded_at IS NULL AS is_dead,
-              bool_or(d.next_attempt_at IS NOT NULL AND d.event_type NOT LIKE 'fencepost.%%') OVER () AS is_retrying
-         FROM (SELECT * FROM webhook_deliveries d
-                WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL
-                  AND (f.since IS NOT NULL OR m.has_failed OR s.filter IS NOT NULL OR s.transform IS NOT NULL)
-                ORDER BY d.id DESC LIMIT %(newest)s) d
-        WHERE d.event_type NOT LIKE 'fencepost.test%%' AND (d.last_error <> 'lease_expired' OR d.dead_at IS NOT NULL)
-        ORDER BY is_own, at DESC, d.id DESC
-        LIMIT 1) d ON true
- CROSS JOIN LATERAL (
-       SELECT max(g.updated_at) AS at,
-              -- uuid has no max. An event that names its subscription, such as a notice, skips the filter.
-              (max(ARRAY[g.id]) FILTER (WHERE d.is_dead AND (SELECT e.only_subscription_id IS NULL FROM webhook_events e
-                                                              WHERE e.id = g.event_id)))[1] AS newest
-         FROM (SELECT g.id, g.event_id, g.updated_at, g.current_state, g.event_type FROM webhook_deliveries g
-                WHERE g.subscription_id = s.id AND (f.since IS NOT NULL OR m.has_failed OR d.id IS NOT NULL)
-                ORDER BY g.id DESC LIMIT %(newest)s) g
-        WHERE g.current_state = 'DELIVERED' AND g.event_type NOT LIKE 'fencepost.test%%') g
+       SELECT * FROM webhook_incidents i
+        WHERE i.subscription_id = s.id AND {is_troubled}
+        ORDER BY i.closed_at DESC NULLS FIRST
+        LIMIT 1) i ON true
 
--- name: failed
--- Attempts and refusals. A lease that expired is not held against the endpoint, unless the delivery died of it.
-greatest(r.failed, r.dead, r.ended - r.delivered - r.lease_expiries)
+-- name: read_troubled
+-- The same for all that have trouble and are not paused. Of two rows for a subscription, the last counts.
+SELECT s.id, s.name, s.tenant, {trouble}
+  FROM webhook_incidents i
+  JOIN webhook_subscriptions s ON s.id = i.subscription_id
+ WHERE {is_troubled} AND s.state = 'active' AND s.removed_at IS NULL
+   AND coalesce(s.tenant, '') NOT IN (SELECT n.id FROM webhook_tenants n WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL)
+ ORDER BY i.closed_at NULLS LAST
+
+-- name: trouble
+i.health, CASE WHEN i.opened_at IS NOT NULL THEN i.id END, i.cause,
+CASE WHEN i.opened_at IS NOT NULL AND i.recovered_at IS NULL THEN i.began_at END, i.last_failure_id, i.failed, i.delivered, i.dead
+
+-- name: is_troubled
+(i.closed_at IS NULL OR i.settled_at IS NULL) AND i.health <> 'healthy'
+
+-- name: read_context
+SELECT fencepost_now(), current_user = 'fencepost_tenant'
 
 -- name: stuck
 -- Find what is stuck outside the subscriptions' queues: in the outbox, set aside, or under an expired lease. All these are empty
@@ -140,6 +124,17 @@ SELECT s.id, o.reason, NULL, o.message, NULL FROM obstacles o JOIN subs s ON s.t
 UNION ALL
 SELECT h.id, 'crash_suspect', h.updated_at, NULL, h.head_id FROM heads h WHERE h.lane = 2
 UNION ALL
+-- One delivery that we lose is a problem, however many arrive.
+SELECT s.id, d.last_error, d.dead_at, NULL, d.id
+  FROM subs s
+ CROSS JOIN LATERAL (
+       SELECT DISTINCT ON (d.last_error) d.*
+         FROM (SELECT d.id, d.dead_at, d.last_error, d.discarded_at, d.event_type FROM webhook_deliveries d
+                WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s AND d.last_error = ANY (%(losses)s::text[])
+                ORDER BY d.dead_at DESC LIMIT %(newest)s) d
+        WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.test%%'
+        ORDER BY d.last_error, d.dead_at DESC) d
+UNION ALL
 SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.example_id
   FROM late l
   LEFT JOIN obstacles o ON o.tenant IS NULL
@@ -149,14 +144,14 @@ SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.examp
 -- name: read_absent
 -- The subscriptions that have not reached this node, while events wait for them.
 WITH {stuck}
-SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since, current_user = 'fencepost_tenant' AS is_confined
+SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since
   FROM webhook_absent_subscriptions a JOIN unfanned u ON u.whose = a.tenant
  WHERE a.id = ANY (%(subs)s::uuid[])
  GROUP BY a.id, a.tenant
 
 -- name: list_suspects
--- List the subscriptions that may be unhealthy, for read_signs to examine. Those whose deliveries wait come first, because the
--- operator must see every such reason. The others are in random order, so that any part of them is a fair sample.
+-- List the subscriptions whose deliveries may wait, for read_waits to examine. Rare reasons come first, because the operator must
+-- see each. The others are in random order, so that any part of them is a fair sample.
 WITH RECURSIVE
 {stuck},
 -- A skip scan finds the head of each lane that is not empty.
@@ -190,16 +185,12 @@ suspects (id, rank) AS (
     UNION ALL
     SELECT s.id, 1 FROM webhook_subscriptions s WHERE s.tenant IS NULL AND EXISTS (SELECT FROM unfanned u WHERE u.whose = '')
     UNION ALL
-    SELECT f.subscription_id, 1 FROM webhook_failing_subscriptions f
-    UNION ALL
-    SELECT r.subscription_id, 1 FROM webhook_recoveries r
-    UNION ALL
-    SELECT g.subscription_id, 1 FROM webhook_dead_groups g WHERE g.error IN ('filter_failed', 'transform_failed')
-    UNION ALL
     SELECT a.id, 0 FROM webhook_absent_subscriptions a
     UNION ALL
-    SELECT r.subscription_id, 1 FROM webhook_rollups r
-     WHERE r.minutes = 1 AND r.starts_at >= (SELECT now FROM t) - %(period)s AND {failed} > 0
+    SELECT (SELECT l.subscription_id FROM webhook_deliveries l WHERE l.id = d.id), 0
+      FROM (SELECT d.id, d.last_error FROM webhook_deliveries d
+             WHERE d.dead_at > (SELECT now FROM t) - %(lost_for)s ORDER BY d.dead_at DESC LIMIT 10 * %(most)s) d
+     WHERE d.last_error = ANY (%(losses)s::text[])
 )
 SELECT o.id
   FROM (SELECT o.id, min(o.rank) AS rank FROM suspects o GROUP BY o.id) o
@@ -242,12 +233,7 @@ ON CONFLICT (subscription_id, reason) DO UPDATE
    SET message = excluded.message, example_id = excluded.example_id, seq = excluded.seq, due_at = excluded.due_at,
        noted_at = excluded.noted_at, since = CASE WHEN excluded.noted_at < h.due_at + 2 * %(fresh)s::interval THEN h.since ELSE excluded.since END
 
--- name: forget_signs
-WITH recoveries AS (
-    DELETE FROM webhook_recoveries
-     WHERE subscription_id IN (SELECT r.subscription_id FROM webhook_recoveries r
-                                WHERE r.at < fencepost_now() - %(period)s FOR UPDATE SKIP LOCKED)
-)
+-- name: forget_releases
 DELETE FROM webhook_releases
  WHERE (subscription_id, reason) IN (SELECT h.subscription_id, h.reason FROM webhook_releases h
                                       WHERE h.due_at < fencepost_now() - %(late)s FOR UPDATE SKIP LOCKED)

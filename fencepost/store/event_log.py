@@ -13,17 +13,20 @@ from psycopg.rows import class_row
 
 from fencepost.deliveries.filters import Page, Position
 from fencepost.encryption.keyring import Keyring
+from fencepost.events import to_like
 from fencepost.models import Delivery, Event, Routing
 from fencepost.store import events
 from fencepost.store.bodies import FilteredSubscription
 from fencepost.store.deliveries import list_of_events
-from fencepost.store.lists import fetch_page, id_range
+from fencepost.store.lists import fetch_one, fetch_page, id_range
 from fencepost.store.queries import load
 
 _SQL = load("event_log.sql")
 
 MOST_OF_EACH: Final = 100
 """The deliveries, and the filtered subscriptions, that are listed for one event."""
+LOOKED_AT: Final = 20_000
+"""No index has the type, so a page of one type searches this many events. The next goes on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,7 @@ class EventFilter:
     q: str | None = None
     since: datetime | None = None
     until: datetime | None = None
+    type: str | None = None  # a pattern
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +76,18 @@ def list_events(
         params["key"] = text if text.isascii() else None  # the encoding may lack the rest
         params["hashes"] = list(events.hash_ref(conn, keyring, text))
         params["waiting"] = events.find_waiting(conn, keyring, text, scope.tenant)
+    indexed = sql.SQL(" AND ").join(conditions or [sql.SQL(_SQL.everything)])
+    wanted = indexed
+    if scope.type:
+        params["type"] = to_like(scope.type)
+        wanted = sql.SQL(_SQL.of_type).format(indexed=indexed)
+
+    def find_reach(
+        *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
+    ) -> Position | None:
+        query = sql.SQL(_SQL.find_reach).format(conditions=indexed, keyset=keyset, order=order)
+        return fetch_one(conn, Position, query, {**params, **place, "reach": LOOKED_AT - 1})
+
     page = fetch_page(
         conn,
         sql.SQL(_SQL.list_events),
@@ -81,10 +97,8 @@ def list_events(
         limit=limit,
         after=after,
         before=before,
-        parts={
-            "columns": events.COLUMNS,
-            "conditions": sql.SQL(" AND ").join(conditions or [sql.SQL(_SQL.everything)]),
-        },
+        parts={"columns": events.COLUMNS, "conditions": wanted},
+        find_reach=find_reach if scope.type else None,
     )
     return Page(complete(conn, keyring, page.rows), page.next, page.prev)
 
@@ -116,9 +130,11 @@ def complete(conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]) -> 
     ]
 
 
-def is_withheld(conn: Connection[Any], event: Event) -> bool:
-    """Return whether an event was fanned out, and its type is not open to its tenant."""
-    return event.is_fanned_out and _explain_unsent(conn, [event])[event.id] == Routing.PRIVATE_TYPE
+def explain_unsent(conn: Connection[Any], event: Event) -> Routing:
+    """Return why an event has no delivery, given that no filter left it out."""
+    if not event.is_fanned_out:
+        return Routing.PENDING
+    return Routing(_explain_unsent(conn, [event])[event.id])
 
 
 def _of(ids: Sequence[UUID]) -> dict[UUID, list[Any]]:

@@ -3,6 +3,12 @@
 -- name: list_events
 SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e WHERE {keyset} ORDER BY {order} LIMIT %(limit)s
 
+-- name: find_reach
+SELECT e.id FROM webhook_events e WHERE {conditions} AND {keyset} ORDER BY {order} OFFSET %(reach)s LIMIT 1
+
+-- name: of_type
+{indexed} AND e.event_type LIKE %(type)s
+
 -- name: everything
 true
 
@@ -38,12 +44,17 @@ SELECT i.id, f.*
         WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(most)s) f
 
 -- name: explain_unsent
+-- A type that has been opened since was private then, if a subscription of that time wants it.
 SELECT e.id,
        CASE WHEN e.event_type = ANY (webhook_closed_types(e.tenant, e.event_type)) THEN 'private_type'
-            WHEN (SELECT true FROM webhook_subscriptions s
-                   WHERE (s.tenant = e.tenant OR s.tenant = '*' OR (s.tenant IS NULL AND e.tenant IS NULL))
-                     AND greatest(s.created_at, s.tenant_since) <= e.created_at
-                     AND coalesce(s.removed_at, 'infinity') > e.created_at
-                   LIMIT 1) THEN 'not_subscribed'
+            WHEN s.wants_it AND (SELECT true FROM webhook_once_private_types p WHERE p.name = e.event_type) THEN 'private_type'
+            WHEN s.count > 0 THEN 'not_subscribed'
             ELSE 'no_endpoint' END
   FROM unnest(%(ids)s::uuid[], %(tenants)s::text[], %(types)s::text[], %(times)s::timestamptz[]) AS e(id, tenant, event_type, created_at)
+ CROSS JOIN LATERAL (
+       SELECT count(*), bool_or(s.tenant = e.tenant AND e.event_type LIKE ANY (s.tenant_patterns)) AS wants_it
+         FROM (SELECT s.tenant, s.tenant_patterns FROM webhook_subscriptions s
+                WHERE (s.tenant = e.tenant OR s.tenant = '*' OR (s.tenant IS NULL AND e.tenant IS NULL))
+                  AND greatest(s.created_at, s.tenant_since) <= e.created_at
+                  AND coalesce(s.removed_at, 'infinity') > e.created_at
+                LIMIT CASE WHEN e.tenant IS NULL THEN 1 ELSE 1000 END) s) s

@@ -153,21 +153,26 @@ class Label:
 
     refs: tuple[str, ...] = ()
     key: str | None = None  # the idempotency key
+    names: tuple[str, ...] = ()  # of the references
+
+    @classmethod
+    def of(cls, refs: Mapping[str, str], key: str | None) -> Label:
+        """Return the label of an event that has these references."""
+        names = tuple(sorted(refs))
+        return cls(tuple(refs[name] for name in names), key, names)
 
     @property
     def text(self) -> str:
-        """Its references, or else its key. Empty if it has neither."""
-        return ", ".join(self.refs) or self.key or ""
+        """Its references as a search takes them, or else its key. Empty if it has neither."""
+        named = (f"{name}:{value}" for name, value in zip(self.names, self.refs, strict=True))
+        return ", ".join(named) or self.key or ""
 
 
 def read_labels(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> dict[UUID, Label]:
     """Return the events' labels, without the references that cannot be decrypted."""
-    return {
-        id_: Label(tuple(refs[name] for name in sorted(refs)), key)
-        for id_, refs, key in _open_each(conn, keyring, event_ids)
-    }
+    return {id_: Label.of(refs, key) for id_, refs, key in _open_each(conn, keyring, event_ids)}
 
 
 def read_all_refs(

@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from itertools import pairwise
 from typing import Any, Final, LiteralString, TypeAlias, cast
 from uuid import UUID
 
@@ -93,7 +92,7 @@ def read_pulse(
     conn: Connection[Any], window: Window, sub: UUID | None = None, *, tenant: str | None = None
 ) -> int:
     """Return a cheap checksum that changes whenever this window's figures do."""
-    params = _runs(conn, read_sources(conn, sub, tenant), (window.since, window.until))
+    params = _runs(conn, read_sources(conn, sub, tenant), window)
     column = _SQL.written_in if tenant is None else _SQL.activity
     return cast("int", fetch_value(conn, _composed(_SQL.read_pulse, column), params))
 
@@ -112,7 +111,7 @@ def read_figures(
     tenant: str | None = None,
 ) -> Figures:
     """Return the figures of a window."""
-    runs = _runs(conn, read_sources(conn, sub, tenant), (window.since, window.until))
+    runs = _runs(conn, read_sources(conn, sub, tenant), window)
     return _read(conn, _SQL.together, runs, of).get(True, Figures())
 
 
@@ -126,7 +125,7 @@ def read_figures_of_each(
 ) -> Mapping[UUID, Figures]:
     """Return a window's figures for each of these subscriptions, including idle ones."""
     wanted = list(subs)
-    runs = _runs(conn, _sources(conn, wanted, tenant), (window.since, window.until))
+    runs = _runs(conn, _sources(conn, wanted, tenant), window)
     sums = _read(conn, _SQL.by_subscription, runs, of)
     return {sub: sums.get(sub, Figures()) for sub in wanted}
 
@@ -152,13 +151,9 @@ def read_series(
         if length == HOUR or (not step % length and figures.floor(begins_at, length) == begins_at)
     ]
     sources = read_sources(conn, sub, tenant)
-    runs = _runs(conn, sources, (begins_at, window.since, window.until), lengths)
-    step_params = {"step": step, "begins_at": begins_at, "within": window.since}
-    sums = _read(conn, _SQL.by_time, runs | step_params, of)
-    before = sums.pop(begins_at - step, None)
+    runs = _runs(conn, sources, window, lengths)
+    sums = _read(conn, _SQL.by_time, runs | {"step": step, "begins_at": begins_at}, of)
     whole = Figures.added_up(sums.values())
-    if before is not None:
-        sums[begins_at] = Figures.added_up((before, sums.get(begins_at, Figures())))
     begins = (begins_at + n * step for n in range(-((begins_at - window.until) // step)))
     return TimeSeries(whole, [(at, sums.get(at, Figures())) for at in begins])
 
@@ -167,7 +162,7 @@ def read_steps_of_each(
     conn: Connection[Any], window: Window, step: timedelta, subs: Iterable[UUID], *, tenant: str
 ) -> Mapping[tuple[UUID, int], Figures]:
     """Return the counters of a tenant's subscriptions by the number of the step, if it had any."""
-    runs = _runs(conn, _sources(conn, list(subs), tenant), (window.since, window.until), (HOUR,))
+    runs = _runs(conn, _sources(conn, list(subs), tenant), window, (HOUR,))
     steps = {"begins_at": window.since, "seconds": step.total_seconds()}
     sums = _read(conn, _SQL.by_subscription_and_time, runs | steps, COUNTERS)
     return {(UUID(key.split()[0]), int(key.split()[1])): each for key, each in sums.items()}
@@ -187,25 +182,24 @@ def _sources(conn: Connection[Any], subs: list[UUID] | None, tenant: str | None)
 def _runs(
     conn: Connection[Any],
     sources: _Sources,
-    bounds: Sequence[datetime],
+    window: Window,
     lengths: Sequence[timedelta] = _LENGTHS,
 ) -> dict[str, Any]:
-    """Return parameters that select rollups between the bounds, none of them crossing a bound."""
-    first, last = bounds[0], bounds[-1]
-    hours = [*(figures.floor(at, HOUR) for at in bounds[:-1]), figures.ceil(last, HOUR)]
-    summed_upto = first
+    """Return parameters that select the rollups of a window."""
+    first, last = window.since, window.until
+    since, until = figures.floor(first, HOUR), figures.ceil(last, HOUR)
+    summed_upto = since
     # Days and weeks cannot be split at the time from which a source counts.
-    if last - first > figures.DAY and not any(at and at > hours[0] for at in sources.values()):
+    if last - first > figures.DAY and not any(at and at > since for at in sources.values()):
         reach = read_reach(conn, sources)
         summed_upto = reach.summed_upto
-        hours = [max(at, reach.kept_from or at) for at in hours]
+        since, until = max(since, reach.kept_from or since), max(until, reach.kept_from or until)
     runs = [Run(MINUTE, figures.floor(first, MINUTE), last)]
-    if HALF_HOUR in lengths and list(sources) == [EVERYTHING] and last - bounds[-2] > 2 * HOUR:
-        runs = _with_halves(conn, runs[0], since=bounds[-2])
+    if HALF_HOUR in lengths and list(sources) == [EVERYTHING] and last - first > 2 * HOUR:
+        runs = _with_halves(conn, runs[0])
     whole_hours = [length for length in lengths if length >= HOUR]
-    for since, until in pairwise(hours):
-        summed = min(max(since, summed_upto), until)
-        runs += [*figures.cover(since, summed, whole_hours), Run(HOUR, summed, until)]
+    summed = min(max(since, summed_upto), until)
+    runs += [*figures.cover(since, summed, whole_hours), Run(HOUR, summed, until)]
     return {
         "subs": uuids(sources),
         "counted_from": moments(sources.values()),
@@ -215,10 +209,10 @@ def _runs(
     }
 
 
-def _with_halves(conn: Connection[Any], minutes: Run, *, since: datetime) -> list[Run]:
-    """Replace the minutes after ``since`` with half hours, as far as these have sums."""
+def _with_halves(conn: Connection[Any], minutes: Run) -> list[Run]:
+    """Replace minutes with half hours, as far as these have sums."""
     summed = cast("Window", fetch_one(conn, Window, _SQL.read_halves, {"kept": MINUTES_KEPT}))
-    first = max(summed.since, figures.ceil(since, HALF_HOUR))
+    first = max(summed.since, figures.ceil(minutes.since, HALF_HOUR))
     last = min(summed.until, figures.floor(minutes.until, HALF_HOUR))
     if first >= last:
         return [minutes]
@@ -239,7 +233,7 @@ def _read(
     params: Mapping[str, Any],
     of: Collection[Measure] | None,
 ) -> dict[Any, Figures]:
-    key_sql = sql.SQL(key).format(origin=figures.ORIGIN)
+    key_sql = sql.SQL(key)
     if of is None:
         query = _composed(_SQL.read_counters, _SQL.counters, key=key_sql)
         with conn.cursor(row_factory=dict_row, binary=True) as cur:

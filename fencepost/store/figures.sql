@@ -52,9 +52,7 @@ r.subscription_id
 r.subscription_id || ' ' || greatest(0, floor(extract(epoch FROM r.starts_at - %(begins_at)s) / %(seconds)s))
 
 -- name: by_time
--- Rows in the first step but before the window are keyed one step earlier, to keep them out of the total.
-CASE WHEN r.starts_at >= date_bin(r.minutes * interval '1 minute', %(within)s, {origin})
-     THEN greatest(date_bin(%(step)s, r.starts_at, %(begins_at)s), %(begins_at)s) ELSE %(begins_at)s - %(step)s END
+greatest(date_bin(%(step)s, r.starts_at, %(begins_at)s), %(begins_at)s)
 
 -- name: all_cells
 SELECT unnest(r.cells) AS cell, unnest(r.counts) AS count

@@ -11,8 +11,17 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import RowFactory, class_row, scalar_row
 
-from fencepost.deliveries.filters import NO_ANSWER, Codes, DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import (
+    COUNTS,
+    DURATIONS,
+    NO_ANSWER,
+    Codes,
+    DeliveryFilter,
+    Page,
+    Position,
+)
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
+from fencepost.deliveries.timeline import RULES, SegmentKind
 from fencepost.events import to_like
 from fencepost.store.queries import load
 from fencepost.subscriptions.conventions import NEUTRAL_NAME, RENAMED
@@ -133,7 +142,7 @@ def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.min_attempts), {"f_min_attempts": scope.min_attempts}
     if scope.max_attempts is not None:
         yield sql.SQL(_SQL.max_attempts), {"f_max_attempts": scope.max_attempts}
-    if scope.min_ms is not None:
+    if scope.min_ms is not None and scope.counted not in DURATIONS:
         yield sql.SQL(_SQL.min_ms), {"f_min_ms": scope.min_ms}
 
 
@@ -149,6 +158,8 @@ def _history(scope: DeliveryFilter) -> Iterator[_Part]:
         yield _search(scope)
     if scope.replay is not None:
         yield sql.SQL(_SQL.replay), {"f_replay": scope.replay}
+    if scope.incident is not None:
+        yield touched_by(_SQL.of_incident), {"f_incident": scope.incident}
     if scope.worker is not None:
         yield sql.SQL(_SQL.worker), {"f_worker": scope.worker}
     if scope.fenced is not None:
@@ -157,15 +168,49 @@ def _history(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.discarded if scope.discarded else _SQL.not_discarded), {}
 
 
+def touched_by(column: LiteralString) -> sql.Composed:
+    """Return the condition that an incident touched ``d``. ``column`` reads its column ``{}``."""
+    names = ("subscription_id", "oldest_delivery_id", "began_at", "recovered_at", "closed_at")
+    columns = {name: sql.SQL(column).format(sql.Identifier(name)) for name in names}
+    return sql.SQL(_SQL.touched).format(**columns)
+
+
 def _range(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.is_relative:
         raise ValueError("pin the filter first")
+    if scope.counted:
+        yield from _counted(scope, scope.counted)
+        return
     if scope.since is not None:
         condition = _SQL.entered_since if scope.is_by_entry else _SQL.since
         yield sql.SQL(condition), {"f_since": scope.since}
     if scope.until is not None:
         condition = _SQL.entered_until if scope.is_by_entry else _SQL.until
         yield sql.SQL(condition), {"f_until": scope.until}
+
+
+def _counted(scope: DeliveryFilter, figure: str) -> Iterator[_Part]:
+    """Select what the rollups counted in a figure. ``min_ms`` applies to a duration."""
+    if scope.until is not None:
+        yield sql.SQL(_SQL.until), {}
+    if figure in {"failed", "dead", "replayed"}:
+        yield sql.SQL(_SQL.is_eventful), {}
+    params = {"f_since": scope.since, "f_until": scope.until, "f_min_ms": scope.min_ms or 0}
+    yield sql.SQL(_SQL.counted).format(figure=_figure(figure)), params
+
+
+def _figure(figure: str) -> sql.Composable:
+    if figure in COUNTS or figure == "total":
+        return sql.SQL(getattr(_SQL, f"counted_{figure}"))
+    is_held = figure == SegmentKind.HELD
+    kind = SegmentKind.WAITING if is_held else SegmentKind(figure)
+    rules = [rule for rule in RULES if rule.kind is kind]
+    due = sql.SQL(_SQL.due)
+    return sql.SQL(_SQL.counted_segment).format(
+        states=[str(rule.state) for rule in rules],
+        duration=sql.SQL(getattr(_SQL, f"duration_{rules[0].part}")).format(due=due),
+        is_held=is_held if kind is SegmentKind.WAITING else None,
+    )
 
 
 def id_range(text: str) -> tuple[UUID, UUID] | None:

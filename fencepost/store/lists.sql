@@ -114,6 +114,67 @@ k.tenant = ANY (%(f_q_tenants)s)
 -- name: replay
 d.replay_id = %(f_replay)s
 
+-- name: touched
+-- The deliveries that an incident has delayed or lost: from its oldest failure to its recovery, unless they were over before it
+-- began, or got through at once. Five trail rows are a success at the first attempt.
+d.subscription_id = {subscription_id} AND d.id >= {oldest_delivery_id}
+AND d.id < fencepost_uuid7_floor(coalesce({recovered_at}, {closed_at}, '9999-01-01') + interval '1 millisecond')
+AND d.created_at <= coalesce({recovered_at}, {closed_at}, 'infinity')
+AND (coalesce(d.dead_at, d.updated_at) >= {began_at} OR d.current_state = 'ENCRYPTED')
+AND NOT (d.current_state = 'DELIVERED' AND d.seq <= 5 AND d.updated_at < d.created_at + interval '1 minute')
+AND d.dead_reason IS DISTINCT FROM 'filtered'
+
+-- name: of_incident
+(SELECT i.{} FROM webhook_incidents i WHERE i.id = %(f_incident)s)
+
+-- name: counted
+-- As in rollups.sql, a trail row a counts at its own time, together with the row b before it.
+d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND d.event_type NOT LIKE 'fencepost.%%'
+AND (SELECT true
+       FROM webhook_delivery_attempts a
+      CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts b WHERE b.delivery_id = a.delivery_id AND b.seq = a.seq - 1 OFFSET 0) b
+      WHERE a.delivery_id = d.id AND {figure}
+        AND a.created_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND a.created_at < coalesce(%(f_until)s::timestamptz, 'infinity')
+      LIMIT 1) IS TRUE
+
+-- name: is_eventful
+-- Spares the lookup for a success at the first attempt.
+(d.seq > 5 OR d.current_state <> 'DELIVERED')
+
+-- name: counted_delivered
+a.state = 'DELIVERED'
+
+-- name: counted_failed
+a.state = 'RETRIED' AND b.state = 'FAILED'
+
+-- name: counted_dead
+a.state = 'DLQ' AND b.state <> 'DISCARDED'
+
+-- name: counted_replayed
+a.state = 'REPLAYED'
+
+-- name: counted_total
+a.state IN ('DELIVERED', 'DLQ') AND b.state <> 'DISCARDED'
+AND (SELECT a.created_at - min(e.created_at) FILTER (WHERE e.seq = 1 AND e.detail ->> 'backfill' IS NULL)
+       FROM webhook_delivery_attempts e WHERE e.delivery_id = a.delivery_id AND e.seq < a.seq
+     HAVING NOT bool_or(e.state = 'REPLAYED')) >= %(f_min_ms)s * interval '1 millisecond'
+
+-- name: counted_segment
+b.state = ANY ({states}::text[]) AND {duration} >= %(f_min_ms)s * interval '1 millisecond'
+AND ({is_held}::boolean = (a.detail ->> 'waited_for' IS NOT DISTINCT FROM 'paused')) IS NOT FALSE
+
+-- name: due
+CASE b.state WHEN 'RETRIED' THEN (b.detail ->> 'due_at')::timestamptz END
+
+-- name: duration_whole
+a.created_at - b.created_at
+
+-- name: duration_until_due
+CASE WHEN {due} > b.created_at THEN least({due}, a.created_at) - b.created_at END
+
+-- name: duration_since_due
+a.created_at - greatest(b.created_at, {due})
+
 -- name: worker
 -- A scalar subquery forces one index lookup per row; EXISTS could become a scan of the whole trail.
 (d.worker_id = %(f_worker)s AND fencepost_tenant() IS NULL

@@ -1,37 +1,43 @@
-"""The queue of e-mail. Tenants' news and operators' alerts are gathered, so neither floods."""
+"""The queue of e-mail. News for one recipient gathers in one message, so nobody is flooded."""
 
 from __future__ import annotations
 
 import json
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final
+from functools import cache
+from typing import Any, Final, LiteralString, NamedTuple, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.health.alerts import Notice
-from fencepost.health.messages import Item, News, describe
-from fencepost.store.backlog import read_last_failures
+from fencepost.errors import NotFoundError
+from fencepost.health import messages
+from fencepost.health.messages import Item, MailStatus
 from fencepost.store.environment import IS_OURS
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import load
-from fencepost.store.timelines import read_failure_message
 
 _SQL = load("mail.sql")
 
-TENANT_GAP: Final = timedelta(minutes=10)
-MOST_A_DAY: Final = 6
-OPERATOR_GAP: Final = timedelta(minutes=5)
+
+class Pace(NamedTuple):
+    """How often a recipient gets a message."""
+
+    gap: timedelta
+    most_a_day: int
+
+
+TENANT_PACE: Final = Pace(timedelta(minutes=10), 6)
+OPERATOR_PACE: Final = Pace(timedelta(minutes=5), 24 * 60)
 PATIENCE: Final = timedelta(days=3)
 """How long a message is tried."""
-_KEEP: Final = timedelta(days=7)
+TEST_LIFE: Final = timedelta(minutes=5)
+"""How long a test waits for a worker."""
 _LEASE: Final = timedelta(minutes=5)  # after which another worker tries, if this one is gone
 _FIRST_WAIT, _LONGEST_WAIT = timedelta(minutes=1), timedelta(hours=1)
 _MOST_ITEMS: Final = 1000
-_TENANTS_AT_ONCE: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,62 +51,64 @@ class Mail:
     attempts: int
     created_at: datetime
     is_wanted: bool  # false if the recipient is no longer a contact
+    is_test: bool = False
 
 
-def note_news(conn: Connection[Any], notices: Iterable[Notice]) -> None:
-    """Keep the tenants' notices for their contacts. Of two on one topic, a pause counts."""
-    rows = [
-        {
-            "id": one.subscription_id,
-            "tenant": one.tenant,
-            "topic": "certificate" if one.expires_at else "deliveries",
-            "reason": f"{one.kind} {one.reason}",
-            "since": one.expires_at or one.since,
-        }
-        for one in sorted(notices, key=lambda one: one.kind == "paused")
-        if one.tenant
-    ]
-    with conn.cursor() as cur:
-        cur.executemany(_SQL.note_news, rows)
+# Queueing
 
 
-def follow_news(conn: Connection[Any], *, is_mailed: bool) -> None:
-    """Note recoveries, forget what is over, and queue the messages that are due."""
-    with conn.transaction():
-        if not fetch_value(conn, _SQL.take_news):
-            return
-        conn.execute(_SQL.note_recoveries)
-        is_ours = sql.SQL(load("alerts.sql").is_ours)
-        conn.execute(sql.SQL(_SQL.forget_news).format(is_ours=is_ours), {})
-        if is_mailed:
-            _queue_news(conn)
-
-
-def _queue_news(conn: Connection[Any]) -> None:
-    limits = {"gap": TENANT_GAP, "most_a_day": MOST_A_DAY, "limit": _TENANTS_AT_ONCE}
-    due = fetch_all(conn, News, _SQL.claim_news, limits)
-    failures = read_last_failures(conn, [one.subscription_id for one in due]) if due else {}
-    by_tenant = defaultdict(list)
-    for one in sorted(due, key=lambda one: (one.reason == "recovered", one.name)):
-        last = failures.get(one.subscription_id)
-        said = read_failure_message(conn, last.delivery_id, last.attempt) if last else None
-        item = describe(one, last.status if last else None, last.error if last else None, said)
-        by_tenant[one.tenant, tuple(one.contacts)].append(item)
-    for (tenant, contacts), items in by_tenant.items():
-        params = {"tenant": tenant, "recipients": list(contacts), "items": json.dumps(items)}
-        conn.execute(_SQL.add, params)
+def tell_tenant(conn: Connection[Any], tenant: str, items: Sequence[Item]) -> None:
+    """Queue news for each of a tenant's contacts."""
+    contacts = fetch_value(conn, _SQL.read_contacts, {"tenant": tenant}) or ()
+    _tell(conn, tenant, contacts, items, TENANT_PACE)
 
 
 def tell_operators(conn: Connection[Any], recipients: Iterable[str], items: Sequence[Item]) -> None:
-    """Add to each one's waiting message, or queue a new one. Needs the lock of the alerts."""
+    """Queue news for each operator."""
+    conn.execute(_SQL.take_turn)
+    _tell(conn, None, recipients, items, OPERATOR_PACE)
+
+
+def _tell(
+    conn: Connection[Any],
+    tenant: str | None,
+    recipients: Iterable[str],
+    news: Sequence[Item],
+    pace: Pace,
+) -> None:
+    """Add to each one's waiting message, or queue a new one."""
+    waiting = {recipient: (id_, items) for id_, recipient, items in _lock_waiting(conn, tenant)}
     for recipient in recipients:
-        id_, old = conn.execute(_SQL.lock_waiting, {"recipient": recipient}).fetchone() or (
-            None,
-            [],
-        )
-        params = {"id": id_, "recipient": recipient, "gap": OPERATOR_GAP}
-        params["items"] = json.dumps([*old, *items][-_MOST_ITEMS:])
-        conn.execute(_SQL.set_items if id_ else _SQL.add_for_operator, params)
+        id_, items = waiting.get(recipient, (None, []))
+        items = messages.gather(items, news)[-_MOST_ITEMS:]
+        if id_:
+            _set_items(conn, id_, items)
+        elif items:
+            params = {"tenant": tenant, "recipient": recipient, "items": json.dumps(items)}
+            conn.execute(_composed(_SQL.add), params | pace._asdict())
+
+
+def withdraw(conn: Connection[Any], tenant: str, topic: str) -> None:
+    """Take a topic out of the messages to a tenant that have not been tried yet."""
+    for id_, _, items in _lock_waiting(conn, tenant):
+        _set_items(conn, id_, [item for item in items if item.get("topic") != topic])
+
+
+def _lock_waiting(conn: Connection[Any], tenant: str | None) -> list[tuple[UUID, str, list[Item]]]:
+    return conn.execute(_composed(_SQL.lock_waiting), {"tenant": tenant}).fetchall()
+
+
+def _set_items(conn: Connection[Any], id_: UUID, items: Sequence[Item]) -> None:
+    conn.execute(_SQL.set_items if items else _SQL.drop, {"id": id_, "items": json.dumps(items)})
+
+
+def add_test(conn: Connection[Any], recipient: str) -> UUID:
+    """Queue a test message, which is tried once."""
+    params = {"recipient": recipient, "items": json.dumps([messages.TEST])}
+    return cast("UUID", fetch_value(conn, _SQL.add_test, params))
+
+
+# Sending
 
 
 def claim(conn: Connection[Any], environment: str | None = None) -> Mail | None:
@@ -111,9 +119,13 @@ def claim(conn: Connection[Any], environment: str | None = None) -> Mail | None:
 
 def settle(conn: Connection[Any], mail: Mail, error: str | None, *, is_final: bool) -> None:
     """Record that a message was sent, or why not. Unless that is final, it is tried again."""
-    wait = None if is_final else min(_LONGEST_WAIT, _FIRST_WAIT * 2 ** min(mail.attempts - 1, 10))
+    wait = None
+    if not (is_final or mail.is_test):
+        wait = min(_LONGEST_WAIT, _FIRST_WAIT * 2 ** min(mail.attempts - 1, 10))
     params = {"id": mail.id, "attempts": mail.attempts, "error": error, "wait": wait}
     conn.execute(_SQL.settle, params | {"patience": PATIENCE})
+    if mail.is_test and error is None:
+        conn.execute(_SQL.hasten, {"lease": _LEASE})
 
 
 def drop(conn: Connection[Any], mail: Mail) -> None:
@@ -121,12 +133,40 @@ def drop(conn: Connection[Any], mail: Mail) -> None:
     conn.execute(_SQL.drop, {"id": mail.id})
 
 
-def forget_mail(conn: Connection[Any]) -> None:
+def forget_mail(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete old messages, and those of removed tenants."""
-    conn.execute(_SQL.forget_mail, {"keep": _KEEP})
+    conn.execute(_SQL.forget_mail, {"keep": max(keep, PATIENCE), "test_life": TEST_LIFE})
+
+
+# Reading
 
 
 def read_trouble(conn: Connection[Any]) -> tuple[int, str | None]:
     """Return how many messages are being retried or lately failed, and the newest one's error."""
     count, error = conn.execute(_SQL.read_trouble).fetchone() or (0, None)
     return count, error
+
+
+def was_tried(conn: Connection[Any]) -> bool:
+    """Return whether the mail server has taken or refused any message that is still kept."""
+    return bool(fetch_value(conn, _SQL.was_tried))
+
+
+def read_test(conn: Connection[Any], id_: UUID) -> MailStatus:
+    """Return what has become of a test message, or raise NotFoundError."""
+    if found := fetch_one(conn, MailStatus, _composed(_SQL.read_test), {"id": id_}):
+        return found
+    raise NotFoundError(f"There is no test message {id_}. No worker took it in time.")
+
+
+def list_about(
+    conn: Connection[Any], incident_id: UUID, tenant: str | None, since: datetime
+) -> list[MailStatus]:
+    """List the first messages that tell of an incident."""
+    params = {"incident": str(incident_id), "tenant": tenant, "since": since, "limit": 200}
+    return fetch_all(conn, MailStatus, _composed(_SQL.list_about), params)
+
+
+@cache
+def _composed(statement: LiteralString) -> sql.Composed:
+    return sql.SQL(statement).format(of_tenant=sql.SQL(_SQL.of_tenant), status=sql.SQL(_SQL.status))

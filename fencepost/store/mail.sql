@@ -1,85 +1,53 @@
--- The queue of e-mail, and the news from which tenants' messages are made.
+-- The queue of e-mail. A message's created_at is the time for which it was planned.
 
--- name: take_news
-SELECT pg_try_advisory_xact_lock('webhook_news'::regclass::oid::integer, 0) AND EXISTS (SELECT FROM webhook_news)
+-- name: read_contacts
+SELECT contacts FROM webhook_tenants WHERE id = %(tenant)s
 
--- name: note_news
--- Each stage of a certificate is told, though two have the same reason.
-INSERT INTO webhook_news AS n (subscription_id, topic, tenant, reason, since)
-VALUES (%(id)s, %(topic)s, %(tenant)s, %(reason)s, %(since)s)
-    ON CONFLICT (subscription_id, topic) DO UPDATE
-   SET reason = excluded.reason, since = excluded.since, noted_at = excluded.noted_at,
-       told = CASE WHEN n.topic = 'deliveries' THEN n.told END
-
--- name: note_recoveries
--- An endpoint has recovered when its notices are over and a request has succeeded.
-UPDATE webhook_news n SET reason = 'recovered', since = fencepost_now(), noted_at = fencepost_now()
- WHERE n.topic = 'deliveries' AND n.reason <> 'recovered'
-   AND (SELECT true FROM webhook_notices o WHERE o.subscription_id = n.subscription_id AND o.kind IN ('failing', 'paused') LIMIT 1) IS NULL
-   AND (SELECT s.state = 'active' FROM webhook_subscriptions s WHERE s.id = n.subscription_id)
-   AND (SELECT true FROM webhook_failing_subscriptions f WHERE f.subscription_id = n.subscription_id) IS NULL
-   AND (SELECT true FROM webhook_rollups r
-         WHERE r.subscription_id = n.subscription_id AND r.minutes = 1 AND r.delivered > 0
-           AND r.starts_at >= date_trunc('minute', n.noted_at)
-         LIMIT 1)
-
--- name: forget_news
--- Nobody hears of a recovery from what they were never told. A pause that has ended is no news either.
-DELETE FROM webhook_news n
- WHERE (n.reason = 'recovered' AND coalesce(n.told, 'recovered') = 'recovered')
-    OR (SELECT {is_ours} AND CASE WHEN n.topic = 'certificate' THEN s.certificate_expires_at = n.since
-                                  ELSE n.told IS NOT NULL OR n.reason NOT LIKE 'paused%%' OR s.state = 'paused' END
-          FROM webhook_subscriptions s WHERE s.id = n.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
-
--- name: claim_news
--- A tenant's news waits while its last message is unsent or recent, and then goes into one.
-WITH
-t AS MATERIALIZED (SELECT fencepost_now() AS now),
-due AS MATERIALIZED (
-    SELECT c.id, c.contacts
-      FROM (SELECT DISTINCT tenant FROM webhook_news WHERE reason IS DISTINCT FROM told) n
-     CROSS JOIN t
-     CROSS JOIN LATERAL (SELECT * FROM webhook_tenants c WHERE c.id = n.tenant AND cardinality(c.contacts) > 0 OFFSET 0) c
-     WHERE (SELECT count(DISTINCT m.created_at) < %(most_a_day)s
-                   AND bool_or(coalesce(m.sent_at, m.created_at) > t.now - %(gap)s) IS NOT TRUE
-                   AND bool_and(m.sent_at IS NULL AND m.next_attempt_at IS NOT NULL) IS NOT TRUE
-              FROM webhook_mail m WHERE m.tenant = c.id AND m.created_at > t.now - interval '24 hours')
-     LIMIT %(limit)s
-)
-UPDATE webhook_news n SET told = n.reason
-  FROM due, webhook_subscriptions s
- WHERE n.tenant = due.id AND n.reason IS DISTINCT FROM n.told AND s.id = n.subscription_id
-RETURNING n.tenant, due.contacts, n.subscription_id, s.name, s.endpoint_origin AS origin, n.reason, n.since
-
--- name: add
-INSERT INTO webhook_mail (tenant, recipient, items, next_attempt_at, created_at)
-SELECT %(tenant)s, recipient, %(items)s, t.now, t.now
-  FROM unnest(%(recipients)s::text[]) AS recipient, (SELECT fencepost_now() AS now OFFSET 0) t
+-- name: take_turn
+-- Alerts and notices are told in transactions of their own.
+SELECT pg_advisory_xact_lock('webhook_mail'::regclass::oid::integer, 0)
 
 -- name: lock_waiting
-SELECT id, items FROM webhook_mail
- WHERE tenant IS NULL AND recipient = %(recipient)s AND attempts = 0 AND next_attempt_at IS NOT NULL
+SELECT m.id, m.recipient, m.items FROM webhook_mail m
+ WHERE {of_tenant} AND m.attempts = 0 AND m.next_attempt_at IS NOT NULL AND NOT m.is_test
+ ORDER BY m.created_at
    FOR UPDATE
+
+-- name: of_tenant
+(m.tenant = %(tenant)s OR m.tenant IS NULL AND %(tenant)s::text IS NULL)
 
 -- name: set_items
 UPDATE webhook_mail SET items = %(items)s WHERE id = %(id)s
 
--- name: add_for_operator
-INSERT INTO webhook_mail (recipient, items, next_attempt_at)
-SELECT %(recipient)s, %(items)s, greatest(fencepost_now(), max(coalesce(sent_at, next_attempt_at)) + %(gap)s)
-  FROM webhook_mail WHERE tenant IS NULL AND recipient = %(recipient)s AND created_at > fencepost_now() - interval '1 hour'
+-- name: add
+-- It waits until the gap after the last message has passed, and until a day has room for it.
+WITH
+earlier AS MATERIALIZED (
+    SELECT coalesce(m.sent_at, m.created_at) AS at FROM webhook_mail m
+     WHERE {of_tenant} AND m.recipient = %(recipient)s AND m.created_at > fencepost_now() - interval '24 hours' AND NOT m.is_test
+),
+planned AS (
+    SELECT greatest(fencepost_now(), (SELECT max(at) FROM earlier) + %(gap)s,
+                    (SELECT at FROM earlier ORDER BY at DESC OFFSET %(most_a_day)s - 1 LIMIT 1) + interval '24 hours') AS at
+)
+INSERT INTO webhook_mail (tenant, recipient, items, next_attempt_at, created_at)
+SELECT %(tenant)s, %(recipient)s, %(items)s, p.at, p.at FROM planned p
+
+-- name: add_test
+INSERT INTO webhook_mail (recipient, items, next_attempt_at, is_test) VALUES (%(recipient)s, %(items)s, fencepost_now(), true) RETURNING id
 
 -- name: claim
--- A recipient's messages go in order. So while the server is down, an operator's alerts gather in the second.
+-- A recipient's messages go in order. So while the server is down, news gathers in the second. A test waits for none.
 UPDATE webhook_mail SET attempts = attempts + 1, next_attempt_at = fencepost_now() + %(lease)s
  WHERE id = (SELECT m.id FROM webhook_mail m
               WHERE m.next_attempt_at <= (SELECT fencepost_now())
                 AND {is_our_environment}
-                AND NOT EXISTS (SELECT FROM webhook_mail o
-                                 WHERE o.next_attempt_at IS NOT NULL AND o.recipient = m.recipient AND o.created_at < m.created_at
-                                   AND o.tenant IS NOT DISTINCT FROM m.tenant)
-              ORDER BY m.next_attempt_at LIMIT 1 FOR UPDATE SKIP LOCKED)
-RETURNING id, tenant, recipient, items, attempts, created_at,
+                AND (m.is_test OR NOT EXISTS (
+                        SELECT FROM webhook_mail o
+                         WHERE o.next_attempt_at IS NOT NULL AND o.recipient = m.recipient AND o.created_at < m.created_at
+                           AND o.tenant IS NOT DISTINCT FROM m.tenant AND NOT o.is_test))
+              ORDER BY m.is_test DESC, m.next_attempt_at LIMIT 1 FOR UPDATE SKIP LOCKED)
+RETURNING id, tenant, recipient, items, attempts, created_at, is_test,
           tenant IS NULL OR coalesce(recipient = ANY ((SELECT c.contacts FROM webhook_tenants c WHERE c.id = tenant)::text[]), false) AS is_wanted
 
 -- name: settle
@@ -88,15 +56,40 @@ UPDATE webhook_mail
        next_attempt_at = CASE WHEN created_at > fencepost_now() - %(patience)s THEN fencepost_now() + %(wait)s::interval END
  WHERE id = %(id)s AND attempts = %(attempts)s
 
+-- name: hasten
+-- The server works again, so the messages that wait for a retry need not wait any longer.
+UPDATE webhook_mail SET next_attempt_at = fencepost_now()
+ WHERE id IN (SELECT m.id FROM webhook_mail m
+               WHERE m.next_attempt_at > fencepost_now() + %(lease)s AND m.last_error IS NOT NULL FOR UPDATE SKIP LOCKED)
+
 -- name: drop
 DELETE FROM webhook_mail WHERE id = %(id)s
 
 -- name: forget_mail
+-- A test that no worker has taken would keep workers without a mail server from resting.
 DELETE FROM webhook_mail m
- WHERE m.created_at < fencepost_now() - %(keep)s
+ WHERE m.created_at < fencepost_now() - CASE WHEN m.is_test AND m.attempts = 0 THEN %(test_life)s ELSE %(keep)s END
     OR (SELECT c.removed_at IS NOT NULL FROM webhook_tenants c WHERE c.id = m.tenant)
 
 -- name: read_trouble
-SELECT count(*), (array_agg(last_error ORDER BY created_at DESC))[1]
-  FROM webhook_mail
- WHERE last_error IS NOT NULL AND (next_attempt_at IS NOT NULL OR created_at > fencepost_now() - interval '24 hours')
+-- A test that failed is forgiven by any message that left after it.
+SELECT count(*), (array_agg(m.last_error ORDER BY m.created_at DESC))[1]
+  FROM webhook_mail m
+ WHERE m.last_error IS NOT NULL AND (m.next_attempt_at IS NOT NULL OR m.created_at > fencepost_now() - interval '24 hours')
+   AND NOT (m.is_test AND EXISTS (SELECT FROM webhook_mail o WHERE o.sent_at >= m.created_at))
+
+-- name: was_tried
+SELECT EXISTS (SELECT FROM webhook_mail WHERE sent_at IS NOT NULL OR last_error IS NOT NULL)
+
+-- name: status
+m.id, m.tenant, m.recipient, m.items, m.attempts, m.created_at, m.next_attempt_at, m.sent_at, m.last_error
+
+-- name: read_test
+SELECT {status} FROM webhook_mail m WHERE m.id = %(id)s AND m.is_test
+
+-- name: list_about
+SELECT {status} FROM webhook_mail m
+ WHERE (m.tenant = %(tenant)s OR m.tenant IS NULL) AND m.created_at >= %(since)s - interval '1 hour'
+   AND strpos(m.items::text, %(incident)s) > 0
+ ORDER BY m.created_at, m.recipient
+ LIMIT %(limit)s

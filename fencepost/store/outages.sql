@@ -3,9 +3,9 @@
 -- name: suspects
 -- The tenant's subscriptions that have failed for longest, and the one that failed last, which may have recovered.
 (SELECT s.id
-   FROM webhook_subscriptions s JOIN webhook_failing_subscriptions f ON f.subscription_id = s.id
+   FROM webhook_subscriptions s JOIN webhook_open_incidents f ON f.subscription_id = s.id
   WHERE s.tenant = %(tenant)s
-  ORDER BY f.since LIMIT %(most)s)
+  ORDER BY f.began_at LIMIT %(most)s)
 UNION
 (SELECT d.subscription_id FROM webhook_deliveries d
   WHERE d.tenant = %(tenant)s AND d.last_error IS NOT NULL

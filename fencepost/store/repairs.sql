@@ -7,6 +7,7 @@ INSERT INTO webhook_catalogue_version SELECT gen_random_uuid() WHERE NOT EXISTS 
 INSERT INTO webhook_dead_groups_counted SELECT WHERE NOT EXISTS (SELECT FROM webhook_dead_groups_counted);
 INSERT INTO webhook_environment SELECT WHERE NOT EXISTS (SELECT FROM webhook_environment);
 INSERT INTO webhook_forgotten_figures SELECT WHERE NOT EXISTS (SELECT FROM webhook_forgotten_figures);
+INSERT INTO webhook_incident_progress SELECT WHERE NOT EXISTS (SELECT FROM webhook_incident_progress);
 INSERT INTO webhook_publish_settings SELECT WHERE NOT EXISTS (SELECT FROM webhook_publish_settings);
 INSERT INTO webhook_retention SELECT WHERE NOT EXISTS (SELECT FROM webhook_retention);
 INSERT INTO webhook_rollup_progress SELECT WHERE NOT EXISTS (SELECT FROM webhook_rollup_progress);

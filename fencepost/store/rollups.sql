@@ -162,7 +162,12 @@ cell AS MATERIALIZED (
 ),
 happened AS (
     SELECT p.subscription_id, p.minute, p.state,
-           CASE WHEN p.last_state = 'ATTEMPTED' THEN coalesce(p.last_note, '1') <> '1' END AS was_retry,
+           -- The attempt that a replay asked for is neither a first attempt nor a retry.
+           CASE WHEN p.last_state = 'ATTEMPTED'
+                 AND (p.seq <= 5 OR (SELECT a.state FROM webhook_delivery_attempts a
+                                      WHERE a.delivery_id = p.delivery_id AND a.seq < p.seq - 1 AND a.state IN ('ATTEMPTED', 'REPLAYED')
+                                      ORDER BY a.seq DESC LIMIT 1) IS DISTINCT FROM 'REPLAYED')
+                THEN coalesce(p.last_note, '1') <> '1' END AS was_retry,
            p.last_state = 'DISCARDED' AS by_operator, count(*) AS count
       FROM pair p
      GROUP BY 1, 2, 3, 4, 5

@@ -1,8 +1,8 @@
-"""Recording how leases end, which subscriptions are failing, and which keys are missing."""
+"""Recording how leases end, and which keys are missing."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
@@ -13,10 +13,8 @@ from psycopg.rows import args_row, class_row, scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.states import Cause, Fact, State, move
-from fencepost.health.diagnosis import RECENT
 from fencepost.models import COUNT_CAP, ErrorClass, Keyless, Lease
 from fencepost.store import queries
-from fencepost.store.lists import fetch_column
 from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, run, texts, uuids
 from fencepost.store.refused import write_batch
 
@@ -162,34 +160,6 @@ def pause_gone(conn: Connection[Any], ids: Collection[UUID], *, worker_id: str) 
     with conn.cursor(row_factory=scalar_row) as cur:
         rows = cur.execute(_SQL.pause_gone, {"worker_id": worker_id, "ids": list(ids)})
         return set(rows.fetchall())
-
-
-def note_health(
-    conn: Connection[Any], *, failing: Iterable[UUID], succeeding: Iterable[UUID]
-) -> set[UUID]:
-    """Record when subscriptions started failing, and clear that at their first success.
-
-    Returns the subscriptions for which a lock prevented it.
-    """
-    locked: set[UUID] = set()
-    if ids := list(failing):
-        locked.update(fetch_column(conn, _SQL.note_failing, {"ids": ids}))
-    if ids := list(succeeding):
-        locked.update(fetch_column(conn, _SQL.note_succeeding, {"ids": ids, "long": RECENT}))
-    return locked
-
-
-def pause_failing(
-    conn: Connection[Any],
-    ids: Collection[UUID],
-    *,
-    worker_id: str,
-    after: timedelta = timedelta(days=5),
-) -> list[str]:
-    """Pause and return those of the failing ``ids`` that have had no success for ``after``."""
-    params = {"worker_id": worker_id, "ids": list(ids), "after": after}
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return cur.execute(_SQL.pause_failing, params).fetchall()
 
 
 def note_keyless(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:

@@ -168,35 +168,6 @@ UNION ALL
 SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked), (i.id, i.token) IN (SELECT * FROM fenced), false, NULL
   FROM missed i;
 
--- name: note_failing
--- A locked subscription is skipped until its next failure: a resume may be clearing its record.
-WITH
-free AS MATERIALIZED (
-    SELECT s.id FROM webhook_subscriptions s WHERE s.id = ANY (%(ids)s) ORDER BY s.id FOR NO KEY UPDATE SKIP LOCKED
-),
-noted AS (
-    INSERT INTO webhook_failing_subscriptions (subscription_id, since)
-    SELECT s.id, fencepost_now() FROM free s
-    ON CONFLICT (subscription_id) DO NOTHING
-)
-SELECT unnest(%(ids)s) EXCEPT SELECT id FROM free;
-
--- name: note_succeeding
-WITH ended AS (
-    DELETE FROM webhook_failing_subscriptions f
-     USING (SELECT f.subscription_id FROM webhook_failing_subscriptions f
-             WHERE f.subscription_id = ANY (%(ids)s) ORDER BY f.subscription_id FOR UPDATE SKIP LOCKED) g
-     WHERE f.subscription_id = g.subscription_id
-    RETURNING f.subscription_id, f.since
-),
-recovered AS (
-    INSERT INTO webhook_recoveries (subscription_id, at)
-    SELECT e.subscription_id, fencepost_now() FROM ended e WHERE e.since <= fencepost_now() - %(long)s::interval
-    ON CONFLICT (subscription_id) DO UPDATE SET at = excluded.at
-)
-SELECT f.subscription_id FROM webhook_failing_subscriptions f WHERE f.subscription_id = ANY (%(ids)s)
-EXCEPT SELECT subscription_id FROM ended;
-
 -- name: pause_gone
 -- Retries the subscriptions that settle_many found locked, and returns those that still are.
 WITH
@@ -225,37 +196,6 @@ SELECT s.id
   FROM webhook_subscriptions s
  WHERE s.id = ANY (%(ids)s) AND s.state = 'active' AND s.removed_at IS NULL
    AND NOT EXISTS (SELECT FROM paused p WHERE p.id = s.id);
-
--- name: pause_failing
--- Applies only to subscriptions that have just failed, so an idle one is never paused. A locked one is paused at a
--- later failure.
-WITH
-t AS MATERIALIZED (SELECT fencepost_now() AS now),
-failing AS MATERIALIZED (
-    SELECT s.id, f.since
-      FROM webhook_subscriptions s
-      JOIN webhook_failing_subscriptions f ON f.subscription_id = s.id
-     CROSS JOIN t
-     WHERE s.id = ANY (%(ids)s) AND f.since <= t.now - %(after)s::interval
-       AND s.state = 'active' AND s.removed_at IS NULL                                -- guard: paused once
-       FOR NO KEY UPDATE OF s SKIP LOCKED
-),
-paused AS (
-    UPDATE webhook_subscriptions s
-       SET state = 'paused', paused_at = t.now, updated_at = t.now,
-           paused_reason = 'failing without one success since ' || to_char(f.since AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI') || ' UTC'
-      FROM failing f CROSS JOIN t
-     WHERE s.id = f.id
-    RETURNING s.id, s.paused_reason
-),
-forgotten AS (
-    DELETE FROM webhook_failing_subscriptions f USING paused p WHERE f.subscription_id = p.id
-)
-INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)
-SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text,
-       jsonb_build_object('reason', p.paused_reason), 1, 'done'
-  FROM paused p
-RETURNING target;
 
 -- name: note_keyless
 -- A record is valid until its delivery moves on. Another claim and release adds three trail rows and keeps "since".

@@ -124,7 +124,7 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: resume_subscription
--- Clears the failure record, so that old failures do not pause it again.
+-- Clears the streak that workers of 0.4.0 read, so that they do not pause it again.
 WITH
 forgotten AS (DELETE FROM webhook_failing_subscriptions WHERE subscription_id = %(id)s)
 UPDATE webhook_subscriptions

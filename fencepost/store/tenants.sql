@@ -50,8 +50,8 @@ recent AS MATERIALIZED (
              WHERE d.tenant = %(id)s ORDER BY d.id DESC LIMIT 1000) d
 )
 SELECT (SELECT count(*) FROM subs) AS endpoints,
-       (SELECT min(greatest(f.since, s.tenant_since))
-          FROM subs s JOIN webhook_failing_subscriptions f ON f.subscription_id = s.id) AS failing_since,
+       (SELECT min(f.began_at)
+          FROM subs s JOIN webhook_open_incidents f ON f.subscription_id = s.id) AS failing_since,
        greatest(recent.at, (
            SELECT max(r.starts_at)
              FROM subs s
@@ -99,7 +99,7 @@ UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_sec
 UPDATE webhook_tenants SET paused_reason = %(reason)s, told_reason = %(reason)s, paused_at = fencepost_now() WHERE id = %(id)s
 
 -- name: resume
--- Clears the failure records, so that the pause does not count as time spent failing.
+-- Clears the streaks that workers of 0.4.0 read, so that the pause does not count as time spent failing.
 WITH forgotten AS (
     DELETE FROM webhook_failing_subscriptions f USING webhook_subscriptions s
      WHERE s.tenant = %(id)s AND f.subscription_id = s.id

@@ -142,6 +142,8 @@ class EndpointRules:
     """Where ``allow_networks`` comes from."""
     is_discreet: bool = False
     """Whether refusals leave out settings and resolved addresses."""
+    practice: tuple[str, int] | None = None
+    """The address and port of the practice receiver, which may use plain HTTP."""
 
     def of(self, tenant: str | None) -> EndpointRules:
         """Return the rules for a subscription with this tenant. ``*`` is the operator's."""
@@ -150,7 +152,7 @@ class EndpointRules:
     def of_tenants(self) -> EndpointRules:
         """Return the rules for tenants' endpoints, which get none of the operator's exemptions."""
         setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
-        return replace(self, allow_networks=self.tenant_networks, setting=setting)
+        return replace(self, allow_networks=self.tenant_networks, setting=setting, practice=None)
 
     def for_actor(self, tenant: str | None) -> EndpointRules:
         """Return the rules for someone who is bound to this tenant, or to none."""
@@ -162,7 +164,8 @@ class EndpointRules:
 
     def refusal(self, address: str, port: int) -> str | None:
         """Like the module's ``refusal``, but also block Fencepost's own addresses."""
-        why = refusal(address, allow_networks=self.allow_networks)
+        is_practice = (address, port) == self.practice
+        why = None if is_practice else refusal(address, allow_networks=self.allow_networks)
         if why is not None or _lists_exactly(self.allow_networks, address):
             return why
         ours = (host for host, listening in self.own if listening == port)

@@ -80,7 +80,8 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     scheme = split.scheme
     if scheme not in _DEFAULT_PORTS:
         raise _invalid("a URL must begin with https://")
-    if scheme == "http" and not rules.allow_http:
+    is_practice = (parsed.host, parsed.port) == rules.practice
+    if scheme == "http" and not (rules.allow_http or is_practice):
         raise _invalid(_plain_http_message(split.hostname or "", rules))
     host, port = _check_authority(split.netloc)
     if host != (split.hostname or "") or host != (parsed.host or "").strip("[]").lower():

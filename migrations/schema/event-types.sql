@@ -69,6 +69,13 @@ ALTER TABLE ONLY webhook_once_private_types
     ADD CONSTRAINT webhook_once_private_types_pkey PRIMARY KEY (name);
 GRANT SELECT ON TABLE webhook_once_private_types TO fencepost_dashboard;
 
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_once_private_types AS
+ SELECT name
+   FROM webhook_once_private_types p
+  WHERE (name <> ALL (( SELECT webhook_closed_types(fencepost_tenant()) AS webhook_closed_types)::text[]));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_once_private_types TO fencepost_tenant;
+
 
 -- Fills that table.
 CREATE FUNCTION webhook_note_private_type() RETURNS trigger

@@ -1,52 +1,163 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
--- The subscriptions that have failed since their last success.
-CREATE TABLE webhook_failing_subscriptions (
+-- One record of an endpoint's trouble, from its first failure. fencepost/health/incidents.py describes the columns.
+-- It is an incident once opened_at is set; otherwise it is deleted when the trouble has passed.
+CREATE TABLE webhook_incidents (
+    id uuid NOT NULL,
     subscription_id uuid NOT NULL,
-    since timestamp with time zone NOT NULL
-);
-ALTER TABLE ONLY webhook_failing_subscriptions
-    ADD CONSTRAINT webhook_failing_subscriptions_pkey PRIMARY KEY (subscription_id);
-ALTER TABLE ONLY webhook_failing_subscriptions
-    ADD CONSTRAINT webhook_failing_subscriptions_subscription_id_fkey FOREIGN KEY (subscription_id) REFERENCES webhook_subscriptions(id);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_failing_subscriptions TO fencepost_worker;
-GRANT SELECT,DELETE ON TABLE webhook_failing_subscriptions TO fencepost_dashboard;
-GRANT UPDATE (since)
-    ON TABLE webhook_failing_subscriptions TO fencepost_worker;
+    tenant text COLLATE pg_catalog."C",
+    health text NOT NULL,
+    cause text NOT NULL,
+    status integer,
+    began_at timestamp with time zone NOT NULL,
+    opened_at timestamp with time zone,
+    told_at timestamp with time zone,
+    reminded_at timestamp with time zone,
+    pauses_at timestamp with time zone,
+    paused_at timestamp with time zone,
+    pause_cause text,
+    resumed_at timestamp with time zone,
+    recovered_at timestamp with time zone,
+    closed_at timestamp with time zone,
+    settled_at timestamp with time zone,
+    is_end_told boolean DEFAULT false NOT NULL,
+    is_of_own_events boolean DEFAULT false NOT NULL,
+    relapses integer DEFAULT 0 NOT NULL,
+    streak integer DEFAULT 0 NOT NULL,
+    failing_since timestamp with time zone,
+    succeeding_since timestamp with time zone,
+    last_success_at timestamp with time zone,
+    first_failure_id uuid NOT NULL,
+    first_failure_seq integer NOT NULL,
+    last_failure_id uuid NOT NULL,
+    last_failure_seq integer NOT NULL,
+    last_failure_at timestamp with time zone NOT NULL,
+    oldest_delivery_id uuid NOT NULL,
+    minutes jsonb DEFAULT '[]'::jsonb NOT NULL,
+    failed integer DEFAULT 0 NOT NULL,
+    delivered integer DEFAULT 0 NOT NULL,
+    dead integer DEFAULT 0 NOT NULL,
+    review_at timestamp with time zone
+)
+WITH (fillfactor='50', autovacuum_vacuum_scale_factor='0.05');
+ALTER TABLE ONLY webhook_incidents
+    ADD CONSTRAINT webhook_incidents_pkey PRIMARY KEY (id);
+CREATE UNIQUE INDEX webhook_incidents_current ON webhook_incidents USING btree (subscription_id) WHERE (closed_at IS NULL);
+CREATE INDEX webhook_incidents_of_subscription ON webhook_incidents USING btree (subscription_id, id);
+CREATE INDEX webhook_incidents_of_tenant ON webhook_incidents USING btree (tenant, id) WHERE (tenant IS NOT NULL);
+CREATE INDEX webhook_incidents_unsettled ON webhook_incidents USING btree (subscription_id) WHERE ((closed_at IS NULL) OR (settled_at IS NULL));
+CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_at) WHERE ((closed_at IS NOT NULL) AND (NOT is_end_told));
+CREATE TRIGGER webhook_incidents_mirror AFTER INSERT OR DELETE OR UPDATE ON webhook_incidents FOR EACH ROW EXECUTE FUNCTION webhook_mirror_incident();
+GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
+GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at)
+    ON TABLE webhook_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_failing_subscriptions AS
- SELECT subscription_id,
-    GREATEST(since, ( SELECT s.tenant_since
-           FROM public_fencepost_tenant.webhook_subscriptions s
-          WHERE (s.id = webhook_failing_subscriptions.subscription_id))) AS since
-   FROM webhook_failing_subscriptions
-  WHERE (subscription_id IN ( SELECT webhook_subscriptions.id
-           FROM public_fencepost_tenant.webhook_subscriptions));
-GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_failing_subscriptions TO fencepost_tenant;
+CREATE VIEW public_fencepost_tenant.webhook_incidents AS
+ SELECT id,
+    subscription_id,
+    tenant,
+    health,
+    cause,
+    status,
+    began_at,
+    opened_at,
+    told_at,
+    reminded_at,
+    pauses_at,
+    paused_at,
+    pause_cause,
+    resumed_at,
+    recovered_at,
+    closed_at,
+    settled_at,
+    is_end_told,
+    is_of_own_events,
+    relapses,
+    streak,
+    failing_since,
+    succeeding_since,
+    last_success_at,
+    first_failure_id,
+    first_failure_seq,
+    last_failure_id,
+    last_failure_seq,
+    last_failure_at,
+    oldest_delivery_id,
+    minutes,
+    failed,
+    delivered,
+    dead,
+    review_at
+   FROM webhook_incidents i
+  WHERE (tenant = fencepost_tenant());
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incidents TO fencepost_tenant;
 
 
--- When a subscription's last long run of failures ended.
-CREATE TABLE webhook_recoveries (
-    subscription_id uuid NOT NULL,
-    at timestamp with time zone NOT NULL
-);
-ALTER TABLE ONLY webhook_recoveries
-    ADD CONSTRAINT webhook_recoveries_pkey PRIMARY KEY (subscription_id);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_recoveries TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_recoveries TO fencepost_dashboard;
-GRANT UPDATE (at)
-    ON TABLE webhook_recoveries TO fencepost_worker;
+-- The incidents that have not recovered.
+CREATE VIEW webhook_open_incidents AS
+ SELECT id,
+    subscription_id,
+    began_at
+   FROM webhook_incidents
+  WHERE ((closed_at IS NULL) AND (opened_at IS NOT NULL) AND (recovered_at IS NULL));
+GRANT SELECT ON TABLE webhook_open_incidents TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_open_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_recoveries AS
- SELECT subscription_id,
-    at
-   FROM webhook_recoveries r
+CREATE VIEW public_fencepost_tenant.webhook_open_incidents AS
+ SELECT id,
+    subscription_id,
+    began_at
+   FROM webhook_open_incidents o
   WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_subscriptions s
-          WHERE (s.id = r.subscription_id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_recoveries TO fencepost_tenant;
+           FROM public_fencepost_tenant.webhook_incidents i
+          WHERE (i.id = o.id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_open_incidents TO fencepost_tenant;
+
+
+-- What has happened to an incident: who was told, pauses, recoveries and relapses.
+CREATE TABLE webhook_incident_steps (
+    incident_id uuid NOT NULL,
+    at timestamp with time zone NOT NULL,
+    kind text NOT NULL,
+    note text
+);
+ALTER TABLE ONLY webhook_incident_steps
+    ADD CONSTRAINT webhook_incident_steps_pkey PRIMARY KEY (incident_id, at, kind);
+ALTER TABLE ONLY webhook_incident_steps
+    ADD CONSTRAINT step_of_incident FOREIGN KEY (incident_id) REFERENCES webhook_incidents(id) ON DELETE CASCADE;
+GRANT SELECT ON TABLE webhook_incident_steps TO fencepost_dashboard;
+GRANT SELECT,INSERT ON TABLE webhook_incident_steps TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_incident_steps AS
+ SELECT incident_id,
+    at,
+    kind,
+    note
+   FROM webhook_incident_steps s
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_incidents i
+          WHERE (i.id = s.incident_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incident_steps TO fencepost_tenant;
+
+
+-- How far the trail has been read for incidents.
+CREATE TABLE webhook_incident_progress (
+    is_only_row boolean DEFAULT true NOT NULL,
+    upto bigint DEFAULT ((pg_snapshot_xmax(pg_current_snapshot()))::text)::bigint NOT NULL,
+    pending bigint[] DEFAULT '{}'::bigint[] NOT NULL,
+    begun_at timestamp with time zone,
+    CONSTRAINT webhook_incident_progress_is_only_row_check CHECK (is_only_row)
+)
+WITH (fillfactor='10');
+ALTER TABLE ONLY webhook_incident_progress
+    ADD CONSTRAINT webhook_incident_progress_pkey PRIMARY KEY (is_only_row);
+GRANT SELECT ON TABLE webhook_incident_progress TO fencepost_worker;
+GRANT UPDATE (upto, pending, begun_at)
+    ON TABLE webhook_incident_progress TO fencepost_worker;
 
 
 -- Why workers give a subscription's deliveries back. A row counts until its example delivery moves on.
@@ -309,7 +420,137 @@ GRANT UPDATE (at)
     ON TABLE webhook_alerts_evaluated TO fencepost_worker;
 
 
--- The latest that a tenant's contacts should know of an endpoint's deliveries or certificate, and what they were told.
+-- E-mail to a tenant's contact or, without a tenant, to an operator. It waits while next_attempt_at is set.
+CREATE TABLE webhook_mail (
+    id uuid DEFAULT fencepost_uuid7(fencepost_now()) NOT NULL,
+    tenant text COLLATE pg_catalog."C",
+    recipient text NOT NULL,
+    items json NOT NULL,
+    attempts integer DEFAULT 0 NOT NULL,
+    next_attempt_at timestamp with time zone,
+    last_error text,
+    sent_at timestamp with time zone,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    is_test boolean DEFAULT false NOT NULL
+);
+ALTER TABLE ONLY webhook_mail
+    ADD CONSTRAINT webhook_mail_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_mail_due ON webhook_mail USING btree (next_attempt_at) WHERE (next_attempt_at IS NOT NULL);
+CREATE INDEX webhook_mail_of_tenant ON webhook_mail USING btree (tenant, created_at);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_mail TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_mail TO fencepost_dashboard;
+GRANT INSERT (recipient, items, next_attempt_at, is_test)
+    ON TABLE webhook_mail TO fencepost_dashboard;
+GRANT UPDATE (items, attempts, next_attempt_at, last_error, sent_at)
+    ON TABLE webhook_mail TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_mail AS
+ SELECT id,
+    tenant,
+    recipient,
+    items,
+    attempts,
+    next_attempt_at,
+    sent_at,
+    created_at,
+        CASE
+            WHEN (last_error IS NOT NULL) THEN ''::text
+            ELSE NULL::text
+        END AS last_error
+   FROM webhook_mail m
+  WHERE (tenant = fencepost_tenant());
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_mail TO fencepost_tenant;
+
+
+-- The pauses and certificates that customers have been told of, so that each is told once.
+CREATE TABLE webhook_notices (
+    subscription_id uuid NOT NULL,
+    kind text NOT NULL,
+    since timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_notices
+    ADD CONSTRAINT webhook_notices_pkey PRIMARY KEY (subscription_id, kind);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_notices TO fencepost_worker;
+
+
+-- Keeps what programs of 0.4.0 read in step with the incidents.
+CREATE FUNCTION webhook_mirror_incident() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF TG_OP = 'DELETE' OR NEW.closed_at IS NOT NULL THEN
+        IF TG_OP <> 'INSERT' AND OLD.closed_at IS NULL THEN
+            DELETE FROM webhook_failing_subscriptions f WHERE f.subscription_id = OLD.subscription_id;
+            DELETE FROM webhook_notices n WHERE n.subscription_id = OLD.subscription_id AND n.kind = 'failing';
+        END IF;
+        RETURN NULL;
+    END IF;
+    IF NEW.failing_since IS NULL OR NEW.last_failure_at <= NEW.resumed_at THEN
+        DELETE FROM webhook_failing_subscriptions f WHERE f.subscription_id = NEW.subscription_id;
+    ELSE
+        INSERT INTO webhook_failing_subscriptions AS f VALUES (NEW.subscription_id, greatest(NEW.failing_since, NEW.resumed_at))
+            ON CONFLICT (subscription_id) DO UPDATE SET since = excluded.since WHERE f.since <> excluded.since;
+    END IF;
+    IF NEW.told_at IS NOT NULL AND NEW.tenant IS NOT NULL THEN
+        INSERT INTO webhook_notices VALUES (NEW.subscription_id, 'failing', NEW.began_at) ON CONFLICT DO NOTHING;
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_mirror_incident() FROM PUBLIC;
+
+
+-- For 0.4.0: the subscriptions that have failed since their last success.
+CREATE TABLE webhook_failing_subscriptions (
+    subscription_id uuid NOT NULL,
+    since timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_failing_subscriptions
+    ADD CONSTRAINT webhook_failing_subscriptions_pkey PRIMARY KEY (subscription_id);
+ALTER TABLE ONLY webhook_failing_subscriptions
+    ADD CONSTRAINT webhook_failing_subscriptions_subscription_id_fkey FOREIGN KEY (subscription_id) REFERENCES webhook_subscriptions(id);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_failing_subscriptions TO fencepost_worker;
+GRANT SELECT,DELETE ON TABLE webhook_failing_subscriptions TO fencepost_dashboard;
+GRANT UPDATE (since)
+    ON TABLE webhook_failing_subscriptions TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_failing_subscriptions AS
+ SELECT subscription_id,
+    GREATEST(since, ( SELECT s.tenant_since
+           FROM public_fencepost_tenant.webhook_subscriptions s
+          WHERE (s.id = webhook_failing_subscriptions.subscription_id))) AS since
+   FROM webhook_failing_subscriptions
+  WHERE (subscription_id IN ( SELECT webhook_subscriptions.id
+           FROM public_fencepost_tenant.webhook_subscriptions));
+GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_failing_subscriptions TO fencepost_tenant;
+
+
+-- For 0.4.0: when a subscription's last long run of failures ended.
+CREATE TABLE webhook_recoveries (
+    subscription_id uuid NOT NULL,
+    at timestamp with time zone NOT NULL
+);
+ALTER TABLE ONLY webhook_recoveries
+    ADD CONSTRAINT webhook_recoveries_pkey PRIMARY KEY (subscription_id);
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_recoveries TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_recoveries TO fencepost_dashboard;
+GRANT UPDATE (at)
+    ON TABLE webhook_recoveries TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_recoveries AS
+ SELECT subscription_id,
+    at
+   FROM webhook_recoveries r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_subscriptions s
+          WHERE (s.id = r.subscription_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_recoveries TO fencepost_tenant;
+
+
+-- For 0.4.0: what a tenant's contacts should know of an endpoint. Newer workers take it over.
 CREATE TABLE webhook_news (
     subscription_id uuid NOT NULL,
     topic text NOT NULL,
@@ -324,36 +565,3 @@ ALTER TABLE ONLY webhook_news
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_news TO fencepost_worker;
 GRANT UPDATE (reason, told, since, noted_at)
     ON TABLE webhook_news TO fencepost_worker;
-
-
--- E-mail to a tenant's contact or, without a tenant, to an operator. It waits while next_attempt_at is set.
-CREATE TABLE webhook_mail (
-    id uuid DEFAULT fencepost_uuid7(fencepost_now()) NOT NULL,
-    tenant text COLLATE pg_catalog."C",
-    recipient text NOT NULL,
-    items json NOT NULL,
-    attempts integer DEFAULT 0 NOT NULL,
-    next_attempt_at timestamp with time zone,
-    last_error text,
-    sent_at timestamp with time zone,
-    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
-);
-ALTER TABLE ONLY webhook_mail
-    ADD CONSTRAINT webhook_mail_pkey PRIMARY KEY (id);
-CREATE INDEX webhook_mail_due ON webhook_mail USING btree (next_attempt_at) WHERE (next_attempt_at IS NOT NULL);
-CREATE INDEX webhook_mail_of_tenant ON webhook_mail USING btree (tenant, created_at);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_mail TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_mail TO fencepost_dashboard;
-GRANT UPDATE (items, attempts, next_attempt_at, last_error, sent_at)
-    ON TABLE webhook_mail TO fencepost_worker;
-
-
--- The pauses and failures that customers have been told of, so that each is told once.
-CREATE TABLE webhook_notices (
-    subscription_id uuid NOT NULL,
-    kind text NOT NULL,
-    since timestamp with time zone NOT NULL
-);
-ALTER TABLE ONLY webhook_notices
-    ADD CONSTRAINT webhook_notices_pkey PRIMARY KEY (subscription_id, kind);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_notices TO fencepost_worker;

@@ -55,6 +55,7 @@ def test_every_operation_says_what_it_does(document: dict[str, Any]) -> None:
 
 OWN = {
     "/login", "/login/<>", "/logout", "/settings", "/settings/password", "/settings/end-sessions",
+    "/practice/subscription", "/practice/status",
 }  # fmt: skip
 """Forms about the very person and browser that they are shown to."""
 
@@ -80,8 +81,8 @@ def test_what_a_page_can_do_the_api_can_do(app: Flask) -> None:
         for things in ("subscriptions", "event-types")
         for name in ("update", "remove")
     }
-    # A second form for POST /replays, and a second place to reveal a delivery's payload.
-    second = {"/api/v1/replays/new", "/api/v1/events/<>/payload/reveal"}
+    # Forms for POST /replays and /mail/tests, and a second place to reveal a delivery's payload.
+    second = {"/api/v1/replays/new", "/api/v1/mail", "/api/v1/events/<>/payload/reveal"}
     assert here - forms == by_method | second | {"/api/v1/tenants/<>/update"}
 
 

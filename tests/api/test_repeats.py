@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import timedelta
 from uuid import uuid4
 
 import pytest
@@ -25,6 +26,7 @@ MAKE_NOTHING = {
     "start_replay", "pause_replay", "resume_replay", "cancel_replay", "start_discard",
     "cancel_discard", "set_role", "disable_user", "enable_user", "end_sessions",
     "end_portal_sessions",
+    "send_missing",  # finds the replay that it has started
 }  # fmt: skip
 
 
@@ -66,6 +68,7 @@ CALLS = {
     "replay_delivery": lambda _, records: (f"/deliveries/{dead_letter(records)}/replay", {}),
     "reset_password": lambda api, _: (f"{user(api)}/reset-password", {}),
     "rotate_secret": lambda api, _: (f"{subscription(api)}/rotate-secret", {}),
+    "send_test_mail": lambda *_: ("/mail/tests", {"recipient": "ops@example.com"}),
     "test_subscription": lambda api, _: (f"{subscription(api)}/test", {}),
 }
 
@@ -150,7 +153,7 @@ def test_answers_are_encrypted_and_expire(api, owner, database):
     owner.execute("UPDATE webhook_answers SET created_at = created_at - interval '24 hours'")
     assert send(api, key, status=201).json["id"] != first["id"]
     with closing(StepConnection(database, schema="public", name="upkeep")) as db:
-        Upkeep(db)()
+        Upkeep(db, keep=timedelta(days=30))()
     assert count(owner, "answers") == 1
 
 

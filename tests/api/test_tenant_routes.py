@@ -2,6 +2,8 @@
 
 import pytest
 
+from support.moves import make_failing
+
 NEW = {"name": "shop", "url": "https://hooks.example.test/in"}
 
 
@@ -29,11 +31,11 @@ def test_a_tenant_sees_how_it_is_doing_until_it_is_removed(api, records):
     sub, headers = records.subscription(tenant="shown"), bound(records, "shown")
     records.dead(sub.id, 2)
     records.send(records.deliveries(sub.id, 4)[0], 200)
-    records.conn.execute("INSERT INTO webhook_failing_subscriptions VALUES (%s, now())", (sub.id,))
+    make_failing(records, sub.id)
     shown = api.call("GET", "/tenants/shown", headers=headers, status=200).json
     assert shown == api.call("GET", "/tenants/shown").json
-    assert (shown["endpoints"], shown["backlog"], shown["dead_letters"]) == (1, 3, 2)
-    assert shown["last_success_at"] < shown["failing_since"]
+    assert (shown["endpoints"], shown["backlog"], shown["dead_letters"]) == (1, 4, 2)
+    assert shown["failing_since"] < shown["last_success_at"]  # the incident began with the dead
     listed = api.call("GET", "/tenants", headers=headers).json["data"]
     assert [each["tenant"] for each in listed] == ["shown"]
     api.call("DELETE", "/tenants/shown", status=202)

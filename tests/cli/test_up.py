@@ -10,10 +10,8 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
-import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,83 +20,11 @@ import pytest
 import requests
 
 from fencepost.demo.customers import ENDPOINTS
+from support.local import Command, processes_of, wait_until_nothing_runs
 from support.ports import free_port
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
-
-
-class Command:
-    """A running ``fencepost …`` whose output is collected as it comes."""
-
-    def __init__(self, environ: Mapping[str, str], *args: str) -> None:
-        self.environ = dict(environ)
-        self.process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "fencepost", *args],
-            env=self.environ,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            start_new_session=True,
-        )
-        self.output = ""
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
-
-    def _read(self) -> None:
-        assert self.process.stdout is not None
-        with self.process.stdout as lines:
-            for line in lines:
-                self.output += line
-
-    def says(self, pattern: str, *, within: float = 60) -> re.Match[str]:
-        def has_ended_or_said() -> bool:
-            return self.process.poll() is not None or re.search(pattern, self.output) is not None
-
-        eventually(has_ended_or_said, within=within)
-        if self.process.poll() is not None:
-            self._reader.join()
-        found = re.search(pattern, self.output)
-        assert found is not None, self.output
-        return found
-
-    def wait(self) -> int:
-        status = self.process.wait(60)
-        self._reader.join()
-        return status
-
-    def end(self, number: signal.Signals = signal.SIGTERM) -> int:
-        self.process.send_signal(number)
-        return self.wait()
-
-    def run(self, *args: str) -> subprocess.CompletedProcess[str]:
-        """Run another command beside it, with the same settings."""
-        argv = [sys.executable, "-P", "-m", "fencepost", *args]
-        return subprocess.run(
-            argv, env=self.environ, capture_output=True, text=True, check=False, timeout=60
-        )
-
-
-def processes_of(home: Path) -> dict[int, str]:
-    """Find whatever runs with this home, and the servers in it."""
-    found = {}
-    for folder in Path("/proc").glob("[0-9]*"):
-        try:
-            command = (folder / "cmdline").read_bytes().replace(b"\0", b" ").decode().strip()
-            environ = (folder / "environ").read_bytes()
-        except OSError:
-            continue
-        if str(home) in command or f"FENCEPOST_HOME={home}\0".encode() in environ + b"\0":
-            found[int(folder.name)] = command
-    return found
-
-
-def wait_until_nothing_runs(home: Path) -> None:
-    try:
-        eventually(lambda: not processes_of(home))
-    except AssertionError:
-        pytest.fail(f"still running: {processes_of(home)}")
 
 
 @pytest.fixture
@@ -240,8 +166,10 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     figures = json.loads(demo.run("stats", "--json").stdout)
     assert figures["states"]["DELIVERED"] > 5_000
 
-    repaired = requests.post(f"{receivers}/repair", timeout=20)
-    assert re.search(r'/dlq\?sub=[\w-]+">Replay its dead letters', repaired.text)
+    repaired = requests.post(f"{receivers}/repair", timeout=20, allow_redirects=False)
+    assert "/incidents/latest?sub=" in repaired.headers["Location"]
+    listed = json.loads(demo.run("incident", "list", "--json").stdout)["data"]
+    assert "globex" in {each["tenant"] for each in listed}
     replay = json.loads(demo.run("dlq", "replay", "--yes", "--json").stdout)
     assert (replay["state"], replay["failed"]) == ("DONE", 0)
     assert replay["requeued"] > 100, "of both outages"

@@ -52,7 +52,7 @@ def test_a_bar_and_its_row_open_the_same_deliveries(viewer, records, sub, now):
     chart, table = figure.split("<details")
     bar = next(each for each in chart.split("<g>") if "3 delivered" in each)
     links = re.findall(r'<a href="([^"]*)" tabindex="-1">', bar)
-    assert [matches(viewer, html.unescape(url)) for url in links] == ["5", "2"]
+    assert [matches(viewer, html.unescape(url)) for url in links] == ["3", "2"]
     assert all(f'<a href="{url}">' in table for url in links)
 
 
@@ -67,7 +67,7 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
     ]
     name = {"previous": "previous period", "day": "yesterday"}[vs]
     assert f"+50 % vs {name}" in page
-    assert f'at first try, <span title="vs {name}">+50.0 pp' in page
+    assert "at first try, +50.0 pp" in page
     assert '<path class="k-earlier"' in page
     assert "k-earlier" not in viewer.get("/overview?from=-15m").text
 
@@ -141,9 +141,9 @@ def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer
         (rollups.EVERYTHING,),
     )
     page = viewer.get("/overview").text
-    alert = re.search(r'data-testid="alert">.*?<a [^>]*href="([^"]*)"', page)[1]
+    alert = re.search(r'data-testid="alert">.*?<a [^>]*href="([^"]*)"', page, re.DOTALL)[1]
     assert listed(viewer.get(alert).text) == [first, second, third]
-    tile = re.search(r'href="([^"]*)">Oldest<', page)[1]
+    tile = re.search(r'href="([^"]*)">\s*Oldest<', page)[1]
     assert listed(viewer.get(tile).text) == [replayed, first, second, third]
     assert listed(viewer.get(f"{tile}?sub={sub}").text) == [replayed, second]
     assert listed(viewer.get(f"{tile}?tenant=acme").text) == [first, third]

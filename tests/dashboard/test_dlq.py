@@ -15,6 +15,8 @@ from fencepost.dashboard.ui import lists
 from fencepost.store import backlog
 from fencepost.worker.worker import Worker
 from support.commands import Commands
+from support.factories import pass_time
+from support.moves import make_failing
 from support.receiver import Receiver
 from support.records import Records
 from support.waiting import eventually
@@ -70,10 +72,10 @@ def test_a_cause_leads_to_its_rows_and_a_viewer_has_no_buttons(
 def test_it_says_what_is_ready_to_replay_and_what_still_fails(viewer, records):
     well, down = records.subscription("well").id, records.subscription("down").id
     records.dead(well, 3)
+    records.send(records.deliveries(well)[0], 200)
+    pass_time(records.conn, 60)
     records.dead(down, 1)
-    records.conn.execute(
-        "INSERT INTO webhook_failing_subscriptions VALUES (%s, fencepost_now())", (down,)
-    )
+    make_failing(records, down)
     page = viewer.get("/dlq").text
     said = re.search(r'data-testid="outlook">(.*?)</p>', page, re.DOTALL)[1]
     assert " ".join(re.sub("<[^>]+>", "", said).split()) == (

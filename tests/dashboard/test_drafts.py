@@ -12,6 +12,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
+from support.moves import make_failing
 from support.records import Records
 
 pytestmark = pytest.mark.slow
@@ -234,9 +235,7 @@ def test_a_draft_names_the_tenant_and_warns_of_an_endpoint_that_still_fails(
 ):
     sub = records.subscription("billing", tenant="acme").id
     records.dead(sub, 2)
-    records.conn.execute(
-        "INSERT INTO webhook_failing_subscriptions VALUES (%s, fencepost_now())", (sub,)
-    )
+    make_failing(records, sub)
     scope = f"sub={sub}&state=dlq&err=http_4xx&from=2020-01-01T12:00:00Z"
     page = operator.get(post(operator, "/replays", all="1", filter=scope).location).text
     assert (

@@ -14,7 +14,8 @@ from fencepost import operations as ops
 from fencepost.dashboard.ui import actions
 from fencepost.store import fanout, settlements, subscriptions, tenants
 from support.dashboard import assert_nothing_internal, portal_client
-from support.factories import describe, stop_time
+from support.factories import describe, pass_time, stop_time
+from support.moves import track
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -172,7 +173,9 @@ def test_failures_slowdowns_and_limits_are_shown(customer, records):
     sub = records.subscription(tenant="acme", max_in_flight=1).id
     first, _ = records.deliveries(sub, 2, due="fencepost_now() - interval '1 minute'")
     records.send(first, 503)
-    settlements.note_health(records.conn, failing=[sub], succeeding=[])
+    pass_time(records.conn, 61)
+    records.send(first, 503)
+    track(records.conn)
     records.beat()
     records.conn.execute(
         "INSERT INTO webhook_slowdowns (subscription_id, worker_id, since, share, error, status)"
@@ -189,7 +192,8 @@ def test_failures_slowdowns_and_limits_are_shown(customer, records):
     assert "changed since" in read(customer.get(f"/portal/_f/subscriptions/{sub}/state"))
     assert str(first) in read(customer.get(f"/portal/_f/subscriptions/{sub}/lists"))
     records.send(first, 200)
-    settlements.note_health(records.conn, failing=[], succeeding=[sub])
+    pass_time(records.conn, 3600)
+    track(records.conn)
     page = read(customer.get("/portal/_f/subscriptions"))
     assert "Healthy" in said(page, f"row-{sub}")
     assert "503" not in said(page, f"row-{sub}")

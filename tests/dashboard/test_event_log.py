@@ -170,7 +170,7 @@ def test_private_types_reach_only_those_they_are_open_to(api, app, records, cust
     operator.set_cookie("fencepost_session", records.user("dana", "admin"))
     records.conn.execute("UPDATE webhook_subscriptions SET removed_at = now() WHERE tenant = '*'")
     unsent = send("a.beta", tenant="initech")
-    assert "because its type is private" in operator.get(f"/events/{unsent}").text
+    assert 'data-routing="private_type"' in operator.get(f"/events/{unsent}").text
 
     late = customer.subscribe(name="late", url="https://late.example.test/")["id"]
     draft = customer.post(f"/subscriptions/{late}/backfill", json={"since": "-1d"}, status=201)

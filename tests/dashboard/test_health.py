@@ -9,22 +9,21 @@ import pytest
 
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
-from fencepost.health.alerts import AlertKind, Reading, readings_of
-from fencepost.health.diagnosis import Diagnosis, Health, diagnose_tenants
+from fencepost.health.alerts import AlertKind, Reading
+from fencepost.health.diagnosis import Diagnosis, diagnose_tenants
+from fencepost.health.incidents import Health
 from fencepost.models import ErrorClass, FailureCode, Tenant
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
-from fencepost.store import alerts, backlog, diagnoses
+from fencepost.store import alerts, diagnoses
 from fencepost.store.backlog import read_last_failures
 from fencepost.store.publishing import publish_test
-from fencepost.store.settlements import note_health
 from fencepost.worker.worker import Worker
 from support.dashboard import portal_client
 from support.factories import publish, stop_time, subscribe
-from support.moves import roll, settle
+from support.moves import roll, settle, track
 from support.postgres import rows_read
 from support.receiver import Receiver
-from support.records import add_minute
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -32,6 +31,7 @@ MINUTE = timedelta(minutes=1)
 
 
 def seen(records, sub):
+    track(records.conn)
     found = diagnoses.read_diagnoses(records.conn, [sub])[sub]
     is_listed = sub in diagnoses.read_survey(records.conn).found
     assert is_listed == (found.health not in {Health.HEALTHY, Health.PAUSED})
@@ -39,7 +39,8 @@ def seen(records, sub):
 
 
 def alerted(records):
-    return [each.kind for each in readings_of(diagnoses.read_survey(records.conn))]
+    track(records.conn)
+    return [each.kind for each in alerts.read_wrong(records.conn) if each.subscription_id]
 
 
 @pytest.fixture
@@ -60,46 +61,29 @@ def send(records, sub, status, id_=None):
     lease = records.claim(id_)
     records.attempt(lease)
     records.settle(lease, status, delay=9e6)
-    note_health(records.conn, failing=[sub] * (status != 200), succeeding=[sub] * (status == 200))
     roll(records.conn)
     return id_
-
-
-def test_the_thresholds(records, at):
-    now = at(0)
-    expected = {}
-    for ago, failed, health in (
-        (1, 5, "healthy"), (1, 6, "degraded"), (1, 49, "degraded"), (1, 50, "failing"),
-        (5, 50, "failing"), (6, 50, "recovering"), (6, 49, "healthy"), (15, 50, "healthy"),
-    ):  # fmt: skip
-        sub = records.subscription().id
-        add_minute(
-            records, sub, now - ago * MINUTE, ended=100, failed=failed, delivered=100 - failed
-        )
-        expected[sub] = health
-    assert {sub: seen(records, sub)[0] for sub in expected} == expected
 
 
 def test_a_quiet_endpoint_fails_until_a_success_and_then_recovers(records, at):
     at(0)
     sub = records.subscription().id
     first = send(records, sub, 503)
-    for minute in (0, 120):
+    assert seen(records, sub) == ("degraded", "http_5xx")
+    at(1)
+    send(records, sub, 503, first)
+    for minute, alert in ((1, []), (120, [AlertKind.SUBSCRIPTION_FAILING])):
         at(minute)
-        assert seen(records, sub) == ("failing", "http_5xx")
-        assert alerted(records) == [AlertKind.SUBSCRIPTION_FAILING]
+        assert (seen(records, sub), alerted(records)) == (("failing", "http_5xx"), alert)
     send(records, sub, 200, first)
     for minute, health in ((120, "recovering"), (134, "recovering"), (136, "healthy")):
         at(minute)
-        assert (seen(records, sub), alerted(records)) == ((health,), [])
-    at(150)
-    diagnoses.forget_signs(records.conn)
-    assert records.value("SELECT count(*) FROM webhook_recoveries") == 0
+        assert (seen(records, sub)[0], alerted(records)) == (health, [])
 
 
 def test_a_success_ends_failing_only_once_the_failures_have_stopped(records, at):
     sub = records.subscription().id
-    for second, status in enumerate((503, 503, 503, 200)):
+    for second, status in enumerate([503] * 10 + [200]):
         at(second / 60)
         send(records, sub, status)
     assert seen(records, sub) == ("failing", "http_5xx")
@@ -107,14 +91,15 @@ def test_a_success_ends_failing_only_once_the_failures_have_stopped(records, at)
     assert seen(records, sub)[0] == "recovering"
 
 
-def test_one_rejection_is_failing_but_alerts_only_if_it_happens_again(records, at):
+def test_one_rejection_degrades_and_a_second_opens_an_incident(records, at):
     at(0)
     sub = records.subscription().id
     send(records, sub, 404)
     at(8)
-    assert (seen(records, sub), alerted(records)) == (("failing", "http_4xx"), [])
+    assert (seen(records, sub), alerted(records)) == (("degraded", "http_4xx"), [])
     send(records, sub, 404)
     at(30)
+    assert seen(records, sub) == ("failing", "http_4xx")
     assert alerted(records) == [AlertKind.SUBSCRIPTION_FAILING]
 
 
@@ -128,12 +113,10 @@ def test_a_broken_filter_shows_until_its_dead_letters_are_dealt_with(app, as_rol
         settle(records.conn, records.claim(id_), Cause.REFUSE, error=ErrorClass.FILTER_FAILED)
     at(0.02)
     send(records, sub, 200, good)  # the earlier event's request ends last
-    with records.conn.transaction():
-        backlog.recount(records.conn)
     for minute in (1, 7, 60):
         at(minute)
         assert seen(records, sub) == ("failing", "filter_failed")
-        assert alerted(records) == [AlertKind.SUBSCRIPTION_FAILING]
+    assert alerted(records) == [AlertKind.SUBSCRIPTION_FAILING]
     for page in (
         as_role("viewer").get("/subscriptions"),
         portal_client(app, records).get("/portal/subscriptions"),
@@ -187,16 +170,6 @@ def test_a_customer_reads_the_token_servers_answer(app, records):
     assert said in customer.get(f"{page}/tests/{event}").text
 
 
-def test_a_failure_that_a_worker_forgot_to_clear_is_not_failing(records, at):
-    at(0)
-    sub = records.subscription().id
-    note_health(records.conn, failing=[sub], succeeding=[])
-    at(1)
-    records.send(records.deliveries(sub)[0], 200)
-    at(30)
-    assert seen(records, sub) == ("healthy",)
-
-
 @pytest.mark.parametrize(
     ("endpoints", "health"),
     [
@@ -229,10 +202,11 @@ def test_a_real_worker_reports_what_it_could_not_send(records, db_url, settings,
         publish(records.conn, "invoice.paid")
         chosen = settings(db_url, outgoing_proxy=url)
         with WorkerThread(Worker(chosen)):
-            for code, sub in subs.items():
+            for sub in subs.values():
                 eventually(lambda: sub in diagnoses.read_survey(records.conn).found)  # noqa: B023
-                assert seen(records, sub) == ("failing", code)
-    failing = records.conn.execute("SELECT subscription_id FROM webhook_failing_subscriptions")
+    for code, sub in subs.items():
+        assert seen(records, sub) == ("failing", code)
+    failing = records.conn.execute("SELECT subscription_id FROM webhook_incidents")
     assert failing.fetchall() == [(subs["filter_failed"],)]  # ours never lead to a pause
 
 
@@ -250,7 +224,7 @@ def test_a_failed_test_event_counts_nowhere(
             assert not running.worker.in_flight.slowdowns()
     roll(records.conn)
     assert seen(records, sub) == ("healthy",)
-    assert records.value("SELECT count(*) FROM webhook_failing_subscriptions") == 0
+    assert records.value("SELECT count(*) FROM webhook_incidents") == 0
     assert read_last_failures(records.conn, [sub]) == {}
 
 
@@ -261,13 +235,12 @@ def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(re
         " (id, name, endpoint_sealed, endpoint_origin, endpoint_masked)"
         " SELECT gen_random_uuid(), n, '', '', '' FROM generate_series(1, 3000) n"
     )
-    conn.execute(
-        "INSERT INTO webhook_failing_subscriptions (subscription_id, since)"
-        " SELECT id, fencepost_now() FROM webhook_subscriptions LIMIT 100"
-    )
+    records.beat()
+    for (sub,) in conn.execute("SELECT id FROM webhook_subscriptions LIMIT 100").fetchall():
+        records.deliveries(sub, due="fencepost_now() - interval '1 hour'")
     conn.execute("ANALYZE")
     with conn.transaction():
         before = rows_read(conn, "webhook_subscriptions")
         survey = diagnoses.read_survey(conn, most=20)
         assert rows_read(conn, "webhook_subscriptions") - before < 300
-    assert (len(survey.found), survey.count()[Health.FAILING]) == (20, 100)
+    assert (len(survey.found), survey.count()[Health.DEGRADED]) == (20, 100)

@@ -18,8 +18,8 @@ from fencepost.stats.figures import WIDTH, Measure
 from fencepost.stats.histograms import bucket_of, value_of
 from fencepost.store.rollups import EVERYTHING
 from support.dashboard import matches, rows_of, tiles
-from support.factories import stop_time
-from support.moves import roll
+from support.factories import pass_time, stop_time
+from support.moves import make_failing, roll
 from support.records import Records, add_minute
 from support.trails import Trail, write
 
@@ -112,7 +112,7 @@ def test_the_dlq_tells_what_it_gained(viewer: FlaskClient, records: Records) -> 
     records.conn.execute(f"UPDATE webhook_deliveries SET {before} WHERE id = %s", (old,))
     page = viewer.get("/overview").text
     assert tiles(page)["dlq"][0] == "2"
-    link = re.search(r'href="([^"]*)">\+1 in the last hour<', page)
+    link = re.search(r'href="([^"]*)">1 of them in the last hour', page)
     assert link is not None
     assert matches(viewer, html.unescape(link[1])) == "1"
 
@@ -135,12 +135,13 @@ def test_delivered_is_by_the_minute_and_compared_with_the_period_before(
     minutes = (now - (now - 60 * MINUTE).replace(second=0, microsecond=0)) / MINUTE
     value = 122 / minutes
     assert tiles(page)["delivered"][0] == "122"
-    assert f">{value:.2g} a minute" in page
+    assert f" {value:.2g} a minute" in page
     assert tiles(page)["first-try"][0] == "90.0"
-    assert "\N{MINUS SIGN}10.0 pp" in page
+    assert " pp" not in page, "nobody has asked for a comparison"
+    assert "\N{MINUS SIGN}10.0 pp" in viewer.get("/overview?from=-1h&vs=previous").text
     records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
     page = viewer.get("/overview?from=-1h").text
-    assert ">6.1 a minute</span>" in page, "there was nothing to deliver before, or to compare with"
+    assert " 6.1 a minute" in page, "there was nothing to deliver before"
     assert '"num">6.1<' in page
 
 
@@ -183,7 +184,7 @@ def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, records:
     add_minute(records, sub, now - 2 * MINUTE, ended=7, cells={cell: 7})
     page = viewer.get("/overview?seg=in_flight").text
     row = page.split('data-seg="in_flight"')[1].split("</tr>")[0]
-    assert ("too few" in row, 'data-label="n">7<' in row, "whisker" in row) == (True, True, False)
+    assert ("too few" in row, ">7</a>" in row, "whisker" in row) == (True, True, False)
     assert 'aria-current="true">In flight' in row
 
 
@@ -250,11 +251,18 @@ def test_a_newcomer_is_led_to_the_first_delivery(
     page = admin.get("/overview").text
     assert "No worker has been started yet" in page
     assert 'href="/subscriptions/new"' in page
-    assert "curl http://localhost/api/v1/events/invoice.paid" in page
-    assert "Send a test event" not in page
-    sub = records.subscription().id
+    assert "curl 'http://localhost/api/v1/events/invoice.paid'" in page
+    assert "Publish one here" not in page
+    assert "practice" not in page
+    sub = records.subscription(tenant="acme", event_types=["order.*"]).id
     for client, may in ((as_role("operator"), True), (viewer, False)):
-        assert (f"/subscriptions/{sub}/confirm/test" in client.get("/overview").text) is may
+        page = client.get("/overview").text
+        assert ("Publish one here" in page) is may
+    (url,) = re.findall(r"curl '([^']+)'", html.unescape(page))
+    headers = {"Authorization": f"Bearer {records.token('operator')}"}
+    assert admin.application.test_client().post(url, json={}, headers=headers).status_code == 202
+    (event,) = records.conn.execute("SELECT tenant, event_type FROM webhook_events")
+    assert (event[0], event[1].split(".")[0]) == ("acme", "order")
     records.deliveries(sub)
     assert "Publish an event" not in viewer.get("/overview").text
 
@@ -280,32 +288,26 @@ def test_it_says_when_no_worker_reports(viewer: FlaskClient, records: Records) -
 
 
 @pytest.mark.parametrize(
-    ("minutes_ago", "counts", "fails"),
+    ("statuses", "fails"),
     [
-        (1, {"ended": 10, "failed": 5, "delivered": 5}, True),
-        (1, {"ended": 10, "failed": 4, "delivered": 6}, False),
-        (1, {"failed": 3, "dead": 3}, True),  # no request was sent
-        (1, {"ended": 12, "retries": 12, "delivered": 12}, False),
-        (1, {"ended": 12, "lease_expiries": 12}, False),
-        (7, {"ended": 10, "failed": 10}, False),
-        (17, {"dead": 1}, False),
+        ([503] * 10, True),
+        ([503] * 9, False),
+        ([200, 503] * 10, True),
+        ([200, 200, 503] * 10, False),
     ],
 )
-def test_a_subscription_fails_by_the_rule_that_stands_beside_it(
-    viewer: FlaskClient, records: Records, minutes_ago: int, counts: dict[str, int], *, fails: bool
-) -> None:
-    now = records.value("SELECT fencepost_now()")
-    stop_time(records.conn, now)
+def test_a_subscription_fails_by_the_rule_that_stands_beside_it(viewer, records, statuses, fails):
     records.beat()
     sub = records.subscription("under test").id
     records.subscription("a quiet one")
-    records.deliveries(sub)
-    add_minute(records, sub, now - minutes_ago * MINUTE, cells=None, **counts)
+    for delivery, status in zip(records.deliveries(sub, len(statuses)), statuses, strict=True):
+        records.send(delivery, status)
+    roll(records.conn)
     page = viewer.get("/overview").text
     assert bool(re.search("1 of 2 subscriptions is failing|That subscription", page)) is fails
     first = page.split('class="table subs"')[1].split('<tr id="row-')[1]
     assert ("Failing</span>" in first) is fails
-    assert "50% or more of the attempts" in page
+    assert "10 attempts in a row have failed, or all for 60 s, or 50% of those" in page
 
 
 @pytest.mark.slow
@@ -313,7 +315,7 @@ def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, records: Recor
     records.beat()
     sub, other = (records.subscription(name).id for name in ("it was down", "it is down"))
     first, second = records.dead(sub, 2)
-    records.dead(other, 1)
+    records.dead(other, 2)
     roll(records.conn)
     page = viewer.get("/overview").text
     assert "2 of 2 subscriptions are failing" in page
@@ -324,6 +326,9 @@ def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, records: Recor
     records.send_again(second)
     for id_ in (first, second):
         records.send(id_, 200)
+    pass_time(records.conn, 20)
+    records.beat()
+    roll(records.conn)
     page = viewer.get("/overview").text
     assert "1 of 2 subscriptions is failing" in page
     assert "it was down" not in page.split('data-testid="sentence"')[1].split("</p>")[0]
@@ -363,7 +368,8 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
             " fencepost_now(), fencepost_now(), fencepost_now())",
             (kind, whose, value),
         )
-    notes = re.findall(r'data-testid="alert">.*?<p>(.*?)</li>', viewer.get("/overview").text)
+    page = viewer.get("/overview").text
+    notes = re.findall(r'data-testid="alert">.*?<p>(.*?)</li>', page, re.DOTALL)
     assert len(notes) == len(kinds)
     for note, (_, _, said) in zip(notes, kinds.values(), strict=True):
         assert said in note
@@ -376,7 +382,9 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
 
 def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewer, records):
     def note():
-        return re.findall(r'data-testid="alert">.*?<p>(.*?)[.]', viewer.get("/overview").text)
+        return re.findall(
+            r'"alert">.*?<p> (.*?)[.]', " ".join(viewer.get("/overview").text.split())
+        )
 
     add = """
         INSERT INTO webhook_alerts
@@ -403,7 +411,7 @@ def test_it_says_first_who_is_affected_and_whose_side_it_is(
     records.beat()
     for number in range(4):
         sub = records.subscription("hook", tenant=f"t{number}").id
-        for delivery in records.deliveries(sub, 2):
+        for delivery in records.deliveries(sub, 5):
             for status in (503, 503) if number < failing else (200,):
                 records.send(delivery, status)
     roll(records.conn)
@@ -421,11 +429,10 @@ def test_the_chart_marks_when_an_outage_began_and_an_alert_does_not_repeat_it(vi
     now = records.value("SELECT fencepost_now()")
     records.beat()
     sub = records.subscription("shop").id
-    records.dead(sub, 1)
+    pass_time(records.conn, -1800)
+    incident = make_failing(records, sub)
+    pass_time(records.conn, 0)
     add_minute(records, sub, now - 2 * MINUTE, fenced=1)
-    records.conn.execute(
-        "INSERT INTO webhook_failing_subscriptions VALUES (%s, %s)", (sub, now - 30 * MINUTE)
-    )
     records.conn.execute(
         "INSERT INTO webhook_alerts VALUES (gen_random_uuid(), 'subscription.failing', %s, 1, NULL,"
         " now(), now(), now())",
@@ -433,8 +440,9 @@ def test_the_chart_marks_when_an_outage_began_and_an_alert_does_not_repeat_it(vi
     )
     for path in ("/overview", "/_f/overview/charts"):
         page = viewer.get(f"{path}?from=-1h").text
-        x = re.search(r'"began"><line x1="([\d.]+)%.*>shop starts failing', page)[1]
+        mark = rf'/incidents/{incident}"[^>]*"began">\s*<title>shop starts failing.*?x1="([\d.]+)%'
+        x = re.search(mark, page, re.DOTALL)[1]
         assert float(x) == pytest.approx(50, abs=2)
-        assert "1 write fenced" in page
+        assert 'data-testid="fenced-mark"' in page
         assert 'data-testid="alert"' not in page
         assert "starts failing" not in viewer.get(f"{path}?from=-15m").text

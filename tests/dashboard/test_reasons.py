@@ -24,16 +24,17 @@ from fencepost.models import ErrorClass
 from fencepost.publish import Producer
 from fencepost.store import alerts, refused, subscriptions, tenants
 from fencepost.store.leases import Room, claim_due
+from fencepost.store.notices import claim_notices
 from fencepost.store.settlements import Settlement
 from fencepost.worker import prepare
+from fencepost.worker.health import Alerts
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.settle import Settle
-from fencepost.worker.upkeep import Alerts
 from support.commands import Commands
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import stop_time
-from support.moves import LEASE, WORKER, attempt_claimed, roll
+from support.moves import LEASE, WORKER, attempt_claimed, roll, tracker
 
 ROOT = Path(__file__).parents[2]
 MINUTE = timedelta(minutes=1)
@@ -236,14 +237,16 @@ def watch(app, records, db_url, environ, keyring):
             link, worker_id=WORKER, in_flight=in_flight, throughput=Throughput(time.monotonic),
             on_taken=int, on_settled=int, clock=clock,
         )  # fmt: skip
-        evaluate = Alerts(link, producer=Producer(keyring), keep=timedelta(days=1))
+        evaluate = Alerts(
+            link, producer=Producer(keyring), keep=timedelta(days=1), incidents=tracker(link)
+        )
         for minute in range(60, 73):
             stop_time(records.conn, start + minute * MINUTE)
             records.beat()
             fail_once(records, settle, in_flight, failing)
             roll(records.conn)
             evaluate()
-    opened, notices = alerts.read_open(records.conn), alerts.claim_notices(records.conn)
+    opened, notices = alerts.read_open(records.conn), claim_notices(records.conn)
     fencepost = Commands(environ, db_url)
     seen = look(app, records, fencepost, subs)
     for code, change in OF_ALL_WORKERS.items():
@@ -310,7 +313,7 @@ def test_it_opens_an_alert_when_it_lasts(case):
 
 def test_the_customer_is_told_what_is_theirs_and_nothing_of_ours(case):
     reason, seen = case
-    is_theirs = reason.whose is Whose.RECEIVER and reason.stops
+    is_theirs = reason.whose is Whose.RECEIVER and reason.source is Source.FAILURE
     assert len(seen.notices) == (is_theirs or reason.code == "paused")
     assert codes(seen.bound)[0] == ("sender" if reason.whose is Whose.SENDER else reason.code)
     assert re.search(r'<p class="note ', seen.portal)

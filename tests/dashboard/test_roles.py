@@ -109,7 +109,7 @@ def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
     written = " ".join(path.read_text() for path in files)
     known = set(re.findall(r'"([a-z_]+\.[a-z_]+)"', written))
     known |= {f"subscription.{name}_secret" for name in ("rotate", "revoke")} | {"event.publish"}
-    known |= {"listen.poll"}
+    known |= {"listen.poll", "practice.status"}  # which change nothing in the database
     bulk = ("draft", "start", "pause", "resume", "cancel")  # composed where both are done
     known |= {f"{kind}.{name}" for kind in ("replay", "discard") for name in bulk}
     known |= {f"subscription.{name}" for name in ("add", "update", "pause", "resume", "remove")}

@@ -16,7 +16,7 @@ from fencepost.stats.figures import WIDTH, Measure
 from fencepost.stats.histograms import bucket_of
 from support.dashboard import matches, rows_of, tiles
 from support.factories import stop_time
-from support.moves import roll
+from support.moves import make_failing, roll, track
 from support.records import Records, add_minute
 
 MINUTE = timedelta(minutes=1)
@@ -41,13 +41,24 @@ def three(records: Records) -> Any:
     counts = {
         "calm": {"ended": 100, "retries": 1, "delivered": 99, "first_delivered": 99},
         "slow": {"ended": 40, "retries": 10, "delivered": 30, "first_delivered": 30},
-        "torn": {"ended": 50, "retries": 30, "delivered": 10, "first_delivered": 8, "dead": 2},
+        "torn": {
+            "attempts": 50,
+            "ended": 50,
+            "retries": 30,
+            "delivered": 10,
+            "first_delivered": 8,
+            "dead": 2,
+        },
     }
     subs = {name: records.subscription(name).id for name in took}
     for name, sub in subs.items():
         cells = {Measure.TOTAL * WIDTH + bucket_of(took[name]): 30}
         add_minute(records, sub, now - 4 * MINUTE, cells=cells, **counts[name])
+    make_failing(records, subs["torn"])
     records.dead(subs["torn"], 2)
+    for delivery in records.deliveries(subs["slow"], 3):
+        records.send(delivery, 503)
+    track(records.conn)
     return subs
 
 
@@ -81,7 +92,7 @@ def test_a_row_says_what_the_figures_say(viewer: FlaskClient, three: Any, record
     assert cell(row, "Retry rate") == "60.0 %"
     assert cell(row, "Attempts") == f"{50 / 12:.2f}"
     assert cell(row, "End to end, p95").startswith(("99 ms", "100 ms", "101 ms"))
-    assert cell(row, "Last failure").startswith("HTTP 404, ")
+    assert cell(row, "Current failure").startswith("HTTP 404, ")
     for label, expected in (("Queued", "2"), ("Dead letters", "2")):
         assert cell(row, label) == expected
         link = re.search(r'href="([^"]*)"', row.split(f'data-label="{label}"')[1])
@@ -250,13 +261,15 @@ def test_one_banner_gives_the_cause_and_the_next_step(operator, viewer, records)
 
     sub = records.subscription().id
     assert banner() == ""
-    records.send(records.deliveries(sub)[0], 503)
     records.dead(sub, 1)
     roll(records.conn)
-    assert "so that its deliveries keep their attempts" in banner()
     assert "1 dead letter</a>" in banner()
     assert "Last failure" in banner(viewer)
     assert "Next step" not in banner(viewer)
+    incident = make_failing(records, sub)
+    assert f"/incidents/{incident}" in banner(viewer)
+    assert "so that its deliveries keep their attempts" in banner()
+    records.conn.execute("DELETE FROM webhook_incidents")
     records.conn.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x', paused_at = now()"
     )

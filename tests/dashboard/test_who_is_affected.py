@@ -16,14 +16,14 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
 from fencepost.store import backlog
 from fencepost.store.connections import confine
-from fencepost.store.settlements import Settlement, note_health, settle_many
+from fencepost.store.settlements import Settlement, settle_many
 from fencepost.store.tenants import get_tenant, read_activity
 from fencepost.store.timelines import read_story
 from fencepost.store.workers import read_slowdowns
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, matches, portal_client
 from support.factories import publish, subscribe
-from support.moves import roll
+from support.moves import roll, track
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -56,7 +56,7 @@ def fail(records, sub, error, *, is_dead=False, is_sent=True):
     else:
         outcome = Settlement(lease, state, Cause.RETRY, error=error, delay=timedelta(hours=1))
     settle_many(records.conn, [outcome], worker_id=lease.worker_id)
-    note_health(records.conn, failing=[sub], succeeding=[])
+    track(records.conn)
     return id_
 
 
@@ -93,14 +93,6 @@ def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
     assert words(part(page, "last-success")) == "none known"
     assert re.search(r"slowed down to \d in flight .* because of timeout. Backlog: 200", delivery)
     assert "free slot" not in delivery
-
-
-def test_one_timeout_is_failing_until_a_success(records):
-    sub = records.subscription().id
-    time_out(records, sub)
-    assert [each.id for each in backlog.list_failing(records.conn)] == [sub]
-    note_health(records.conn, failing=[], succeeding=[sub])
-    assert [each.id for each in backlog.list_failing(records.conn)] == []
 
 
 def test_a_customer_learns_why_a_delivery_waits(app, records):

@@ -13,10 +13,11 @@ from fencepost.shapes.convert import alert_json
 from fencepost.store import alerts
 from fencepost.store.fleet import nodes
 from fencepost.store.subscriptions import pause_subscription
+from fencepost.worker.health import Alerts, Notices
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import Alerts, Notices
 from support.commands import WORKER
 from support.factories import make_subscription
+from support.moves import tracker
 from support.waiting import eventually
 
 
@@ -30,8 +31,14 @@ def look(keyring):
         node.rows("UPDATE webhook_alerts SET seen_at = since")
         node.rows("UPDATE webhook_alerts_evaluated SET at = NULL")
         with closing(StepConnection(node.url, name="test")) as db:
-            Alerts(db, producer=Producer(keyring), keep=timedelta(1), url=node.url)()
-            Notices(db, Producer(keyring), url=node.url)()
+            Alerts(
+                db,
+                producer=Producer(keyring),
+                keep=timedelta(1),
+                url=node.url,
+                incidents=tracker(db),
+            )()
+            Notices(db, Producer(keyring), url=node.url, incidents=tracker(db))()
         for id_, type_, sealed in node.rows(
             "SELECT e.id, e.event_type, p.sealed FROM webhook_events e"
             " JOIN webhook_payloads p ON p.event_id = e.id WHERE e.tenant IS NULL"

@@ -10,6 +10,7 @@ from fencepost.dashboard.auth import is_in_portal
 from fencepost.shapes import NODES_AWAY
 from support import factories
 from support.dashboard import Api, assert_nothing_internal, portal_client
+from support.moves import open_incident
 from support.waiting import eventually
 
 PLACEHOLDER = re.compile(r"<(?:any\('?([\w-]+).*?\):|\w+:)?(\w+)>")
@@ -30,6 +31,8 @@ def fill(fleet, node, tenant, api):
         "event_id": node.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", delivery),
         "replay_id": api.post("/replays", json=scope, status=201)["id"],
         "discard_id": api.post("/discards", json=scope | {"reason": "old"}, status=201)["id"],
+        "incident_id": open_incident(node.records.conn, sub),
+        "mail_id": api.post("/mail/tests", json={"recipient": "a@b.test"}, status=201)["id"],
         "user_id": fleet.a.value("SELECT id FROM webhook_users"),
         "event_type": "invoice.paid",
         "number": 1,

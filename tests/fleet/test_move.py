@@ -22,6 +22,7 @@ from fencepost.store.verify import verify
 from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands
+from support.moves import track
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -104,7 +105,9 @@ def contents(node, tenant):
         query = (
             f"SELECT to_jsonb(t) - %(local)s::text[] FROM {table} t WHERE {part.rows} ORDER BY 1"
         )
-        found[table] = node.records.conn.execute(query, {**of, "local": local}).fetchall()
+        found[table] = node.records.conn.execute(
+            query, {**of, "local": local, "tenant": tenant}
+        ).fetchall()
     return found
 
 
@@ -210,10 +213,11 @@ def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
         ("webhook_erasures VALUES (%s, %s, now(), 'infinity')", event, tenant),
         ("webhook_keyless_deliveries VALUES (%s, 2, 'no key', now(), now())", new),
         ("webhook_fenced_writes VALUES (DEFAULT, %s, 'worker-z', 1, 'DELIVERED')", dead),
-        ("webhook_failing_subscriptions VALUES (%s, now()) ON CONFLICT DO NOTHING", sub.id),
-        ("webhook_notices VALUES (%s, 'failing', now())", sub.id),
     ):
         a.rows(f"INSERT INTO {statement}", *values)
+    a.records.dead(sub.id, 10)
+    track(a.records.conn)
+    a.rows("UPDATE webhook_incidents SET told_at = now() WHERE subscription_id = %s", sub.id)
 
     def seen(node):
         conn = node.records.conn
@@ -243,7 +247,7 @@ def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
     move(shared, tenant, "a")
     assert seen(a) == before
     assert factories.trail(a.records.conn, dead)[-1] == "DELIVERED"
-    assert counted(shared, sub) == [7, 4, 2]
+    assert counted(shared, sub) == [17, 14, 2]
     place = a.rows("SELECT node, former_nodes FROM webhook_tenants WHERE id = %s", tenant)
     assert place == [(None, ["b"])]
     logged = (

@@ -17,6 +17,7 @@ from fencepost.store import backlog, bulk, events, fanout, people
 from fencepost.store.connections import confine
 from support.access import routes
 from support.dashboard import portal_client
+from support.moves import open_incident
 from support.records import add_minute
 
 PLACES = {"number": "1", "event_type": "a.b"}
@@ -24,14 +25,15 @@ KINDS = {
     "sub": ["subscription_id"], "subscription": ["subscription_id"], "replay": ["replay_id"],
     "tenant": ["tenant"], "type": ["word"], "worker": ["word"], "actor": ["word"],
     "q": ["delivery_id", "event_id", "word", "prefix"], "target": ["subscription_id"],
+    "incident": ["incident_id"],
     "ref": ["word"], "after": ["cursor"], "before": ["cursor"], "top": ["cursor"],
 }  # fmt: skip
 """What each filter is tried with. One that is in neither table gets a delivery's id."""
 FIELDS = {
     "name": "new", "url": "https://hooks.example.test/new", "role": "viewer", "reason": "why",
-    "filter": {}, "since": "-1d",
+    "filter": {}, "since": "-1d", "recipient": "ops@example.com",
 }  # fmt: skip
-VOLATILE = re.compile(r'"request_id": "\w+"|[\w-]{50,}\.[\w-]{6}\.[\w-]{27}')
+VOLATILE = re.compile(r'"request_id": "\w+"|"once" value="\d+"|[\w-]{50,}\.[\w-]{6}\.[\w-]{27}')
 
 
 class Caller:
@@ -97,6 +99,7 @@ class Caller:
         options = {"query_string": given}
         if route.method != "GET" and not is_api(route):
             form = {"csrf_token": self.csrf, "all": "" if "pick" in given else "1", "again": "1"}
+            form |= {"event_type": "a.b", "payload": "{}"} if route.path == "/events" else {}
             form["name"] = "typed"  # forms refuse a twin of what the API has made
             options = {"data": FIELDS | form | {"filter": None, "event_types": "*"} | given}
         elif shape := getattr(self.view(route, ids), "body_shape", None):
@@ -159,6 +162,6 @@ def furnish(app, records, word, tenant):
     ids = {
         "subscription_id": sub, "event_id": event, "delivery_id": delivery, "replay_id": replay.id,
         "discard_id": discard.id, "token_id": made.id, "user_id": uuid4(), "word": word,
-        "tenant": bound,
+        "tenant": bound, "incident_id": open_incident(conn, sub), "mail_id": uuid4(),
     }  # fmt: skip
     return {name: str(value) for name, value in ids.items() if value}

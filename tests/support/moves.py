@@ -16,14 +16,16 @@ from psycopg.rows import dict_row
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
+from fencepost.health.incidents import MANY
 from fencepost.models import ErrorClass, Lease, Replay
-from fencepost.store import alerts, bulk, deliveries
+from fencepost.store import alerts, bulk, deliveries, tracking
 from fencepost.store.deliveries import get_delivery
 from fencepost.store.leases import Claimed, Room, attempt_many, claim_due
 from fencepost.store.rollups import Rolled, roll_up, take_rollup
 from fencepost.store.settlements import Settlement, settle_many
 from fencepost.worker.bulk import ReplayStep
 from fencepost.worker.claim import ReplayThrottle
+from fencepost.worker.health import Incidents
 from fencepost.worker.loop import StepConnection
 from support.factories import pass_time
 from support.waiting import eventually
@@ -211,8 +213,43 @@ def replay_during(step: Callable[[], object], superuser_url: str, delivery_id: U
 ALL_TRANSACTIONS = 1 << 40
 
 
+def track(conn: Connection[Any]) -> None:
+    """Bring the incidents up to date, as a worker."""
+    with conn.transaction(), acting_as(conn, "worker"):
+        assert tracking.take_incidents(conn)
+        while not tracking.track(conn, worker_id=WORKER).is_caught_up:
+            pass
+
+
+def tracker(link: StepConnection) -> Incidents:
+    """Return the step that alerts and notices begin with."""
+    return Incidents(link, worker_id=WORKER)
+
+
+def make_failing(records: Any, sub: UUID) -> UUID:
+    """Open an incident by ten failures of one delivery, whose retry is far off. Return its id."""
+    (id_,) = records.deliveries(sub, max_attempts=2 * MANY)
+    for _ in range(MANY):
+        held = records.claim(id_)
+        records.attempt(held)
+        records.settle(held, 503, delay=9e6)
+    track(records.conn)
+    return records.value("SELECT id FROM webhook_open_incidents WHERE subscription_id = %s", sub)
+
+
+def open_incident(conn: Connection[Any], sub: UUID | str) -> UUID:
+    """Make an incident of a subscription's failures, however few. Return its id."""
+    track(conn)
+    query = (
+        "UPDATE webhook_incidents SET opened_at = began_at WHERE subscription_id = %s RETURNING id"
+    )
+    ((id_,),) = conn.execute(query, (sub,))
+    return id_
+
+
 def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> Rolled:
-    """Run ``roll_up`` as a worker, on an autocommit connection of a superuser or the owner."""
+    """Bring incidents and rollups up to date, on an autocommit connection of a superuser."""
+    track(conn)
     with conn.transaction():
         conn.execute("SET LOCAL ROLE fencepost_worker")
         assert take_rollup(conn)
@@ -223,5 +260,6 @@ def follow_alerts(conn: Connection[Any], seconds: float) -> None:
     """Evaluate the alerts from this time on, for the ten minutes that one takes to open."""
     for later in (0, 601):
         pass_time(conn, seconds + later)
+        track(conn)
         with conn.transaction():
             alerts.follow(conn, alerts.read_wrong(conn))

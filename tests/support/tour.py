@@ -12,10 +12,11 @@ from fencepost.dashboard.auth import is_only_in_portal
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import Discard, Replay
-from fencepost.store import bulk, deliveries, people, subscriptions
+from fencepost.store import bulk, deliveries, mail, people, subscriptions
 from fencepost.store.connections import confine
 from support import factories, options
 from support.dashboard import portal_link
+from support.moves import make_failing, track
 from support.records import Records, add_hour
 
 Tour = dict[str, list[str]]
@@ -27,6 +28,7 @@ NO_PAGES: Final = frozenset(
         "health.metrics", "live.stream", "overview.home", "deliveries.as_json",
         "deliveries.as_csv", "dlq.export", "openapi.read_document", "deliveries.download",
         "session.start_sso", "session.finish_sso", "deliveries.export", "assets.embed_script",
+        "incidents.latest",
     }
 )  # fmt: skip
 """Endpoints that answer with something else: files, figures, streams, redirects."""
@@ -79,6 +81,8 @@ def tour(records: Records) -> Tour:
         (event, picky, options.CONDITION),
     )
     _describe(records)
+    going_on, settled = play_incidents(records, TENANT)
+    test_mail = mail.add_test(records.conn, "ops@example.com")
     tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
     return {
@@ -113,7 +117,13 @@ def tour(records: Records) -> Tour:
         "event_types.choose_file": ["/event-types/~import"],
         "event_types.edit": ["/event-types/invoice.paid/~edit"],
         "event_types.confirm": ["/event-types/invoice.paid/~remove"],
+        "events.index": ["/events", "/events?type=nothing.like-it"],
+        "events.new": ["/events/new"],
         "events.show": [f"/events/{event}", f"/events/{fresh}"],
+        "incidents.index": ["/incidents"],
+        "incidents.show": [f"/incidents/{going_on}", f"/incidents/{settled}"],
+        "mail.index": ["/settings/mail"],
+        "mail.show_test": [f"/settings/mail/{test_mail}"],
         "replays.index": ["/replays"],
         "replays.new": ["/replays/new"],
         "replays.backfill": [f"/subscriptions/{sub.id}/backfill"],
@@ -179,6 +189,7 @@ def portal_tour(records: Records) -> Tour:
         draft, running = _draft(records, sub), _start(records, _draft(records, sub))
     event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", failed)
     shown = f"/subscriptions/{sub}"
+    going_on, settled = play_incidents(records, "acme", worker=INSIDE)
     found = {
         "subscriptions.index": ["/subscriptions"],
         "subscriptions.new": ["/subscriptions/new"],
@@ -188,6 +199,8 @@ def portal_tour(records: Records) -> Tour:
         "subscriptions.test_result": [f"{shown}/tests/{event}"],
         "events.index": ["/events", "/events?show=failed", "/events?q=nothing-like-it"],
         "events.show": [f"/events/{event}"],
+        "incidents.index": ["/incidents"],
+        "incidents.show": [f"/incidents/{going_on}", f"/incidents/{settled}"],
         "own_tokens.index": ["/tokens"],
         "deliveries.index": ["/deliveries"],
         "deliveries.show": [f"/deliveries/{each}" for each in (failed, held, *played.values())],
@@ -203,6 +216,26 @@ def portal_tour(records: Records) -> Tour:
         "session.link": [portal_link(records, expires_in=86400).removeprefix("/portal")],
     }
     return {name: [f"/portal{path}" for path in paths] for name, paths in found.items()}
+
+
+def play_incidents(records: Records, tenant: str, worker: str = "worker-a") -> tuple[UUID, UUID]:
+    """Return an incident that goes on, and one that was paused, resumed and settled."""
+    down, mended = (records.subscription(name, tenant=tenant).id for name in ("down", "mended"))
+    going_on, settled = make_failing(records, down), make_failing(records, mended)
+    waiting = "SELECT id FROM webhook_deliveries WHERE subscription_id = %s"
+    records.answer(records.value(waiting, down), 1, b"<h1>Down for maintenance</h1>" * 5)
+    for act in (subscriptions.pause_subscription, subscriptions.resume_subscription):
+        with records.conn.transaction():
+            act(records.conn, mended, actor=f"user {INSIDE}")
+        track(records.conn)
+    records.send(records.value(waiting, mended), 200, worker)
+    records.conn.execute(
+        "UPDATE webhook_incidents SET last_failure_at = last_failure_at - interval '1 minute'"
+        " WHERE id = %s",
+        (settled,),
+    )
+    track(records.conn)
+    return going_on, settled
 
 
 def _describe(records: Records) -> None:

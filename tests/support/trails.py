@@ -20,6 +20,7 @@ from fencepost.deliveries.explanation import DeliveryContext
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, Fact, State
 from fencepost.deliveries.timeline import Excerpt, Timeline, WaitedFor, build, divide
 from fencepost.models import Delivery, ErrorClass, FencedWrite, Subscription, TrailRow
+from fencepost.stats.figures import Window
 from fencepost.store.deliveries import read_trail
 
 ORIGIN = datetime(2026, 11, 30, 16, 53, 20, 1000, tzinfo=UTC)
@@ -229,10 +230,17 @@ class Told:
     counts: Counter[str] = field(default_factory=Counter)
     dead: Counter[str] = field(default_factory=Counter)
 
-    def add(self, trail: Sequence[TrailRow]) -> None:
-        """Count one complete trail."""
+    def add(self, trail: Sequence[TrailRow], within: Window | None = None) -> None:
+        """Count a trail, or the rows of it that were written in a window."""
+        is_replay = False  # of the attempt that is under way, or else of the next
         for before, after in pairwise(trail):
-            self._count(before, after)
+            was_replay = is_replay
+            is_replay = after.state == Fact.REPLAYED or (
+                is_replay and before.state != State.ATTEMPTED
+            )
+            if within and not within.since <= after.created_at < within.until:
+                continue
+            self._count(before, after, is_replay=was_replay)
             self._divide(before, after)
             finishes = after.state in FINISHED and before.state != Fact.DISCARDED
             if finishes and all(r.state != Fact.REPLAYED for r in trail[: after.seq]):
@@ -244,17 +252,17 @@ class Told:
         durations = sorted(self.durations[kind])
         return durations[math.ceil(share * len(durations)) - 1]
 
-    def _count(self, before: TrailRow, after: TrailRow) -> None:
+    def _count(self, before: TrailRow, after: TrailRow, *, is_replay: bool) -> None:
         self.counts["received"] += after.state == State.ENCRYPTED
         self.counts["attempts"] += after.state == State.ATTEMPTED
         for fact in (Fact.FAILED, Fact.REPLAYED, Fact.DISCARDED):
             self.counts[fact.lower()] += after.state == fact
         self.counts["lease_expiries"] += after.state == Fact.LEASE_EXPIRED
-        if before.state == State.ATTEMPTED:
+        self.counts["delivered"] += after.state == State.DELIVERED
+        if before.state == State.ATTEMPTED and not is_replay:
             is_first = (before.detail or {})["attempt"] == 1
             self.counts["ended"] += 1
             self.counts["retries"] += not is_first
-            self.counts["delivered"] += after.state == State.DELIVERED
             self.counts["first_delivered"] += is_first and after.state == State.DELIVERED
         if after.state == State.DLQ and before.state != Fact.DISCARDED:
             said = (before.detail or {}).get("class") or (after.detail or {})["reason"]

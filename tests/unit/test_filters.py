@@ -45,6 +45,8 @@ def test_every_parameter_is_read_and_written_back() -> None:
         "min_ms": ["250"],
         "q": ["ord_88213"],
         "replay": [OTHER],
+        "incident": [SUB],
+        "counted": ["total"],
         "worker": ["worker-a1"],
         "fenced": ["1"],
         "discarded": ["0"],

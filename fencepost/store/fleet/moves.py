@@ -38,6 +38,7 @@ from fencepost.store.fleet import mark_copies, missed, read_fleet, wait_for_mark
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load, uuids
 from fencepost.store.tenants import erase_batch, get_tenant, is_scanning
+from fencepost.store.tracking import unsettle
 from fencepost.store.verify import GRACE
 
 _SQL: Final = load("fleet/moves.sql")
@@ -107,8 +108,9 @@ PARCEL: Final[Mapping[str, _Part]] = {
 """The tables in a parcel. They are inserted in this order, and deleted in reverse."""
 
 _ENDPOINT_STATE: Final[Mapping[str, _Part]] = {
-    "webhook_failing_subscriptions": _Part(_SQL.of_subscriptions, ending=_KEEP),
     "webhook_notices": _Part(_SQL.of_subscriptions, ending=_KEEP),
+    "webhook_incidents": _Part(_SQL.of_subscriptions, ending=_KEEP),
+    "webhook_incident_steps": _Part(_SQL.of_incidents, ending=_KEEP),
     "webhook_alerts": _Part(_SQL.of_subscriptions + " AND closed_at IS NULL", ending=_KEEP),
 }
 _SHARED: Final[Mapping[str, _Part]] = {"webhook_reference_keys": _Part("true", ending=_KEEP)}
@@ -375,6 +377,7 @@ class Transfer:
             self._copy(_SHARED)
             target.execute(_SQL.forget_stray_keys, self.params)
             target.execute(_SQL.forget_receipts, self.params)
+            unsettle(target, self.tenant)
         yield Phase.HISTORY
         with _step(self._from) as source:
             self._delete(source, _ENDPOINT_STATE)

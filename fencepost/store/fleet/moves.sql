@@ -167,6 +167,9 @@ UPDATE webhook_subscriptions s
 -- name: of_subscriptions
 subscription_id IN (SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = %(tenant)s)
 
+-- name: of_incidents
+incident_id IN (SELECT i.id FROM webhook_incidents i JOIN webhook_subscriptions s ON s.id = i.subscription_id WHERE s.tenant = %(tenant)s)
+
 -- name: read_rows
 SELECT json_agg(r)::text FROM {table} r WHERE {rows}
 

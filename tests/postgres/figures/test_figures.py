@@ -195,7 +195,7 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
         course = read_series(db, window, step, subs[0], begins_at=begins_at)
         assert course.whole == read_figures(db, window, subs[0])
         for at, figures in course.steps[:3]:
-            exact = Window(at, min(at + step, window.until))
+            exact = Window(max(at, window.since), min(at + step, window.until))
             assert figures == read_figures(db, exact, subs[0])
 
 
@@ -259,17 +259,17 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     assert fold(db, NOON + HOUR)
     folded = read_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [one.delivered for _, one in folded.steps] == [7, 0, 0]
-    assert folded.whole == found.whole
+    assert folded.whole == found.whole == read_figures(db, window, sub)
 
 
-def test_the_first_step_of_a_course_is_whole_and_the_window_is_not(db: Connection[Any]) -> None:
+def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     for n in range(8):
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1, 9: 1})
     window = Window(NOON + 3 * MINUTE, NOON + 8 * MINUTE)
     for of in (MEASURES[SegmentKind.IN_FLIGHT], ()):
         found = read_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
-        assert [one.delivered for _, one in found.steps] == [11111, 11100000]
+        assert [one.delivered for _, one in found.steps] == [11000, 11100000]
         assert found.whole == read_figures(db, window, sub, of=of)
         assert found.whole.delivered == 11111000
         assert found.whole.dead_by_reason == {"http_5xx": 5}

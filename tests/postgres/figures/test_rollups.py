@@ -15,7 +15,6 @@ from psycopg import Connection
 from fencepost.deliveries.timeline import WaitedFor
 from fencepost.stats.figures import MEASURES, Figures, Measure, Window
 from fencepost.stats.histograms import RELATIVE_ERROR, SMALLEST_MS, Histogram
-from fencepost.store.backlog import list_failing
 from fencepost.store.figures import read_figures, read_figures_of_each, read_stats
 from fencepost.store.leases import reap_expired
 from fencepost.store.lists import read_clock
@@ -329,4 +328,3 @@ def test_test_events_and_alerts_count_in_no_figure(db, event_type):
     roll(db)
     for after in (read_stats(db, sub=sub), read_stats(db)):
         assert (after.figures, after.states) == (before.figures, before.states)
-    assert not list_failing(db)

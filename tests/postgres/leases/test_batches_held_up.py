@@ -181,5 +181,5 @@ def test_upkeep_goes_on_after_a_refused_row_and_past_a_locked_one(db, other, lin
     pass_time(db, 30 * 86_400)
     other.execute("SELECT FROM webhook_keyless_deliveries LIMIT 1 FOR UPDATE")
     with pytest.raises(psycopg.errors.RaiseException):
-        Upkeep(link)()
+        Upkeep(link, keep=timedelta(days=30))()
     assert [each.count for each in read_keyless(db)] == [1]

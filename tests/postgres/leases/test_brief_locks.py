@@ -16,7 +16,6 @@ from support.workers import SteppedWorker
 pytestmark = pytest.mark.slow
 
 LOCK_DELIVERY = "SELECT FROM webhook_deliveries FOR NO KEY UPDATE"
-FAILING = "SELECT count(*) FROM webhook_failing_subscriptions"
 
 
 class Scene:
@@ -136,23 +135,3 @@ def test_a_lock_that_lasts_is_tried_less_and_less_often(scene, state, caplog):
     for _ in range(12):
         scene.work(after=1)
     assert 3 <= caplog.text.count("row.refused") <= 6
-
-
-def test_a_success_ends_a_failing_streak_whose_row_was_locked(scene):
-    scene.lease()
-    scene.work(status=503)
-    assert scene.other.execute("SELECT FROM webhook_failing_subscriptions FOR UPDATE").rowcount
-    scene.lease()
-    scene.work()
-    scene.other.rollback()
-    scene.work()
-    assert scene.records.value(FAILING) == 0
-
-
-def test_the_next_failure_begins_a_streak_that_a_lock_prevented(scene):
-    scene.other.execute("SELECT FROM webhook_subscriptions FOR NO KEY UPDATE")
-    for streaks in (0, 1):
-        scene.lease()
-        scene.work(status=503)
-        assert scene.records.value(FAILING) == streaks
-        scene.other.rollback()

@@ -244,9 +244,6 @@ def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(
     simulation.wait(23 * 3600)
     wait(simulation)
     while (row := retry_of(simulation)).current_state != "DLQ":
-        simulation.root.execute(
-            "DELETE FROM webhook_failing_subscriptions"
-        )  # or it would be paused
         fail_once(simulation, busy)
     assert (row.attempt_count - row.budget_start, row.dead_reason) == (4, "budget_spent")
 

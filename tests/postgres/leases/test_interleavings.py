@@ -16,8 +16,7 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass, Lease
 from fencepost.store.leases import FIRST, Claimed, Claims, Room, claim_due, reap_expired, renew_many
-from fencepost.store.settlements import Settled, Settlement, note_health, pause_gone, settle_many
-from fencepost.store.subscriptions import resume_subscription
+from fencepost.store.settlements import Settled, Settlement, pause_gone, settle_many
 from fencepost.worker.in_flight import InFlight
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import LEASE, attempt_claimed, claim, fenced
@@ -252,18 +251,3 @@ def test_two_workers_that_hear_the_same_two_410s_never_wait_for_each_other(
         b.commit()
         row = a.execute("SELECT count(*) FROM webhook_operator_actions").fetchone()
         assert row == (2,)
-
-
-def test_a_failure_is_noted_beside_a_resume_that_has_not_committed(db_url: str) -> None:
-    with psycopg.connect(db_url, autocommit=True) as conn, psycopg.connect(db_url) as operator:
-        conn.execute("SET lock_timeout = '2s'")
-        sub, other = make_subscription(conn), make_subscription(conn)
-        note_health(conn, failing=[sub], succeeding=[])
-        conn.execute("UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'x'"
-                     " WHERE id = %s", (sub,))  # fmt: skip
-        resume_subscription(operator, sub, actor="dana")
-        note_health(conn, failing=[sub, other], succeeding=[])
-        note_health(conn, failing=[], succeeding=[sub])
-        operator.commit()
-        rows = conn.execute("SELECT subscription_id FROM webhook_failing_subscriptions").fetchall()
-        assert rows == [(other,)]

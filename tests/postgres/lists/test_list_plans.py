@@ -260,7 +260,6 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     hour = Window(now - timedelta(hours=1), now)
     backlog.count_answers(conn, explained.subs[0], hour)
     backlog.count_fenced(conn)
-    backlog.list_failing(conn)
     backlog.read_streaks(conn, explained.subs[:50])
     backlog.count_waiting(conn)
     backlog.read_causes(conn, DeliveryFilter(), DeadGroups([]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -10,13 +11,16 @@ from sqlalchemy import select
 
 from fencepost.dashboard.db.models import Delivery
 from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.states import Cause
 from fencepost.health.alerts import AlertKind
+from fencepost.models import ErrorClass
 from fencepost.store import alerts, backlog
 from fencepost.store.deliveries import list_deliveries
 from fencepost.store.diagnoses import read_diagnoses
+from fencepost.store.notices import claim_notices
 from support.dashboard import form_token, portal_link, start, stop
 from support.factories import pass_time
-from support.moves import roll
+from support.moves import roll, settle
 from support.ports import free_port
 from support.programs import PREVIOUS, Program, of_release
 from support.receiver import Receiver
@@ -144,15 +148,18 @@ def test_health_lists_and_groups_tell_them_from_a_503(failed, records, monkeypat
 def test_the_operator_is_alerted_and_the_customer_told(records):
     db = records.conn
     retried = records.value("SELECT id FROM webhook_subscriptions WHERE name = 'retried'")
-    roll(db)
     for seconds in (900, 1800, 2700):
         pass_time(db, seconds)
+        (id_,) = records.deliveries(retried)
+        records.attempt(lease := records.claim(id_))
+        settle(db, lease, Cause.RETRY, error=ErrorClass.TOKEN_UNAVAILABLE, delay=timedelta(days=1))
+        roll(db)
         with db.transaction():
             alerts.follow(db, alerts.read_wrong(db))
     (alert,) = (one for one in alerts.read_open(db) if one.subscription_id == retried)
     assert alert.kind is AlertKind.SUBSCRIPTION_FAILING
     assert "OAuth2 token" in alert.note
     with db.transaction():
-        notices = alerts.claim_notices(db)
+        notices = claim_notices(db)
     told = [one.event_type for one in notices if one.payload["endpoint"]["id"] == str(retried)]
     assert told == ["fencepost.endpoint.failing"]

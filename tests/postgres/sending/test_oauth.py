@@ -171,7 +171,7 @@ def test_a_wrong_secret_fails_like_a_503(sending, caplog):
         publish(sending.db, "invoice.paid", 20)
         with sending.worker():
             sending.rows("DLQ", 20)
-            query = "SELECT subscription_id FROM webhook_failing_subscriptions"
+            query = "SELECT subscription_id FROM webhook_open_incidents"
             eventually(lambda: sending.db.execute(query).fetchall() == [(subscription.id,)])
             assert (sending.attempts_used(), receiver.requests) == (40, [])
             error = "webhook_error(last_error, last_status)"

@@ -9,7 +9,7 @@ from json import loads
 import pytest
 import trustme
 
-from fencepost.store import alerts
+from fencepost.store import notices
 from support.factories import make_subscription, pass_time, publish
 from support.ports import free_port
 from support.proxy import tinyproxy
@@ -151,10 +151,10 @@ def test_a_certificate_is_announced_once_per_stage(records):
         pass_time(db, days * DAY)
         with db.transaction():
             db.execute("SET LOCAL ROLE fencepost_worker")
-            return [one.reason for one in alerts.claim_notices(db)]
+            return [one.reason for one in notices.claim_notices(db)]
 
     assert [due(day) for day in (9, 11, 12, 34, 35)] == [[], ["expiring"], [], ["expiring"], []]
-    assert alerts.count_certificates(db) == {30: 1, 7: 1, 0: 0}
+    assert notices.count_certificates(db) == {30: 1, 7: 1, 0: 0}
     assert [due(41), due(42)] == [["expired"], []]
     db.execute(
         "UPDATE webhook_subscriptions SET certificate_expires_at = %s", (ends + timedelta(60),)

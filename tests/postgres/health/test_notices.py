@@ -5,20 +5,20 @@ from __future__ import annotations
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from datetime import timedelta
 
 import pytest
 
-from fencepost.health.alerts import MOST_TOLD, AlertKind, Reading
+from fencepost.health.notices import MOST_TOLD
 from fencepost.publish import Producer
-from fencepost.store import alerts, fanout
-from fencepost.store.settlements import note_health, pause_failing, pause_gone
+from fencepost.store import fanout
+from fencepost.store.notices import claim_notices
+from fencepost.store.settlements import pause_gone
 from fencepost.store.subscriptions import pause_subscription, resume_subscription
+from fencepost.worker.health import Notices
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import Notices
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
-from support.moves import deliver, fail, follow_alerts, roll
+from support.moves import bury, deliver, fail, follow_alerts, roll, track, tracker
 from support.receiver import Receiver
 from support.workers import WorkerThread
 
@@ -36,9 +36,10 @@ def sub(db):
 
 
 def due(db):
+    track(db)
     with db.transaction():
         db.execute("SET LOCAL ROLE fencepost_worker")
-        return [(one.kind, one.reason) for one in alerts.claim_notices(db)]
+        return [(one.kind, one.reason) for one in claim_notices(db) if one.is_event]
 
 
 def act(db, action, sub, **arguments):
@@ -49,7 +50,6 @@ def act(db, action, sub, **arguments):
 def fail_at(db, sub, seconds, event_type="invoice.paid"):
     pass_time(db, seconds)
     fail(db, make_deliveries(db, sub, event_type=event_type), delay=9e6)
-    note_health(db, failing=[sub], succeeding=[])
     roll(db)
 
 
@@ -84,10 +84,11 @@ def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyrin
 
     def step(_):
         with closing(StepConnection(db_url, name="test notices")) as link:
-            Notices(link, Producer(keyring))()
+            Notices(link, Producer(keyring), incidents=tracker(link))()
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(step, range(4)))
+    step(None)  # all four may have given way to each other
     rows = fanout.read_outbox(db, 100)
     assert len(rows) == 2
     fanout.fan_out(db, [(row, None) for row in rows], worker_id="a")
@@ -105,8 +106,8 @@ def test_each_pause_is_told_once_unless_it_is_the_customers_own(db, sub):
         act(db, pause_subscription, sub)
     assert due(db) == []
     act(db, resume_subscription, sub)
-    fail_at(db, sub, 0)
-    pause_failing(db, [sub], worker_id="a", after=timedelta())
+    for seconds in (0, 100, 6 * 24 * HOUR):
+        fail_at(db, sub, seconds)
     assert [due(db), due(db)] == [[("paused", "failing")], []]
 
 
@@ -118,26 +119,28 @@ def test_a_quiet_endpoint_is_reported_once_while_it_keeps_failing(db, sub):
         assert due(db) == []  # a notice that fails causes no other
     for start in (0, 10 * HOUR):
         for hours, expected in ((3, [("failing", "failing")]), (6, [])):
+            fail_at(db, sub, start + (hours - 1) * HOUR)
             fail_at(db, sub, start + hours * HOUR)
             follow_alerts(db, start + hours * HOUR)
             assert due(db) == expected
         deliver(db, make_deliveries(db, sub))
-        note_health(db, failing=[], succeeding=[sub])
         roll(db)
         follow_alerts(db, start + 8 * HOUR)
         assert due(db) == []
 
 
-def test_a_busy_endpoint_is_reported_when_its_alert_opens(db, sub):
-    for seconds, expected in ((0, []), (601, [("failing", "failing")]), (700, [])):
+def test_a_batch_that_dies_at_once_is_told_within_ten_minutes(db, sub):
+    bury(db, make_deliveries(db, sub, 50), status=401)
+    for seconds, expected in ((0, []), (590, []), (601, [("failing", "failing")]), (700, [])):
         pass_time(db, seconds)
-        alerts.follow(db, [Reading(AlertKind.SUBSCRIPTION_FAILING, sub, 0.6)])
         assert due(db) == expected
 
 
 def test_of_many_endpoints_the_healthy_are_told(db, sub):
     others = [make_subscription(db, tenant="acme") for _ in range(MOST_TOLD + 2)]
-    note_health(db, failing=others[:2], succeeding=[])
+    for failing in others[:2]:
+        bury(db, make_deliveries(db, failing, 2))
+    track(db)
     pause_gone(db, [sub], worker_id="a")
-    (notice,) = alerts.claim_notices(db)
+    (notice,) = claim_notices(db)
     assert set(notice.recipients) == set(others[2:])

@@ -22,11 +22,11 @@ from fencepost.publish import Producer
 from fencepost.store import alerts, fanout
 from fencepost.store.diagnoses import Released, note_releases
 from fencepost.store.workers import Beat, beat
+from fencepost.worker.health import Alerts
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import Alerts
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
-from support.moves import bury, deliver, fail, lease, roll, settle
+from support.moves import bury, deliver, fail, lease, roll, settle, tracker
 from support.receiver import Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -42,7 +42,12 @@ class Watch:
         self.conn = conn
         self.seconds = 0.0
         self.link = StepConnection(url, name="test alerts")
-        self.step = Alerts(self.link, producer=Producer(keyring), keep=timedelta(days=30))
+        self.step = Alerts(
+            self.link,
+            producer=Producer(keyring),
+            keep=timedelta(days=30),
+            incidents=tracker(self.link),
+        )
         self._keyring = keyring
 
     def look(self, minutes: int, faults: RandomFaults | None = None) -> list[dict[str, Any]]:
@@ -105,15 +110,19 @@ def deaths(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
             yield
     finally:
         conn.execute("UPDATE webhook_deliveries SET discarded_at = fencepost_now()")
+        deliver(conn, make_deliveries(conn, sub, event_type=event_type))
 
 
 def failures(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
-    while True:
-        ids = make_deliveries(conn, sub, 40, event_type=event_type)
-        fail(conn, ids, delay=0)
-        fail(conn, ids, delay=0)
-        fail(conn, ids, delay=9e6)
-        yield
+    try:
+        while True:
+            ids = make_deliveries(conn, sub, 40, event_type=event_type)
+            fail(conn, ids, delay=0)
+            fail(conn, ids, delay=0)
+            fail(conn, ids, delay=9e6)
+            yield
+    finally:
+        deliver(conn, make_deliveries(conn, sub, event_type=event_type))
 
 
 def waits(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
@@ -228,7 +237,7 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
     assert of_kind(watch.look(6, faults)) == []
     assert kind in {one.kind for one in alerts.read_open(watch.conn)}
     faults.close()
-    (closed,) = of_kind(watch.look(13))
+    (closed,) = of_kind(watch.look(17))
     assert closed["state"] == "closed"
     assert closed["summary"].startswith("Resolved after ")
     assert [closed[name] for name in ("id", "since", "opened_at")] == [
@@ -292,7 +301,10 @@ def test_of_workers_that_look_at_once_one_tells(
     watch: Watch, db_url: str, keyring: Keyring
 ) -> None:
     links = [StepConnection(db_url, name="another") for _ in range(4)]
-    steps = [Alerts(link, producer=Producer(keyring), keep=timedelta(1)) for link in links]
+    steps = [
+        Alerts(link, producer=Producer(keyring), keep=timedelta(1), incidents=tracker(link))
+        for link in links
+    ]
     for n in range(5):
         pause(watch.conn, make_subscription(watch.conn, name=f"s{n}"))
     with ThreadPoolExecutor(len(steps)) as pool:

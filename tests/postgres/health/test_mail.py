@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import socket
 import ssl
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from email import message_from_bytes, policy
+from email.message import EmailMessage
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,7 @@ import trustme
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
-from fencepost.cli.doctor import check_mail
+from fencepost.cli.doctor import check_mail, check_mail_tried
 from fencepost.deliveries.plain import NO_TLS
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.health.alerts import AlertKind, Reading
@@ -24,14 +26,15 @@ from fencepost.models import ErrorClass
 from fencepost.publish import Producer, publish_own
 from fencepost.shapes.convert import alert_json
 from fencepost.store import alerts, mail, tenants
-from fencepost.store.settlements import note_health, pause_gone
+from fencepost.store.settlements import pause_gone
 from fencepost.store.subscriptions import resume_subscription
+from fencepost.worker import smtp
+from fencepost.worker.health import Alerts, Notices
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.mail import SendMail
-from fencepost.worker.upkeep import Alerts, Notices
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.moves import deliver, fail, follow_alerts, roll
+from support.moves import bury, deliver, fail, follow_alerts, roll, tracker
 from support.ports import free_port
 from support.receiver import Answer, Receiver, in_turn
 from support.waiting import eventually
@@ -47,7 +50,7 @@ class Inbox:
     """A mail server that wants TLS and a password."""
 
     def __init__(self, authority, *, scheme="smtp", name="127.0.0.1"):
-        self.messages, self.refusal = [], None
+        self.messages, self.refusal, self.step = [], None, "RCPT"
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         authority.issue_cert(name).configure_cert(context)
         tls = {"tls_context": context, "require_starttls": True, "auth_required": True}
@@ -62,13 +65,21 @@ class Inbox:
     def log_in(self, *given):
         return AuthResult(success=given[-1].password == b"p@ss", handled=False)
 
+    def _refuse(self, step):
+        return self.refusal if step == self.step else None
+
+    async def handle_MAIL(self, _server, _session, envelope, address, _options):  # noqa: N802
+        envelope.mail_from = address
+        return self._refuse("MAIL") or "250 OK"
+
     async def handle_RCPT(self, _server, _session, envelope, address, _options):  # noqa: N802
         envelope.rcpt_tos.append(address)
-        return self.refusal or "250 OK"
+        return self._refuse("RCPT") or "250 OK"
 
     async def handle_DATA(self, _server, _session, envelope):  # noqa: N802
-        self.messages.append(message_from_bytes(envelope.content, policy=policy.default))
-        return "250 OK"
+        if not self._refuse("DATA"):
+            self.messages.append(message_from_bytes(envelope.content, policy=policy.default))
+        return self._refuse("DATA") or "250 OK"
 
 
 @pytest.fixture
@@ -115,10 +126,10 @@ def at(db, db_url, keyring, configured, inbox):
         def run(seconds, **more):
             pass_time(db, seconds)
             known, send = len(inbox.messages), SendMail(link, configured(**more))
-            Notices(link, Producer(keyring), is_mailed=True)()
+            Notices(link, Producer(keyring), incidents=tracker(link), operators=())()
             while send() == 0:
                 pass
-            return [each["Subject"] for each in inbox.messages[known:]]
+            return [each["Subject"].removeprefix("[acme] ") for each in inbox.messages[known:]]
 
         yield run
 
@@ -139,7 +150,6 @@ def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
     for seconds in (0, 7200):
         pass_time(db, seconds)
         fail(db, make_deliveries(db, sub), delay=9e6)
-        note_health(db, failing=[sub], succeeding=[])
         roll(db)
     follow_alerts(db, 7200)
     assert [at(7900), at(9000)] == [["Your webhook endpoint <b>erp keeps failing"], []]
@@ -153,11 +163,47 @@ def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
     assert "&lt;b&gt;erp" in page
 
     deliver(db, make_deliveries(db, sub))
-    note_health(db, failing=[], succeeding=[sub])
     roll(db)
     follow_alerts(db, 9000)
-    assert [at(9700), at(DAY)] == [["Your webhook endpoint <b>erp works again"], []]
-    assert db.execute("SELECT count(*) FROM webhook_news").fetchone() == (0,)
+    assert [at(9700), at(10_000), at(DAY)] == [[], ["Your webhook endpoint <b>erp works again"], []]
+
+
+def test_each_incident_is_told_although_its_reason_is_the_same(db, at):
+    sub = pause(db)
+    assert at(0) == ["Your webhook endpoint erp was paused"]
+    with db.transaction():
+        resume_subscription(db, sub, actor="test")
+    at(MINUTE), at(DAY)
+    pause_gone(db, [sub], worker_id="a")
+    assert at(DAY + 20 * MINUTE) == ["Your webhook endpoint erp was paused"]
+
+
+def test_a_reminder_comes_a_day_before_the_pause(db, at):
+    sub, told = make_subscription(db, tenant="acme", name="erp"), {}
+    for hour in range(0, 6 * 24, 12):
+        pass_time(db, hour * 3600)
+        bury(db, make_deliveries(db, sub, 2))
+        told[hour] = at(hour * 3600 + 5)
+        if "was paused" in "".join(told[hour]):
+            break
+    assert [each for subjects in told.values() for each in subjects] == [
+        "Your webhook endpoint erp keeps failing",
+        "Your webhook endpoint erp will be paused",
+        "Your webhook endpoint erp was paused because it kept failing",
+    ]
+    assert told[96] == ["Your webhook endpoint erp will be paused"]
+
+
+def test_a_message_names_its_account(db, at, inbox):
+    with db.transaction():
+        tenants.create_tenant(db, "acme-sandbox", {"contacts": ["ops@acme.test"]}, actor="test")
+    pause(db)
+    pause_gone(db, [make_subscription(db, tenant="acme-sandbox", name="erp")], worker_id="a")
+    at(0)
+    by_subject = {each["Subject"]: each for each in inbox.messages}
+    for tenant in ("acme", "acme-sandbox"):
+        message = by_subject[f"[{tenant}] Your webhook endpoint erp was paused"]
+        assert f"Shöp account {tenant}." in message.get_body(["plain"]).get_content()
 
 
 def test_a_message_has_the_hint_for_its_very_failure(db, at, inbox):
@@ -166,7 +212,6 @@ def test_a_message_has_the_hint_for_its_very_failure(db, at, inbox):
     for seconds in (0, 7200):
         pass_time(db, seconds)
         fail(db, make_deliveries(db, sub), delay=9e6, **how)
-        note_health(db, failing=[sub], succeeding=[])
         roll(db)
     follow_alerts(db, 7200)
     assert at(7900)
@@ -224,7 +269,7 @@ def test_a_message_waits_for_the_server(db, at, inbox, serve, fault):
 
 
 def test_a_refused_address_is_given_up_and_a_former_contact_gets_nothing(db, at, inbox):
-    inbox.refusal = "550 no such user"
+    inbox.refusal = "550 5.1.1 no such user"
     pause(db)
     assert at(0) == []
     inbox.refusal = "451 try later"
@@ -236,9 +281,65 @@ def test_a_refused_address_is_given_up_and_a_former_contact_gets_nothing(db, at,
     with db.transaction():
         tenants.remove_tenant(db, "acme", actor="test")
     assert at(50 * MINUTE) == []
-    mail.forget_mail(db)
-    left = "SELECT (SELECT count(*) FROM webhook_mail) + (SELECT count(*) FROM webhook_news)"
-    assert db.execute(left).fetchone() == (0,)
+    mail.forget_mail(db, keep=timedelta(days=30))
+    assert db.execute("SELECT count(*) FROM webhook_mail").fetchone() == (0,)
+
+
+@pytest.mark.parametrize(
+    ("step", "reply", "is_final"),
+    [
+        ("RCPT", "550 5.1.1 unknown user", True),
+        ("RCPT", "556 5.1.10 the domain takes no mail", True),
+        ("RCPT", "550 5.2.1 mailbox disabled", True),
+        ("DATA", "550 5.1.1 unknown user", True),
+        ("RCPT", "554 5.7.1 Relay access denied", False),
+        ("RCPT", "550 relay not permitted", False),
+        ("RCPT", "550 5.1.0 Sender address rejected", False),
+        ("RCPT", "552 5.2.2 mailbox full", False),
+        ("RCPT", "450 5.1.1 not sure yet", False),
+        ("MAIL", "550 5.1.1 unknown sender", False),
+        ("MAIL", "421 4.3.2 shutting down", False),
+        ("DATA", "552 5.3.4 too large", False),
+        ("DATA", "554 5.6.0 content refused", False),
+    ],
+)
+def test_a_refusal_is_judged_by_its_meaning(inbox, step, reply, is_final):
+    inbox.step, inbox.refusal = step, reply
+    message = EmailMessage()
+    message["From"], message["To"] = "hooks@shop.test", "ops@acme.test"
+    refusal = smtp.send(inbox.url, message, domain="shop.test")
+    assert refusal == (f"the mail server answered {reply}", is_final)
+
+
+@pytest.mark.parametrize(
+    ("host", "name"),
+    [
+        ("Worker-1.shop.example", "worker-1.shop.example"),
+        ("vm", "shop.test"),
+        ("localhost.localdomain", "shop.test"),
+        ("1.0.0.127.in-addr.arpa", "shop.test"),
+        ("127.0.1.1", "shop.test"),
+    ],
+)
+def test_it_greets_with_a_qualified_name(monkeypatch, host, name):
+    monkeypatch.setattr(socket, "getfqdn", lambda: host)
+    assert smtp.own_name("shop.test") == name
+
+
+def test_a_test_message_says_what_the_server_said_and_hastens_the_others(db, at, inbox, configured):
+    assert list(check_mail_tried(db, configured()))
+    inbox.refusal = "554 5.7.1 Relay access denied"
+    pause(db)
+    for seconds in (0, 61, 200, 500, 1000):
+        assert at(seconds) == []
+    failed = mail.add_test(db, "me@shop.test")
+    assert at(1001) == []
+    assert "Relay access denied" in mail.read_test(db, failed).last_error
+    inbox.refusal = None
+    sent = mail.add_test(db, "me@shop.test")
+    assert at(1002) == ["This is a test message", "Your webhook endpoint erp was paused"]
+    assert [mail.read_test(db, each).state for each in (failed, sent)] == ["failed", "sent"]
+    assert not [*check_mail(db), *check_mail_tried(db, configured())]
 
 
 def test_line_breaks_reach_no_header(db, at, inbox, settings):
@@ -253,19 +354,27 @@ def test_line_breaks_reach_no_header(db, at, inbox, settings):
             settings("postgresql://", **wrong)
 
 
-def test_an_operators_alerts_are_gathered(db, db_url, keyring, at):
+def test_an_operators_alerts_are_gathered(db, db_url, keyring, at, inbox):
     emails = {"alert_emails": "oncall@shop.test"}
     subjects = []
     with closing(StepConnection(db_url, name="test alerts")) as link:
         step = Alerts(
-            link, producer=Producer(keyring), keep=timedelta(1), emails=[*emails.values()]
+            link,
+            producer=Producer(keyring),
+            keep=timedelta(1),
+            emails=[*emails.values()],
+            incidents=tracker(link),
         )
         for seconds in (0, 30, 60, 90):
             pass_time(db, seconds)
-            pause_gone(db, [make_subscription(db, name=f"s{seconds}")], worker_id="a")
+            sub = make_subscription(db, name=f"s{seconds}")
+            bury(db, make_deliveries(db, sub), status=410)
+            pause_gone(db, [sub], worker_id="a")
             step()
             subjects += at(seconds, **emails)
     assert [each[:12] for each in subjects] == ["s0 is paused"]
+    ((incident,),) = db.execute("SELECT id FROM webhook_incidents ORDER BY id LIMIT 1")
+    assert f"/incidents/{incident}" in inbox.messages[0].get_body(["plain"]).get_content()
     (later,) = at(6 * MINUTE, **emails)
     assert later.endswith("(and 2 more)")
 

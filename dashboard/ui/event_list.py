@@ -1,0 +1,116 @@
+"""The operator's list of events: one row each, with where it went or why it went nowhere."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, cast
+from uuid import UUID
+
+from flask import request, url_for
+from werkzeug.datastructures import MultiDict
+
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.layout import rows_per_page
+from fencepost.dashboard.ui.names import names_of
+from fencepost.dashboard.ui.presentation import Look
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.errors import InvalidInputError
+from fencepost.models import Event, Routing
+from fencepost.publish import time_of
+from fencepost.store.event_log import MOST_OF_EACH, EventFilter, LoggedEvent
+from fencepost.store.events import Label
+from fencepost.store.lists import pin
+
+_PARAMETERS: Final = ("tenant", "type", "q", "from", "to")
+_WORST_FIRST: Final = ("bad", "warn", "busy", "quiet")
+
+
+@dataclass(frozen=True, slots=True)
+class EventRow:
+    """An event as its list shows it."""
+
+    event: Event
+    label: str
+    routing: Routing
+    look: Look
+    outcome: str
+
+
+def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
+    """Parse a query string. Also return the scope of its cursors. Raises InvalidInputError."""
+    given = {name: args.getlist(name) for name in _PARAMETERS}
+    for name, values in given.items():
+        if values[1:]:
+            raise InvalidInputError(name, f"{name} is given more than once")
+    asked = DeliveryFilter.from_params(given)
+    times = pin(connection(), asked)
+    scope = EventFilter(
+        tenant=next(iter(asked.tenant), None),
+        q=asked.q,
+        since=cast("datetime | None", times.since),
+        until=cast("datetime | None", times.until),
+        type=next(iter(asked.type), None),
+    )
+    return scope, f"events {asked.fingerprint()}"
+
+
+def read_list() -> dict[str, Any]:
+    """Load the template context of the list that this request asks for."""
+    typed = {name: request.args.get(name, "").strip() for name in _PARAMETERS}
+    chosen: dict[str, Any] = {name: value for name, value in typed.items() if value}
+    scope, mark = read_event_filter(MultiDict(chosen))
+    cursors, after, limit = runtime().cursors(), request.args.get("after") or None, rows_per_page()
+    page = ops.event_log.list_page(
+        ctx, scope, limit=limit, after=cursors.read(after, scope=mark, field="after")
+    )
+    names = names_of({each.subscription_id for row in page.rows for each in row.deliveries[:1]})
+    following = cursors.write(page.next, scope=mark)
+    stop = page.next if len(page.rows) < limit else None
+    return {
+        "url": url_for("events.index", **chosen, after=after),
+        "chosen": chosen,
+        "rows": [_row(logged, names) for logged in page.rows],
+        "newest_url": after and url_for("events.index", **chosen),
+        "older_url": following and url_for("events.index", **chosen, after=following),
+        "looked_to": stop and time_of(cast("UUID", stop.id)),
+    }
+
+
+def _row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow:
+    event, routing = logged.event, logged.routing
+    label = Label.of(logged.refs, event.idempotency_key).text
+    looks = [presentation.status(delivery) for delivery in logged.deliveries]
+    if not looks:
+        look = presentation.PENDING if routing is Routing.PENDING else presentation.NOT_SENT
+        return EventRow(event, label, routing, look, why_unsent(event, routing))
+    if looks[1:]:
+        counts = Counter(look.label.lower() for look in looks)
+        outcome = ", ".join(f"{count} {status}" for status, count in counts.items())
+        if len(looks) == MOST_OF_EACH:
+            outcome += f" among its first {MOST_OF_EACH}"
+    else:
+        outcome = names.get(logged.deliveries[0].subscription_id, "a removed subscription")
+    worst = min(looks, key=lambda look: (_WORST_FIRST.index(look.tone), look.label == "Delivered"))
+    return EventRow(event, label, routing, worst, outcome)
+
+
+def why_unsent(event: Event, routing: Routing) -> str:
+    """Tell an operator why an event has no delivery, without a full stop."""
+    whose = f"of {event.tenant}" if event.tenant else "without a tenant"
+    reasons = {
+        Routing.PENDING: "It waits for a worker to create its deliveries",
+        Routing.FILTERED: "The filter of each subscription to its type left it out",
+        Routing.NOT_SUBSCRIBED: f"No subscription {whose} had chosen this type",
+        Routing.NO_ENDPOINT: f"There was no subscription {whose}",
+        Routing.PRIVATE_TYPE: f"Its type is private, and was not open to {event.tenant}",
+    }
+    if routing is Routing.NO_ENDPOINT and not event.tenant:
+        return "It names no tenant, and no subscription took such events"
+    return reasons[routing]

@@ -1,0 +1,65 @@
+"""The first steps of an installation: an event that arrives, and the practice receiver."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from typing import Final, NamedTuple
+from urllib.parse import quote, urlencode
+from uuid import UUID
+
+from flask import g, request, url_for
+
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.events import EVERY_TENANT
+from fencepost.local import practice
+from fencepost.models import Subscription
+from fencepost.store.event_types import list_event_types
+from fencepost.store.subscriptions import get_subscription
+
+_USUAL_TYPE: Final = "invoice.paid"
+
+
+class FirstEvent(NamedTuple):
+    """Where to publish an event that a subscription gets."""
+
+    api_url: str
+    form_url: str
+
+
+def first_event(subscription_id: UUID | None) -> FirstEvent:
+    """Choose a type and a tenant that suit a subscription, if there is one."""
+    event_type, tenant = _USUAL_TYPE, None
+    if subscription_id:
+        subscription = get_subscription(connection(), subscription_id)
+        event_type = _type_for(subscription)
+        tenant = None if subscription.tenant == EVERY_TENANT else subscription.tenant
+    query = f"?{urlencode({'tenant': tenant})}" if tenant else ""
+    return FirstEvent(
+        f"{request.url_root}api/v1/events/{quote(event_type)}{query}",
+        url_for("events.new", event_type=event_type, tenant=tenant),
+    )
+
+
+def _type_for(subscription: Subscription) -> str:
+    patterns = subscription.event_types
+    for name in (_USUAL_TYPE, *(each.name for each in list_event_types(connection()))):
+        if any(fnmatchcase(name, pattern) for pattern in patterns):
+            return name
+    return patterns[0].replace("*", "example")
+
+
+def has_practice() -> bool:
+    """Return whether this reader is offered the practice receiver."""
+    return bool(runtime().settings.practice_port) and not is_portal() and not g.actor.tenant
+
+
+def is_practice(subscription: Subscription) -> bool:
+    """Return whether a subscription sends to the practice receiver."""
+    port = runtime().settings.practice_port
+    return has_practice() and subscription.endpoint_masked == practice.url_of(port)
+
+
+def practice_status() -> int | None:
+    """Return what the practice receiver answers, or None if it is not running."""
+    return practice.read_status(runtime().settings.practice_port)

@@ -1,0 +1,204 @@
+"""What the pages of incidents decide: their filter, the next step, and how a line looks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, NamedTuple, cast
+
+from flask import g, url_for
+from werkzeug.datastructures import MultiDict
+
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.runtime import is_portal, word
+from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.filters import to_params
+from fencepost.dashboard.ui.presentation import Look
+from fencepost.dashboard.ui.revealing import read_excerpt
+from fencepost.deliveries import filters, plain
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.reasons import reason_of
+from fencepost.errors import InvalidInputError
+from fencepost.health.incidents import QUIET, Incident, Stage, StepKind
+from fencepost.health.story import (
+    MAX_COUNTED,
+    Entry,
+    EntryKind,
+    Story,
+    count_missing,
+    parts_of,
+    timeline,
+)
+from fencepost.store.incidents import IncidentFilter
+from fencepost.store.lists import pin
+
+_STAGES: Final[Mapping[Stage, Look]] = {
+    Stage.FAILING: Look("Open", "bad", "failing"),
+    Stage.TOLD: Look("Open, told", "bad", "failing"),
+    Stage.PAUSED: Look("Paused", "warn", "paused"),
+    Stage.RECOVERED: Look("Recovered", "warn", "recovering"),
+    Stage.SETTLED: Look("Settled", "ok", "healthy"),
+}
+_MARKS: Final[Mapping[str, tuple[str, str]]] = {
+    EntryKind.EDITED: ("quiet", "pen"),
+    EntryKind.FIRST_FAILURE: ("bad", "cross"),
+    EntryKind.LAST_FAILURE: ("bad", "cross"),
+    EntryKind.MAIL: ("quiet", "inbox"),
+    EntryKind.REPLAY: ("busy", "replay"),
+    EntryKind.SETTLED: ("ok", "healthy"),
+    StepKind.OPENED: ("bad", "failing"),
+    StepKind.TOLD: ("quiet", "arrow"),
+    StepKind.REMINDED: ("warn", "clock"),
+    StepKind.PAUSED: ("warn", "pause"),
+    StepKind.RESUMED: ("quiet", "play"),
+    StepKind.RECOVERED: ("ok", "check"),
+    StepKind.RELAPSED: ("bad", "loop"),
+    StepKind.REMOVED: ("quiet", "square"),
+}
+"""The tone and the icon of each kind of line."""
+
+
+def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str]:
+    """Parse a query string. Also return the scope of its cursors. Raises InvalidInputError."""
+    given = {name: args.getlist(name) for name in ("tenant", "sub", "from", "to", "unsettled")}
+    for name, values in given.items():
+        if values[1:]:
+            raise InvalidInputError(name, f"{name} is given more than once")
+    is_unsettled = filters.flag("unsettled", next(iter(given.pop("unsettled")), None))
+    asked = DeliveryFilter.from_params(given)
+    times = pin(connection(), asked)
+    scope = IncidentFilter(
+        sub=next(iter(asked.sub), None),
+        tenant=next(iter(asked.tenant), None),
+        since=cast("datetime | None", times.since),
+        until=cast("datetime | None", times.until),
+        only="unsettled" if is_unsettled else None,
+    )
+    return scope, f"incidents {asked.fingerprint()} {scope.only}"
+
+
+def stage_look(incident: Incident) -> Look:
+    """Return the badge of an incident."""
+    if is_portal() and incident.stage is Stage.TOLD:
+        return _STAGES[Stage.FAILING]
+    return _STAGES[incident.stage]
+
+
+def cause_of(incident: Incident) -> str:
+    """Describe an incident's last failure, without a full stop."""
+    if is_portal():
+        return plain.outcome(incident.status, incident.cause)
+    cause = presentation.cause(incident.cause)
+    return f"{cause} ({incident.status})" if incident.status else cause
+
+
+def lasted(incident: Incident) -> str:
+    """Return how long an endpoint failed, or has so far."""
+    end = incident.recovered_at or incident.closed_at or g.now
+    return presentation.duration(max(0, (end - incident.began_at).total_seconds()))
+
+
+class Count(NamedTuple):
+    """A figure of an incident's account, and the list of exactly those deliveries."""
+
+    name: str
+    label: str
+    text: str
+    url: str | None
+
+
+def counts(story: Story) -> list[Count]:
+    """Return the figures of an incident's account."""
+    account, id_ = story.account, story.incident.id
+    labels = {"arrived": "Arrived since", "waiting": "Waiting", "dead": word("Dead letters")}
+    if account.discarded:
+        labels["discarded"] = "Cancelled" if is_portal() else "Discarded"
+    touched = f"{account.touched:,}{'+' if account.is_capped else ''}"
+    found = [Count("touched", "Events affected", touched, _list_url(DeliveryFilter(incident=id_)))]
+    for name, label in labels.items():
+        has_list = not (is_portal() and name == "discarded")
+        url = _list_url(parts_of(id_)[name]) if has_list else None
+        text = presentation.capped(getattr(account, name), MAX_COUNTED)
+        found.append(Count(name, label, text, url))
+    return found
+
+
+def _list_url(scope: DeliveryFilter) -> str:
+    params: dict[str, Any] = to_params(scope)
+    return url_for("deliveries.index", **params)
+
+
+@dataclass(frozen=True, slots=True)
+class NextStep:
+    """What to do about an incident. ``button`` labels the one that sends what is missing."""
+
+    advice: str
+    tone: str
+    button: str | None = None
+
+
+def next_step(story: Story) -> NextStep | None:
+    """Return what to do now, or None if nothing is left to do."""
+    incident, account = story.incident, story.account
+    if story.subscription.removed_at or not (incident.is_open or account.missing):
+        return None
+    if story.is_tenant_paused:
+        return NextStep(f"Nothing is sent while the {word('tenant')} is paused.", "warn")
+    send = f"Send {count_missing(account)} now" if account.missing else None
+    if story.is_paused:
+        button = f"Resume and send {count_missing(account)}" if account.missing else "Resume"
+        return NextStep("Nothing is sent while it is paused. Repair it first.", "warn", button)
+    if incident.is_open and not story.is_answering:
+        then = " Then send what is missing." if account.missing else ""
+        return NextStep(f"{_repair(story)}{then}".strip(), "bad", send)
+    return _after_the_repair(story, send)
+
+
+def _after_the_repair(story: Story, send: str | None) -> NextStep:
+    account = story.account
+    is_replaying = any(replay.state == "RUNNING" for replay in story.replays)
+    if account.dead and not is_replaying:
+        return NextStep("What has failed is not sent again until you ask for it.", "warn", send)
+    if account.missing:
+        return NextStep("The rest is on its way.", "busy", None if is_replaying else send)
+    return NextStep(f"It has recovered once {QUIET.seconds} s pass without a failure.", "busy")
+
+
+def _repair(story: Story) -> str:
+    incident, failure = story.incident, story.last_failure
+    if is_portal():
+        return plain.hint(incident.status, incident.cause, failure and failure.message)
+    reason = reason_of(incident.cause)
+    return f"{reason.detail[0].upper()}{reason.detail[1:]}: {reason.operators_advice}."
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A line of the timeline as it is shown. ``quote`` is the start of the server's response."""
+
+    entry: Entry
+    tone: str
+    glyph: str
+    link: str | None = None
+    url: str | None = None
+    quote: str | None = None
+
+
+def lines(story: Story) -> Sequence[Line]:
+    """Return the timeline for this reader."""
+    return [_line(entry) for entry in timeline(story, for_customer=is_portal())]
+
+
+def _line(entry: Entry) -> Line:
+    tone, glyph = _MARKS[entry.kind]
+    if entry.is_bad:
+        tone = "bad"
+    if entry.replay_id:
+        url = url_for("replays.show", replay_id=entry.replay_id)
+        return Line(entry, tone, glyph, "See the replay", url)
+    if failure := entry.failure:
+        url = url_for("deliveries.show", delivery_id=failure.delivery_id)
+        quote = read_excerpt(failure.delivery_id, failure.attempt) if failure.attempt else None
+        return Line(entry, tone, glyph, "See the delivery", url, quote)
+    return Line(entry, tone, glyph)

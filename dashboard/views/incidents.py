@@ -1,0 +1,96 @@
+"""``/incidents``: the list, each incident's page, and the button that sends what is missing."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from flask import Blueprint, Response, g, redirect, request, url_for
+from werkzeug.datastructures import MultiDict
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost import operations as ops
+from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.runtime import is_portal, runtime
+from fencepost.dashboard.ui import incidents
+from fencepost.dashboard.ui.htmx import go, render, render_list, render_region, shared
+from fencepost.dashboard.ui.layout import rows_per_page
+from fencepost.dashboard.ui.names import names_of, read_id
+from fencepost.health.story import headline
+
+blueprint = Blueprint("incidents", __name__)
+
+
+@blueprint.get("/incidents")
+@requires("viewer")
+@in_portal
+def index() -> Response:
+    """List incidents, newest first."""
+    names = ("sub", "unsettled") if is_portal() else ("tenant", "sub", "unsettled")
+    chosen: dict[str, Any] = {name: request.args[name] for name in names if request.args.get(name)}
+    scope, mark = incidents.read_incident_filter(MultiDict(chosen))
+    cursors, after = runtime().cursors(), request.args.get("after") or None
+    page = ops.incidents.list_page(
+        ctx, scope, limit=rows_per_page(), after=cursors.read(after, scope=mark, field="after")
+    )
+    following = cursors.write(page.next, scope=mark)
+    return render_list(
+        "incidents/list.html",
+        url=url_for(".index", **chosen, after=after),
+        chosen=chosen,
+        incidents=page.rows,
+        names=names_of({incident.subscription_id for incident in page.rows}),
+        newest_url=after and url_for(".index", **chosen),
+        older_url=following and url_for(".index", **chosen, after=following),
+    )
+
+
+@blueprint.get("/incidents/latest")
+@requires("viewer")
+def latest() -> BaseResponse:
+    """Go to the newest incident, also of a ``sub`` or ``tenant``. It is an address for runbooks."""
+    scope, _ = incidents.read_incident_filter(request.args)
+    for incident in ops.incidents.list_page(ctx, scope, limit=1).rows:
+        return redirect(url_for(".show", incident_id=incident.id), 303)
+    return redirect(url_for(".index", sub=scope.sub, tenant=scope.tenant), 303)
+
+
+@blueprint.get("/incidents/<incident_id>")
+@requires("viewer")
+@in_portal
+def show(incident_id: str) -> Response:
+    """Show an incident."""
+    return render("incidents/show.html", **_read_page(incident_id))
+
+
+@blueprint.get("/_f/incidents/<incident_id>")
+@requires("viewer")
+@in_portal
+@shared
+def region(incident_id: str) -> Response:
+    """Refresh an incident's page."""
+    context = _read_page(incident_id)
+    version = (context, str(g.actor.role))
+    return render_region("incidents/show.html", "incident", version=version, **context)
+
+
+@blueprint.post("/incidents/<incident_id>/send-missing")
+@requires("operator")
+@in_portal
+def send_missing(incident_id: str) -> BaseResponse:
+    """Send all that is missing, and go back to the page, which follows it."""
+    id_ = read_id(incident_id, "incident")
+    ops.incidents.send_missing(ctx, id_)
+    return go(url_for(".show", incident_id=id_))
+
+
+def _read_page(incident_id: str) -> dict[str, Any]:
+    story = ops.incidents.read_story(ctx, read_id(incident_id, "incident"))
+    return {
+        "story": story,
+        "subscription": story.subscription,
+        "headline": headline(story, for_customer=g.actor.tenant is not None),
+        "counts": incidents.counts(story),
+        "step": incidents.next_step(story),
+        "lines": incidents.lines(story),
+    }

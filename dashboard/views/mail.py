@@ -1,0 +1,60 @@
+"""``/settings/mail``: sending a test message, and what has become of it."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Final
+
+from flask import Blueprint, Response, g, request, url_for
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost import operations as ops
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.ui.htmx import go, is_htmx, render
+from fencepost.dashboard.ui.names import read_id
+from fencepost.errors import InvalidInputError
+from fencepost.health.messages import NOT_TAKEN
+
+blueprint = Blueprint("mail", __name__)
+
+_LATE_AFTER: Final = timedelta(seconds=20)
+
+
+@blueprint.get("/settings/mail")
+@requires("admin")
+def index() -> Response:
+    """Ask for the address of a test message."""
+    return render("settings/mail.html", recipient=next(iter(ctx.settings.alert_emails), ""))
+
+
+@blueprint.post("/settings/mail")
+@requires("admin")
+def send_test() -> BaseResponse:
+    """Queue a test message, and go to its result."""
+    recipient = request.form.get("recipient", "")
+    try:
+        message = ops.mail.send_test(ctx, recipient)
+    except InvalidInputError as error:
+        faults = {error.field: str(error)}
+        return render("settings/mail.html", status=422, recipient=recipient, faults=faults)
+    return go(url_for(".show_test", mail_id=message.id))
+
+
+@blueprint.get("/settings/mail/<mail_id>")
+@requires("admin")
+def show_test(mail_id: str) -> Response:
+    """Show what has become of a test message. The page asks again until a worker has tried it."""
+    message = ops.mail.read_test(ctx, read_id(mail_id, "test message"))
+    state: str = message.state
+    if state == "waiting" and g.now - message.created_at > _LATE_AFTER:
+        state = "late"
+    if is_htmx() and request.args.get("shown") == state:
+        return Response(status=204)  # or screen readers would repeat it
+    return render(
+        "settings/mail.html",
+        recipient=message.recipient,
+        message=message,
+        state=state,
+        not_taken=NOT_TAKEN,
+    )

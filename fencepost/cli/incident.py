@@ -1,0 +1,122 @@
+"""``fencepost incident``: list incidents, show one, and send what it has left missing."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+import click
+
+from fencepost import operations as ops
+from fencepost.cli.root import Group
+from fencepost.cli.session import connected
+from fencepost.cli.terminal import (
+    cell,
+    json_option,
+    print_facts,
+    print_json,
+    print_table,
+    print_with_tenants,
+    tenant_option,
+)
+from fencepost.events import check_tenant
+from fencepost.health.incidents import Incident
+from fencepost.health.story import MAX_COUNTED, headline, timeline
+from fencepost.shapes.convert import incident_json, sent_json, story_json
+from fencepost.store.incidents import IncidentFilter
+from fencepost.store.subscriptions import find_subscription, get_subscription
+
+_ID = click.argument("incident_id", metavar="ID", type=click.UUID)
+_EXAMPLE = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
+
+
+@click.group("incident", cls=Group)
+def incident_command() -> None:
+    """List and show incidents, and send what they have left missing.
+
+    An incident is one endpoint's trouble, from its first failure until no event is missing.
+    """
+
+
+@incident_command.command(
+    "list",
+    examples=("fencepost incident list --unsettled", "fencepost incident list --tenant acme"),
+)
+@click.option("--subscription", metavar="NAME|ID", help="Filter by subscription.")
+@tenant_option("Filter by tenant.")
+@click.option("--unsettled", is_flag=True, help="Only those that go on, or have events missing.")
+@click.option("--limit", type=click.IntRange(1, 200), default=20, help="How many to show.")
+@json_option
+def list_(
+    subscription: str | None, tenant: str | None, limit: int, *, unsettled: bool, as_json: bool
+) -> None:
+    """List incidents, newest first."""
+    if tenant is not None:
+        check_tenant(tenant)
+    with connected() as db:
+        sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
+        scope = IncidentFilter(sub=sub, tenant=tenant, only="unsettled" if unsettled else None)
+        incidents = ops.incidents.list_page(db, scope, limit=limit).rows
+        ids = {incident.subscription_id for incident in incidents}
+        names = {id_: get_subscription(db.conn, id_, with_removed=True).name for id_ in ids}
+    if as_json:
+        print_json({"data": [incident_json(incident) for incident in incidents]})
+        return
+    print_with_tenants(
+        ("id", "stage", "subscription", "cause", "began", "recovered"),
+        [
+            (one.id, one.stage, names[one.subscription_id], _cause(one), one.began_at,
+             one.recovered_at)
+            for one in incidents
+        ],
+        [incident.tenant for incident in incidents],
+    )  # fmt: skip
+
+
+def _cause(incident: Incident) -> str:
+    return f"{incident.status} {incident.cause}" if incident.status else incident.cause
+
+
+@incident_command.command("show", examples=(f"fencepost incident show {_EXAMPLE}",))
+@_ID
+@json_option
+def show(incident_id: UUID, *, as_json: bool) -> None:
+    """Show an incident's timeline, and what has become of its events."""
+    with connected() as db:
+        story = ops.incidents.read_story(db, incident_id)
+    if as_json:
+        print_json(story_json(story, for_customer=False))
+        return
+    click.echo(f"{cell(headline(story, for_customer=False))}.\n")
+    counts = {
+        name: f"over {MAX_COUNTED}" if count > MAX_COUNTED else count
+        for name, count in story.account._asdict().items()
+    }
+    print_facts({"stage": story.incident.stage, "cause": _cause(story.incident), **counts})
+    click.echo()
+    rows = [
+        (entry.at, f"{entry.summary}. {entry.detail or ''}".strip())
+        for entry in timeline(story, for_customer=False)
+    ]
+    print_table(("time", "what happened"), rows)
+
+
+@incident_command.command("send-missing", examples=(f"fencepost incident send-missing {_EXAMPLE}",))
+@_ID
+@json_option
+def send_missing(incident_id: UUID, *, as_json: bool) -> None:
+    """Send all that an incident has left missing.
+
+    Resumes the subscription if it is paused, replays the incident's dead letters, and sends its
+    waiting retries now. Workers do the sending; `fencepost incident show` tells how far they are.
+    """
+    with connected() as db:
+        sent = ops.incidents.send_missing(db, incident_id)
+    if as_json:
+        print_json(sent_json(sent.replay, was_resumed=sent.was_resumed))
+        return
+    if sent.was_resumed:
+        click.echo("The subscription was resumed.")
+    if sent.replay:
+        click.echo(f"Replay {sent.replay.id} sends {sent.replay.eligible} again.")
+    else:
+        click.echo("Nothing has to be sent again.")

@@ -1,0 +1,47 @@
+"""``fencepost mail``: try the way that e-mail takes."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import Final
+
+import click
+
+from fencepost import operations as ops
+from fencepost.cli.root import Group
+from fencepost.cli.session import connected
+from fencepost.health.messages import NOT_TAKEN
+
+_POLL_SECONDS: Final = 0.2
+
+
+@click.group("mail", cls=Group)
+def mail_command() -> None:
+    """Test the workers' mail server."""
+
+
+@mail_command.command("test", examples=("fencepost mail test ops@example.com",))
+@click.argument("address")
+@click.option(
+    "--wait",
+    type=click.FloatRange(1, 240),
+    default=60,
+    metavar="SECONDS",
+    help="How long to wait for a worker.",
+)
+def test(address: str, wait: float) -> None:
+    """Have a worker send a test message, and print what the mail server said.
+
+    Exits with 1 unless the server has taken it. If it has, workers at once send the messages that
+    were waiting for another try.
+    """
+    deadline = time.monotonic() + wait
+    with connected() as db:
+        message = ops.mail.send_test(db, address)
+        while message.state == "waiting" and time.monotonic() < deadline:
+            threading.Event().wait(_POLL_SECONDS)
+            message = ops.mail.read_test(db, message.id)
+    if message.state != "sent":
+        raise click.ClickException(message.last_error or NOT_TAKEN)
+    click.echo(f"The mail server has taken the message to {message.recipient}.")

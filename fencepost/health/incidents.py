@@ -1,0 +1,523 @@
+"""The incident: the one record of an endpoint's trouble, and the rules by which it moves.
+
+A record begins with a failure, and opens when the trouble counts. One that never opens is deleted
+when the trouble has passed. Nothing here reads a clock or a database.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+from itertools import groupby
+from typing import Final, NamedTuple, cast
+from uuid import UUID
+
+from fencepost.deliveries.plain import EXPRESSION_ERRORS
+
+RECENT: Final = timedelta(minutes=5)
+"""The attempts that make up a share of failures, from the start of that minute."""
+MANY: Final = 10
+"""So many failures count at once, in a row or as ``FAILING_SHARE`` of the recent attempts."""
+LASTING: Final = timedelta(minutes=1)
+"""Fewer failures in a row count if they are this far apart."""
+FAILING_SHARE: Final = 0.5
+DEGRADED_SHARE: Final = 0.05
+
+QUIET: Final = timedelta(seconds=15)
+"""While failures are still many, a success recovers only after this long without another."""
+RECOVERY: Final = timedelta(minutes=15)
+"""Trouble within this time of a recovery belongs to the same incident."""
+
+TELL_AFTER: Final = timedelta(minutes=10)
+PAUSE_AFTER: Final = timedelta(days=5)
+REMIND_BEFORE: Final = timedelta(days=1)
+
+MAX_RELAPSE_STEPS: Final = 25
+"""Further relapses are only counted."""
+
+GONE: Final = "the endpoint answered 410 Gone"
+_FAILING: Final = "failing without one success since "
+_MINUTE: Final = timedelta(minutes=1)
+
+
+class Health(StrEnum):
+    """How a subscription is doing. It is the first of these that applies."""
+
+    PAUSED = "paused"
+    FAILING = "failing"
+    RECOVERING = "recovering"
+    DEGRADED = "degraded"
+    HEALTHY = "healthy"
+
+
+class Stage(StrEnum):
+    """How far an incident has come."""
+
+    FAILING = "failing"
+    TOLD = "told"
+    PAUSED = "paused"
+    RECOVERED = "recovered"
+    SETTLED = "settled"
+
+
+class PauseCause(StrEnum):
+    """Why a subscription was paused."""
+
+    GONE = "gone"
+    FAILING = "failing"
+    MANUAL = "manual"
+
+    @classmethod
+    def of(cls, reason: str) -> PauseCause:
+        """Read it from the reason, which is all that 0.4.0's workers and other nodes pass on."""
+        if reason == GONE:
+            return cls.GONE
+        return cls.FAILING if reason.startswith(_FAILING) else cls.MANUAL
+
+
+class StepKind(StrEnum):
+    """What can happen to an incident between its first failure and its settling."""
+
+    OPENED = "opened"
+    TOLD = "told"
+    REMINDED = "reminded"
+    PAUSED = "paused"
+    RESUMED = "resumed"
+    RECOVERED = "recovered"
+    RELAPSED = "relapsed"
+    REMOVED = "removed"
+
+
+class Step(NamedTuple):
+    """A line of an incident's history.
+
+    Attributes:
+        note: the cause's code of an opening, relapse or pause, or how many endpoints were told.
+    """
+
+    incident_id: UUID
+    at: datetime
+    kind: str
+    note: str | None = None
+
+
+class Outcome(NamedTuple):
+    """A failure, or all successes within a second.
+
+    Attributes:
+        cause: the error class, or None for successes.
+        delivery_id: of successes, the newest that has passed the filter, if any.
+        is_own: the event is an alert or a notice.
+    """
+
+    subscription_id: UUID
+    at: datetime
+    attempts: int
+    delivery_id: UUID | None
+    cause: str | None = None
+    status: int | None = None
+    seq: int = 0
+    is_dead: bool = False
+    is_own: bool = False
+
+
+class Endpoint(NamedTuple):
+    """What the rules need of a subscription. ``resumed_at`` may be its tenant's."""
+
+    id: UUID
+    tenant: str | None = None
+    paused_reason: str | None = None
+    paused_at: datetime | None = None
+    resumed_at: datetime | None = None
+    removed_at: datetime | None = None
+
+
+class Minute(NamedTuple):
+    """The outcomes of a minute, which begins at ``at`` seconds of Unix time."""
+
+    at: int
+    failed: int
+    delivered: int
+    dead: int
+
+
+@dataclass(slots=True, kw_only=True)
+class Incident:
+    """A row of ``webhook_incidents``.
+
+    Attributes:
+        cause: the error class of the last failure, like ``status``.
+        began_at: the first failure.
+        opened_at: when the trouble began to count.
+        pauses_at: a failure from then on pauses the subscription, unless a success comes first.
+        paused_at: set while the subscription is paused, like ``pause_cause``.
+        recovered_at: the success that ended the trouble. A relapse clears it.
+        closed_at: from then on, trouble is another incident.
+        settled_at: when nothing was missing any more.
+        is_of_own_events: only alerts and notices have failed, which nobody is told of.
+        streak: the failures since the last success, the first at ``failing_since``.
+        oldest_delivery_id: the oldest that has failed.
+        minutes: the ``RECENT`` ones. ``failed``, ``delivered`` and ``dead`` are their sums.
+        review_at: when time alone may change it.
+        steps: those that have not been stored yet.
+    """
+
+    id: UUID
+    subscription_id: UUID
+    tenant: str | None
+    health: str = Health.HEALTHY
+    cause: str
+    status: int | None
+    began_at: datetime
+    opened_at: datetime | None = None
+    told_at: datetime | None = None
+    pauses_at: datetime | None = None
+    paused_at: datetime | None = None
+    pause_cause: str | None = None
+    resumed_at: datetime | None = None
+    recovered_at: datetime | None = None
+    closed_at: datetime | None = None
+    settled_at: datetime | None = None
+    is_of_own_events: bool = True
+    relapses: int = 0
+    streak: int = 0
+    failing_since: datetime | None = None
+    succeeding_since: datetime | None = None
+    last_success_at: datetime | None = None
+    first_failure_id: UUID
+    first_failure_seq: int
+    last_failure_id: UUID
+    last_failure_seq: int
+    last_failure_at: datetime
+    oldest_delivery_id: UUID
+    minutes: list[Minute] = field(default_factory=list)
+    failed: int = 0
+    delivered: int = 0
+    dead: int = 0
+    review_at: datetime | None = None
+    steps: list[Step] = field(default_factory=list, compare=False)
+
+    @property
+    def stage(self) -> Stage:
+        """The furthest stage that holds now."""
+        if self.settled_at:
+            return Stage.SETTLED
+        if self.recovered_at:
+            return Stage.RECOVERED
+        if self.paused_at:
+            return Stage.PAUSED
+        return Stage.TOLD if self.told_at else Stage.FAILING
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the trouble counts and goes on."""
+        return bool(self.opened_at and not self.recovered_at and not self.closed_at)
+
+    @property
+    def pause_reason(self) -> str | None:
+        """The reason with which to pause the subscription now, if that is due."""
+        if not (self.pauses_at and self.failing_since and self.last_failure_at >= self.pauses_at):
+            return None
+        return f"{_FAILING}{self.failing_since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+
+    # Outcomes
+
+    def add(self, outcome: Outcome) -> None:
+        """Count a failure, or a second's successes."""
+        if outcome.cause and outcome.delivery_id:
+            self._add_failure(outcome, outcome.delivery_id)
+        else:
+            self._add_successes(outcome)
+
+    def _add_failure(self, failure: Outcome, delivery_id: UUID) -> None:
+        """Count a failure. One that committed after a later success starts no streak."""
+        self._count(failure.at, failed=1, dead=failure.is_dead)
+        self.oldest_delivery_id = min(self.oldest_delivery_id, delivery_id)
+        self.is_of_own_events &= failure.is_own
+        if failure.at >= self.last_failure_at:
+            self.last_failure_id = delivery_id
+            self.last_failure_seq = failure.seq
+            self.last_failure_at = failure.at
+            self.cause = failure.cause or self.cause
+            self.status = failure.status
+        if not self.last_success_at or failure.at >= self.last_success_at:
+            self.streak += 1
+            self.failing_since = self.failing_since or failure.at
+            self.succeeding_since = None
+        if failure.cause in EXPRESSION_ERRORS:  # no retry will help
+            self._open(failure.at)
+
+    def _add_successes(self, successes: Outcome) -> None:
+        """Count successes. They end the streak, unless they prove nothing about its failures."""
+        self._count(successes.at, delivered=successes.attempts)
+        if self.cause in EXPRESSION_ERRORS:
+            # A filter fails at once, so the request of an earlier event may end after that.
+            if not successes.delivery_id or successes.delivery_id < self.last_failure_id:
+                return
+        elif self.failing_since and successes.at < self.failing_since:
+            return
+        self.streak = 0
+        self.failing_since = None
+        self.last_success_at = max(successes.at, self.last_success_at or successes.at)
+        if not self.has_succeeded:
+            self.succeeding_since = successes.at
+
+    def judge(self, at: datetime) -> None:
+        """Open or relapse if the trouble counts."""
+        if self._counts:
+            self._open(at)
+
+    def _count(self, at: datetime, *, failed: int = 0, delivered: int = 0, dead: int = 0) -> None:
+        start = _start_of_minute(at)
+        if self.minutes and self.minutes[-1].at >= start:
+            last = self.minutes.pop()
+        else:
+            last = Minute(start, 0, 0, 0)
+        self.minutes.append(
+            Minute(last.at, last.failed + failed, last.delivered + delivered, last.dead + dead)
+        )
+        self.failed += failed
+        self.delivered += delivered
+        self.dead += dead
+
+    def keep_minutes(self, minutes: Iterable[Minute]) -> None:
+        """Replace the recent minutes."""
+        self.minutes = list(minutes)
+        self.failed = sum(minute.failed for minute in self.minutes)
+        self.delivered = sum(minute.delivered for minute in self.minutes)
+        self.dead = sum(minute.dead for minute in self.minutes)
+
+    @property
+    def _counts(self) -> bool:
+        is_flapping = self.failed >= MANY and self._mostly_fails
+        loses_events = self.dead > 1 and self._often_fails
+        return self._is_down or is_flapping or loses_events
+
+    @property
+    def _is_down(self) -> bool:
+        if self.failing_since is None:
+            return False
+        return self.streak >= MANY or self.last_failure_at - self.failing_since >= LASTING
+
+    @property
+    def _mostly_fails(self) -> bool:
+        return self.failed >= FAILING_SHARE * (self.failed + self.delivered)
+
+    @property
+    def _often_fails(self) -> bool:
+        return self.failed > DEGRADED_SHARE * (self.failed + self.delivered)
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the last outcome is a success, and came after the last resume."""
+        since = self.succeeding_since
+        return since is not None and since >= (self.resumed_at or since)
+
+    def is_noise_before(self, failure: Outcome) -> bool:
+        """Return whether its failures are too few or too old to belong to a new streak's story."""
+        if self.opened_at or self.streak:
+            return False
+        return failure.at - self.began_at > RECENT or not (self.dead or self._often_fails)
+
+    def _open(self, at: datetime) -> None:
+        if self.opened_at is None:
+            self.opened_at = at
+            self._step(at, StepKind.OPENED, self.cause)
+        elif self.recovered_at:
+            self.recovered_at = None
+            self.settled_at = None
+            self.relapses += 1
+            if self.relapses <= MAX_RELAPSE_STEPS:
+                self._step(at, StepKind.RELAPSED, self.cause)
+
+    def _step(self, at: datetime, kind: StepKind, note: str | None = None) -> None:
+        if self.opened_at:
+            self.steps.append(Step(self.id, at, kind, note))
+
+    # The subscription
+
+    def follow_resume(self, endpoint: Endpoint) -> None:
+        """Note that the subscription or its tenant was resumed."""
+        resumed_at = endpoint.resumed_at or self.paused_at
+        if (
+            self.paused_at
+            and resumed_at
+            and (not endpoint.paused_reason or self._is_paused_again(endpoint))
+        ):
+            self._step(resumed_at, StepKind.RESUMED)
+            self.paused_at = None
+            self.pause_cause = None
+        self.resumed_at = endpoint.resumed_at
+
+    def _is_paused_again(self, endpoint: Endpoint) -> bool:
+        return endpoint.resumed_at != self.resumed_at and endpoint.paused_at != self.paused_at
+
+    def follow_pause(self, endpoint: Endpoint, now: datetime) -> None:
+        """Note that the subscription was paused. A pause that was not by hand always counts."""
+        if self.paused_at or not (endpoint.paused_reason and endpoint.paused_at):
+            return
+        if endpoint.paused_at > now:  # earlier outcomes are still to come
+            return
+        self.paused_at = endpoint.paused_at
+        self.pause_cause = PauseCause.of(endpoint.paused_reason)
+        if self.pause_cause != PauseCause.MANUAL:
+            self._open(self.paused_at)
+        self._step(self.paused_at, StepKind.PAUSED, self.pause_cause)
+
+    def abandon(self, at: datetime) -> None:
+        """End it because the subscription was removed, or given to a tenant."""
+        if not self.settled_at:
+            self._step(at, StepKind.REMOVED)
+        self.closed_at = self.closed_at or at
+        self.settled_at = self.settled_at or at
+
+    # Time
+
+    def pass_time(self, now: datetime) -> None:
+        """Forget old minutes, and recover or close if that is due."""
+        oldest = _start_of_minute(now - RECENT)
+        if self.minutes and self.minutes[0].at < oldest:
+            self.keep_minutes(minute for minute in self.minutes if minute.at >= oldest)
+        if self._may_recover and (now - self.last_failure_at >= QUIET or not self._counts):
+            self._recover(self.succeeding_since or now)
+        if self.recovered_at and now - self.recovered_at >= RECOVERY:
+            self.closed_at = self.recovered_at + RECOVERY
+        elif not (self.opened_at or self.streak or self.failed):
+            self.closed_at = now
+
+    @property
+    def _may_recover(self) -> bool:
+        return self.is_open and self.has_succeeded and not self.paused_at
+
+    def _recover(self, at: datetime) -> None:
+        self.recovered_at = at
+        self.keep_minutes([])  # a relapse needs trouble of its own
+        if self.relapses < MAX_RELAPSE_STEPS:
+            self._step(at, StepKind.RECOVERED)
+
+    def settle(self, now: datetime) -> None:
+        """Note that no event is missing."""
+        self.settled_at = now
+        self.health = self._health
+
+    def sum_up(self, now: datetime) -> None:
+        """Derive the columns that queries read."""
+        self.health = self._health
+        self.pauses_at = None
+        if self.is_open and self.opened_at and self.failing_since and not self.paused_at:
+            since = max(self.failing_since, self.opened_at, self.resumed_at or self.opened_at)
+            self.pauses_at = since + PAUSE_AFTER
+        self.review_at = None if self.closed_at else min(self._deadlines(now), default=None)
+
+    @property
+    def _health(self) -> Health:
+        is_broken = self.cause in EXPRESSION_ERRORS and not self.settled_at
+        if self.is_open:
+            is_stopped = self._is_down or self._mostly_fails or (is_broken and self.streak > 0)
+            return Health.FAILING if is_stopped else Health.DEGRADED
+        if is_broken and self.opened_at:  # until its dead letters are replayed or discarded
+            return Health.DEGRADED
+        if self.closed_at:
+            return Health.HEALTHY
+        if self.recovered_at:
+            return Health.RECOVERING
+        is_unproven = self.streak > 0 and not self.delivered
+        return Health.DEGRADED if self._often_fails or is_unproven else Health.HEALTHY
+
+    def _deadlines(self, now: datetime) -> Iterator[datetime]:
+        if self.minutes:
+            yield datetime.fromtimestamp(self.minutes[0].at, UTC) + RECENT + _MINUTE
+        if self._may_recover:
+            yield self.last_failure_at + QUIET
+        if self.recovered_at:
+            yield self.recovered_at + RECOVERY
+        if self.pause_reason:  # the subscription's row may be locked
+            yield now
+
+
+def _start_of_minute(at: datetime) -> int:
+    return int(at.timestamp()) // 60 * 60
+
+
+def follow(
+    current: Incident | None,
+    endpoint: Endpoint,
+    outcomes: Sequence[Outcome],
+    *,
+    now: datetime,
+    new_id: Callable[[datetime], UUID],
+    earlier: Sequence[Minute] = (),
+) -> list[Incident]:
+    """Apply a subscription's new outcomes, and return each record that they touch, oldest first.
+
+    All but the last are closed. ``earlier`` are the minutes before a first failure.
+    """
+    records = [current] if current else []
+    if current and current.tenant != endpoint.tenant:
+        current.abandon(now)
+    elif current:
+        current.follow_resume(endpoint)
+    for _, same in groupby(outcomes, key=lambda outcome: outcome.at.replace(microsecond=0)):
+        second = list(same)
+        if record := _still_open(records, second[0].at):
+            earlier = ()
+        for outcome in second:
+            if outcome.cause and (record is None or record.is_noise_before(outcome)):
+                record = _begin(new_id(outcome.at), endpoint, outcome, record, earlier)
+                records.append(record)
+            if record:
+                record.add(outcome)
+        if record:
+            record.judge(second[-1].at)
+    _follow_endpoint(records, endpoint, now)
+    return records
+
+
+def _follow_endpoint(records: Sequence[Incident], endpoint: Endpoint, now: datetime) -> None:
+    if records and not records[-1].closed_at:
+        records[-1].follow_pause(endpoint, now)
+        records[-1].pass_time(now)
+        if endpoint.removed_at:
+            records[-1].abandon(endpoint.removed_at)
+    for record in records:
+        record.sum_up(now)
+
+
+def _still_open(records: Sequence[Incident], at: datetime) -> Incident | None:
+    """Return the record that takes an outcome at this time, if there is one."""
+    if not records or records[-1].closed_at:
+        return None
+    records[-1].pass_time(at)
+    return None if records[-1].closed_at else records[-1]
+
+
+def _begin(
+    id_: UUID,
+    endpoint: Endpoint,
+    failure: Outcome,
+    noise: Incident | None,
+    earlier: Sequence[Minute],
+) -> Incident:
+    """Begin a record. It replaces the record ``noise``, and takes over its minutes."""
+    delivery_id = cast("UUID", failure.delivery_id)
+    record = Incident(
+        id=id_,
+        subscription_id=endpoint.id,
+        tenant=endpoint.tenant,
+        cause=failure.cause or "",
+        status=failure.status,
+        began_at=failure.at,
+        resumed_at=endpoint.resumed_at,
+        first_failure_id=delivery_id,
+        first_failure_seq=failure.seq,
+        last_failure_id=delivery_id,
+        last_failure_seq=failure.seq,
+        last_failure_at=failure.at,
+        oldest_delivery_id=delivery_id,
+    )
+    record.keep_minutes(noise.minutes if noise else earlier)
+    if noise:
+        noise.closed_at = failure.at
+    return record

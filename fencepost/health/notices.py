@@ -1,0 +1,104 @@
+"""Notices: what customers are told about their own endpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final
+from uuid import UUID
+
+from fencepost.models import CERTIFICATE_WARNING
+from fencepost.subscriptions.conventions import Conventions
+
+MOST_TOLD: Final = 20
+"""Recipients of one notice, or n endpoints that fail together would cause n * n events."""
+CERTIFICATE_STAGES: Final = (CERTIFICATE_WARNING.days, 7, 0)
+"""Days before a client certificate expires at which it is announced."""
+
+EVENTS: Final = {
+    ("certificate_expiring", "expiring"): "has a client certificate that expires soon",
+    ("certificate_expiring", "expired"): "has a client certificate that has expired",
+    ("failing", "failing"): "keeps failing",
+    ("paused", "failing"): "was paused because it kept failing",
+    ("paused", "gone"): "was paused because it answered 410 Gone",
+    ("paused", "manual"): "was paused by our team",
+}
+"""The kinds and reasons that are also published as events. The others are only mailed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """News of an endpoint.
+
+    Attributes:
+        kind: one in ``EVENTS``, or ``reminder``, ``recovered`` or ``resumed``.
+        url: masked.
+        recipients: the tenant's other endpoints.
+        due_at: when a certificate expires, or from when a failure pauses the endpoint.
+        missing: the dead letters that a recovered incident has left.
+    """
+
+    id: UUID
+    kind: str
+    reason: str
+    since: datetime
+    tenant: str | None
+    subscription_id: UUID
+    name: str
+    url: str
+    origin: str = ""
+    incident_id: UUID | None = None
+    recipients: Sequence[UUID] = ()
+    subject: str | None = None  # of the certificate
+    due_at: datetime | None = None
+    missing: int = 0
+
+    @property
+    def is_event(self) -> bool:
+        """Whether it is published. The operator's own endpoints have alerts instead."""
+        is_known = (self.kind, self.reason) in EVENTS
+        return is_known and (self.tenant is not None or self.is_about_certificate)
+
+    @property
+    def is_about_certificate(self) -> bool:
+        """Whether a client certificate expires."""
+        return self.kind == "certificate_expiring"
+
+    @property
+    def event_type(self) -> str:
+        """The type of the events published for this notice."""
+        return f"fencepost.endpoint.{self.kind}"
+
+    @property
+    def payload(self) -> dict[str, object]:
+        """The event, under its stored type."""
+        payload: dict[str, object] = {
+            "type": self.event_type,
+            "id": str(self.id),
+            "endpoint": {"id": str(self.subscription_id), "name": self.name, "url": self.url},
+            "reason": self.reason,
+            "since": _utc(self.since),
+            "summary": f"Your endpoint {self.name} {EVENTS[self.kind, self.reason]}",
+        }
+        if self.incident_id:
+            payload["incident_id"] = str(self.incident_id)
+        if self.due_at:
+            payload["certificate"] = {"subject": self.subject, "expires_at": _utc(self.due_at)}
+        return payload
+
+    def for_customer(self, conventions: Conventions) -> dict[str, object]:
+        """Return the payload that the tenant's endpoints get."""
+        return self.payload | {"type": conventions.for_customer(self.event_type)}
+
+    @property
+    def for_operator(self) -> tuple[str, dict[str, object]]:
+        """The type and payload of the event that the operator gets."""
+        event_type = self.event_type
+        if self.is_about_certificate:
+            event_type = "fencepost.certificate.expiring"
+        return event_type, self.payload | {"type": event_type, "tenant": self.tenant}
+
+
+def _utc(moment: datetime) -> str:
+    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"

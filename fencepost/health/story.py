@@ -1,0 +1,328 @@
+"""An incident from its first failure to now: the account of its events, and its timeline."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from enum import StrEnum
+from typing import Final, NamedTuple
+from uuid import UUID
+
+from fencepost.deliveries import plain
+from fencepost.deliveries.explanation import format_duration
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.reasons import reason_of
+from fencepost.deliveries.states import UNFINISHED, State
+from fencepost.health.diagnosis import full_name
+from fencepost.health.incidents import PAUSE_AFTER, Incident, PauseCause, Step, StepKind
+from fencepost.health.messages import MailStatus
+from fencepost.models import Action, Replay, Subscription
+
+MAX_COUNTED: Final = 100_000
+"""One more than this, in any part of an account, means more."""
+EDITS_BEFORE: Final = timedelta(hours=25)
+"""Long enough to show the rotation whose old secret has just expired."""
+
+_LOGGED_WITHIN: Final = timedelta(seconds=5)
+_EDITS: Final = {
+    "subscription.add": "added the endpoint",
+    "subscription.update": "changed",
+    "subscription.rotate_secret": "rotated the signing secret",
+    "subscription.revoke_secret": "revoked the old signing secrets",
+}
+_MAIL: Final = {
+    "sent": "An e-mail left for {to}",
+    "waiting": "An e-mail is queued for {to}",
+    "retrying": "An e-mail to {to} has not left yet, and is tried again",
+    "failed": "An e-mail to {to} could not be sent",
+}
+
+
+class Account(NamedTuple):
+    """What has become of the deliveries that an incident has delayed or lost."""
+
+    arrived: int
+    waiting: int
+    dead: int
+    discarded: int
+
+    @property
+    def touched(self) -> int:
+        """All of them."""
+        return sum(self)
+
+    @property
+    def missing(self) -> int:
+        """Those that have neither arrived nor been discarded."""
+        return self.waiting + self.dead
+
+    @property
+    def is_capped(self) -> bool:
+        """Whether there are more than were counted."""
+        return max(self) > MAX_COUNTED
+
+
+def parts_of(incident_id: UUID) -> dict[str, DeliveryFilter]:
+    """Return the filter that selects each part of an incident's account."""
+    return {
+        "arrived": DeliveryFilter(incident=incident_id, state=(State.DELIVERED,)),
+        "waiting": DeliveryFilter(incident=incident_id, state=UNFINISHED),
+        "dead": DeliveryFilter(incident=incident_id, state=(State.DLQ,), discarded=False),
+        "discarded": DeliveryFilter(incident=incident_id, state=(State.DLQ,), discarded=True),
+    }
+
+
+class Failure(NamedTuple):
+    """A failure in the trail. ``attempt`` is None if no request was sent."""
+
+    delivery_id: UUID
+    at: datetime
+    status: int | None
+    error: str | None
+    message: str | None
+    attempt: int | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Story:
+    """All that one caller may know of an incident.
+
+    Attributes:
+        actions: the audit log's entries about the subscription.
+        is_tenant_paused: nothing is sent, whatever becomes of the subscription.
+    """
+
+    incident: Incident
+    subscription: Subscription
+    account: Account
+    steps: Sequence[Step]
+    first_failure: Failure | None
+    last_failure: Failure | None
+    actions: Sequence[Action]
+    mail: Sequence[MailStatus]
+    replays: Sequence[Replay]
+    is_tenant_paused: bool
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the subscription is paused now. Its incident follows within seconds."""
+        return self.subscription.state == "paused" and not self.subscription.removed_at
+
+    @property
+    def is_answering(self) -> bool:
+        """Whether a request has succeeded since the last failure, though it is still open."""
+        return self.incident.is_open and self.incident.has_succeeded
+
+
+class EntryKind(StrEnum):
+    """What a line of the timeline is about, besides each ``StepKind``."""
+
+    EDITED = "edited"
+    FIRST_FAILURE = "first_failure"
+    LAST_FAILURE = "last_failure"
+    MAIL = "mail"
+    REPLAY = "replay"
+    SETTLED = "settled"
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A line of an incident's timeline.
+
+    Attributes:
+        is_bad: something that should have happened did not.
+    """
+
+    at: datetime
+    kind: str
+    summary: str
+    detail: str | None = None
+    failure: Failure | None = None
+    replay_id: UUID | None = None
+    is_bad: bool = False
+
+
+def headline(story: Story, *, for_customer: bool) -> str:
+    """Say in one line where the incident stands."""
+    incident, account = story.incident, story.account
+    name = story.subscription.name
+    if not for_customer:
+        name = full_name(incident.tenant, name)
+    if incident.is_open and story.is_paused:
+        return f"{name} is paused"
+    if story.is_answering:
+        return f"{name} is answering again" + (
+            "" if account.missing else ", and nothing is missing"
+        )
+    if incident.is_open:
+        return f"{name} is failing"
+    if not incident.recovered_at:
+        return f"{name} was removed or handed over while it failed"
+    if not account.missing:
+        return "Nothing is missing"
+    return f"{name} works again, but has missed {count_missing(account)}"
+
+
+def count_missing(account: Account) -> str:
+    """Return the number of missing events with its noun."""
+    if max(account.waiting, account.dead) > MAX_COUNTED:
+        return f"over {MAX_COUNTED:,} events"
+    return _plural(account.missing, "event")
+
+
+def timeline(story: Story, *, for_customer: bool) -> list[Entry]:
+    """Return what has happened, oldest first."""
+    teller = _Teller(story, for_customer=for_customer)
+    entries = [*teller.edits(), *teller.failures(), *teller.steps()]
+    entries += [*teller.mail(), *teller.replays(), *teller.end()]
+    return sorted(entries, key=lambda entry: entry.at)
+
+
+class _Teller:
+    """Words a story for the operator, or for the customer whose endpoint it is."""
+
+    def __init__(self, story: Story, *, for_customer: bool) -> None:
+        self._story = story
+        self._incident = story.incident
+        self._for_customer = for_customer
+
+    def edits(self) -> Iterator[Entry]:
+        for action in self._story.actions:
+            if (what := _EDITS.get(action.action)) is None:
+                continue
+            if action.action == "subscription.add" and action.created_at > self._incident.began_at:
+                continue
+            if action.action == "subscription.update":
+                if not action.params:
+                    continue
+                what += " " + ", ".join(name.replace("_", " ") for name in sorted(action.params))
+            yield Entry(action.created_at, EntryKind.EDITED, f"{self._who(action.actor)} {what}")
+
+    def _who(self, actor: str) -> str:
+        return "You" if self._for_customer else actor[:1].upper() + actor[1:]
+
+    def failures(self) -> Iterator[Entry]:
+        first, last = self._story.first_failure, self._story.last_failure
+        if first is None:
+            yield Entry(self._incident.began_at, EntryKind.FIRST_FAILURE, "First failure")
+        else:
+            yield self._failure(first, EntryKind.FIRST_FAILURE, "First failure")
+        if last and last != first:
+            label = "Latest failure" if self._incident.is_open else "Last failure"
+            yield self._failure(last, EntryKind.LAST_FAILURE, label)
+
+    def _failure(self, failure: Failure, kind: EntryKind, label: str) -> Entry:
+        if self._for_customer:
+            what = plain.outcome(failure.status, failure.error)
+            what = what[:1].lower() + what[1:]
+        else:
+            what = failure.message or reason_of(failure.error or "failed").detail
+        return Entry(failure.at, kind, f"{label}: {what}", failure=failure)
+
+    def steps(self) -> Iterator[Entry]:
+        for step in self._story.steps:
+            if step.kind == StepKind.TOLD:
+                yield from self._told(step)
+            elif summary := self._describe(step):
+                yield Entry(step.at, step.kind, summary)
+
+    def _describe(self, step: Step) -> str | None:
+        """Return None for a kind of step that only a later version knows."""
+        if step.kind == StepKind.PAUSED:
+            return self._paused(step)
+        if step.kind == StepKind.RESUMED:
+            actor = self._actor_of(step, "subscription.resume")
+            return f"{self._who(actor)} resumed it" if actor else "It was resumed"
+        summaries: dict[str, str] = {
+            StepKind.OPENED: "The failures went on, and became an incident",
+            StepKind.REMINDED: "The pause was a day away, so a reminder was due",
+            StepKind.RECOVERED: "Deliveries got through again",
+            StepKind.RELAPSED: "It failed again",
+            StepKind.REMOVED: "The endpoint was removed or handed over",
+        }
+        if step.kind == StepKind.OPENED and step.at == self._incident.began_at:
+            return None
+        return summaries.get(step.kind)
+
+    def _paused(self, step: Step) -> str:
+        if step.note == PauseCause.GONE:
+            return "It was paused, because it answered 410 Gone"
+        if step.note == PauseCause.FAILING:
+            return f"It was paused after {PAUSE_AFTER.days} days without a success"
+        if actor := self._actor_of(step, "subscription.pause"):
+            return f"{self._who(actor)} paused it"
+        return "We paused it" if self._for_customer else "It was paused by hand"
+
+    def _actor_of(self, step: Step, name: str) -> str | None:
+        for action in self._story.actions:
+            if action.action == name and abs(action.created_at - step.at) < _LOGGED_WITHIN:
+                return action.actor
+        return None
+
+    def _told(self, step: Step) -> Iterator[Entry]:
+        """Say whom events have told. Each e-mail has a line of its own."""
+        tenant, endpoints = self._incident.tenant, int(step.note or 0)
+        others = "other endpoint" if endpoints == 1 else f"{endpoints} other endpoints"
+        is_mailed = any(message.tenant for message in self._story.mail)
+        if self._for_customer:
+            if endpoints:
+                yield Entry(step.at, step.kind, f"We sent a notice to your {others}")
+        elif tenant is None:
+            yield Entry(step.at, step.kind, "An alert was published")
+        elif endpoints:
+            yield Entry(step.at, step.kind, f"A notice went to {tenant}'s {others}")
+        elif is_mailed or step.note is None:  # 0.4.0 kept no record of whom it told
+            yield Entry(step.at, step.kind, f"A notice for {tenant} was published")
+        else:
+            why = "No other endpoint got a notice, and e-mail needs contacts and a mail server."
+            yield Entry(step.at, step.kind, f"Nobody at {tenant} was told", why, is_bad=True)
+
+    def mail(self) -> Iterator[Entry]:
+        """Yield one line for all recipients of the same news who have fared alike."""
+        alike: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
+        for message in self._story.mail:
+            minute = message.created_at.replace(second=0, microsecond=0)
+            alike[minute, self._titles(message), message.state, message.last_error].append(message)
+        for messages in alike.values():
+            first = messages[0]
+            summary = _MAIL[first.state].format(to=", ".join(one.recipient for one in messages))
+            yield Entry(
+                first.sent_at or first.created_at,
+                EntryKind.MAIL,
+                summary,
+                " ".join(filter(None, (self._titles(first), _sentence(first.last_error)))),
+                is_bad=first.state in {"failed", "retrying"},
+            )
+
+    def _titles(self, message: MailStatus) -> str:
+        own = (item for item in message.items if item.get("incident_id") == str(self._incident.id))
+        return " ".join(f"“{item['title']}.”" for item in own)
+
+    def replays(self) -> Iterator[Entry]:
+        for replay in self._story.replays:
+            who = self._who(replay.started_by or replay.created_by)
+            yield Entry(
+                replay.started_at or replay.created_at,
+                EntryKind.REPLAY,
+                f"{who} started a replay of {_plural(replay.eligible, 'event')}",
+                replay.paused_reason and f"It paused itself: {replay.paused_reason}.",
+                replay_id=replay.id,
+                is_bad=replay.paused_reason is not None,
+            )
+
+    def end(self) -> Iterator[Entry]:
+        incident = self._incident
+        if incident.settled_at and incident.recovered_at and not self._story.account.missing:
+            lasted = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
+            summary = f"Nothing was missing any more, {format_duration(lasted)} after it began"
+            yield Entry(incident.settled_at, EntryKind.SETTLED, summary)
+
+
+def _sentence(text: str | None) -> str | None:
+    return text and f"{text[0].upper()}{text[1:].removesuffix('.')}."
+
+
+def _plural(count: int, noun: str) -> str:
+    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"

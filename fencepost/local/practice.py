@@ -1,0 +1,107 @@
+"""The practice receiver of ``fencepost up``: a server on loopback that answers as it is told."""
+
+from __future__ import annotations
+
+import http.client
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any, Final
+
+from fencepost.local.ports import HOST, Port
+
+TYPE_PREFIX: Final = "practice."
+STATUSES: Final = {200: "delivered", 503: "retried", 400: "dead letter"}
+"""What it can answer, and what becomes of the delivery."""
+
+_PORTS: Final = range(18080, 18180)
+_CONTROL: Final = "/status"
+_TIMEOUT: Final = 2.0  # seconds
+_CHUNK: Final = 65_536
+
+
+def url_of(port: int) -> str:
+    """Return the URL to subscribe."""
+    return f"http://{HOST}:{port}/practice"
+
+
+@contextmanager
+def running(home: Path) -> Iterator[int]:
+    """Run it for the duration of the block, and yield its port, which ``home`` remembers."""
+    with Port(home / "practice_port").bind(_Receiver, *_PORTS) as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="practice")
+        thread.start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+def read_status(port: int) -> int | None:
+    """Return what it answers, or None if it is not running."""
+    return _ask(port, "GET", _CONTROL)
+
+
+def set_status(port: int, status: int) -> None:
+    """Tell it what to answer, if it is running."""
+    _ask(port, "PUT", f"{_CONTROL}/{status}")
+
+
+def _ask(port: int, method: str, path: str) -> int | None:
+    connection = http.client.HTTPConnection(HOST, port, timeout=_TIMEOUT)
+    with closing(connection), suppress(OSError, ValueError, http.client.HTTPException):
+        connection.request(method, path)
+        return int(connection.getresponse().read(8))
+    return None
+
+
+class _Receiver(ThreadingHTTPServer):
+    daemon_threads = True
+    request_queue_size = 128
+
+    def __init__(self, port: int) -> None:
+        super().__init__((HOST, port), _Handler)
+        self.status = int(HTTPStatus.OK)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Receiver
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True  # head and body are two writes
+    timeout = 60  # seconds that an idle connection stays open
+
+    def do_POST(self) -> None:
+        self._skip_body()
+        status = self.server.status
+        is_ok = status == HTTPStatus.OK
+        self._send(status, "Received.\n" if is_ok else "The practice receiver was told to fail.\n")
+
+    def do_GET(self) -> None:
+        self._send(HTTPStatus.OK, f"{self.server.status}\n")
+
+    def do_PUT(self) -> None:
+        self._skip_body()
+        wanted = {f"{_CONTROL}/{status}": status for status in STATUSES}
+        self.server.status = wanted.get(self.path, self.server.status)
+        self.do_GET()
+
+    def _skip_body(self) -> None:
+        length = self.headers.get("Content-Length", "")
+        left = int(length) if length.isdecimal() else 0
+        while left and (chunk := self.rfile.read(min(left, _CHUNK))):
+            left -= len(chunk)
+
+    def _send(self, status: int, text: str) -> None:
+        with suppress(ConnectionError):  # the worker gave up
+            self.send_response(status)
+            self.send_header("Content-Type", "text/plain")
+            self.send_header("Content-Length", str(len(text)))
+            self.end_headers()
+            self.wfile.write(text.encode())
+
+    def log_message(self, *_: Any) -> None:  # noqa: ANN401
+        """Suppress the access log."""

@@ -1,0 +1,33 @@
+"""The test message. A worker sends it, because only workers know the mail server."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+from fencepost.errors import InvalidInputError
+from fencepost.health.messages import MailStatus
+from fencepost.operations.context import Context
+from fencepost.settings.values import mail_address
+from fencepost.store import mail
+from fencepost.store.audit import log_change
+
+
+def send_test(ctx: Context, recipient: str) -> MailStatus:
+    """Queue a test message. Raises InvalidInputError."""
+    try:
+        address = mail_address(recipient.strip())
+    except ValueError:
+        address = ""
+    if not address:
+        raise InvalidInputError("recipient", "Enter one e-mail address, such as ops@example.com.")
+    ctx.use_owner()
+    with ctx.acting("mail.test") as (conn, actor):
+        id_ = mail.add_test(conn, address)
+        log_change(conn, actor, "mail.test", id_, {"recipient": address})
+        return mail.read_test(conn, id_)
+
+
+def read_test(ctx: Context, id_: UUID) -> MailStatus:
+    """Return what has become of a test message, or raise NotFoundError."""
+    ctx.use_owner()
+    return mail.read_test(ctx.conn, id_)

@@ -1,0 +1,180 @@
+-- What is due to be told. Each statement marks it as told, and returns the columns of a Notice. They run under the lock of the
+-- incidents. An incident has its own marks; pauses and certificates have theirs in webhook_notices, which 0.4.0 shares.
+
+-- name: endpoint
+fencepost_uuid7(fencepost_now()) AS id, nullif(s.tenant, '*') AS tenant, s.id AS subscription_id, s.name, s.endpoint_masked AS url,
+s.endpoint_origin AS origin
+
+-- name: recipients
+-- Send an ordered endpoint only the notices that it subscribes to: if it rejected one, its later events would wait.
+ARRAY(SELECT o.id FROM webhook_subscriptions o
+       WHERE o.tenant = nullif(s.tenant, '*') AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
+         AND (NOT o.ordered OR 'fencepost.endpoint.' || n.kind LIKE ANY (o.tenant_patterns))
+       ORDER BY (SELECT true FROM webhook_open_incidents f WHERE f.subscription_id = o.id) NULLS FIRST, o.id
+       LIMIT %(most_told)s) AS recipients
+
+-- name: claim_failing
+WITH
+due AS MATERIALIZED (
+    SELECT i.id,
+           (SELECT true FROM webhook_notices n
+             WHERE n.subscription_id = s.id AND n.kind = 'failing' AND n.since >= i.began_at) IS TRUE AS was_told_by_0_4
+      FROM webhook_incidents i
+      JOIN webhook_subscriptions s ON s.id = i.subscription_id
+     WHERE i.told_at IS NULL AND {is_lasting} AND (i.tenant IS NULL OR {is_ours})
+     ORDER BY i.began_at
+     LIMIT %(limit)s
+),
+told AS (
+    UPDATE webhook_incidents i SET told_at = fencepost_now() FROM due WHERE i.id = due.id
+    RETURNING i.*, due.was_told_by_0_4, 'failing' AS kind
+)
+SELECT {endpoint}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS incident_id, {recipients}
+  FROM told n
+  JOIN webhook_subscriptions s ON s.id = n.subscription_id
+ WHERE NOT n.was_told_by_0_4
+
+-- name: claim_reminders
+-- Once for each time at which a pause is planned.
+WITH
+due AS MATERIALIZED (
+    SELECT i.id
+      FROM webhook_incidents i
+      JOIN webhook_subscriptions s ON s.id = i.subscription_id
+     WHERE i.pauses_at - %(remind_before)s <= (SELECT fencepost_now())
+       AND coalesce(i.reminded_at, '-infinity') < i.pauses_at - %(remind_before)s
+       AND i.told_at IS NOT NULL AND {is_lasting} AND (i.tenant IS NULL OR {is_ours})
+     LIMIT %(limit)s
+),
+told AS (UPDATE webhook_incidents i SET reminded_at = fencepost_now() FROM due WHERE i.id = due.id RETURNING i.*)
+SELECT {endpoint}, 'reminder' AS kind, 'failing' AS reason, n.failing_since AS since, n.id AS incident_id, n.pauses_at AS due_at
+  FROM told n
+  JOIN webhook_subscriptions s ON s.id = n.subscription_id
+
+-- name: claim_recoveries
+-- Only a closed incident cannot relapse. Whoever was never told hears of it only if many events were lost.
+WITH
+told AS (
+    UPDATE webhook_incidents i SET is_end_told = true
+     WHERE i.id IN (SELECT i.id FROM webhook_incidents i
+                      JOIN webhook_subscriptions s ON s.id = i.subscription_id
+                     WHERE i.closed_at IS NOT NULL AND NOT i.is_end_told AND (i.tenant IS NULL OR {is_ours})
+                     ORDER BY i.closed_at LIMIT %(limit)s)
+    RETURNING i.*
+)
+SELECT {endpoint}, 'recovered' AS kind, CASE m.missing WHEN 0 THEN 'complete' ELSE 'incomplete' END AS reason, i.began_at AS since,
+       i.id AS incident_id, m.missing
+  FROM told i
+  JOIN webhook_subscriptions s ON s.id = i.subscription_id AND s.tenant = i.tenant AND s.removed_at IS NULL
+ CROSS JOIN LATERAL (
+       SELECT count(*) AS missing FROM webhook_deliveries d WHERE {touched} AND d.dead_at >= i.began_at AND d.discarded_at IS NULL) m
+ WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events AND (i.told_at IS NOT NULL OR m.missing >= %(many)s)
+
+-- name: claim_pauses
+-- The reason is the pause's own text, which the caller replaces by its code: it is not meant for customers.
+WITH
+told AS (
+    INSERT INTO webhook_notices (subscription_id, kind, since)
+    SELECT s.id, 'paused', s.paused_at
+      FROM webhook_subscriptions s
+     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.tenant <> '*' AND {is_ours}
+       -- One lookup per row. With stale statistics, NOT EXISTS could compare every pair.
+       AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = 'paused') IS NULL
+     ORDER BY s.paused_at
+     LIMIT %(limit)s
+    RETURNING *
+)
+SELECT {endpoint}, n.kind, s.paused_reason AS reason, greatest(n.since, s.tenant_since) AS since,
+       (SELECT f.id FROM webhook_open_incidents f WHERE f.subscription_id = s.id) AS incident_id, {recipients}
+  FROM told n
+  JOIN webhook_subscriptions s ON s.id = n.subscription_id
+ WHERE {is_news}
+
+-- name: is_news
+-- The pause n of subscription s is no news if the customer made it, or if the subscription was added paused.
+NOT ({is_paused_by_customer} OR n.since = s.created_at)
+
+-- name: is_paused_by_customer
+((SELECT o.tenant FROM webhook_operator_actions o
+   WHERE o.target = s.id::text AND o.action = 'subscription.pause' AND o.outcome = 'done'
+   ORDER BY o.id DESC LIMIT 1) IS NOT NULL)
+
+-- name: list_paused_by_customers
+SELECT s.id FROM unnest(%(ids)s::uuid[]) AS s(id) WHERE {is_paused_by_customer}
+
+-- name: put_off_pauses
+DELETE FROM webhook_notices WHERE kind = 'paused' AND subscription_id = ANY (%(ids)s)
+
+-- name: end_notices
+-- Forgets the pauses and certificates that are over. After the pause of an incident, its recovery is the news.
+WITH
+over AS (
+    DELETE FROM webhook_notices n
+     WHERE (SELECT CASE split_part(n.kind, ' ', 1)
+                   WHEN 'paused' THEN s.state = 'paused' AND s.paused_at = n.since
+                   WHEN 'certificate' THEN s.certificate_expires_at = n.since
+                   ELSE (SELECT true FROM webhook_incidents i WHERE i.subscription_id = s.id AND i.closed_at IS NULL) END
+              FROM webhook_subscriptions s WHERE s.id = n.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
+    RETURNING *
+)
+SELECT {endpoint}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_expiring' END AS kind, n.since,
+       CASE WHEN n.kind = 'paused' AND s.state = 'active' AND s.removed_at IS NULL AND {is_news}
+                 AND (SELECT true FROM webhook_incidents i
+                       WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.told_at IS NOT NULL) IS NULL
+            THEN 'manual' ELSE 'withdrawn' END AS reason
+  FROM over n
+  JOIN webhook_subscriptions s ON s.id = n.subscription_id AND s.tenant <> '*'
+ WHERE n.kind <> 'failing'
+
+-- name: claim_certificates
+-- Once per certificate and stage. Such a row has the kind 'certificate DAYS', and the expiry as its time.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+told AS (
+    INSERT INTO webhook_notices (subscription_id, kind, since)
+    SELECT s.id, stage.kind, s.certificate_expires_at
+      FROM webhook_subscriptions s
+     CROSS JOIN LATERAL (
+           SELECT 'certificate ' || min(days) AS kind FROM unnest(%(stages)s::integer[]) AS days
+            WHERE s.certificate_expires_at <= (SELECT now FROM t) + days * interval '24 hours') stage
+     WHERE s.certificate_expires_at <= (SELECT now FROM t) + %(warning)s AND s.removed_at IS NULL AND {is_ours}
+       AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = stage.kind) IS NULL
+     ORDER BY s.certificate_expires_at
+     LIMIT %(limit)s
+    RETURNING subscription_id, since, 'certificate_expiring' AS kind
+)
+SELECT {endpoint}, n.kind, CASE WHEN n.since > t.now THEN 'expiring' ELSE 'expired' END AS reason, t.now AS since,
+       s.certificate_subject AS subject, n.since AS due_at, {recipients}
+  FROM told n
+  JOIN webhook_subscriptions s ON s.id = n.subscription_id
+ CROSS JOIN t
+
+-- name: take_over_news
+-- 0.4.0 kept news here until it was mailed. Its recoveries follow from the incidents.
+WITH taken AS (DELETE FROM webhook_news RETURNING *)
+SELECT {endpoint}, split_part(n.reason, ' ', 1) AS kind, coalesce(nullif(split_part(n.reason, ' ', 2), ''), 'complete') AS reason, n.since,
+       CASE n.topic WHEN 'certificate' THEN n.since END AS due_at,
+       (SELECT f.id FROM webhook_open_incidents f WHERE f.subscription_id = s.id AND n.topic = 'deliveries') AS incident_id
+  FROM taken n
+  JOIN webhook_subscriptions s ON s.id = n.subscription_id AND s.removed_at IS NULL
+ WHERE n.reason <> coalesce(n.told, 'recovered')
+   AND (n.reason <> 'recovered'
+        OR (SELECT true FROM webhook_incidents i WHERE i.subscription_id = s.id AND i.told_at IS NOT NULL AND NOT i.is_end_told LIMIT 1) IS NULL)
+
+-- name: note_told
+UPDATE webhook_incidents SET told_at = fencepost_now() WHERE id = ANY (%(ids)s::uuid[]) AND told_at IS NULL
+
+-- name: read_causes
+SELECT i.id, i.status, i.cause,
+       (SELECT a.error_message FROM webhook_delivery_attempts a WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq)
+  FROM webhook_incidents i WHERE i.id = ANY (%(ids)s::uuid[])
+
+-- name: count_certificates
+SELECT days, (SELECT count(*) FROM webhook_subscriptions s
+               WHERE s.certificate_expires_at <= (SELECT fencepost_now()) + days * interval '24 hours' AND s.removed_at IS NULL)
+  FROM unnest(%(stages)s::integer[]) AS days
+
+-- name: publish_notices
+SELECT webhook_publish_notices(
+           %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
+           %(sealed)b::bytea[], %(subscriptions)s::uuid[], %(node)s::text)

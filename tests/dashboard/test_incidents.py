@@ -1,0 +1,232 @@
+"""An incident's page, its button, and the same by API and command."""
+
+from __future__ import annotations
+
+import html
+import re
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from fencepost.publish import Producer
+from fencepost.store import events, tenants
+from fencepost.store.subscriptions import pause_subscription, rotate_secret
+from fencepost.worker.health import Notices
+from fencepost.worker.loop import StepConnection
+from support.commands import Commands
+from support.dashboard import Api, assert_nothing_internal, matches, portal_client
+from support.factories import pass_time
+from support.moves import make_failing, track, tracker
+
+
+def text(page, testid, end="</div>"):
+    found = re.search(rf'data-testid="{testid}"[^>]*>(.*?){end}', page, re.DOTALL)
+    return found and " ".join(html.unescape(re.sub("<[^>]+>", " ", found[1])).split())
+
+
+def account(page):
+    found = re.findall(
+        r'"account-(\w+)">.*?class="value"(?: href="([^"]*)")?>([\d,+]+)', page, re.DOTALL
+    )
+    return {name: (int(count), html.unescape(url)) for name, url, count in found}
+
+
+def counts(page):
+    return {name: count for name, (count, _) in account(page).items()}
+
+
+@pytest.fixture
+def sub(records):
+    return records.subscription("erp", tenant="acme").id
+
+
+@pytest.fixture
+def incident(records, sub):
+    """Three dead letters and a retry. An older dead letter and a success are not its own."""
+    pass_time(records.conn, -7200)
+    records.dead(sub, 1)
+    pass_time(records.conn, -7100)
+    records.send(records.deliveries(sub)[0], 200)
+    pass_time(records.conn, -1200)
+    for dead in records.dead(sub, 3):
+        records.answer(dead, 1, b"no such <b>route", status=404)
+    found = make_failing(records, sub)
+    pass_time(records.conn, 0)
+    return found
+
+
+def deliver_what_is_due(records):
+    records.requeue()
+    due = "SELECT id FROM webhook_deliveries WHERE next_attempt_at < fencepost_now() + '1 minute'"
+    for (id_,) in records.conn.execute(due).fetchall():
+        records.send(id_, 200)
+    track(records.conn)
+
+
+def test_one_button_leads_to_nothing_is_missing(operator, post, records, incident):
+    page = operator.get(url := f"/incidents/{incident}").text
+    assert text(page, "headline", "</h1>") == "acme/erp is failing"
+    assert counts(page) == {"touched": 4, "arrived": 0, "waiting": 1, "dead": 3}
+    assert '<blockquote class="mono">no such &lt;b&gt;route<' in page
+    assert text(page, "send-missing", "</button>") == "Send 4 events now"
+
+    for _ in range(2):  # a double click
+        assert post(operator, f"{url}/send-missing").location == url
+    assert records.value("SELECT count(*) FROM webhook_replays WHERE state <> 'DRAFT'") == 1
+    deliver_what_is_due(records)
+
+    page = operator.get(f"/_f{url}").text
+    assert text(page, "headline", "</h1>") == "Nothing is missing"
+    assert counts(page) == {"touched": 4, "arrived": 4, "waiting": 0, "dead": 0}
+    kinds = ["first_failure", "opened", "last_failure", "replay", "recovered", "settled"]
+    assert re.findall(r'data-kind="(\w+)"', page) == kinds
+    assert "send-missing" not in page
+    assert records.value("SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL") == 1
+
+
+def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident):
+    dead = "SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL ORDER BY id DESC OFFSET %s"
+    records.discard(records.value(dead, 0))
+    records.send_again(arrived := records.value(dead, 1))
+    records.send(arrived, 200)
+    expected = {"touched": 4, "arrived": 1, "waiting": 1, "dead": 1, "discarded": 1}
+    for client, root in ((viewer, ""), (portal_client(app, records), "/portal")):
+        page = client.get(f"{root}/incidents/{incident}").text
+        assert counts(page) == expected
+        for count, url in account(page).values():
+            assert not url or matches(client, url) == str(count), url
+
+
+def test_pages_lead_to_it(app, viewer, records, sub, incident):
+    link = f'/incidents/{incident}"'
+    for path in ("/overview", "/incidents", f"/subscriptions/{sub}", "/tenants/acme"):
+        assert link in viewer.get(path).text, path
+    assert viewer.get(f"/incidents/latest?sub={sub}").location == f"/incidents/{incident}"
+    customer = portal_client(app, records)
+    for path in ("/portal/subscriptions", f"/portal/subscriptions/{sub}", "/portal/incidents"):
+        assert link in customer.get(path).text, path
+
+
+def test_a_recovered_incident_needs_attention_until_nothing_is_missing(
+    viewer, records, sub, incident
+):
+    records.send(records.deliveries(sub)[0], 200)
+    pass_time(records.conn, 1000)
+    track(records.conn)
+    assert "events are still missing" in text(viewer.get("/overview").text, "unsettled", "</li>")
+    page = viewer.get(f"/incidents/{incident}").text
+    assert text(page, "headline", "</h1>") == "acme/erp works again, but has missed 4 events"
+    assert "send-missing" not in page  # a viewer's
+    missing = "SELECT id FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
+    for (id_,) in records.conn.execute(missing).fetchall():
+        records.discard(id_)
+    track(records.conn)
+    assert text(viewer.get("/overview").text, "unsettled") is None
+
+
+def test_the_timeline_has_edits_and_who_was_told(
+    app, viewer, records, sub, db_url, keyring, endpoint_keyring
+):
+    db = records.conn
+    with db.transaction():
+        tenants.create_tenant(db, "acme", {"contacts": ["ops@acme.test"]}, actor="test")
+        rotate_secret(db, endpoint_keyring, sub, actor="user hidden-dana")
+    records.subscription("other", tenant="acme")
+    incident = make_failing(records, sub)
+    pass_time(db, 700)
+    with closing(StepConnection(db_url, name="test")) as link:
+        Notices(link, Producer(keyring), incidents=tracker(link), operators=())()
+    db.execute("UPDATE webhook_mail SET attempts = 1, last_error = 'hidden-relay said no'")
+    with db.transaction():
+        pause_subscription(db, sub, actor="user hidden-dana", reason="hidden-reason")
+    track(db)
+
+    story = text(viewer.get(f"/incidents/{incident}").text, "story", "</ol>")
+    for said in (
+        "User hidden-dana rotated the signing secret.",
+        "A notice went to acme's other endpoint.",
+        "An e-mail to ops@acme.test has not left yet, and is tried again.",
+        "Hidden-relay said no.",
+        "User hidden-dana paused it.",
+    ):
+        assert said in story
+    page = portal_client(app, records).get(f"/portal/incidents/{incident}").text
+    assert_nothing_internal(page, "idden-")
+    story = text(page, "story", "</ol>")
+    for said in ("your server answered 503", "ops@acme.test has not left yet", "We paused it."):
+        assert said in story
+
+
+def test_it_says_when_nobody_was_told(viewer, incident, db_url, keyring):
+    with closing(StepConnection(db_url, name="test")) as link:
+        Notices(link, Producer(keyring), incidents=tracker(link))()
+    assert "Nobody at acme was told" in viewer.get(f"/incidents/{incident}").text
+
+
+def test_a_customer_resumes_and_sends_but_sees_no_other_tenants(app, records, sub, incident):
+    with records.conn.transaction():
+        pause_subscription(records.conn, sub, actor="test")
+    (held,) = records.deliveries(sub)
+    url = f"/portal/incidents/{incident}"
+    stranger = portal_client(app, records, records.subscription(tenant="globex").tenant)
+    assert stranger.get(url).status_code == stranger.post(f"{url}/send-missing").status_code == 404
+    assert str(incident) not in stranger.get("/portal/incidents").text
+    assert matches(stranger, f"/portal/deliveries?incident={incident}") == "0"
+
+    customer = portal_client(app, records)
+    assert text(customer.get(url).text, "send-missing", "</button>") == "Resume and send 5 events"
+    assert customer.post(f"{url}/send-missing").status_code == 303
+    deliver_what_is_due(records)
+    assert text(customer.get(url).text, "headline", "</h1>") == "Nothing is missing"
+    assert (
+        records.value("SELECT current_state FROM webhook_deliveries WHERE id = %s", held)
+        == "DELIVERED"
+    )
+
+
+def test_erased_events_are_refused_with_the_reason(operator, post, records, sub):
+    records.dead(sub, 2)
+    track(records.conn)
+    with records.conn.transaction():
+        for (event,) in records.conn.execute("SELECT id FROM webhook_events").fetchall():
+            events.erase_event(records.conn, event, actor="test")
+    url = operator.get("/incidents/latest").location
+    refused = post(operator, f"{url}/send-missing")
+    assert (refused.status_code, "2 payload erased" in refused.text) == (409, True)
+
+
+def test_the_api_and_the_command_agree(app, records, sub, incident, environ, db_url):
+    api, command = (
+        Api(app.test_client(), {"admin": records.token("admin")}),
+        Commands(environ, db_url),
+    )
+    listed = api.get(f"/incidents?sub={sub}&unsettled=1")["data"]
+    assert listed == command.json("incident", "list", "--tenant", "acme")["data"]
+    assert [(each["id"], each["stage"], each["cause"]) for each in listed] == [
+        (str(incident), "failing", "http_5xx")
+    ]
+    assert (
+        api.get("/incidents?tenant=globex")["data"] == api.get("/incidents?from=-5m")["data"] == []
+    )
+    shown = api.get(f"/incidents/{incident}")
+    assert shown == command.json("incident", "show", incident)
+    assert (shown["account"]["dead"], shown["summary"]) == (3, "acme/erp is failing")
+    assert "First failure" in command.run("incident", "show", incident).stdout
+
+    narrow = {"Authorization": f"Bearer {records.token('operator', scopes=['incidents'])}"}
+    send = partial(api.call, "POST", f"/incidents/{incident}/send-missing")
+    assert "replays" in send(headers=narrow, status=403).json["detail"]
+    sent = send(status=200).json
+    assert (sent["resumed"], sent["replay"]["eligible"]) == (False, 4)
+    assert command.json("incident", "send-missing", incident) == sent
+
+
+def test_an_old_worker_is_given_no_filter_that_it_does_not_know(app, records, incident):
+    api = Api(app.test_client(), {"admin": records.token("admin")})
+    draft = partial(api.call, "POST", "/replays", json={"filter": {"incident": str(incident)}})
+    assert draft(status=201).json["eligible"] == 3
+    records.beat()
+    records.conn.execute("UPDATE webhook_workers SET revision = '0085'")
+    assert "filter incident" in draft(status=409).json["detail"]
+    assert api.post(f"/incidents/{incident}/send-missing")["replay"]["eligible"] == 4

@@ -1,0 +1,45 @@
+"""The test message, by button and by API. tests/postgres/health/test_mail.py sends it."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from fencepost.store import mail
+from support.dashboard import Api
+from support.factories import pass_time
+
+
+def state(client, url):
+    return re.search(r'data-testid="mail-(\w+)"', client.get(url).text)[1]
+
+
+def try_to_send(records, error):
+    mail.settle(records.conn, mail.claim(records.conn), error, is_final=False)
+
+
+def test_the_page_follows_the_message(admin, post, records):
+    url = post(admin, "/settings/mail", recipient=" ops@example.com ").location
+    assert state(admin, url) == "waiting"
+    pass_time(records.conn, 30)
+    assert state(admin, url) == "late"
+    assert "FENCEPOST_SMTP_URL" in admin.get(url).text
+    try_to_send(records, "the mail server answered 554 <no>")
+    assert state(admin, url) == "failed"
+    assert "554 &lt;no&gt;" in admin.get(url).text
+
+
+def test_the_api_says_when_it_has_left(app, records):
+    api = Api(app.test_client(), {"admin": records.token("admin")})
+    queued = api.post("/mail/tests", json={"recipient": "ops@example.com"}, status=201)
+    try_to_send(records, None)
+    assert (queued["state"], api.get(f"/mail/tests/{queued['id']}")["state"]) == ("waiting", "sent")
+
+
+@pytest.mark.parametrize(
+    "recipient", ["", "ops", "a@b.test, c@d.test", "a@b.test\r\nBcc: c@d.test"]
+)
+def test_only_one_address_is_taken(admin, post, records, recipient):
+    assert post(admin, "/settings/mail", recipient=recipient).status_code == 422
+    assert records.value("SELECT count(*) FROM webhook_mail") == 0

@@ -1,0 +1,57 @@
+"""An endpoint is paused after five days without a success, and only then."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+
+from fencepost.health import incidents
+from fencepost.store.subscriptions import pause_subscription, resume_subscription
+from support.factories import pass_time
+from support.moves import make_failing, track
+
+DAY = 86_400
+PAUSES = "SELECT count(*) FROM webhook_operator_actions WHERE actor LIKE 'worker %%'"
+
+
+@pytest.fixture
+def sub(records):
+    found = records.subscription().id
+    make_failing(records, found)
+    return found
+
+
+def fail_at(records, sub, seconds):
+    pass_time(records.conn, seconds)
+    records.dead(sub, 1)
+    track(records.conn)
+    return records.value("SELECT paused_reason FROM webhook_subscriptions")
+
+
+def test_the_first_failure_after_five_days_pauses_once(records, sub):
+    assert fail_at(records, sub, 5 * DAY - 60) is None
+    assert fail_at(records, sub, 5 * DAY + 60).startswith("failing without one success since ")
+    track(records.conn)
+    assert records.value(PAUSES) == 1
+    assert records.value("SELECT pause_cause FROM webhook_incidents") == "failing"
+
+
+def test_a_success_on_any_worker_begins_the_days_again(records, sub):
+    pass_time(records.conn, 4 * DAY)
+    records.send(records.deliveries(sub)[0], 200, "worker-b")
+    assert fail_at(records, sub, 6 * DAY) is None
+
+
+@pytest.mark.parametrize("acts", [[pause_subscription], [pause_subscription, resume_subscription]])
+def test_what_an_operator_does_at_the_last_moment_holds(records, sub, monkeypatch, acts):
+    follow, left = incidents.follow, list(acts)
+
+    def after_the_operator(*args, **options):
+        with psycopg.connect(records.url) as other:
+            while left:
+                left.pop(0)(other, sub, actor="test")
+        return follow(*args, **options)
+
+    monkeypatch.setattr(incidents, "follow", after_the_operator)
+    assert "failing" not in (fail_at(records, sub, 6 * DAY) or "")
+    assert records.value(PAUSES) == 0

@@ -1,0 +1,99 @@
+"""When trouble is an incident, and when an incident is over."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from uuid import UUID, uuid4
+
+import pytest
+
+from fencepost.health.incidents import GONE, MAX_RELAPSE_STEPS, Endpoint, Outcome, follow
+
+START = datetime(2026, 12, 1, tzinfo=UTC)
+SUB = UUID(int=1)
+MINUTE, DAY = 60, 86_400
+
+
+def at(seconds):
+    return START + timedelta(seconds=seconds)
+
+
+def failures(*times, is_dead=False):
+    return [Outcome(SUB, at(each), 1, uuid4(), "http_5xx", 503, is_dead=is_dead) for each in times]
+
+
+def successes(*times, count=1):
+    return [Outcome(SUB, at(each), count, None) for each in times]
+
+
+def play(outcomes, now, endpoint=Endpoint(SUB), current=None):  # noqa: B008 - immutable
+    ordered = sorted(outcomes, key=lambda each: each.at)
+    return follow(current, endpoint, ordered, now=at(now), new_id=lambda _: uuid4())
+
+
+def incidents(outcomes, now):
+    return [record for record in play(outcomes, now) if record.opened_at]
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "health", "is_incident"),
+    [
+        (failures(0), "degraded", False),
+        (failures(0, 5, 59), "degraded", False),
+        (failures(0, 60), "failing", True),
+        (failures(*range(9)), "degraded", False),
+        (failures(*range(10)), "failing", True),
+        (failures(0, 1, is_dead=True), "failing", True),
+        (failures(1, 2, 3, 4, 5) + successes(6, count=95), "healthy", False),
+        (failures(1, 2, 3, 4, 5, 6) + successes(7, count=94), "degraded", False),
+        (failures(*range(0, 60, 2)) + successes(*range(1, 58, 2)), "failing", True),
+        (failures(*range(0, 60, 2)) + successes(*range(1, 58, 2), count=2), "degraded", False),
+    ],
+)
+def test_what_counts(outcomes, health, is_incident):
+    record = play(outcomes, 60)[-1]
+    assert (record.health, record.is_open) == (health, is_incident)
+
+
+def test_failures_that_retries_cure_leave_no_record():
+    (record,) = play(failures(0) + successes(5), 10 * MINUTE)
+    assert (record.opened_at, record.closed_at) == (None, at(10 * MINUTE))
+
+
+def test_an_incident_begins_with_its_own_first_failure():
+    (incident,) = incidents(failures(0, 400, 500) + successes(5, count=50), 500)
+    assert incident.began_at == at(400)
+
+
+def test_flapping_is_one_incident_with_a_bounded_history():
+    starts = range(0, 40 * 600, 600)
+    outcomes = [each for n in starts for each in failures(n, n + 70) + successes(n + 100, n + 200)]
+    (incident,) = incidents(outcomes, 40 * 600)
+    assert (incident.relapses, incident.health) == (39, "recovering")
+    assert len(incident.steps) <= 2 * MAX_RELAPSE_STEPS + 1
+
+
+def test_trouble_after_a_quarter_of_an_hour_is_another_incident():
+    first, second = incidents(failures(0, 70, 1001, 1100) + successes(100), 1100)
+    assert (first.closed_at, second.began_at) == (at(1000), at(1001))
+
+
+def test_only_a_failure_after_five_days_without_a_success_pauses():
+    def is_due(outcomes):
+        return play(outcomes, 7 * DAY)[-1].pause_reason is not None
+
+    assert is_due(failures(0, 60, 5 * DAY + 60))
+    assert not is_due(failures(0, 60, 5 * DAY + 59))
+    assert not is_due(failures(0, 6 * DAY))  # nobody has been told yet
+    assert not is_due(failures(0, 60, 6 * DAY) + successes(DAY))
+
+
+def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
+    paused = Endpoint(SUB, paused_reason=GONE, paused_at=at(1))
+    (incident,) = play(failures(0, is_dead=True), 2, paused)
+    assert (incident.stage, incident.pause_cause) == ("paused", "gone")
+    resumed = Endpoint(SUB, paused_at=at(1), resumed_at=at(9 * DAY))
+    play(failures(9 * DAY + 1), 9 * DAY + 2, resumed, incident)
+    assert (incident.stage, incident.pauses_at) == ("failing", at(14 * DAY))
+    play(successes(10 * DAY), 10 * DAY, resumed, incident)
+    assert incident.stage == "recovered"

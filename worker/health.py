@@ -1,0 +1,190 @@
+"""Background steps for endpoints in trouble: incidents, and their alerts and notices."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.errors import DatabaseUnavailableError, WrongNodeError
+from fencepost.health.alerts import Reading
+from fencepost.health.incidents import PauseCause
+from fencepost.health.messages import describe_alert
+from fencepost.health.notices import Notice
+from fencepost.publish import Producer, publish_own
+from fencepost.store import alerts, mail, notices, tracking
+from fencepost.store.connections import connect, errors_as_ours, give_way
+from fencepost.store.fleet import Node, read_fleet
+from fencepost.store.fleet.nodes import reach
+from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.worker.loop import StepConnection
+
+log = logging.getLogger(__name__)
+
+TRACK_SECONDS: Final = 2.0
+VISIT_LIMIT: Final = timedelta(seconds=5)
+
+
+def _visit(node: Node, url: str, schema: str) -> Connection[Any]:
+    """Connect to another node of the fleet with the login of ``url``."""
+    return connect(
+        node.url(url),
+        role="worker",
+        schema=schema,
+        name="fencepost worker alerts",
+        statement_limit=VISIT_LIMIT,
+    )
+
+
+class Incidents:
+    """Brings the incidents up to date with the trail."""
+
+    def __init__(self, db: StepConnection, *, worker_id: str) -> None:
+        self._db = db
+        self._worker_id = worker_id
+
+    def __call__(self) -> float:
+        """Apply one batch, unless another worker is doing so."""
+        with self._db.use() as conn:
+            is_behind = self.track(conn) is False
+        return 0 if is_behind else TRACK_SECONDS
+
+    def track(self, conn: Connection[Any]) -> bool | None:
+        """Return whether they are up to date now, or None if another worker has the lock."""
+        with conn.transaction():
+            give_way(conn)
+            if not tracking.take_incidents(conn):
+                return None
+            tracked = tracking.track(conn, worker_id=self._worker_id)
+        for step in tracked.steps:
+            log.info("incident.%s incident=%s cause=%s", step.kind, step.incident_id, step.note)
+        for subscription_id in tracked.paused:
+            log.warning("subscription.paused reason=failing subscription=%s", subscription_id)
+        return tracked.is_caught_up
+
+
+class Alerts:
+    """Opens and closes alerts, each in the same transaction as the event that announces it."""
+
+    def __init__(
+        self,
+        db: StepConnection,
+        *,
+        producer: Producer,
+        keep: timedelta,
+        incidents: Incidents,
+        url: str = "",
+        emails: Sequence[str] = (),
+    ) -> None:
+        self._incidents = incidents
+        self._emails = emails
+        self._db = db
+        self._url = url
+        self._producer = producer
+        self._keep = keep
+
+    def __call__(self) -> float:
+        """Evaluate the alerts if that is due and no other worker is doing it."""
+        with self._db.use() as conn:
+            if self._producer.keyring.can_seal and alerts.is_due(conn):
+                self._incidents.track(conn)
+                of_nodes = self._read_nodes(conn)  # this can take seconds, so not under the lock
+                with conn.transaction():
+                    give_way(conn)
+                    if not alerts.take_alerts(conn):
+                        return alerts.INTERVAL.total_seconds()
+                    changed = alerts.follow(conn, [*alerts.read_wrong(conn), *of_nodes])
+                    alerts.forget_alerts(conn, keep=self._keep)
+                    if changed:
+                        from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - 2 MB
+
+                        events = [(one.kind.event_type, alert_json(one)) for one in changed]
+                        publish_own(conn, events, producer=self._producer)
+                        mail.tell_operators(conn, self._emails, [*map(describe_alert, changed)])
+                for one in changed:
+                    state = "closed" if one.closed_at else "opened"
+                    log.warning("alert.%s kind=%s summary=%r", state, one.kind, one.summary)
+        return alerts.INTERVAL.total_seconds()
+
+    def _read_nodes(self, conn: Connection[Any]) -> Sequence[Reading]:
+        if not (fleet := read_fleet(conn)):
+            return ()
+        with reach(
+            fleet, conn, lambda node: _visit(node, self._url, self._producer.schema)
+        ) as reached:
+            return alerts.read_wrong_nodes(reached)
+
+
+class Notices:
+    """Tells customers of incidents and pauses, and everybody of expiring certificates.
+
+    Args:
+        operators: the addresses that get alerts. None if this worker has no mail server.
+    """
+
+    def __init__(
+        self,
+        db: StepConnection,
+        producer: Producer,
+        *,
+        incidents: Incidents,
+        url: str = "",
+        operators: Sequence[str] | None = None,
+        conventions: Conventions = USUAL,
+    ) -> None:
+        self._conventions = conventions
+        self._incidents = incidents
+        self._operators = operators
+        self._db = db
+        self._url = url
+        self._producer = producer
+
+    def __call__(self) -> float:
+        """Tell what is due. Incidents come first, so that nothing is told that is over."""
+        if not self._producer.keyring.can_seal:
+            return alerts.INTERVAL.total_seconds()
+        # If a tenant begins to move meanwhile, all is rolled back. Its new node will tell it.
+        with suppress(WrongNodeError), errors_as_ours(), self._db.use() as conn:
+            if not self._incidents.track(conn):
+                return TRACK_SECONDS
+            with conn.transaction():
+                give_way(conn)
+                if not tracking.take_incidents(conn):
+                    return TRACK_SECONDS
+                self._tell(conn)
+        return alerts.INTERVAL.total_seconds()
+
+    def _tell(self, conn: Connection[Any]) -> None:
+        if due := self._without_customers_own(conn, notices.claim_notices(conn)):
+            notices.publish_notices(conn, due, self._producer, self._conventions)
+        news = [*notices.take_over_news(conn), *due]
+        if news and self._operators is not None:
+            notices.mail_notices(conn, news, self._operators)
+        for one in due:
+            if one.is_about_certificate and one.due_at:
+                log.warning(
+                    "certificate.%s subscription=%s expires_at=%s",
+                    one.reason,
+                    one.subscription_id,
+                    one.due_at.isoformat(),
+                )
+
+    def _without_customers_own(
+        self, conn: Connection[Any], due: Sequence[Notice]
+    ) -> Sequence[Notice]:
+        """Leave out the pauses that customers made themselves. A copy has to ask the owner."""
+        manual = [one for one in due if one.reason == PauseCause.MANUAL]
+        if not manual or not (fleet := read_fleet(conn)) or fleet.here.is_owner:
+            return due
+        ids = [one.subscription_id for one in manual]
+        try:
+            with errors_as_ours(), _visit(fleet.owner, self._url, self._producer.schema) as owner:
+                untold = notices.list_paused_by_customers(owner, ids)
+        except DatabaseUnavailableError:
+            untold = ids
+            notices.put_off_pauses(conn, ids)
+        return [one for one in due if one not in manual or one.subscription_id not in untold]

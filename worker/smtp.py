@@ -1,0 +1,86 @@
+"""Hands a message to the mail server, and judges a refusal by its meaning."""
+
+from __future__ import annotations
+
+import re
+import smtplib
+import socket
+from contextlib import closing, suppress
+from email.message import EmailMessage
+from typing import Final, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from fencepost.text import one_line
+from fencepost.trust import client_context
+
+_TIMEOUT: Final = 15.0  # seconds for each reply of the server
+_MAX_ERROR: Final = 300
+_HOST_NAME: Final = re.compile(r"(?!localhost\.)([a-z0-9-]+\.)+[a-z][a-z0-9-]*(?<!\.localdomain)")
+_ENHANCED_CODE: Final = re.compile(r"5\.\d{1,3}\.\d{1,3}\b")
+_BAD_RECIPIENT: Final = frozenset({"5.1.1", "5.1.2", "5.1.3", "5.1.4", "5.1.6", "5.1.10", "5.2.1"})
+"""The codes of RFC 3463 and 7505 for a mailbox or domain that is unknown, has moved or is disabled.
+
+Every other refusal can be repaired: relaying, a login, the sender's address, a size or a quota.
+A reply without an enhanced code cannot be told apart, since 550 and 553 also deny relaying.
+"""
+
+
+class Refusal(NamedTuple):
+    """Why a message has not left, and whether no later try can succeed."""
+
+    error: str
+    is_final: bool = False
+
+
+def send(url: str, message: EmailMessage, *, domain: str) -> Refusal | None:
+    """Send over verified TLS, unless the URL turns that off. ``domain`` is the sender's."""
+    try:
+        _send(url, message, own_name(domain))
+    except smtplib.SMTPRecipientsRefused as refused:
+        ((code, text),) = refused.recipients.values()
+        return _judge(code, text, knows_recipient=True)
+    except smtplib.SMTPResponseException as refused:
+        knows_recipient = isinstance(refused, smtplib.SMTPDataError)
+        return _judge(refused.smtp_code, refused.smtp_error, knows_recipient=knows_recipient)
+    except smtplib.SMTPNotSupportedError as lacking:
+        return Refusal(_as_ascii(f"the mail server cannot be used: {lacking}"))
+    except (OSError, UnicodeError) as fault:
+        return Refusal(_as_ascii(f"no connection to the mail server: {fault}"))
+    return None
+
+
+def own_name(domain: str) -> str:
+    """Return the name for EHLO. Servers refuse one that is not fully qualified."""
+    name = socket.getfqdn().lower()
+    return name if _HOST_NAME.fullmatch(name) and not name.endswith(".arpa") else domain
+
+
+def _send(url: str, message: EmailMessage, name: str) -> None:
+    parts = urlsplit(url)
+    host = parts.hostname or ""
+    context = client_context(host)
+    server: smtplib.SMTP
+    if parts.scheme == "smtps":
+        server = smtplib.SMTP_SSL(host, parts.port or 465, name, timeout=_TIMEOUT, context=context)
+    else:
+        server = smtplib.SMTP(host, parts.port or 587, name, timeout=_TIMEOUT)
+    with closing(server):
+        if parts.scheme == "smtp" and parts.query != "tls=off":
+            server.starttls(context=context)
+        if parts.username:
+            server.login(unquote(parts.username), unquote(parts.password or ""))
+        server.send_message(message)
+        with suppress(OSError):  # it has been accepted
+            server.quit()
+
+
+def _judge(code: int, reply: bytes | str, *, knows_recipient: bool) -> Refusal:
+    text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
+    enhanced = _ENHANCED_CODE.match(text)
+    is_bad_recipient = enhanced is not None and enhanced[0] in _BAD_RECIPIENT
+    is_final = knows_recipient and is_bad_recipient and str(code).startswith("5")
+    return Refusal(_as_ascii(f"the mail server answered {code} {text}"), is_final)
+
+
+def _as_ascii(text: str) -> str:
+    return one_line(text).encode("ascii", "replace").decode()[:_MAX_ERROR]
