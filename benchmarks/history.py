@@ -351,20 +351,30 @@ def _actions(plan: Plan) -> Iterator[bytes]:
         )  # fmt: skip
 
 
-_OPEN_INCIDENT: Final = """
-WITH failed AS (
-    SELECT * FROM webhook_deliveries
-     WHERE subscription_id = %(sub)s::uuid AND id >= fencepost_uuid7_floor(to_timestamp(%(since)s))
-       AND last_error IS NOT NULL)
+_OPEN_INCIDENTS: Final = """
+WITH troubled AS (
+    SELECT r.subscription_id AS id, sum(r.failed) AS failed, sum(r.delivered) AS delivered,
+           r.subscription_id = ANY (%(down)s::uuid[]) AS is_down
+      FROM webhook_subscriptions s JOIN webhook_rollups r ON r.subscription_id = s.id
+     WHERE r.minutes = 1 AND r.starts_at > to_timestamp(%(until)s) - interval '15 minutes'
+     GROUP BY 1 HAVING sum(r.failed) > 0)
 INSERT INTO webhook_incidents
-       (id, subscription_id, tenant, health, cause, status, began_at, opened_at, streak,
-        failing_since, first_failure_id, first_failure_seq, last_failure_id, last_failure_seq,
-        last_failure_at, oldest_delivery_id)
-SELECT fencepost_uuid7(f.created_at), f.subscription_id, f.tenant, 'failing', l.last_error,
-       l.last_status, f.created_at, f.created_at, 10, f.created_at, f.id, f.seq - 1, l.id,
-       l.seq - 1, l.updated_at, f.id
-  FROM (SELECT * FROM failed ORDER BY id LIMIT 1) f,
-       (SELECT * FROM failed ORDER BY id DESC LIMIT 1) l"""
+       (id, subscription_id, tenant, health, cause, status, began_at, opened_at, failed, delivered,
+        first_failure_id, first_failure_seq, last_failure_id, last_failure_seq, last_failure_at,
+        oldest_delivery_id)
+SELECT fencepost_uuid7(f.created_at), t.id, f.tenant,
+       CASE WHEN t.failed > t.delivered THEN 'failing' ELSE 'degraded' END, l.last_error,
+       l.last_status, f.created_at, CASE WHEN t.failed > t.delivered THEN f.created_at END,
+       t.failed, t.delivered, f.id, f.seq - 1, l.id, l.seq - 1, l.updated_at, f.id
+  FROM troubled t,
+       LATERAL (SELECT * FROM webhook_deliveries d
+                 WHERE d.subscription_id = t.id AND d.last_error IS NOT NULL
+                 ORDER BY d.id DESC LIMIT 1) l,
+       LATERAL (SELECT * FROM webhook_deliveries d
+                 WHERE d.subscription_id = t.id AND d.last_error IS NOT NULL
+                   AND d.id >= CASE WHEN t.is_down
+                       THEN fencepost_uuid7_floor(l.created_at - interval '6 hours') ELSE l.id END
+                 ORDER BY d.id LIMIT 1) f"""
 
 
 class BenchmarkError(FencepostError):
@@ -423,7 +433,7 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
         copy(conn, "webhook_operator_actions", columns, _actions(plan))
         _note_counted(conn, plan, writer)
     conn.execute("VACUUM (ANALYZE)")
-    _open_incidents(conn, writer)
+    _open_incidents(conn, plan, writer)
     with conn.transaction():
         recount(conn)
     while (day := rollups.read_progress(conn).whole_day) is not None:
@@ -433,13 +443,11 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
         rollups.sum_halves(conn)
 
 
-def _open_incidents(conn: Connection[Any], writer: Writer) -> None:
-    """Open an incident for each subscription that is down, and mark the history as tracked."""
-    with conn.transaction():
-        for sub in writer.subscriptions:
-            if sub.down_since:
-                conn.execute(_OPEN_INCIDENT, {"sub": sub.id.hex(), "since": sub.down_since / 1e6})
-        conn.execute("UPDATE webhook_incident_progress SET upto = DEFAULT, pending = DEFAULT")
+def _open_incidents(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
+    """Record the trouble of the last minutes, since no worker has followed the trail."""
+    down = [sub.id.hex() for sub in writer.subscriptions if sub.down_since]
+    conn.execute(_OPEN_INCIDENTS, {"down": down, "until": plan.until / 1e6})
+    conn.execute("UPDATE webhook_incident_progress SET upto = DEFAULT, pending = DEFAULT")
     conn.execute("ANALYZE webhook_incidents")
 
 

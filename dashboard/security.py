@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 from wsgiref.types import StartResponse, WSGIEnvironment
 
-from flask import Flask, Response, request, request_finished, session
+from flask import Flask, Response, g, request, request_finished, session
 from flask.sessions import SecureCookieSessionInterface
 from flask_wtf.csrf import CSRFError, CSRFProtect, generate_csrf, validate_csrf
 from werkzeug.exceptions import Forbidden, SecurityError
@@ -112,6 +112,8 @@ def _is_ours(origin: str) -> bool:
 def _form_token() -> str:
     if is_portal():
         return tabs.form_token() or str(generate_csrf())
+    if "csrf_token" in g:  # Flask-WTF keeps it there, and a page may have a hundred forms
+        return str(g.csrf_token)
     if cookie := auth.session_cookie():  # tabs that a browser restores at once must agree on it
         session.setdefault("csrf_token", hashlib.sha256(f"form {cookie}".encode()).hexdigest())
     return str(generate_csrf())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 from uuid import UUID
@@ -13,9 +14,14 @@ from sqlalchemy import (
     CompoundSelect,
     DateTime,
     Select,
+    SQLColumnExpression,
     Text,
+    Uuid,
+    any_,
     bindparam,
+    cast,
     func,
+    literal,
     select,
 )
 from sqlalchemy.dialects.postgresql import ARRAY
@@ -24,6 +30,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_colu
 from fencepost.dashboard.db.pools import NodeSession, session_scope
 from fencepost.deliveries.states import HELD, WAITING, State
 from fencepost.models import COUNT_CAP
+from fencepost.store.queries import uuids
 
 
 class Base(DeclarativeBase):
@@ -41,6 +48,11 @@ class Base(DeclarativeBase):
 db = SQLAlchemy(
     model_class=Base, session_options={"class_": NodeSession, "scopefunc": session_scope}
 )
+
+
+def is_among(column: SQLColumnExpression[UUID], ids: Iterable[UUID]) -> ColumnElement[bool]:
+    """Like ``in_``, which takes ten times as long for its parameter for each id."""
+    return column == any_(cast(literal(uuids(ids)), ARRAY(Uuid)))
 
 
 def count_rows(query: Select[Any] | CompoundSelect[Any]) -> int:

@@ -14,7 +14,7 @@ from sqlalchemy import Select, select
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.models import Subscription, Tenant, db
+from fencepost.dashboard.db.models import Subscription, Tenant, db, is_among
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.diagnosis import full_name
@@ -29,7 +29,7 @@ def names_of(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UU
     if not ids:
         return {}
     query = select(Subscription.id, Subscription.name, Subscription.tenant)
-    rows = db.session.execute(query.where(Subscription.id.in_(ids)))
+    rows = db.session.execute(query.where(is_among(Subscription.id, ids)))
     is_full = with_tenants and not g.actor.tenant
     return {row.id: full_name(row.tenant, row.name) if is_full else row.name for row in rows}
 

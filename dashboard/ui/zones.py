@@ -12,6 +12,7 @@ from flask import has_request_context, request
 from fencepost.dashboard.runtime import cookie_prefix
 
 _KEPT: Final = "fencepost.zone"
+_IS_RELATIVE: Final = "fencepost.is_relative"
 HEADER: Final = "X-Time-Zone"
 """Sent by htmx, so that a fragment has the zone of the page around it."""
 
@@ -50,7 +51,12 @@ def preferred() -> str:
 
 def is_relative() -> bool:
     """Return whether the reader wants recent times as ``12 s ago``."""
-    return not has_request_context() or _cookie("times") not in {"local", "UTC"}
+    if not has_request_context():
+        return True
+    environ = request.environ
+    if _IS_RELATIVE not in environ:
+        environ[_IS_RELATIVE] = _cookie("times") not in {"local", "UTC"}
+    return bool(environ[_IS_RELATIVE])
 
 
 def _cookie(name: str) -> str:

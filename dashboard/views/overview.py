@@ -191,7 +191,7 @@ def _tables_context(period: Period, told: Overview | None = None) -> dict[str, A
 
     @cache
     def retries() -> Retries:
-        return read_retries(period, survey().ranked())
+        return read_retries(period, survey().ranked(), told.figures if told else None)
 
     def table() -> Table:
         retrying = [row.id for row, _ in retries().rows]

@@ -20,7 +20,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Subscription as SubscriptionRow
-from fencepost.dashboard.db.models import Tenant, count_rows, db
+from fencepost.dashboard.db.models import Tenant, count_rows, db, is_among
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.event_log import SHORT, read_log
@@ -193,7 +193,7 @@ def _list() -> dict[str, Any]:
         table = read_table(period, sort=sort, state=state, name=name, limit=_ROWS)
         return context | {"table": table}
     page, links = _read_page(period.tenant, link)
-    rows = _read_rows([row.id for row in page.rows], period, {})
+    rows = _read_rows([row.id for row in page.rows], period, None)
     return context | links | {"table": Table(rows, len(page.rows), NEWEST)}
 
 
@@ -303,12 +303,14 @@ def read_table(
         worst = [
             each.id for each in ops.figures.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
         ]
+    if sort == "failing" and not name and state != Health.PAUSED:  # all of the worst match
+        worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
         wanted, total = _find(query, limit, worst[:_MOST_SORTED])
     else:
         wanted, total = _find(query, _MOST_SORTED, worst[:_ROWS])
     ids = _sorted(wanted, sort, worst, period)[:limit]
-    return Table(_read_rows(ids, period, survey.found), total + unexamined, sort)
+    return Table(_read_rows(ids, period, survey), total + unexamined, sort)
 
 
 def _select(
@@ -322,7 +324,7 @@ def _select(
     if state == "paused":
         query = query.where(_is_paused())
     elif state:
-        query = query.where(SubscriptionRow.id.in_(having[: COUNT_CAP + 1]))
+        query = query.where(is_among(SubscriptionRow.id, having[: COUNT_CAP + 1]))
     return query
 
 
@@ -338,7 +340,7 @@ def _find(query: Select[Any], most: int, worst: Sequence[UUID]) -> tuple[Sequenc
     ids = list(db.session.scalars(named.limit(most)))
     if len(ids) < most:
         return ids, len(ids)
-    ids += db.session.scalars(named.where(SubscriptionRow.id.in_(worst)))
+    ids += db.session.scalars(named.where(is_among(SubscriptionRow.id, worst)))
     return list(dict.fromkeys(ids)), count_rows(query)
 
 
@@ -374,9 +376,7 @@ def _sorted(
     return sorted(ids, key=lambda id_: 1.0 if (score := scores.get(id_)) is None else -score)
 
 
-def _read_rows(
-    ids: Sequence[UUID], period: Period, known: Mapping[UUID, Diagnosis]
-) -> Sequence[Row]:
+def _read_rows(ids: Sequence[UUID], period: Period, survey: Survey | None) -> Sequence[Row]:
     reads = ops.figures.Reads(ctx)
     asked = (
         reads.add(
@@ -395,11 +395,15 @@ def _read_rows(
         SubscriptionRow.tenant,
         SubscriptionRow.certificate_expires_at,
         SubscriptionRow.created_at,
-    ).where(SubscriptionRow.id.in_(ids))
+    ).where(is_among(SubscriptionRow.id, ids))
     about = {row.id: row for row in db.session.execute(query)}
     away = ops.tenants.find_away(ctx, {row.tenant for row in about.values()})
+    known = survey.found if survey else {}
     healths = {id_: known[id_] for id_ in about if id_ in known and about[id_].tenant not in away}
-    healths |= ops.health.of_subscriptions(ctx, [id_ for id_ in ids if id_ not in healths])
+    others = [id_ for id_ in ids if id_ not in healths]
+    healths |= ops.health.of_subscriptions(
+        ctx, others, may_wait=not survey or bool(survey.estimates)
+    )
     return [
         Row(
             *about[each][:6],

@@ -22,11 +22,14 @@ from fencepost.store import diagnoses
 
 
 def of_subscriptions(
-    ctx: Context, ids: Collection[UUID], tenant: str | None = None
+    ctx: Context, ids: Collection[UUID], tenant: str | None = None, *, may_wait: bool = True
 ) -> Mapping[UUID, Diagnosis]:
     """Return the health of subscriptions. If they have one ``tenant``, only its nodes are asked."""
-    found = dict(Reads(ctx, tenant).add(diagnoses.read_diagnoses, ids)()) if ids else {}
-    if missing := [id_ for id_ in ids if id_ not in found]:  # their copies may be on the way
+    if not ids:
+        return {}
+    found = dict(Reads(ctx, tenant).add(diagnoses.read_diagnoses, ids, may_wait=may_wait)())
+    missing = [id_ for id_ in ids if id_ not in found]
+    if missing and ctx.fleet:  # their copies may be on the way
         found |= diagnoses.read_diagnoses(ctx.conn, missing)
     away = _find_away(ctx, {each.tenant for each in found.values()})
     return {

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
+from operator import itemgetter
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -416,8 +417,8 @@ def read_groups(
     statement = _SQL.of_latest if as_of is None else _SQL.of_tally
     query = sql.SQL(statement).format(conditions=conditions)
     with conn.cursor(row_factory=dict_row) as cur:
-        params |= {"most": max(most + 1, tallies), "newest": FEW}
-        rows = cur.execute(query, params).fetchall()
+        params |= {"most": max(most + 1, tallies), "shown": most + 1, "newest": FEW}
+        rows = cur.execute(query, params, binary=True).fetchall()
         for row in rows:
             is_all = row.pop("is_all")
         ids = [row["sample_id"] for row in rows[:most]]
@@ -430,7 +431,8 @@ def read_groups(
         if row["sample_id"] in samples  # drop a group whose sample was just deleted
     ]
     newest = newest if is_all else FEW
-    counted = [Tally(*(row[field.name] for field in fields(Tally))) for row in rows[:tallies]]
+    columns = itemgetter(*(field.name for field in fields(Tally)))
+    counted = [Tally(*columns(row)) for row in rows[:tallies]]
     return DeadGroups(groups, as_of=as_of, newest=newest, is_cut=len(rows) > most, tallies=counted)
 
 
@@ -453,7 +455,7 @@ def read_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) 
         for sub, error, status, count, first_at, last_at, id_, _ in rows
     ]
     subs = {each.subscription_id for each in (*dead.tallies, *retrying)}
-    about = conn.execute(_SQL.list_origins, {"subs": uuids(subs)}).fetchall()
+    about = conn.execute(_SQL.list_origins, {"subs": uuids(subs)}, binary=True).fetchall()
     origins = {id_: origin for id_, origin, _ in about}
     removed = {id_ for id_, _, is_removed in about if is_removed}
     is_all_dead = not (dead.as_of or dead.newest) and len(dead.tallies) < MOST_TALLIES

@@ -17,7 +17,7 @@ SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_worke
 WITH
 counted AS MATERIALIZED (
     SELECT d.subscription_id, coalesce(d.last_error, '') AS error, coalesce(d.last_status, 0) AS status,
-           count(*) AS count
+           count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at
       FROM webhook_deliveries d
      WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL
      GROUP BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
@@ -27,10 +27,10 @@ forgotten AS (
      WHERE NOT EXISTS (SELECT FROM counted n
                         WHERE n.subscription_id = c.subscription_id AND n.error = c.error AND n.status = c.status)
 )
-INSERT INTO webhook_dead_groups AS c (subscription_id, error, status, count)
-SELECT n.subscription_id, n.error, n.status, n.count FROM counted n
-ON CONFLICT (subscription_id, error, status) DO UPDATE SET count = excluded.count
- WHERE c.count <> excluded.count
+INSERT INTO webhook_dead_groups AS c (subscription_id, error, status, count, first_at, last_at)
+SELECT * FROM counted
+ON CONFLICT (subscription_id, error, status) DO UPDATE SET count = excluded.count, first_at = excluded.first_at, last_at = excluded.last_at
+ WHERE (c.count, c.first_at, c.last_at) IS DISTINCT FROM (excluded.count, excluded.first_at, excluded.last_at)
 
 -- name: note_counted
 -- Spend at most a fiftieth of the time counting, and wait at least ten seconds.
@@ -70,25 +70,38 @@ EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) 
          WHERE c.status BETWEEN r.low AND r.high)
 
 -- name: of_tally
--- The cached groups that still have a dead letter. The first and last of each come from the index.
-SELECT c.subscription_id, webhook_error(c.error, c.status) AS error, c.status, c.count, f.dead_at AS first_at, l.dead_at AS last_at,
-       l.id AS sample_id, true AS is_all
-  FROM (SELECT c.* FROM webhook_dead_groups c
-         WHERE {conditions}
-         ORDER BY c.count DESC, c.subscription_id, c.error, c.status
-         LIMIT %(most)s) c
- CROSS JOIN LATERAL (
-       SELECT d.dead_at FROM webhook_deliveries d
-        WHERE d.subscription_id = c.subscription_id AND coalesce(d.last_error, '') = c.error
-          AND coalesce(d.last_status, 0) = c.status AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
-        ORDER BY d.dead_at, d.id
-        LIMIT 1) f
- CROSS JOIN LATERAL (
-       SELECT d.dead_at, d.id FROM webhook_deliveries d
-        WHERE d.subscription_id = c.subscription_id AND coalesce(d.last_error, '') = c.error
-          AND coalesce(d.last_status, 0) = c.status AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
-        ORDER BY d.dead_at DESC, d.id DESC
-        LIMIT 1) l
+-- The largest cached groups. Those that are shown must still have a dead letter, and their first and last come from the index.
+WITH
+largest AS MATERIALIZED (
+    SELECT c.*, row_number() OVER () AS rank
+      FROM (SELECT c.* FROM webhook_dead_groups c
+             WHERE {conditions}
+             ORDER BY c.count DESC, c.subscription_id, c.error, c.status
+             LIMIT %(most)s) c
+),
+shown AS MATERIALIZED (
+    SELECT c.rank, f.dead_at AS first_at, l.dead_at AS last_at, l.id
+      FROM largest c
+     CROSS JOIN LATERAL (
+           SELECT d.dead_at FROM webhook_deliveries d
+            WHERE d.subscription_id = c.subscription_id AND coalesce(d.last_error, '') = c.error
+              AND coalesce(d.last_status, 0) = c.status AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+            ORDER BY d.dead_at, d.id
+            LIMIT 1) f
+     CROSS JOIN LATERAL (
+           SELECT d.dead_at, d.id FROM webhook_deliveries d
+            WHERE d.subscription_id = c.subscription_id AND coalesce(d.last_error, '') = c.error
+              AND coalesce(d.last_status, 0) = c.status AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+            ORDER BY d.dead_at DESC, d.id DESC
+            LIMIT 1) l
+     LIMIT %(shown)s
+)
+SELECT c.subscription_id, webhook_error(c.error, c.status) AS error, c.status, c.count,
+       coalesce(s.first_at, c.first_at) AS first_at, coalesce(s.last_at, c.last_at) AS last_at, s.id AS sample_id, true AS is_all
+  FROM largest c
+  LEFT JOIN shown s ON s.rank = c.rank
+ WHERE s.id IS NOT NULL OR (c.first_at IS NOT NULL AND c.rank > (SELECT rank FROM shown ORDER BY rank OFFSET %(shown)s - 1))
+ ORDER BY c.rank
 
 -- name: of_latest
 -- A live count of the newest dead letters.
@@ -138,17 +151,17 @@ d.subscription_id = ANY (%(subs)s::uuid[]) AND coalesce(d.tenant, '') <> ''
 d.tenant = %(tenant)s AND {scope}
 
 -- name: busy_lanes
--- A skip scan visits the non-empty lanes.
-(SELECT d.subscription_id, d.lane
+-- A skip scan visits the non-empty lanes. The head is when the first delivery is due.
+(SELECT d.subscription_id, d.lane, d.next_attempt_at AS head
    FROM webhook_deliveries d
   WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
   ORDER BY d.subscription_id, d.lane, d.next_attempt_at
   LIMIT 1)
 UNION ALL
-SELECT following.subscription_id, following.lane
+SELECT following.*
   FROM lane l
  CROSS JOIN LATERAL (
-       SELECT d.subscription_id, d.lane
+       SELECT d.subscription_id, d.lane, d.next_attempt_at
          FROM webhook_deliveries d
         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
           AND (d.subscription_id, d.lane) > (l.subscription_id, l.lane)
@@ -157,20 +170,27 @@ SELECT following.subscription_id, following.lane
 
 -- name: tenant_lanes
 -- The index of a tenant's waiting deliveries has no lanes: each subscription is one range, with the tenant as its "lane".
-SELECT unnest(%(subs)s::uuid[]) AS subscription_id, %(tenant)s::text AS lane
+SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS head
+  FROM unnest(%(subs)s::uuid[]) AS s(id)
+ CROSS JOIN LATERAL (
+       SELECT d.next_attempt_at FROM webhook_deliveries d
+        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id AND d.tenant = %(tenant)s
+        ORDER BY d.next_attempt_at
+        LIMIT 1) d
 
 -- name: read_backlog
 -- Within each lane, due deliveries sort first.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes}),
+-- The lanes in which something is due.
 place AS MATERIALIZED (
-    SELECT l.subscription_id, l.lane, t.now,
+    SELECT l.subscription_id, l.lane, l.head, t.now,
            (SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
               FROM webhook_subscriptions s
              WHERE s.id = l.subscription_id AND s.removed_at IS NULL) IS TRUE AS is_paused
       FROM lane l
-     CROSS JOIN t
+      JOIN t ON l.head <= t.now
 ),
 due AS NOT MATERIALIZED (
     SELECT p.is_paused
@@ -185,36 +205,26 @@ due AS NOT MATERIALIZED (
 )
 SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(most)s) c) AS waiting,
        (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(most)s) c) AS held,
-       (SELECT min(first.at)
-          FROM place p
-         CROSS JOIN LATERAL (
-               SELECT d.next_attempt_at AS at
-                 FROM webhook_deliveries d
-                WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                  AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at <= p.now
-                ORDER BY d.next_attempt_at
-                LIMIT 1) first
-         WHERE NOT p.is_paused) AS oldest_due_at,
+       (SELECT min(p.head) FROM place p WHERE NOT p.is_paused) AS oldest_due_at,
        (SELECT count(*)
           FROM (SELECT
-                  FROM place p
+                  FROM lane l
                  CROSS JOIN LATERAL (
                        SELECT
                          FROM webhook_deliveries d
                         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                          AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at > p.now
+                          AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane AND d.next_attempt_at > t.now
                         ORDER BY d.next_attempt_at
                         LIMIT %(most)s) d
                  LIMIT %(most)s) c) AS sleeping,
-       (SELECT min(first.at)
-          FROM place p
-         CROSS JOIN LATERAL (
-               SELECT d.next_attempt_at AS at
-                 FROM webhook_deliveries d
-                WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                  AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at > p.now
-                ORDER BY d.next_attempt_at
-                LIMIT 1) first) AS next_due_at,
+       (SELECT min(CASE WHEN l.head > t.now THEN l.head ELSE (
+                   SELECT d.next_attempt_at
+                     FROM webhook_deliveries d
+                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                      AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane AND d.next_attempt_at > t.now
+                    ORDER BY d.next_attempt_at
+                    LIMIT 1) END)
+          FROM lane l) AS next_due_at,
        (SELECT count(*)
           FROM (SELECT
                   FROM webhook_deliveries d
@@ -389,9 +399,20 @@ SELECT l.subscription_id AS id, least(count(*), %(most)s) AS count, min(d.next_a
  ORDER BY count DESC, since, l.subscription_id
 
 -- name: count_retrying
--- Searches the newest failed deliveries. A failure from before a replay is ignored, and a local error uses no attempt.
-WITH failed AS MATERIALIZED (
-    SELECT d.* FROM webhook_deliveries d WHERE d.last_error IS NOT NULL AND {indexed} ORDER BY d.id DESC LIMIT %(newest)s
+-- Searches all that wait if they are few, and otherwise the newest failed deliveries. A failure from before a replay is ignored,
+-- and a local error uses no attempt.
+WITH
+waiting AS MATERIALIZED (
+    SELECT d.* FROM webhook_deliveries d
+     WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {indexed}
+     ORDER BY d.subscription_id, d.lane, d.next_attempt_at
+     LIMIT %(newest)s
+),
+failed AS MATERIALIZED (
+    SELECT * FROM waiting WHERE last_error IS NOT NULL AND (SELECT count(*) FROM waiting) < %(newest)s
+    UNION ALL
+    SELECT * FROM (SELECT d.* FROM webhook_deliveries d WHERE d.last_error IS NOT NULL AND {indexed} ORDER BY d.id DESC LIMIT %(newest)s) d
+     WHERE (SELECT count(*) FROM waiting) = %(newest)s
 )
 SELECT d.subscription_id, webhook_error(d.last_error, d.last_status) AS error, coalesce(d.last_status, 0) AS status, count(*) AS count,
        min(CASE WHEN d.budget_start = 0 THEN coalesce(d.first_attempt_at, d.updated_at) ELSE d.updated_at END) AS first_at,
@@ -426,13 +447,12 @@ SELECT d.last_status AS status, count(*), CASE WHEN d.last_status IS NULL THEN w
  ORDER BY count(*) DESC, 1, 3
 
 -- name: count_fenced
--- Ids increase with time.
 SELECT count(*) AS count, max(f.noted_at) AS last_at, (array_agg(f.delivery_id ORDER BY f.noted_at DESC))[1] AS last_id
   FROM (SELECT f.noted_at, f.delivery_id
           FROM webhook_fenced_writes f
-         ORDER BY f.id DESC
+         WHERE f.noted_at > (SELECT fencepost_now() - %(lately)s)
+         ORDER BY f.noted_at DESC
          LIMIT %(most)s) f
- WHERE f.noted_at > fencepost_now() - %(lately)s
-   AND (%(sub)s::uuid IS NULL
+ WHERE (%(sub)s::uuid IS NULL
         OR (SELECT d.subscription_id FROM webhook_deliveries d WHERE d.id = f.delivery_id) = %(sub)s)
    AND (%(tenant)s::text IS NULL OR (SELECT d.tenant FROM webhook_deliveries d WHERE d.id = f.delivery_id) = %(tenant)s)

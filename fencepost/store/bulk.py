@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, Literal, LiteralString, TypeVar, cast
 from uuid import UUID
 
@@ -87,6 +87,7 @@ TRANSITIONS: Final[Mapping[Move, tuple[list[str], Mapping[str, object]]]] = {
 B = TypeVar("B", bound=BulkAction)
 
 
+@cache
 def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
     """Return the column list for ``kind``, optionally qualified by a table name."""
     of_table = () if table is None else (table,)

@@ -29,6 +29,9 @@ NOTE_EVERY: Final = timedelta(seconds=5)
 MOST_EXAMINED: Final = 5_000
 """Pages and metrics examine this many subscriptions with waits, and estimate the rest."""
 
+MOST_NAMED: Final = 500
+"""They name this many with an incident of each health, and count the rest."""
+
 _BATCH: Final = 1_000
 _ANY_TIME: Final = datetime.fromtimestamp(0, UTC)  # only waits have an age
 _PARAMS: Final[dict[str, Any]] = {
@@ -62,11 +65,16 @@ class Totals(NamedTuple):
     tenant_paused: int
 
 
-def read_diagnoses(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Diagnosis]:
-    """Return the health of each of these subscriptions, except removed ones."""
+def read_diagnoses(
+    conn: Connection[Any], subs: Collection[UUID], *, may_wait: bool = True
+) -> Mapping[UUID, Diagnosis]:
+    """Return the health of each of these subscriptions, except removed ones.
+
+    ``may_wait=False`` saves the slow part, if a survey has shown that no delivery of theirs waits.
+    """
     ids, found = list(subs), dict[UUID, Diagnosis]()
     for first in range(0, len(ids), _BATCH):
-        found |= _read_batch(conn, ids[first : first + _BATCH])
+        found |= _read_batch(conn, ids[first : first + _BATCH], may_wait=may_wait)
     return found
 
 
@@ -93,17 +101,15 @@ def read_survey(
         return Survey(_unhealthy(read_diagnoses(conn, own)))
     if sub is not None:
         return Survey(_unhealthy(read_diagnoses(conn, [sub])))
-    troubled = _read_troubled(conn)
     suspects = fetch_column(conn, _composed(_SQL.list_suspects), _PARAMS)
     examined = suspects[:most]
-    found = troubled | _unhealthy(read_diagnoses(conn, examined))
-    estimates = Counter[str]()
-    others = [id_ for id_ in suspects[len(examined) :] if id_ not in troubled]
-    sample = [id_ for id_ in examined[-_BATCH:] if id_ not in troubled]
-    if others and sample:
+    troubled = _read_troubled(conn, suspects, named=most and MOST_NAMED)
+    found = {**troubled.found, **_unhealthy(read_diagnoses(conn, examined))}
+    estimates = troubled.estimates
+    if others := len(suspects) - len(examined):
+        sample = examined[-_BATCH:]
         counts = diagnosis.count_words(found[id_] for id_ in sample if id_ in found)
-        for word, count in counts.items():
-            estimates[word] = round(count * len(others) / len(sample))
+        estimates.update({word: round(n * others / len(sample)) for word, n in counts.items()})
     return Survey(found, estimates)
 
 
@@ -112,13 +118,19 @@ def _unhealthy(found: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
     return {id_: each for id_, each in found.items() if each.health not in calm}
 
 
-def _read_troubled(conn: Connection[Any]) -> dict[UUID, Diagnosis]:
-    """Diagnose the subscriptions that have trouble, as if none of their deliveries waited."""
-    rows = conn.execute(_composed(_SQL.read_troubled), binary=True).fetchall()
-    return {
-        id_: diagnosis.diagnose(Signs(_ANY_TIME, name, tenant, trouble=Trouble(*trouble)))
-        for id_, name, tenant, *trouble in rows
-    }
+def _read_troubled(conn: Connection[Any], suspects: Sequence[UUID], *, named: int | None) -> Survey:
+    """Diagnose the other subscriptions that have trouble, by their incidents alone."""
+    params = {"suspects": uuids(suspects), "named": named}
+    found, counted = {}, Counter[str]()
+    for others, id_, name, tenant, *trouble in conn.execute(
+        _composed(_SQL.read_troubled), params, binary=True
+    ):
+        one = diagnosis.diagnose(Signs(_ANY_TIME, name, tenant, trouble=Trouble(*trouble)))
+        if others:
+            counted.update(dict.fromkeys(diagnosis.count_words([one]), others))
+        else:
+            found[id_] = one
+    return Survey(found, counted)
 
 
 def merge_surveys(parts: Sequence[Survey]) -> Survey:
@@ -171,11 +183,18 @@ def _list_of_tenants(conn: Connection[Any], tenants: Collection[str]) -> list[UU
     return fetch_column(conn, _SQL.list_of_tenants, {"tenants": list(tenants)})
 
 
-def _read_batch(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Diagnosis]:
-    params = _PARAMS | {"subs": uuids(ids)}
-    waits: defaultdict[UUID, list[Problem]] = defaultdict(list)
+def _read_waits(conn: Connection[Any], params: Mapping[str, Any]) -> dict[UUID, list[Problem]]:
+    waits = defaultdict(list)
     for id_, code, *about in conn.execute(_composed(_SQL.read_waits), params).fetchall():
         waits[id_].append(Problem(reason_of(code), *about))
+    return waits
+
+
+def _read_batch(
+    conn: Connection[Any], ids: Sequence[UUID], *, may_wait: bool
+) -> dict[UUID, Diagnosis]:
+    params = _PARAMS | {"subs": uuids(ids)}
+    waits = _read_waits(conn, params) if may_wait else {}
     ((now, is_confined),) = conn.execute(_SQL.read_context)
     signs = {}
     rows = conn.execute(_composed(_SQL.read_signs), params | {"waiting": uuids(waits)}).fetchall()
@@ -186,10 +205,10 @@ def _read_batch(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Diagno
             tenant,
             pause=Problem(reason_of(pause), paused_at) if pause else None,
             trouble=Trouble(*trouble) if trouble[0] else None,
-            waits=waits[id_],
+            waits=waits.get(id_, ()),
             has_delivered=has_delivered,
         )
-    if len(signs) < len(ids):
+    if len(signs) < len(ids) and fetch_value(conn, _SQL.has_absent):
         for id_, tenant, since in conn.execute(_composed(_SQL.read_absent), params):
             behind = Problem(reason_of("node_behind"), since)
             signs[id_] = Signs(now, str(id_), tenant, waits=[behind])
@@ -201,8 +220,10 @@ def _read_batch(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, Diagno
 
 @cache
 def _composed(statement: LiteralString) -> sql.Composed:
+    is_troubled = sql.SQL(_SQL.is_troubled)
     return sql.SQL(statement).format(
+        troubled=sql.SQL(_SQL.troubled).format(is_troubled=is_troubled),
         stuck=sql.SQL(_SQL.stuck),
         trouble=sql.SQL(_SQL.trouble),
-        is_troubled=sql.SQL(_SQL.is_troubled),
+        is_troubled=is_troubled,
     )

@@ -20,14 +20,27 @@ SELECT s.id, s.name, s.tenant,
         ORDER BY i.closed_at DESC NULLS FIRST
         LIMIT 1) i ON true
 
--- name: read_troubled
--- The same for all that have trouble and are not paused. Of two rows for a subscription, the last counts.
-SELECT s.id, s.name, s.tenant, {trouble}
+-- name: troubled
+-- The same incident for each subscription that has trouble and is not paused.
+SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id, i.health, i.cause, i.began_at, i.opened_at,
+       i.recovered_at, i.last_failure_id, i.failed, i.delivered, i.dead
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
  WHERE {is_troubled} AND s.state = 'active' AND s.removed_at IS NULL
    AND coalesce(s.tenant, '') NOT IN (SELECT n.id FROM webhook_tenants n WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL)
- ORDER BY i.closed_at NULLS LAST
+   AND i.subscription_id NOT IN (SELECT unnest(%(suspects)s::uuid[]))
+ ORDER BY i.subscription_id, i.closed_at DESC NULLS FIRST
+
+-- name: read_troubled
+-- The worst of each health. Of the others, one stands for all that have the same cause, and has their number.
+WITH ranked AS MATERIALIZED (
+    SELECT i.*, row_number() OVER (PARTITION BY i.health ORDER BY i.dead DESC, i.failed DESC, i.name COLLATE "C") > %(named)s AS is_other
+      FROM ({troubled}) i
+)
+SELECT 0, i.subscription_id, i.name, i.tenant, {trouble} FROM ranked i WHERE i.is_other IS NOT TRUE
+UNION ALL
+(SELECT DISTINCT ON (i.health, i.cause) count(*) OVER (PARTITION BY i.health, i.cause), i.subscription_id, i.name, i.tenant, {trouble}
+   FROM ranked i WHERE i.is_other)
 
 -- name: trouble
 i.health, CASE WHEN i.opened_at IS NOT NULL THEN i.id END, i.cause,
@@ -130,7 +143,8 @@ SELECT s.id, d.last_error, d.dead_at, NULL, d.id
  CROSS JOIN LATERAL (
        SELECT DISTINCT ON (d.last_error) d.*
          FROM (SELECT d.id, d.dead_at, d.last_error, d.discarded_at, d.event_type FROM webhook_deliveries d
-                WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s AND d.last_error = ANY (%(losses)s::text[])
+                WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s
+                  AND coalesce(d.last_error, '') = ANY (%(losses)s::text[])  -- or the planner would read all that ever failed
                 ORDER BY d.dead_at DESC LIMIT %(newest)s) d
         WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.test%%'
         ORDER BY d.last_error, d.dead_at DESC) d
@@ -140,6 +154,9 @@ SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.examp
   LEFT JOIN obstacles o ON o.tenant IS NULL
   LEFT JOIN LATERAL (SELECT 'node_behind' AS reason FROM behind b
                       WHERE b.tenant IN (coalesce(l.tenant, ''), '*') OR l.tenant = '*' LIMIT 1) b ON true
+
+-- name: has_absent
+SELECT EXISTS (SELECT FROM webhook_absent_subscriptions)
 
 -- name: read_absent
 -- The subscriptions that have not reached this node, while events wait for them.

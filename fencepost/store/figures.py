@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any, Final, LiteralString, TypeAlias, cast
 from uuid import UUID
 
@@ -220,11 +221,14 @@ def _with_halves(conn: Connection[Any], minutes: Run) -> list[Run]:
     return [minutes._replace(until=first), halves, minutes._replace(since=last)]
 
 
-def _composed(text: LiteralString, columns: LiteralString, **parts: sql.Composable) -> sql.Composed:
+@cache
+def _composed(
+    text: LiteralString, columns: LiteralString, key: LiteralString = "", cells: str = ""
+) -> bytes:
     rows = sql.SQL(load("rollups.sql").rows).format(columns=sql.SQL(columns))
-    return sql.SQL(text).format(
-        runs=sql.SQL(_SQL.runs), sums=sql.SQL(_SQL.sums), rows=rows, **parts
-    )
+    parts = {"runs": _SQL.runs, "sums": _SQL.sums, "key": key, "cells": cells}
+    named = {name: sql.SQL(cast("LiteralString", part)) for name, part in parts.items()}
+    return sql.SQL(text).format(rows=rows, **named).as_bytes()
 
 
 def _read(
@@ -233,15 +237,14 @@ def _read(
     params: Mapping[str, Any],
     of: Collection[Measure] | None,
 ) -> dict[Any, Figures]:
-    key_sql = sql.SQL(key)
     if of is None:
-        query = _composed(_SQL.read_counters, _SQL.counters, key=key_sql)
+        query = _composed(_SQL.read_counters, _SQL.counters, key)
         with conn.cursor(row_factory=dict_row, binary=True) as cur:
             return {row.pop("key"): Figures(**row) for row in cur.execute(query, params)}
     cells = _SQL.all_cells if ALL.issubset(of) else _SQL.some_cells if of else _SQL.reasons_alone
     low, high = int(min(of, default=0)), int(max(of, default=0))
     cells_sql = sql.SQL(cells).format(width=figures.WIDTH, reasons=_REASONS, low=low, high=high)
-    query = _composed(_SQL.read_figures, "r.*", key=key_sql, cells=cells_sql)
+    query = _composed(_SQL.read_figures, "r.*", key, cells_sql.as_string())
     arguments = {**params, "measures": [int(measure) for measure in of]}
     with conn.cursor(row_factory=dict_row, binary=True) as cur:
         rows = cur.execute(query, arguments).fetchall()

@@ -12,7 +12,7 @@ WITH held AS MATERIALIZED (
 fenced AS MATERIALIZED (
     SELECT f.worker_id, count(*) FILTER (WHERE f.noted_at > fencepost_now() - interval '1 hour') AS last_hour, count(*) AS last_day
       FROM webhook_fenced_writes f
-     WHERE f.noted_at > fencepost_now() - interval '24 hours'
+     WHERE f.noted_at > (SELECT fencepost_now() - interval '24 hours')
      GROUP BY f.worker_id
 )
 SELECT coalesce(w.worker_id, h.worker_id) AS worker_id, w.node, w.version, w.transport, w.concurrency, w.state, w.started_at,

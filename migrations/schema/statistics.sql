@@ -200,13 +200,15 @@ CREATE TABLE webhook_dead_groups (
     error text NOT NULL,
     status integer NOT NULL,
     count bigint NOT NULL,
+    first_at timestamp with time zone,
+    last_at timestamp with time zone,
     CONSTRAINT webhook_dead_groups_count_check CHECK ((count > 0))
 );
 ALTER TABLE ONLY webhook_dead_groups
     ADD CONSTRAINT webhook_dead_groups_pkey PRIMARY KEY (subscription_id, error, status);
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_dead_groups TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_dead_groups TO fencepost_dashboard;
-GRANT UPDATE (count)
+GRANT UPDATE (count, first_at, last_at)
     ON TABLE webhook_dead_groups TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -214,7 +216,9 @@ CREATE VIEW public_fencepost_tenant.webhook_dead_groups AS
  SELECT subscription_id,
     error,
     status,
-    count
+    count,
+    first_at,
+    last_at
    FROM webhook_dead_groups
   WHERE ((subscription_id IN ( SELECT webhook_subscriptions.id
            FROM public_fencepost_tenant.webhook_subscriptions)) AND (NOT (EXISTS ( SELECT

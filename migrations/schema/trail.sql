@@ -167,6 +167,7 @@ ALTER TABLE ONLY webhook_fenced_writes
     ADD CONSTRAINT webhook_fenced_writes_once UNIQUE (delivery_id, worker_id, fencing_token);
 ALTER TABLE ONLY webhook_fenced_writes
     ADD CONSTRAINT webhook_fenced_writes_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_fenced_writes_noted ON webhook_fenced_writes USING btree (noted_at);
 CREATE INDEX webhook_fenced_writes_written ON webhook_fenced_writes USING btree (written_in);
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_fenced_writes FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_fenced_writes_id_seq');
 ALTER TABLE webhook_fenced_writes ENABLE REPLICA TRIGGER webhook_sequence;
