@@ -51,6 +51,7 @@ def incident(records, sub):
     pass_time(records.conn, -1200)
     for dead in records.dead(sub, 3):
         records.answer(dead, 1, b"no such <b>route", status=404)
+    pass_time(records.conn, -1190)
     found = make_failing(records, sub)
     pass_time(records.conn, 0)
     return found
@@ -79,7 +80,7 @@ def test_one_button_leads_to_nothing_is_missing(operator, post, records, inciden
     page = operator.get(f"/_f{url}").text
     assert text(page, "headline", "</h1>") == "Nothing is missing"
     assert counts(page) == {"touched": 4, "arrived": 4, "waiting": 0, "dead": 0}
-    kinds = ["first_failure", "opened", "last_failure", "replay", "recovered", "settled"]
+    kinds = ["first_failure", "last_failure", "replay", "recovered", "settled"]
     assert re.findall(r'data-kind="(\w+)"', page) == kinds
     assert "send-missing" not in page
     assert records.value("SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL") == 1

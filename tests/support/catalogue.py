@@ -347,15 +347,15 @@ CASES: Final = read("""
 47 events of a paused endpoint vanish | hookdeck/outpost#611
   postgres/sending/cases: c47 what is published while paused is held and stays in peoples hands
 48 parallel failures pause an endpoint many times, or never | hookdeck/outpost#596
-  postgres/leases/settlements: a failure after five days without a success pauses once
+  postgres/health/pausing: the first failure after five days pauses once
   postgres/leases/interleavings: two workers that hear the same two 410s never wait for each other
 50 one endpoint that hangs takes every slot | keygen-sh/keygen-api#771
   postgres/sending/cases: c50 one that hangs leaves room to another
 51 every failure is told, and nobody reads it any more | hookdeck/outpost#995
-  postgres/figures/alerts: what lasts opens one alert that closes when it is well
-  postgres/figures/alerts: what comes back before it was well for long is the same alert
+  postgres/health/alerts: what lasts opens one alert that closes when it is well
+  postgres/health/alerts: what comes back before it was well for long is the same alert
 52 an endpoint is switched off, and nobody is told | ay-framework#182
-  postgres/figures/alerts: c52 one that pauses itself is told once to who asked
+  postgres/health/alerts: c52 one that pauses itself is told once to who asked
   dashboard/running: one that paused itself says why wherever it is shown
 54 retries and attempts are mixed up, and one too many is made | formbricks/formbricks#9123
   postgres/sending/worker: the budget ends in the dlq after exactly as many requests

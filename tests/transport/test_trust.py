@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from fencepost import oidc, trust
 from fencepost.client import Fencepost
 from fencepost.errors import FencepostError
-from fencepost.worker import mail
+from fencepost.worker import smtp
 from fencepost.worker.transport import tls
 from fencepost.worker.transport.forwarding import forward
 from fencepost.worker.transport.resolver import Resolver
@@ -73,7 +73,7 @@ def accepts(serve, settings, tmp_path, monkeypatch):
             case "listen":
                 forward(url, {}, b"", deadline=10)
             case "mail":
-                mail.send(url.replace("https", "smtps"), EmailMessage())
+                smtp.send(url.replace("https", "smtps"), EmailMessage(), domain="shop.test")
             case "api":
                 with Fencepost(url, "fp_a", retries=0) as client:
                     client.listen()
