@@ -67,6 +67,7 @@ class Progress:
         fold_before: the cutoff for folding minutes into hours, if any are due.
         whole_day: the next complete day to sum, if any.
         has_whole_half: a half hour is complete and has not been summed.
+        is_restored: it comes from a cluster with higher transaction ids.
     """
 
     upto: int
@@ -78,6 +79,7 @@ class Progress:
     fold_before: datetime | None
     whole_day: datetime | None
     has_whole_half: bool = False
+    is_restored: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +104,9 @@ def take_rollup(conn: Connection[Any]) -> bool:
 def read_progress(conn: Connection[Any]) -> Progress:
     """Return how much of the trail has been counted."""
     params = {"kept": MINUTES_KEPT, "everything": EVERYTHING}
-    progress = fetch_one(conn, Progress, _SQL.read_progress, params)
+    progress = fetch_one(
+        conn, Progress, _SQL.read_progress.format(is_restored=_SQL.is_restored), params
+    )
     if progress is None:
         raise LookupError("webhook_rollup_progress is empty")
     return progress
@@ -114,17 +118,16 @@ def roll_up(conn: Connection[Any], *, transactions: int) -> Rolled:
     Also note the types of new events.
     """
     at = read_progress(conn)
-    is_restored = at.newest < at.upto  # restored from a cluster with higher transaction ids
     # Statistics are stale during a backlog, and a plan for an empty trail would scan all of it.
     conn.execute(_SQL.pin_plan)
     conn.execute(_SQL.note_types, {"batch": TYPES_BATCH}, prepare=False)
-    stop = _ENDLESS if is_restored else at.upto + transactions
+    stop = _ENDLESS if at.is_restored else at.upto + transactions
     params = {"upto": at.upto, "stop": stop, "pending": at.pending, "begun_at": at.begun_at}
     with conn.cursor(row_factory=class_row(Rolled)) as cur:
         result = cur.execute(_composed("roll_up"), params, prepare=False).fetchone()
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
-    if is_restored:
+    if at.is_restored:
         conn.execute(
             _SQL.restart_after_restore, params | {"ran_at": at.ran_at, "noted_in": at.noted_in}
         )

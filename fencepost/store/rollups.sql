@@ -7,12 +7,20 @@ SELECT fencepost_now() - p.ran_at FROM webhook_rollup_progress p
 -- A separate statement, so that the following ones see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ours
 
+-- name: is_restored
+-- Whether progress p comes from a cluster with higher transaction ids: it is ahead of this one, or a row that it has yet to read is.
+(p.upto > pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+ OR (SELECT a.created_at >= coalesce(p.begun_at, '-infinity') FROM webhook_delivery_attempts a
+      WHERE a.written_in >= pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+        AND a.written_in IS DISTINCT FROM pg_current_xact_id_if_assigned()::text::bigint
+      ORDER BY a.written_in DESC LIMIT 1) IS TRUE)
+
 -- name: read_progress
 -- xmin holds only the low 32 bits of the transaction id.
 SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest - p.xmin::text::bigint) & 4294967295) AS noted_in,
        CASE WHEN e.edge > p.folded_upto THEN e.edge END AS fold_before,
        CASE WHEN d.day <= p.folded_upto - interval '24 hours' THEN d.day END AS whole_day,
-       p.halves_upto < p.as_of - interval '31 minutes' AS has_whole_half
+       p.halves_upto < p.as_of - interval '31 minutes' AS has_whole_half, {is_restored} AS is_restored
   FROM webhook_rollup_progress p
  CROSS JOIN (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS newest) n
  CROSS JOIN LATERAL (SELECT date_bin('1 hour', fencepost_now() - %(kept)s, 'epoch') AS edge) e

@@ -65,7 +65,7 @@ def take_incidents(conn: Connection[Any]) -> bool:
 def track(conn: Connection[Any], *, worker_id: str) -> Tracked:
     """Apply the next batch of outcomes and, once there are no more, the passing of time."""
     conn.execute(load("rollups.sql").pin_plan)
-    conn.execute(_SQL.restart_after_restore)
+    conn.execute(_SQL.restart_after_restore.format(is_restored=load("rollups.sql").is_restored))
     ((upto, pending, stop, now),) = conn.execute(_SQL.read_batch, {"rows": BATCH_ROWS})
     is_caught_up = stop is None
     params = {"upto": upto, "pending": pending, "stop": stop or _ENDLESS, "causes": _CAUSES}

@@ -6,8 +6,7 @@ SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
 
 -- name: restart_after_restore
 -- This cluster will repeat the transaction ids of restored rows, and begun_at keeps those rows from being read again.
-UPDATE webhook_incident_progress SET upto = DEFAULT, pending = DEFAULT, begun_at = fencepost_now()
- WHERE upto > pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+UPDATE webhook_incident_progress p SET upto = DEFAULT, pending = DEFAULT, begun_at = fencepost_now() WHERE {is_restored}
 
 -- name: read_batch
 -- The next batch ends with the transaction of the trail row that fills it.

@@ -303,6 +303,19 @@ def test_in_another_cluster_what_happened_since_the_restore_is_counted(db: Conne
     assert figures(db).delivered == 2
 
 
+def test_unread_rows_from_a_cluster_that_was_a_little_ahead_are_counted_once(db):
+    roll(db)
+    db.execute(
+        "ALTER TABLE webhook_delivery_attempts"
+        " ALTER written_in SET DEFAULT pg_current_xact_id()::text::bigint + 500"
+    )
+    bury(db, make_deliveries(db, make_subscription(db), 3))
+    for _ in range(4):
+        roll(db)
+    assert figures(db).dead == 3
+    assert db.execute("SELECT FROM webhook_incidents WHERE failed > 3").rowcount == 0
+
+
 def test_what_an_older_version_wrote_is_left_out(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db))
     db.execute("UPDATE webhook_rollup_progress SET begun_at = fencepost_now()")
