@@ -461,7 +461,8 @@ class Life:
     def _end(self, at: int, *cells: int) -> None:
         """Count a finished attempt."""
         retries = (rows.RETRIES,) if self.attempts > 1 else ()
-        self._count(at, rows.ENDED, *retries, *cells, cell_of(_IN_FLIGHT, at - self.at))
+        ended = () if self._is_replayed and self.used == 1 else (rows.ENDED, *retries)
+        self._count(at, *ended, *cells, cell_of(_IN_FLIGHT, at - self.at))
 
     def _finish(self, at: int) -> None:
         """Count the end-to-end time, unless the delivery was replayed."""

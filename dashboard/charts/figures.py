@@ -70,11 +70,11 @@ _MARKS: Final[Mapping[float, str]] = {
 DEFINITIONS: Final[Mapping[str, str]] = {
     "Health": f"Failing: {incidents.MANY} attempts in a row have failed, or all for "
     f"{incidents.LASTING.seconds} s, or {incidents.FAILING_SHARE:.0%} of those of the last "
-    f"{incidents.RECENT.seconds // 60} minutes; or nothing can be sent. Recovering: its incident "
-    f"ended within {incidents.RECOVERY.seconds // 60} minutes. Degraded: over "
-    f"{incidents.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
+    f"{incidents.RECENT.seconds // 60} minutes; or nothing can be sent. Recovering: it answers "
+    f"again, or its incident ended within {incidents.RECOVERY.seconds // 60} minutes. Degraded: "
+    f"over {incidents.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
     "Delivered": "Successful deliveries in this period, replayed ones too. The rate leaves out the "
-    "time before the subscription existed.",
+    "time before the subscription existed. No figure counts test events, alerts or notices.",
     "First attempt": "Share of first attempts that succeeded in this period.",
     "Retry rate": "Share of the attempts finished in this period that were retries. The attempt "
     "that a replay asks for is neither a first attempt nor a retry, and is left out.",

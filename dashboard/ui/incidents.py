@@ -20,7 +20,7 @@ from fencepost.deliveries import filters, plain
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import reason_of
 from fencepost.errors import InvalidInputError
-from fencepost.health.incidents import QUIET, Incident, Stage, StepKind
+from fencepost.health.incidents import QUIET, Health, Incident, Stage, StepKind
 from fencepost.health.story import (
     MAX_COUNTED,
     Entry,
@@ -35,7 +35,7 @@ from fencepost.store.lists import pin
 
 _STAGES: Final[Mapping[Stage, Look]] = {
     Stage.FAILING: Look("Open", "bad", "failing"),
-    Stage.TOLD: Look("Open, told", "bad", "failing"),
+    Stage.TOLD: Look("Open, reported", "bad", "failing"),
     Stage.PAUSED: Look("Paused", "warn", "paused"),
     Stage.RECOVERED: Look("Recovered", "warn", "recovering"),
     Stage.SETTLED: Look("Settled", "ok", "healthy"),
@@ -80,6 +80,8 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
 
 def stage_look(incident: Incident) -> Look:
     """Return the badge of an incident."""
+    if incident.is_open and incident.health is Health.RECOVERING:
+        return presentation.HEALTHS[Health.RECOVERING]
     if is_portal() and incident.stage is Stage.TOLD:
         return _STAGES[Stage.FAILING]
     return _STAGES[incident.stage]
@@ -147,22 +149,22 @@ def next_step(story: Story) -> NextStep | None:
         return NextStep(f"Nothing is sent while the {word('tenant')} is paused.", "warn")
     send = f"Send {count_missing(account)} now" if account.missing else None
     if story.is_paused:
-        button = f"Resume and send {count_missing(account)}" if account.missing else "Resume"
-        return NextStep("Nothing is sent while it is paused. Repair it first.", "warn", button)
+        resume = f"Resume and send {count_missing(account)}" if account.missing else "Resume"
+        return NextStep("Nothing is sent while it is paused. Repair it first.", "warn", resume)
     if incident.is_open and not story.is_answering:
         then = " Then send what is missing." if account.missing else ""
-        return NextStep(f"{_repair(story)}{then}".strip(), "bad", send)
+        button = None if story.is_replaying else send
+        return NextStep(f"{_repair(story)}{then}".strip(), "bad", button)
     return _after_the_repair(story, send)
 
 
 def _after_the_repair(story: Story, send: str | None) -> NextStep:
     account = story.account
-    is_replaying = any(replay.state == "RUNNING" for replay in story.replays)
-    if account.dead and not is_replaying:
+    if account.dead and not story.is_replaying:
         return NextStep("What has failed is not sent again until you ask for it.", "warn", send)
     if account.missing:
-        return NextStep("The rest is on its way.", "busy", None if is_replaying else send)
-    return NextStep(f"It has recovered once {QUIET.seconds} s pass without a failure.", "busy")
+        return NextStep("The rest is on its way.", "busy", None if story.is_replaying else send)
+    return NextStep(f"The incident ends after {QUIET.seconds} s without a failure.", "busy")
 
 
 def _repair(story: Story) -> str:

@@ -213,7 +213,7 @@ class ListCount:
         if not (self.count or self.is_whole):
             return "None found yet."
         text = f"{self.count:,} {'matches' if self.count == 1 else 'match'}."
-        return text if self.is_whole else f"At least {text}"
+        return text if self.is_whole else f"At least {text} The count stopped early."
 
     @property
     def in_short(self) -> str:

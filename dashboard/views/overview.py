@@ -336,7 +336,7 @@ class Overview:
         if self.census.failing and self.census.failing + self.census.paused >= self.census.total:
             return "Deliveries are failing"
         if self.recent or self.standing.in_flight:
-            return "Delivering"
+            return "Some deliveries are failing" if self.census.failing else "Delivering"
         return self._why_idle
 
     @property

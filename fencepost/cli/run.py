@@ -227,6 +227,7 @@ def up_command(*, show_logs: bool | None) -> None:
         show_logs = not sys.stderr.isatty()  # a script or service manager collects them
     settings = Settings.load(os.environ)
     logs = None if show_logs else settings.home / "logs"
+    _check_free(settings)
     with _with_practice(settings) as environ, running(environ, logs=logs) as services:
         if services is None:
             return
@@ -241,10 +242,11 @@ def up_command(*, show_logs: bool | None) -> None:
 def _with_practice(settings: Settings) -> Iterator[Mapping[str, str]]:
     """Run the practice receiver, and yield the environment that lets workers reach it."""
     name = "FENCEPOST_PRACTICE_PORT"
-    if name in os.environ or settings.outgoing_proxy:  # a proxy cannot reach our loopback
+    is_off = name in os.environ and not settings.practice_port
+    if is_off or settings.outgoing_proxy:  # a proxy cannot reach our loopback
         yield os.environ
         return
-    with practice.running(settings.home) as port:
+    with practice.running(settings.home, settings.practice_port) as port:
         yield {**os.environ, name: str(port)}
 
 

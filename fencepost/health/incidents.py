@@ -27,6 +27,8 @@ DEGRADED_SHARE: Final = 0.05
 
 QUIET: Final = timedelta(seconds=15)
 """While failures are still many, a success recovers only after this long without another."""
+CALM: Final = timedelta(seconds=1)
+"""Until then, it is recovering if ``MANY`` succeed in a row, this long after a failure."""
 RECOVERY: Final = timedelta(minutes=15)
 """Trouble within this time of a recovery belongs to the same incident."""
 
@@ -158,6 +160,7 @@ class Incident:
         settled_at: when nothing was missing any more.
         is_of_own_events: only alerts and notices have failed, which nobody is told of.
         streak: the failures since the last success, the first at ``failing_since``.
+        success_streak: the successes since the last failure, up to ``MANY``.
         oldest_delivery_id: the oldest that has failed.
         minutes: the ``RECENT`` ones. ``failed``, ``delivered`` and ``dead`` are their sums.
         review_at: when time alone may change it.
@@ -183,6 +186,7 @@ class Incident:
     is_of_own_events: bool = True
     relapses: int = 0
     streak: int = 0
+    success_streak: int = 0
     failing_since: datetime | None = None
     succeeding_since: datetime | None = None
     last_success_at: datetime | None = None
@@ -244,6 +248,7 @@ class Incident:
             self.status = failure.status
         if not self.last_success_at or failure.at >= self.last_success_at:
             self.streak += 1
+            self.success_streak = 0
             self.failing_since = self.failing_since or failure.at
             self.succeeding_since = None
         if failure.cause in EXPRESSION_ERRORS:  # no retry will help
@@ -259,6 +264,7 @@ class Incident:
         elif self.failing_since and successes.at < self.failing_since:
             return
         self.streak = 0
+        self.success_streak = min(MANY, self.success_streak + successes.attempts)
         self.failing_since = None
         self.last_success_at = max(successes.at, self.last_success_at or successes.at)
         if not self.has_succeeded:
@@ -414,6 +420,8 @@ class Incident:
     @property
     def _health(self) -> Health:
         is_broken = self.cause in EXPRESSION_ERRORS and not self.settled_at
+        if self._is_coming_back and not is_broken:
+            return Health.RECOVERING
         if self.is_open:
             is_stopped = self._is_down or self._mostly_fails or (is_broken and self.streak > 0)
             return Health.FAILING if is_stopped else Health.DEGRADED
@@ -425,6 +433,13 @@ class Incident:
             return Health.RECOVERING
         is_unproven = self.streak > 0 and not self.delivered
         return Health.DEGRADED if self._often_fails or is_unproven else Health.HEALTHY
+
+    @property
+    def _is_coming_back(self) -> bool:
+        if not (self._may_recover and self.last_success_at):
+            return False
+        is_calm = self.last_success_at - self.last_failure_at >= CALM
+        return is_calm and self.success_streak >= MANY
 
     def _deadlines(self, now: datetime) -> Iterator[datetime]:
         if self.minutes:

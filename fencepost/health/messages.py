@@ -135,6 +135,7 @@ def describe_alert(alert: Alert) -> Item:
         "about": str(alert.kind),
         "text": f"It began at {_minute(alert.since)}.",
         "is_good": alert.closed_at is not None,
+        "topic": f"{alert.subscription_id or alert.id} {alert.kind}",
         "kind": "alert",
     }
     return _with_incident(item, alert.incident_id)

@@ -25,6 +25,7 @@ MAX_COUNTED: Final = 100_000
 EDITS_BEFORE: Final = timedelta(hours=25)
 """Long enough to show the rotation whose old secret has just expired."""
 
+_SAME_COMMIT: Final = timedelta(milliseconds=100)
 _LOGGED_WITHIN: Final = timedelta(seconds=5)
 _EDITS: Final = {
     "subscription.add": "added the endpoint",
@@ -32,9 +33,16 @@ _EDITS: Final = {
     "subscription.rotate_secret": "rotated the signing secret",
     "subscription.revoke_secret": "revoked the old signing secrets",
 }
+_ACTORS: Final = {
+    "user": "User {}",
+    "token": "Token {}",
+    "worker": "Worker {}",
+    "cli": "{}, on the command line,",
+    "guest": "{}, in the portal,",
+}
 _MAIL: Final = {
     "sent": "An e-mail left for {to}",
-    "waiting": "An e-mail is queued for {to}",
+    "waiting": "An e-mail is due to leave for {to}",
     "retrying": "An e-mail to {to} has not left yet, and is tried again",
     "failed": "An e-mail to {to} could not be sent",
 }
@@ -109,6 +117,11 @@ class Story:
     def is_paused(self) -> bool:
         """Whether the subscription is paused now. Its incident follows within seconds."""
         return self.subscription.state == "paused" and not self.subscription.removed_at
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether a replay is still putting deliveries back in the queue."""
+        return any(replay.state == "RUNNING" for replay in self.replays)
 
     @property
     def is_answering(self) -> bool:
@@ -201,7 +214,10 @@ class _Teller:
             yield Entry(action.created_at, EntryKind.EDITED, f"{self._who(action.actor)} {what}")
 
     def _who(self, actor: str) -> str:
-        return "You" if self._for_customer else actor[:1].upper() + actor[1:]
+        if self._for_customer:
+            return "You"
+        kind, _, name = actor.partition(" ")
+        return _ACTORS[kind].format(name) if name and kind in _ACTORS else actor
 
     def failures(self) -> Iterator[Entry]:
         first, last = self._story.first_failure, self._story.last_failure
@@ -226,7 +242,15 @@ class _Teller:
             if step.kind == StepKind.TOLD:
                 yield from self._told(step)
             elif summary := self._describe(step):
-                yield Entry(step.at, step.kind, summary)
+                yield Entry(self._time_of(step), step.kind, summary)
+
+    def _time_of(self, step: Step) -> datetime:
+        """A 410 pauses a moment before its failure is written, but is to be read after it."""
+        if step.kind != StepKind.PAUSED or step.note != PauseCause.GONE:
+            return step.at
+        failures = [self._incident.began_at, self._incident.last_failure_at]
+        failures += [each.at for each in self._story.steps if each.kind == StepKind.RELAPSED]
+        return max([step.at, *(at for at in failures if at - step.at < _SAME_COMMIT)])
 
     def _describe(self, step: Step) -> str | None:
         """Return None for a kind of step that only a later version knows."""
@@ -242,7 +266,7 @@ class _Teller:
             StepKind.RELAPSED: "It failed again",
             StepKind.REMOVED: "The endpoint was removed or handed over",
         }
-        if step.kind == StepKind.OPENED and step.at == self._incident.began_at:
+        if step.kind == StepKind.OPENED and step.at - self._incident.began_at < _SAME_COMMIT:
             return None
         return summaries.get(step.kind)
 
@@ -307,9 +331,9 @@ class _Teller:
                 replay.started_at or replay.created_at,
                 EntryKind.REPLAY,
                 f"{who} started a replay of {_plural(replay.eligible, 'event')}",
-                replay.paused_reason and f"It paused itself: {replay.paused_reason}.",
+                _trouble_of(replay),
                 replay_id=replay.id,
-                is_bad=replay.paused_reason is not None,
+                is_bad=_trouble_of(replay) is not None,
             )
 
     def end(self) -> Iterator[Entry]:
@@ -318,6 +342,12 @@ class _Teller:
             lasted = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
             summary = f"Nothing was missing any more, {format_duration(lasted)} after it began"
             yield Entry(incident.settled_at, EntryKind.SETTLED, summary)
+
+
+def _trouble_of(replay: Replay) -> str | None:
+    if replay.paused_reason:
+        return f"It paused itself: {replay.paused_reason}."
+    return f"{replay.failed:,} failed again." if replay.failed else None
 
 
 def _sentence(text: str | None) -> str | None:

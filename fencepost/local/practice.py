@@ -11,6 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Final
 
+from fencepost.errors import SettingsError
 from fencepost.local.ports import HOST, Port
 
 TYPE_PREFIX: Final = "practice."
@@ -29,9 +30,9 @@ def url_of(port: int) -> str:
 
 
 @contextmanager
-def running(home: Path) -> Iterator[int]:
-    """Run it for the duration of the block, and yield its port, which ``home`` remembers."""
-    with Port(home / "practice_port").bind(_Receiver, *_PORTS) as server:
+def running(home: Path, port: int = 0) -> Iterator[int]:
+    """Run it for the duration of the block, and yield its port. ``home`` remembers a chosen one."""
+    with _listen(home, port) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="practice")
         thread.start()
         try:
@@ -39,6 +40,15 @@ def running(home: Path) -> Iterator[int]:
         finally:
             server.shutdown()
             thread.join()
+
+
+def _listen(home: Path, port: int) -> _Receiver:
+    if not port:
+        return Port(home / "practice_port").bind(_Receiver, *_PORTS)
+    try:
+        return _Receiver(port)
+    except OSError as error:
+        raise SettingsError(f"FENCEPOST_PRACTICE_PORT: port {port}: {error.strerror}") from None
 
 
 def read_status(port: int) -> int | None:

@@ -161,8 +161,8 @@ class Settings:
     )
     practice_port: int = setting(
         read.whole(0, 65535),
-        "the one port of 127.0.0.1 that is open, for the practice receiver; `fencepost up` sets it,"
-        " unless this is `0`",
+        "the one port of 127.0.0.1 that is open, for the practice receiver; `fencepost up` chooses"
+        " one unless this is set, and runs none if it is `0`",
         default="0",
         shown="none",
     )

@@ -1779,9 +1779,7 @@ class SentMissing(TypedDict):
 class NewTestMail(TypedDict):
     """A request for a test message."""
 
-    recipient: Annotated[
-        str, Meta(description="an e-mail address", max_length=254, examples=["ops@example.com"])
-    ]
+    recipient: Annotated[Address, Meta(description="an e-mail address")]
 
 
 class TestMail(TypedDict):

@@ -227,7 +227,7 @@ def _composed(
 ) -> bytes:
     rows = sql.SQL(load("rollups.sql").rows).format(columns=sql.SQL(columns))
     parts = {"runs": _SQL.runs, "sums": _SQL.sums, "key": key, "cells": cells}
-    named = {name: sql.SQL(cast("LiteralString", part)) for name, part in parts.items()}
+    named = {name: sql.SQL(part) for name, part in parts.items()}
     return sql.SQL(text).format(rows=rows, **named).as_bytes()
 
 

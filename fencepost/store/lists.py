@@ -28,7 +28,7 @@ from fencepost.subscriptions.conventions import NEUTRAL_NAME, RENAMED
 
 _SQL = load("lists.sql")
 Row = TypeVar("Row")
-_Query: TypeAlias = LiteralString | sql.SQL | sql.Composed
+_Query: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
 _Params: TypeAlias = Mapping[str, Any] | None
 _Part: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX = re.compile(r"[0-9a-f]{8,32}")

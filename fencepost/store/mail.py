@@ -84,7 +84,12 @@ def _tell(
         if id_:
             _set_items(conn, id_, items)
         elif items:
-            params = {"tenant": tenant, "recipient": recipient, "items": json.dumps(items)}
+            params = {
+                "tenant": tenant,
+                "recipient": recipient,
+                "items": json.dumps(items),
+                "is_bad": not all(item["is_good"] for item in items),
+            }
             conn.execute(_composed(_SQL.add), params | pace._asdict())
 
 

@@ -20,14 +20,15 @@ SELECT m.id, m.recipient, m.items FROM webhook_mail m
 UPDATE webhook_mail SET items = %(items)s WHERE id = %(id)s
 
 -- name: add
--- It waits until the gap after the last message has passed, and until a day has room for it.
+-- It waits until the gap after the last message has passed, and until a day has room for it. Bad news does not wait for the gap
+-- after a message that said all was well.
 WITH
 earlier AS MATERIALIZED (
-    SELECT coalesce(m.sent_at, m.created_at) AS at FROM webhook_mail m
+    SELECT coalesce(m.sent_at, m.created_at) AS at, strpos(m.items::text, '"is_good": false') > 0 AS is_bad FROM webhook_mail m
      WHERE {of_tenant} AND m.recipient = %(recipient)s AND m.created_at > fencepost_now() - interval '24 hours' AND NOT m.is_test
 ),
 planned AS (
-    SELECT greatest(fencepost_now(), (SELECT max(at) FROM earlier) + %(gap)s,
+    SELECT greatest(fencepost_now(), (SELECT max(at) FROM earlier WHERE is_bad OR NOT %(is_bad)s) + %(gap)s,
                     (SELECT at FROM earlier ORDER BY at DESC OFFSET %(most_a_day)s - 1 LIMIT 1) + interval '24 hours') AS at
 )
 INSERT INTO webhook_mail (tenant, recipient, items, next_attempt_at, created_at)

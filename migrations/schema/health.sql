@@ -24,6 +24,7 @@ CREATE TABLE webhook_incidents (
     is_of_own_events boolean DEFAULT false NOT NULL,
     relapses integer DEFAULT 0 NOT NULL,
     streak integer DEFAULT 0 NOT NULL,
+    success_streak integer DEFAULT 0 NOT NULL,
     failing_since timestamp with time zone,
     succeeding_since timestamp with time zone,
     last_success_at timestamp with time zone,
@@ -50,7 +51,7 @@ CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_a
 CREATE TRIGGER webhook_incidents_mirror AFTER INSERT OR DELETE OR UPDATE ON webhook_incidents FOR EACH ROW EXECUTE FUNCTION webhook_mirror_incident();
 GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
-GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at)
+GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at)
     ON TABLE webhook_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -76,6 +77,7 @@ CREATE VIEW public_fencepost_tenant.webhook_incidents AS
     is_of_own_events,
     relapses,
     streak,
+    success_streak,
     failing_since,
     succeeding_since,
     last_success_at,

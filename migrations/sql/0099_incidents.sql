@@ -21,6 +21,7 @@ CREATE TABLE webhook_incidents (
     is_of_own_events boolean NOT NULL DEFAULT false,
     relapses integer NOT NULL DEFAULT 0,
     streak integer NOT NULL DEFAULT 0,
+    success_streak integer NOT NULL DEFAULT 0,
     failing_since timestamptz,
     succeeding_since timestamptz,
     last_success_at timestamptz,

@@ -21,6 +21,7 @@ from fencepost.dashboard.api.openapi import describe_api
 from fencepost.errors import InvalidInputError
 from support import dying_dashboard
 from support.dashboard import Role
+from support.moves import make_failing
 from support.receiver import Answer, Receiver, in_turn
 from support.records import Records
 
@@ -57,6 +58,7 @@ def test_every_operation_can_be_reached(
     use_deliveries(fencepost, records, dead)
     use_bulk_actions(fencepost, sub.id, len(others))
     use_figures(fencepost)
+    use_incidents(fencepost, records)
     use_people(fencepost)
     use_tenants(fencepost, "acme")
     for path, operations in describe_api(app)["paths"].items():
@@ -191,6 +193,16 @@ def use_tenants(fencepost, tenant):
 @pytest.mark.parametrize("tenant", ["..", "a/pause", " %2F?#'é "])
 def test_any_tenant_id_survives_a_url(fencepost, tenant):
     use_tenants(fencepost, tenant)
+
+
+def use_incidents(fencepost, records):
+    sub = records.subscription("troubled").id
+    id_ = make_failing(records, sub)
+    assert [each["id"] for each in fencepost.incidents.list(sub=sub)] == [str(id_)]
+    assert fencepost.incidents.get(id_)["timeline"]
+    assert fencepost.incidents.send_missing(id_)["replay"]
+    message = fencepost.mail.test("ops@example.com")
+    assert fencepost.mail.get_test(message["id"])["state"] == "waiting"
 
 
 def use_figures(fencepost: Fencepost) -> None:

@@ -69,6 +69,8 @@ PLAUSIBLE: dict[str, list[Any]] = {
     "min_ms": ["0", "250"],
     "q": ["0", "a%_b", "\\", "'"],
     "replay": [str(UUID(int=0))],
+    "incident": [str(UUID(int=0))],
+    "counted": ["delivered", "total"],
     "worker": ["w-1", "%"],
     "fenced": ["0", "1"],
     "discarded": ["0", "1"],

@@ -171,7 +171,7 @@ def test_a_pause_is_explained_without_the_operators_name_or_reason(customer, rec
 
 def test_failures_slowdowns_and_limits_are_shown(customer, records):
     sub = records.subscription(tenant="acme", max_in_flight=1).id
-    first, _ = records.deliveries(sub, 2, due="fencepost_now() - interval '1 minute'")
+    first, second = records.deliveries(sub, 2, due="fencepost_now() - interval '1 minute'")
     records.send(first, 503)
     pass_time(records.conn, 61)
     records.send(first, 503)
@@ -192,6 +192,7 @@ def test_failures_slowdowns_and_limits_are_shown(customer, records):
     assert "changed since" in read(customer.get(f"/portal/_f/subscriptions/{sub}/state"))
     assert str(first) in read(customer.get(f"/portal/_f/subscriptions/{sub}/lists"))
     records.send(first, 200)
+    records.send(second, 200)
     pass_time(records.conn, 3600)
     track(records.conn)
     page = read(customer.get("/portal/_f/subscriptions"))

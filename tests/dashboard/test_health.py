@@ -138,6 +138,8 @@ def test_a_broken_filter_shows_until_its_dead_letters_are_dealt_with(app, as_rol
     assert "1 subscription is degraded" in as_role("admin").get("/overview").text
     for id_ in dead:
         records.discard(id_)
+    assert seen(records, sub) == ("recovering", "failed")
+    at(80)
     assert seen(records, sub) == ("healthy",)
 
 

@@ -231,3 +231,11 @@ def test_an_old_worker_is_given_no_filter_that_it_does_not_know(app, records, in
     records.conn.execute("UPDATE webhook_workers SET revision = '0085'")
     assert "filter incident" in draft(status=409).json["detail"]
     assert api.post(f"/incidents/{incident}/send-missing")["replay"]["eligible"] == 4
+
+
+def test_a_replay_that_fails_again_is_on_the_timeline(operator, post, records, incident):
+    url = f"/incidents/{incident}"
+    post(operator, f"{url}/send-missing")
+    assert "send-missing" not in operator.get(url).text
+    records.conn.execute("UPDATE webhook_replays SET failed = 3 WHERE state = 'RUNNING'")
+    assert "3 failed again." in operator.get(url).text

@@ -181,6 +181,7 @@ MEANT = {
 NOT_COMPARED = {
     "listen.poll": "only the API has it",
     "body.reveal": "it needs a worker, and is one call of the operation in both interfaces",
+    "mail.test": "the command waits for a worker, and calls the same operation",
     "discard.draft": "the case of discard.start includes it",
     "discard.cancel": "the same operation as replay.cancel",
 }

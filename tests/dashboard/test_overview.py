@@ -330,7 +330,7 @@ def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, records: Recor
     records.beat()
     roll(records.conn)
     page = viewer.get("/overview").text
-    assert "1 of 2 subscriptions is failing" in page
+    assert 'everyone except <span class="toned tone-bad">it is down<' in page
     assert "it was down" not in page.split('data-testid="sentence"')[1].split("</p>")[0]
 
 

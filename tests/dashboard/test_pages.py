@@ -63,7 +63,7 @@ def test_no_link_of_a_page_is_dead(admin: FlaskClient, paths: list[str]) -> None
             continue
         seen.add(kind)
         answer = admin.get(path)
-        assert answer.status_code in {200, 302}, path
+        assert answer.status_code in {200, 302, 303}, path
         found = re.findall(r'(?:href|src|hx-get)="(/[^"#]*)"', answer.data.decode(errors="replace"))
         answer.close()  # a static file is an open one
         wanted |= {each.replace("&amp;", "&") for each in found}

@@ -13,6 +13,7 @@ from fencepost.deliveries.dead_letters import DeadGroups, Tally
 from fencepost.deliveries.explanation import describe
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
+from fencepost.health.incidents import MANY
 from fencepost.models import ErrorClass
 from fencepost.store import backlog
 from fencepost.store.connections import confine
@@ -104,6 +105,9 @@ def test_a_customer_learns_why_a_delivery_waits(app, records):
         page = customer.get(f"/portal/{path}").text
         assert_nothing_internal(page)
         assert re.search(r"did not answer in time, so .* Backlog: 3", words(page))
+    for _ in range(MANY):
+        fail(records, sub, ErrorClass.TIMEOUT)
+    page = customer.get(f"/portal/subscriptions/{sub}").text
     link = html.unescape(re.search(r'href="([^"]+)">deliveries since the last', page)[1])
     assert str(waiting) in customer.get(link, follow_redirects=True).text
 
@@ -172,7 +176,8 @@ def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
     exact = records.value("SELECT updated_at FROM webhook_deliveries")
     streaks = backlog.read_streaks(records.conn, [sub, idle])
     assert (streaks[sub].last_success_at, streaks[idle].last_success_at) == (exact, None)
-    fail(records, sub, ErrorClass.TLS)
+    for _ in range(MANY):
+        fail(records, sub, ErrorClass.TLS)
     records.deliveries(sub, backlog.NEWEST)
     roll(records.conn)
     found = backlog.read_streaks(records.conn, [sub])[sub].last_success_at

@@ -11,6 +11,7 @@ from fencepost import __version__
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
 from fencepost.store import alerts
+from fencepost.store import notices as notice_store
 from fencepost.store.fleet import nodes
 from fencepost.store.subscriptions import pause_subscription
 from fencepost.worker.health import Alerts, Notices
@@ -145,9 +146,9 @@ def test_a_notice_waits_for_a_move_and_for_the_owner_who_knows_who_paused(fleet,
     fleet.b.rows(leave)
     assert notices() == []
     with monkeypatch.context() as patch:  # a move that begins between the claim and its event
-        publish = alerts.publish_notices
+        publish = notice_store.publish_notices
         patch.setattr(
-            alerts, "publish_notices", lambda *args: (fleet.b.rows(leave), publish(*args))
+            notice_store, "publish_notices", lambda *args: (fleet.b.rows(leave), publish(*args))
         )
         fleet.b.rows("UPDATE webhook_residents SET state = 'here'")
         assert notices() == []

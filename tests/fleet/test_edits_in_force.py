@@ -143,7 +143,8 @@ def routes(app):
         for method, word in itertools.product(rule.methods & {"POST", "PATCH", "DELETE"}, words):
             path = rule.rule.replace(choice[0], word) if choice else rule.rule
             action = auth.action_name(method, path, {})
-            if is_edit(action):
+            # The practice receiver exists only under `fencepost up`, which runs no fleet.
+            if is_edit(action) and not path.startswith("/practice/"):
                 path = re.sub(r"<(?:\w+:)?(\w+)>", r"{\1}", path)
                 view = app.view_functions[rule.endpoint]
                 if not auth.is_only_in_portal(view):

@@ -124,6 +124,8 @@ def words(page):
     """Return a page's text, without times, ids and what only a fleet shows."""
     page = page[page.index("<main") : page.index("</main>")]
     page = re.sub(r'<(td|dd) [^>]*data-testid="node">.*?</\1>|<(th|dt)[^>]*>Node</\2>', "", page)
+    # A subscription for every tenant has an incident on each node where it fails.
+    page = re.sub(r'(?s)<table class="table" data-testid="incidents">.*?</table>', "", page)
     page = re.sub(r"<time .*?</time>", "", page)
     text = " ".join(html.unescape(re.sub(r"<[^>]*>", " ", page)).split())
     return VARYING.sub("", text).split()

@@ -134,8 +134,8 @@ def test_operators_are_told_of_a_move_and_of_figures_that_are_unknown(fleet, new
         re.findall(r'(?s)<tr id="row-(.*?)"(.*?)</tr>', operator.get("/subscriptions").text)
     )
     assert "node b" in rows[sub]
-    assert "None pending" not in rows[sub]
-    assert "None pending" in rows[other]
+    assert ">None<" not in rows[sub]
+    assert ">None<" in rows[other]
     page = operator.get(f"/subscriptions/{sub}").text
     assert 'data-testid="tenant-away"' in page
     assert 'data-testid="tile-waiting"' not in page

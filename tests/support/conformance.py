@@ -37,6 +37,7 @@ RELATED: Final = frozenset(
         "event_type",  # Schemathesis also tries ids from other responses here
         "tenant",  # may be removed, fixed already, or a "*" taken from another response
         "ref",  # names must differ
+        "recipient",  # stricter than the format
         "node",  # must be in the fleet
         "success_statuses",  # must not be listed as failures too
     }

@@ -97,3 +97,12 @@ def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
     assert (incident.stage, incident.pauses_at) == ("failing", at(14 * DAY))
     play(successes(10 * DAY), 10 * DAY, resumed, incident)
     assert incident.stage == "recovered"
+
+
+@pytest.mark.parametrize(
+    ("since", "health"),
+    [(successes(52, count=10), "recovering"), (successes(52, count=9), "failing")],
+)
+def test_many_successes_in_a_row_show_before_the_incident_ends(since, health):
+    (incident,) = incidents(failures(*range(50)) + since, 53)
+    assert (incident.health, incident.is_open) == (health, True)

@@ -33,14 +33,15 @@ OTHERS = {
     "fencepost/client/connection.py": "programs of others use it to ask a dashboard",
     "fencepost/client/svix.py": "reads the Svix that an operator names on the command line",
     "fencepost/local/ports.py": "looks for a free port",
+    "fencepost/local/practice.py": "asks its own receiver",
     "fencepost/expressions/evaluator.py": "talks to its parent process",
     "fencepost/expressions/sandbox.py": "talks to its child process",
     "fencepost/subscriptions/egress.py": "looks up where Fencepost itself listens",
     "fencepost/publish.py": "seals in a thread of a producer's own loop",
     "fencepost/service.py": "talks to systemd",
     "fencepost/settings/__init__.py": "reads this machine's name",
-    "worker/mail.py": "sends to the operator's mail server",
     "worker/metrics.py": "listens for probes",
+    "worker/smtp.py": "sends to the operator's mail server",
 }
 
 

@@ -412,3 +412,13 @@ def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
     assert opened["routing_key"] == "YOUR_INTEGRATION_KEY"
     assert opened["payload"].keys() >= {"summary", "source", "severity"}
     assert len(opened["payload"]["summary"]) <= 1024
+
+
+def test_new_trouble_does_not_wait_behind_a_message_that_said_all_was_well(db, at):
+    sub = pause(db)
+    assert at(0)
+    with db.transaction():
+        resume_subscription(db, sub, actor="test")
+    assert at(11 * MINUTE) == ["Your webhook endpoint erp was resumed"]
+    pause(db, "other")
+    assert at(12 * MINUTE) == ["Your webhook endpoint other was paused"]
