@@ -231,4 +231,4 @@ def test_an_events_page_follows_its_fan_out(site: Site, page: Page) -> None:
     expect(page.locator("#deliveries")).to_contain_text("Not fanned out yet.")
     records.conn.execute("DELETE FROM webhook_outbox WHERE event_id = %s", (event_id,))
     records.deliveries(records.subscription().id)
-    expect(page.locator("#deliveries")).to_contain_text("No subscription matched.")
+    expect(page.locator("#deliveries")).to_contain_text("No subscription received this event.")
