@@ -422,10 +422,13 @@ class Transfer:
         yield Phase.SWITCHING
 
     def _copy_keys(self) -> Iterator[Phase]:
+        """End at the first batch that is not full. A busy tenant always has one more key."""
         after = str(UUID(int=0))
-        while True:
+        is_full = True
+        while is_full:
             with _step(self._from) as source:
-                ((content, after),) = source.execute(_SQL.read_keys, self.params | {"after": after})
+                found = source.execute(_SQL.read_keys, self.params | {"after": after})
+                ((content, after, is_full),) = found
             if content is None:
                 return
             with _step(self._to) as target:

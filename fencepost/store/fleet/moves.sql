@@ -105,7 +105,7 @@ UPDATE webhook_flows f SET tokens = 0, refilled_at = fencepost_now()
 SELECT xid(pg_snapshot_xmin(pg_current_snapshot()))::text
 
 -- name: read_keys
-SELECT json_agg(k)::text, max(k.event_id::text COLLATE "C")
+SELECT json_agg(k)::text, max(k.event_id::text COLLATE "C"), count(*) = 10000
   FROM (SELECT * FROM webhook_tenant_idempotency_keys k
          WHERE k.tenant = %(tenant)s AND k.event_id > %(after)s::uuid ORDER BY k.event_id LIMIT 10000) k
 
