@@ -328,7 +328,7 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
                  LIMIT 1)) d
         WHERE d.last_error IS NOT NULL AND d.current_state IN ('RETRIED', 'DLQ') AND d.event_type NOT LIKE 'fencepost.test%%'
           AND d.attempt_count > d.budget_start      -- ignore failures from before a replay
-        ORDER BY coalesce(d.dead_at, d.updated_at) DESC
+        ORDER BY coalesce(d.dead_at, d.updated_at) DESC, d.dead_at IS NULL, d.id DESC
         LIMIT 1) f
 
 -- name: read_health

@@ -52,6 +52,10 @@ def make_subscription(conn: Connection[Any], **columns: object) -> UUID:
     return UUID(str(row[0]))
 
 
+_EVENT_ID = "overlay(gen_random_uuid()::text PLACING 'e' FROM 1)::uuid"
+"""Random, but always after the ids of published events, so that lists have one order."""
+
+
 def make_deliveries(
     conn: Connection[Any],
     subscription_id: UUID,
@@ -75,7 +79,7 @@ def make_deliveries(
             INSERT INTO webhook_deliveries
                    (id, event_id, subscription_id, event_type, current_state, seq, next_attempt_at,
                     lane, max_attempts, tenant)
-            SELECT fencepost_uuid7(fencepost_now()), coalesce(%(event)s, gen_random_uuid()),
+            SELECT fencepost_uuid7(fencepost_now()), coalesce(%(event)s, {_EVENT_ID}),
                    %(sub)s, %(type)s, 'ENCRYPTED', 2, {due}, %(lane)s, %(max_attempts)s,
                    (SELECT nullif(tenant, '*') FROM webhook_subscriptions WHERE id = %(sub)s)
               FROM generate_series(1, %(count)s) AS n
