@@ -48,6 +48,7 @@ nav:
           - guides/incidents.md
           - guides/maintenance.md
           - guides/copies.md
+          - guides/relay.md
           - guides/fleet.md
   - Reference:
       - HTTP API:
@@ -59,12 +60,14 @@ nav:
           - reference/api/subscriptions.md
           - reference/api/tenants.md
           - reference/api/event-types.md
+          - reference/api/sources.md
           - reference/api/access.md
           - reference/api/monitoring.md
           - reference/api/objects.md
       - Other interfaces:
           - reference/python.md
           - reference/sql.md
+          - reference/outbox.md
           - reference/commands.md
           - reference/settings.md
           - reference/configuration.md

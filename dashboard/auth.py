@@ -81,7 +81,7 @@ _METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
 _PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _IN_HEX: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _INSTALLATION: Final = re.compile(
-    r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|metrics|password|end-sessions|mail|practice)\b"
+    r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|metrics|password|end-sessions|mail|practice)\b"
 )
 _GRANTS_A_USER: Final = frozenset(
     {"user.add", "user.enable", "user.reset_password", "user.set_role"}

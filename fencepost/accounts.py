@@ -36,7 +36,7 @@ PORTAL_LINKS: Final = "portal-links"
 SCOPES: Final = (
     "events", "deliveries", "replays", "discards", "subscriptions", "stats", "workers", "audit",
     "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes", PORTAL_LINKS,
-    "incidents", "mail",
+    "incidents", "mail", "sources",
 )  # fmt: skip
 """The parts of the API that a token can be limited to. The others are first path segments."""
 

@@ -442,6 +442,11 @@ def is_traceparent(value: str) -> bool:
     return _TRACEPARENT.match(value) is not None
 
 
+def read_traceparent(value: str | None) -> str | None:
+    """Return the part of a ``traceparent`` that we propagate, or None if it is not valid."""
+    return value[:_TRACEPARENT_LENGTH] if value and is_traceparent(value) else None
+
+
 def check_traceparent(value: str) -> None:
     """Raise InvalidInputError unless the value is a valid ``traceparent``."""
     if not is_traceparent(value):

@@ -274,6 +274,16 @@ class FencedWrite:
     detail: Mapping[str, object] | None
 
 
+OUTBOX_OF: Final = "outbox of "
+"""With a source's name, the ``node`` of an event that was relayed."""
+
+
+def source_of(node: object) -> str | None:
+    """Return the source that an event's ``node`` names, if any."""
+    is_relayed = isinstance(node, str) and node.startswith(OUTBOX_OF)
+    return str(node).removeprefix(OUTBOX_OF) if is_relayed else None
+
+
 @dataclass(frozen=True, slots=True)
 class Event:
     """What a producer published, without its payload."""

@@ -31,6 +31,7 @@ from fencepost.errors import (
     SettingsError,
 )
 from fencepost.events import JSON, encode
+from fencepost.relay import rows as outbox_rows
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_for_producer
 from fencepost.store.queries import load
@@ -43,6 +44,7 @@ log = logging.getLogger(__name__)
 TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
 _SQL: Final = load("publishing.sql")
+_OUTBOX_SQL: Final = load("relay/outbox.sql")
 _LARGEST_BATCH: Final = 1000
 _KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # the workers' keys may change
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
@@ -72,6 +74,9 @@ def publish(
 
     The event exists only if that transaction commits; this function never commits. The payload is
     encrypted before it leaves this process.
+
+    With ``FENCEPOST_OUTBOX=1``, it becomes a row of the table ``fencepost_outbox``. What only
+    Fencepost's database can decide, such as a reused key, is then decided by the relay.
 
     Args:
         connection: A connection or cursor of psycopg, psycopg2 or Django, or an SQLAlchemy Session
@@ -115,6 +120,8 @@ def publish(
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _trace(traceparent)
+    if producer.to_outbox:
+        return connections.follow(_write_to_outbox(event, producer, trace), run)
     producer = _find_keys(producer, run, connections.database_of(connection))
     if not producer.catalogue.accepts(event, document):
         connections.follow(producer.catalogue.check(event), run)
@@ -149,6 +156,8 @@ async def apublish(
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
     trace = _trace(traceparent)
+    if producer.to_outbox:
+        return await connections.follow_async(_write_to_outbox(event, producer, trace), run)
     if producer.needs_keys:
         rows = await run(_in_schema(_SQL.read_payload_keys, producer.schema), {})
         await asyncio.to_thread(producer.load_keys, rows)
@@ -178,14 +187,12 @@ def publish_sealed_many(
     """
     producer = producer or _producer_of_this_process()
     run = _join(connection, producer)
+    if producer.to_outbox:
+        _check_each(events, producer, run)
+        steps = (_write_to_outbox(event, producer, traceparent) for event in events)
+        return [Published(connections.follow(each, run), duplicate=False) for each in steps]
     producer = _find_keys(producer, run, connections.database_of(connection))
-    for position, event in enumerate(events, start=1):
-        try:
-            document = producer.check(event)
-            if not producer.catalogue.accepts(event, document):
-                connections.follow(producer.catalogue.check(event), run)
-        except InvalidInputError as error:
-            raise type(error)(error.field, _with_position(error, position, len(events))) from None
+    _check_each(events, producer, run)
     are_plain = all(map(_is_plain, events))
     if not are_plain and len(events) > _LARGEST_BATCH:  # refuse before the first part is written
         for row in run(_in_schema(_SQL.find_refusal, producer.schema), _recipients(events)):
@@ -207,6 +214,16 @@ def publish_sealed_many(
                     _with_position(error, position, len(events))
                 ) from None
     return published
+
+
+def _check_each(events: Sequence[NewEvent], producer: Producer, run: connections.Run) -> None:
+    for position, event in enumerate(events, start=1):
+        try:
+            document = producer.check(event)
+            if not producer.catalogue.accepts(event, document):
+                connections.follow(producer.catalogue.check(event), run)
+        except InvalidInputError as error:
+            raise type(error)(error.field, _with_position(error, position, len(events))) from None
 
 
 def seal_each(
@@ -269,11 +286,40 @@ def publish_own(
     _join(connection, producer)(_in_schema(_SQL.publish_own, producer.schema), parameters)
 
 
+def _write_to_outbox(event: NewEvent, producer: Producer, traceparent: str | None) -> Steps[UUID]:
+    if producer.keyring.is_kms_first:
+        raise SettingsError(
+            "With FENCEPOST_OUTBOX, FENCEPOST_KEYS must begin with a local key that the workers"
+            " have too: the keys that AWS KMS wraps are in Fencepost's database."
+        )
+    row = outbox_rows.Row(
+        event_id=producer.new_id(),
+        published=0,
+        event_type=event.event_type,
+        tenant=event.tenant,
+        content_type=event.content_type,
+        refs=json.dumps(event.refs) if event.refs else None,
+        payload=bytes(event.payload),
+    )
+    parameters = {
+        "event_id": row.event_id,
+        "event_type": event.event_type,
+        "tenant": event.tenant,
+        "content_type": event.content_type,
+        "idempotency_key": event.idempotency_key,
+        "subscription": event.subscription,
+        "traceparent": traceparent,
+        "encrypted": outbox_rows.encrypt(row, producer.keyring),
+    }
+    yield _in_schema(_OUTBOX_SQL.insert, producer.schema), parameters
+    return row.event_id
+
+
 def _join(connection: AnyConnection, producer: Producer) -> connections.Run:
     run = connections.join(connection, advice=_OTHER_DRIVERS)
 
     def run_translated(statement: str, parameters: connections.Parameters) -> connections.Rows:
-        with _translate_errors(producer.schema):
+        with _translate_errors(producer):
             return run(statement, parameters)
 
     return run_translated
@@ -285,15 +331,16 @@ async def _join_async(connection: AnyConnection, producer: Producer) -> connecti
     async def run_translated(
         statement: str, parameters: connections.Parameters
     ) -> connections.Rows:
-        with _translate_errors(producer.schema):
+        with _translate_errors(producer):
             return await run(statement, parameters)
 
     return run_translated
 
 
 @contextmanager
-def _translate_errors(schema: str) -> Iterator[None]:
+def _translate_errors(producer: Producer) -> Iterator[None]:
     """Turn the database's errors for a missing schema or role into actionable ones."""
+    schema = producer.schema
     try:
         yield
     except Exception as error:
@@ -305,10 +352,23 @@ def _translate_errors(schema: str) -> Iterator[None]:
                 raise InvalidInputError(
                     "tenant", "tenant has a character that the database's encoding lacks"
                 ) from error
+            case ServerError("3F000" | "42P01" | "42703", context=None) if producer.to_outbox:
+                raise SchemaError(
+                    f"FENCEPOST_OUTBOX is set, but the schema {schema!r} of this database lacks the"
+                    " table that `fencepost source sql` prints. Create it in a migration, or in"
+                    " tests with `fencepost.testing.install(connection)`. Nothing was published,"
+                    " and the transaction is aborted: roll it back."
+                ) from error
+            case ServerError("42501", context=None) if producer.to_outbox:
+                raise SettingsError(
+                    "This login may not publish: grant it INSERT ON fencepost_outbox, and USAGE ON"
+                    " fencepost_outbox_id_seq. The transaction is aborted: roll it back."
+                ) from error
             case ServerError("3F000" | "42883", context=None):  # no such schema or function
                 raise SchemaError(
                     f"The schema {schema!r} of this database has no Fencepost, or an older one. If"
-                    " it is in another schema, set FENCEPOST_SCHEMA. Otherwise run"
+                    " it is in another schema, set FENCEPOST_SCHEMA, and if it is in another"
+                    " database, FENCEPOST_OUTBOX. Otherwise run"
                     " `fencepost migrate`, or in tests `fencepost.testing.install(connection)`."
                     " Nothing was published, and the transaction is aborted: roll it back."
                 ) from error
@@ -564,6 +624,8 @@ class Producer:
     """Nanoseconds since 1970. The time in an event id only affects index locality."""
     catalogue: _Catalogue = field(default_factory=_Catalogue, repr=False, compare=False)
     """Internal: set by ``cache_for``."""
+    to_outbox: bool = False
+    """Write to the table ``fencepost_outbox``, for a relay."""
     _by_database: dict[object, tuple[int, Producer]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -577,6 +639,7 @@ class Producer:
             schema=settings.schema,
             node=settings.node_name,
             max_payload_bytes=settings.max_payload_bytes,
+            to_outbox=settings.outbox,
         )
 
     def check(self, event: NewEvent) -> object:
@@ -618,9 +681,13 @@ class Producer:
         self._by_database[database] = self.clock() + _KEY_CACHE_NANOSECONDS, cached
         return cached
 
-    def seal(self, event: NewEvent) -> Sealed:
-        """Assign an id and encrypt the payload. Raise KeyUnavailableError if there is no key."""
-        event_id = uuid7(self.clock() // 1_000_000, os.urandom(10))
+    def new_id(self) -> UUID:
+        """Return an id for an event."""
+        return uuid7(self.clock() // 1_000_000, os.urandom(10))
+
+    def seal(self, event: NewEvent, event_id: UUID | None = None) -> Sealed:
+        """Encrypt an event, by default under a new id. Raise KeyUnavailableError without a key."""
+        event_id = event_id or self.new_id()
         key_id, sealed = self.keyring.seal_payload(
             event.payload,
             event_id=event_id,
@@ -646,12 +713,19 @@ class Producer:
         """
         _raise_refusal(row)
         event_id, is_duplicate, is_alike, mac = row[:4]
-        if is_duplicate and not (is_alike and self._is_same(event, mac)):
+        if is_duplicate:
+            self.check_repeat(event, mac, is_alike=is_alike)
+        return Published(UUID(str(event_id)), bool(is_duplicate))
+
+    def check_repeat(
+        self, event: NewEvent, first_mac: bytes | memoryview | None, *, is_alike: bool
+    ) -> None:
+        """Raise IdempotencyConflictError unless an event repeats the first one with its key."""
+        if not (is_alike and self._is_same(event, first_mac)):
             raise IdempotencyConflictError(
                 "this idempotency key was used before, with another event type, content type or"
                 " payload, or for another subscription"
             )
-        return Published(UUID(str(event_id)), bool(is_duplicate))
 
     def _is_same(self, event: NewEvent, mac: bytes | memoryview | None) -> bool:
         if mac is None:

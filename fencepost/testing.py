@@ -1,6 +1,6 @@
 """Helpers for an application's tests: set up ``publish`` and inspect what was published.
 
-``install`` requires ``pip install 'fencepost[server]'``.
+``install`` requires ``pip install 'fencepost[server]'``, unless ``FENCEPOST_OUTBOX`` is set.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from fencepost.connections.on_django import STRICT
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import open_refs
 from fencepost.errors import SchemaError
-from fencepost.events import Id, check_tenant, is_json
+from fencepost.events import JSON, Id, check_refs, check_tenant, is_json
 from fencepost.publish import Producer, _in_schema, _producer_of_this_process
+from fencepost.relay.rows import Row, decrypt
 from fencepost.settings.producing import load_for_producer
 from fencepost.store import testing as store
 from fencepost.store.queries import load
@@ -28,6 +29,7 @@ KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
 """The value that ``install`` sets ``FENCEPOST_KEYS`` to. This key is public."""
 
 _SQL: Final = load("publishing.sql")
+_OUTBOX_SQL: Final = load("relay/outbox.sql")
 
 
 class _Pair(NamedTuple):
@@ -48,7 +50,8 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
     """Create Fencepost's schema in a test database and set test keys for this process.
 
     The schema is committed on a separate connection. Call this once per process, before publishing.
-    Calling it again is harmless.
+    Calling it again is harmless. With ``FENCEPOST_OUTBOX=1``, it creates only ``fencepost_outbox``,
+    and only if your migrations have not.
 
     Args:
         connection: Any connection that ``publish`` accepts, or one of asyncpg or async psycopg.
@@ -59,14 +62,16 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
     Raises:
         SchemaError: The schema could not be created.
     """
-    if find_spec("alembic") is None:
-        raise SchemaError("Creating the schema needs: pip install 'fencepost[server]'")
     url = connections.address(connection)
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS
     os.environ[STRICT] = "1" if strict else ""
     _producer_of_this_process.cache_clear()
-    store.install(url, load_for_producer().schema)
+    settings = load_for_producer()
+    if not settings.outbox and find_spec("alembic") is None:
+        raise SchemaError("Creating the schema needs: pip install 'fencepost[server]'")
+    create = store.install_outbox if settings.outbox else store.install
+    create(url, settings.schema)
 
 
 def reset(connection: connections.AnyConnection) -> None:
@@ -79,7 +84,9 @@ def reset(connection: connections.AnyConnection) -> None:
             one with a name such as ``test_shop`` on which it was called.
         ConflictError: An open transaction has locked some of the rows.
     """
-    store.reset(connections.address(connection), load_for_producer().schema)
+    settings = load_for_producer()
+    empty = store.reset_outbox if settings.outbox else store.reset
+    empty(connections.address(connection), settings.schema)
 
 
 def published(
@@ -119,6 +126,9 @@ def _read_published(
 ) -> connections.Steps[list[PublishedEvent]]:
     producer = producer or _producer_of_this_process()
     parameters = {"tenant": None if tenant is None else check_tenant(tenant)}
+    if producer.to_outbox:
+        rows = yield _in_schema(_OUTBOX_SQL.list_published, producer.schema), parameters
+        return [_open_outbox_row(row, producer.keyring) for row in rows]
     rows = yield _in_schema(_SQL.read_published, producer.schema), parameters
     return [_open(row, producer.keyring) for row in rows]
 
@@ -139,4 +149,27 @@ def _open(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
         event.refs = json.loads(refs or "{}")
     else:
         event.refs = open_refs(keyring, event_id, bytes(sealed_refs))
+    return event
+
+
+def _open_outbox_row(columns: Sequence[Any], keyring: Keyring) -> PublishedEvent:
+    id_, event_type, tenant, content_type, refs, subscription, *bodies = columns
+    payload, binary_payload, encrypted = (None if body is None else bytes(body) for body in bodies)
+    stored = Row(
+        event_id=UUID(id_),
+        published=0,
+        event_type=event_type,
+        tenant=tenant,
+        content_type=content_type,
+        refs=refs,
+        payload=payload,
+        binary_payload=binary_payload,
+        encrypted=encrypted,
+    )
+    row = decrypt(stored, keyring)
+    body = row.body or b""
+    event = PublishedEvent(event_type, json.loads(body) if is_json(content_type or JSON) else body)
+    event.tenant = tenant
+    event.subscription = None if subscription is None else UUID(subscription)
+    event.refs = check_refs(json.loads(row.refs or "{}") or {})
     return event

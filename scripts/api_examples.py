@@ -17,14 +17,19 @@ from pathlib import Path
 from typing import Any, Final
 
 import jsonschema_rs
+import psycopg
 import requests
-from local_run import running
+from local_run import Run, running
 
 FILE: Final = Path(__file__).with_suffix(".json")
 API: Final = "/api/v1"
 _REASON: Final = {"reason": "their server is back"}
 _PATIENCE: Final = 60  # seconds
 _MOST_ITEMS: Final = 2
+_INVALID_ROW: Final = (
+    "INSERT INTO fencepost_outbox (event_type, tenant, payload)"
+    " VALUES ('invoice.paid', 'acme', '{')"
+)
 
 Json = dict[str, Any]
 
@@ -199,6 +204,22 @@ def _operate(call: _Recorder) -> None:
         call(f"GET {path}")
 
 
+def _relay(call: _Recorder, run: Run) -> None:
+    url = run.command("database-url")
+    with psycopg.connect(url) as conn:
+        conn.execute(run.command("source", "sql").encode())
+        conn.execute(_INVALID_ROW)
+    run.command("source", "add", "billing", url)
+    call.ids["source"] = "billing"
+    refused = call.until("GET sources/{source}/refused", lambda page: page["data"])
+    call.until("GET sources/{source}", lambda source: source["state"] == "relaying")
+    call("GET sources")
+    call("POST sources/{source}/retry", {"code": "invalid_json"})
+    call("POST sources/{source}/discard", {"ids": [refused["data"][0]["id"]]})
+    call("POST sources/{source}/pause")
+    call("POST sources/{source}/resume")
+
+
 def _give_access(call: _Recorder) -> None:
     token = {"name": "shop", "role": "operator", "scopes": ["events"], "days": 90}
     call.ids["token_id"] = call("POST tokens", token)["id"]
@@ -238,9 +259,11 @@ def record() -> None:
         _configure(call, f"{theirs}/hooks")
         for part in (_publish, _explain, _repair, _operate, _give_access):
             part(call)
+        _relay(call, run)
         _remove(call, f"{theirs}/hooks")
         receiver.shutdown()
     text = json.dumps(call.examples, indent=1, ensure_ascii=False)
     text = text.replace(site, "https://hooks.example.com").replace(theirs, "https://acme.example")
     text = text.replace(theirs.removeprefix("http://"), "acme.example")
+    text = re.sub(r"127\.0\.0\.1:\d+/fencepost", "db.internal:5432/billing", text)
     FILE.write_text(re.sub(r"(fp_|whsec_|/login/)[\w+/=.-]{16,}", r"\1…", text) + "\n", "utf-8")

@@ -18,6 +18,7 @@ PAGES: Final = {
     "subscriptions": ("Subscriptions", ("subscriptions",)),
     "tenants": ("Tenants", ("tenants",)),
     "event-types": ("Event types", ("event-types",)),
+    "sources": ("Sources", ("sources",)),
     "access": ("Users, tokens and keys", ("people", "tokens", "keys", "audit")),
     "monitoring": ("Monitoring", ("stats", "alerts", "workers", "nodes", "health", "openapi")),
 }

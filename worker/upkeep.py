@@ -21,6 +21,7 @@ from fencepost.store.connections import (
 from fencepost.store.diagnoses import forget_releases
 from fencepost.store.events import index_refs
 from fencepost.store.refused import forget_refused
+from fencepost.store.relay import refusals
 from fencepost.store.retention import expire_events, expire_trail
 from fencepost.store.rollups import Progress
 from fencepost.store.settlements import forget_keyless
@@ -57,6 +58,8 @@ class Upkeep:
             afterwards.callback(forget_answers, conn)
             afterwards.callback(mail.forget_mail, conn, keep=self._keep)
             afterwards.callback(forget_incidents, conn, keep=self._keep)
+            afterwards.callback(refusals.forget_discarded, conn, keep=self._keep)
+            afterwards.callback(refusals.erase_removed, conn)
             for forget in (forget_refused, forget_keyless, forget_releases, workers.forget_workers):
                 afterwards.callback(forget, conn)
         return IDLE_SECONDS

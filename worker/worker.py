@@ -41,6 +41,8 @@ from fencepost.worker.oauth import Tokens
 from fencepost.worker.payloads import Payloads
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.quiet import CHECK_SECONDS, Quiet
+from fencepost.worker.relay.intake import Installation
+from fencepost.worker.relay.leases import SourceLeases
 from fencepost.worker.schema_checks import SchemaChecks
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import Settle
@@ -199,6 +201,7 @@ class Worker:
             self._loop("reaper", self._polling_job("reaper", reaper)),
             self._loop("background", self._heavy_jobs(throttle)),
             self._loop("upkeep", self._light_jobs(keyring)),
+            self._sources_loop(keyring, endpoint_keyring),
         ]
         if settings.smtp_url:
             from fencepost.worker.mail import SendMail  # noqa: PLC0415 - it loads Jinja
@@ -267,6 +270,33 @@ class Worker:
             self._jobs.watch("idle check", self._quiet),
             clock=elapsed,
         )
+
+    def _sources_loop(self, keyring: Keyring, endpoint_keyring: Keyring) -> Loop:
+        settings = self._settings
+        installation = Installation(
+            db=self._connect("relay"),
+            url=settings.database_url or "",
+            producer=Producer(keyring, settings.schema),
+            environment=settings.environment,
+            retention=timedelta(days=settings.retention_days),
+            clock=elapsed,
+        )
+        sources = self._sources = SourceLeases(
+            self._upkeep,
+            installation,
+            worker_id=self.worker_id,
+            lease=timedelta(seconds=settings.lease_seconds),
+            endpoint_keyring=endpoint_keyring,
+            make_loop=self._loop,
+        )
+        relaxed = self._quiet.relax(sources)
+
+        def step() -> float:
+            return sources() if sources.has_sources else relaxed()
+
+        loop = self._loop("sources", self._jobs.add("sources", step))
+        sources.wake = loop.wake
+        return loop
 
     def _claim_step(self) -> Step:
         relaxed = self._quiet.relax(self._claim, CHECK_SECONDS)
@@ -408,6 +438,8 @@ class Worker:
             loop.stop()
         for loop in self._intake:
             loop.join(self._patience)
+        with suppress(DatabaseUnavailableError):  # their leases then expire
+            self._sources.stop()
         if not self._claim.is_done:
             finish = self._loop("finish", self._claim.finish)
             finish.start()

@@ -11,6 +11,7 @@ from fencepost.dashboard.api import (  # noqa: F401  # importing them adds their
     nodes,
     operations,
     people,
+    sources,
     subscriptions,
     tenants,
 )

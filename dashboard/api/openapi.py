@@ -51,6 +51,7 @@ _HEADERS: Final[Mapping[int, Document]] = {
     503: {"Retry-After": ("seconds to wait", {"type": "integer", "minimum": 0})},
 }
 _PATH_TYPES: Final[Mapping[str, Any]] = {
+    "source": str,
     "event_type": EventType,
     "number": Number,
     "tenant": TenantId,

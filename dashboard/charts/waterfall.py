@@ -17,7 +17,7 @@ from fencepost.deliveries import explanation, plain
 from fencepost.deliveries.explanation import FENCED_OUT, describe, describe_fenced, format_offset
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
-from fencepost.models import ErrorClass, FencedWrite, TrailRow
+from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_of
 
 _IDLE: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
@@ -279,6 +279,9 @@ def _open(timeline: Timeline, segment: Segment) -> Stage:
     if is_portal():
         return stage
     match segment.kind:
+        case SegmentKind.INGEST if source := source_of(segment.worker_id):
+            stage.title = "In the outbox"
+            stage.note = f"of source {source}"
         case SegmentKind.INGEST:
             stage.title = "Received"
             stage.note = f"by {segment.worker_id}" if segment.worker_id else ""

@@ -24,6 +24,7 @@ from fencepost.models import (
     Tenant,
     TrailRow,
 )
+from fencepost.relay.sources import SourceState
 
 _MINUTE: Final = 60
 _HOUR: Final = 3600
@@ -348,6 +349,14 @@ HEALTHS: Final[Mapping[str, Look]] = {
     Health.FAILING: Look("Failing", "bad", "failing"),
     Health.PAUSED: SUBSCRIPTIONS["paused"],
     "unknown": Look("Unknown", "quiet", "square"),
+}
+
+SOURCES: Final[Mapping[str, Look]] = {
+    SourceState.RELAYING: Look("Relaying", "ok", "healthy"),
+    SourceState.BEHIND: Look("Behind", "warn", "clock"),
+    SourceState.FAILING: Look("Failing", "bad", "failing"),
+    SourceState.UNREAD: Look("Not read", "warn", "degraded"),
+    SourceState.PAUSED: SUBSCRIPTIONS["paused"],
 }
 
 WORKERS: Final[Mapping[str, Look]] = {

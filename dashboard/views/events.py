@@ -32,6 +32,7 @@ from fencepost.errors import (
 )
 from fencepost.events import trace_id
 from fencepost.local import practice
+from fencepost.models import source_of
 from fencepost.store import deliveries, events
 from fencepost.store.bodies import list_filtered
 from fencepost.store.event_log import complete, explain_unsent
@@ -151,6 +152,8 @@ def _page(event_id: UUID, **more: Any) -> Response:  # noqa: ANN401
     except (KeyUnavailableError, UndecryptableError):
         refs = None
     finding = events.read_finding(connection(), context["event"].id)
+    if source := source_of(context["event"].node):
+        context |= {"source": source, "relayed_at": events.read_relayed_at(connection(), event_id)}
     return render("events/show.html", refs=refs, finding=finding, node=shown_node(), **context)
 
 

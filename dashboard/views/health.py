@@ -28,10 +28,12 @@ from fencepost.errors import FencepostError
 from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
 from fencepost.models import SILENT_AFTER
+from fencepost.relay.sources import EXACT_BACKLOG, SourceState
 from fencepost.stats.figures import Figures, Window
 from fencepost.store import backlog, diagnoses, health, notices
 from fencepost.store.figures import read_as_of, read_figures, read_totals
 from fencepost.store.fleet import Node, nodes
+from fencepost.store.relay.sources import list_sources
 from fencepost.store.schema import check_revision
 from fencepost.store.settlements import read_keyless
 
@@ -61,6 +63,16 @@ OF_NODES: Final = {
     "node_slot_lost": "1 if the node's replication slot is lost or missing, otherwise 0.",
 }
 """Help texts of the gauges that only a fleet has."""
+
+
+OF_SOURCES: Final = {
+    "source_up": "1 if a worker reads the source or it is paused, otherwise 0.",
+    "source_paused": "1 if the source is paused, otherwise 0.",
+    "source_backlog": f"Rows that waited at the last read, estimated above {EXACT_BACKLOG:,}.",
+    "source_lag_seconds": "The longest that a row may have waited in the source's outbox.",
+    "source_refused_rows": "Refused rows that wait for a retry or a discard.",
+}
+"""Help texts of the gauges that each source has."""
 
 
 class Health(TypedDict):
@@ -142,6 +154,7 @@ def _scrape() -> _Scrape:
         for name, description in COUNTERS.items()
     ]
     own += _standing()
+    own += _sources()
     lately = read_figures(conn, Window(g.now - LATELY, g.now))
     survey = diagnoses.read_survey(conn)
     if node is None:
@@ -174,6 +187,24 @@ def _nodes(scrapes: Sequence[_Scrape]) -> Iterator[Metric]:
             if value is not None:
                 family.add_metric([node], value)
         yield family
+
+
+def _sources() -> Iterator[Metric]:
+    families = {
+        name: GaugeMetricFamily(f"fencepost_{name}", description, labels=["source"])
+        for name, description in OF_SOURCES.items()
+    }
+    for source in list_sources(connection()):
+        values = {
+            "source_up": source.state not in {SourceState.FAILING, SourceState.UNREAD},
+            "source_paused": source.state is SourceState.PAUSED,
+            "source_backlog": source.backlog or 0,
+            "source_lag_seconds": source.lag_seconds,
+            "source_refused_rows": source.refused,
+        }
+        for name, value in values.items():
+            families[name].add_metric([source.name], value)
+    yield from families.values()
 
 
 def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:

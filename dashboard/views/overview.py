@@ -524,6 +524,7 @@ _LISTS: Final[Mapping[AlertKind, AlertLink]] = {
     AlertKind.JOB_FAILING: AlertLink("Workers", "workers.index"),
     AlertKind.CLOCK_WRONG: AlertLink("Workers", "workers.index"),
     AlertKind.TRANSACTION_OLD: AlertLink(),
+    **{kind: AlertLink("Sources", "sources.index") for kind in AlertKind if kind.is_about_source},
     **{kind: AlertLink("Nodes", "nodes.index") for kind in AlertKind if kind.is_about_node},
 }
 """Alerts about pauses are omitted, because the status line covers them."""

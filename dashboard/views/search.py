@@ -8,7 +8,9 @@ from typing import Final
 from flask import Blueprint, g, redirect, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
+from fencepost import operations as ops
 from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
@@ -59,6 +61,7 @@ def index() -> BaseResponse:
         most=MOST,
         names_searched=NAMES_SEARCHED,
         types=None if hits else _as_types(text),
+        refusal=None if hits else ops.sources.explain_missing(ctx, text),
     )
 
 

@@ -90,6 +90,26 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: Workers are behind on statistics, which are {{ $value | humanizeDuration }} old.
+  - name: fencepost-sources
+    rules:
+      - alert: FencepostSourceDown
+        expr: max by (source) (fencepost_source_up) == 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: Source {{ $labels.source }} is not being relayed. Its rows wait in the outbox.
+      - alert: FencepostSourceBehind
+        expr: max by (source) (fencepost_source_lag_seconds) > 60 + 3540 * max by (source) (fencepost_source_paused)
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: Rows of source {{ $labels.source }} have waited for {{ $value | humanizeDuration }}.
+      - alert: FencepostSourceRefusedRows
+        expr: max by (source) (fencepost_source_refused_rows) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: Source {{ $labels.source }} has {{ $value }} refused rows.
   - name: fencepost-fleet
     rules:
       - alert: FencepostNodeAway

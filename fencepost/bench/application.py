@@ -23,10 +23,11 @@ from psycopg.pq import ExecStatus
 
 from fencepost import publish
 
-EVENT_TYPE: Final = "bench.transaction"
 _INVOICE: Final = "INSERT INTO invoices (customer, number, amount) VALUES ($1, $2, 1999)"
 _STATEMENTS: Final = {
     "outbox": "INSERT INTO outbox (event_type, payload, key, tenant, refs)"
+    " VALUES ($1, $2, $3, $4, $5)",
+    "insert": "INSERT INTO fencepost_outbox (event_type, payload, idempotency_key, tenant, refs)"
     " VALUES ($1, $2, $3, $4, $5)",
     "sql": "SELECT webhook_publish_json($1::text, $2::jsonb, idempotency_key => $3::text,"
     " tenant => $4::text, refs => $5::jsonb)",
@@ -51,10 +52,11 @@ class Client:
     clients: int
     tenants: list[str]
     size: int
+    event_type: str
 
     def run(self, order: dict[str, Any]) -> dict[int, float]:
         """Commit this client's part of a round. Return each event's seconds before its COMMIT."""
-        invoice = payload(0, self.size)
+        invoice = payload(0, order.get("size", self.size))
         lines = json.dumps(invoice["lines"])
         before_commit = {}
         for number in self._numbers(order):
@@ -67,12 +69,17 @@ class Client:
                 invoice |= {"n": number, "at": round(began, 6)}
                 refs = {"invoice": str(number)}
                 publish(
-                    self.conn, EVENT_TYPE, invoice, idempotency_key=key, tenant=tenant, refs=refs
+                    self.conn,
+                    self.event_type,
+                    invoice,
+                    idempotency_key=key,
+                    tenant=tenant,
+                    refs=refs,
                 )
             elif statement := _STATEMENTS.get(order["way"]):
                 body = f'{{"n": {number}, "at": {began:.6f}, "lines": {lines}}}'
                 self._execute(
-                    statement, EVENT_TYPE, body, key, tenant, f'{{"invoice": "{number}"}}'
+                    statement, self.event_type, body, key, tenant, f'{{"invoice": "{number}"}}'
                 )
             before_commit[number] = time.monotonic() - began
             self._execute("COMMIT")
@@ -101,7 +108,9 @@ class Client:
 
 def _serve(pipe: Pipe, place: int, terms: dict[str, Any]) -> None:
     with psycopg.connect(terms["url"], autocommit=True) as conn:
-        client = Client(conn, place, terms["clients"], terms["tenants"], terms["size"])
+        client = Client(
+            conn, place, terms["clients"], terms["tenants"], terms["size"], terms["event_type"]
+        )
         while order := pipe.recv():
             pipe.send(client.run(order))
 

@@ -40,12 +40,12 @@ _GOLDEN: Final = 0.6180339887498949
 
 Part = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
-    "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction",
+    "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction", "relay",
 ]  # fmt: skip
 DEFAULT_PARTS: Final[tuple[Part, ...]] = ("drain", "published", "steady")
 API_PARTS: Final[tuple[Part, ...]] = ("latency", "http", "unsubscribed")
 TRAFFIC_PARTS: Final[tuple[Part, ...]] = ("https", "long-tail", "tenants", "tenants-latency")
-CUSTOMER_PARTS: Final[tuple[Part, ...]] = (*TRAFFIC_PARTS, "overload", "transaction")
+CUSTOMER_PARTS: Final[tuple[Part, ...]] = (*TRAFFIC_PARTS, "overload", "transaction", "relay")
 PARTS: Final[tuple[Part, ...]] = (*DEFAULT_PARTS, "one-endpoint", *API_PARTS, *CUSTOMER_PARTS)
 AGED_EVENTS: Final = 2_000_000
 
@@ -156,6 +156,27 @@ class Producers:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Backlog:
+    """How a source's backlog was drained. Each list has a value for each quarter of it."""
+
+    rows: int
+    per_second: Sequence[float]
+    worker_mb: Sequence[float | None]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Relayed:
+    """Results of ``relay`` that ``Called`` has no place for."""
+
+    producers: Producers
+    wal_kb: float  # at the source, for an event of 500 bytes
+    after_silence_ms: float  # the longest time from a commit to its request
+    idle_writes: int  # transactions at the source, in a silence
+    idle_sessions: Sequence[str]  # the state of each of the relay's connections to it
+    backlog: Backlog
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Overload:
     """Results of ``overload``, in deliveries per second."""
 
@@ -184,6 +205,7 @@ class Figures:
     one_endpoint: Drained | None
     called: Mapping[str, Called]
     producers: Producers | None = None
+    relayed: Relayed | None = None
     overload: Overload | None = None
     worker_rss_mb: float | None  # peak of the largest worker
     receiver: str
@@ -235,6 +257,7 @@ class Figures:
                 for part, found in self.parts.items()
             },
             "producers": self.producers and asdict(self.producers),
+            "relay": self.relayed and asdict(self.relayed),
             "overload": self.overload and asdict(self.overload),
             "receiver": self.receiver,
             "receiver_is_limit": self.is_limited_by_receiver,

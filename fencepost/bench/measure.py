@@ -31,6 +31,7 @@ from fencepost.bench.figures import (
 from fencepost.bench.load import Running, producing
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.receivers import Arrivals, Receivers
+from fencepost.bench.relay import measure_relay
 from fencepost.bench.traffic import measure_traffic
 from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError
@@ -62,8 +63,12 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
         one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
         called = measure_api(db, plan, to) | measure_traffic(db, plan)
         overload = measure_overload(db, plan) if "overload" in plan.parts else None
+        relayed = None
+        if "relay" in plan.parts:
+            committed, relayed = measure_relay(db, plan)
+            called |= committed
         producers = None
-        if "transaction" in plan.parts:
+        if "transaction" in plan.parts:  # last, because it leaves events waiting
             committed, producers = measure_transaction(db, plan)
             called |= committed
         return Figures(
@@ -74,6 +79,7 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
             one_endpoint=one_endpoint,
             called=called,
             producers=producers,
+            relayed=relayed,
             overload=overload,
             worker_rss_mb=peak,
             receiver=to.kind,

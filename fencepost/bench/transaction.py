@@ -10,7 +10,7 @@ import random
 import subprocess
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import accumulate
@@ -35,8 +35,10 @@ _CLIENTS: Final = 16
 _TURNS: Final = 5
 _AGED_BATCH: Final = 100_000
 
-Way = Literal["invoice", "outbox", "sql", "python"]
-"""What a transaction writes: the invoice alone, or also a row of a plain outbox, or an event."""
+Way = Literal["invoice", "outbox", "sql", "python", "insert"]
+"""What a transaction writes: the invoice alone, or also a row of a plain outbox, or an event.
+
+``insert`` is an event as a row of ``fencepost_outbox``."""
 
 _PUBLISHING: Final[tuple[Way, ...]] = ("sql", "python")
 
@@ -50,23 +52,27 @@ def measure_transaction(db: Database, plan: Plan) -> tuple[dict[str, Called], Pr
         db.connect("owner") as conn,
     ):
         conn.execute(_SQL.create_application)
+        conn.execute(_SQL.grant_application)
         for first in range(0, plan.aged, _AGED_BATCH):
             last = min(first + _AGED_BATCH, plan.aged) - 1
             conn.execute(_SQL.add_old_events, {"first": first, "last": last, "tenants": to.tenants})
         if plan.aged:
             conn.execute(_SQL.vacuum_old_events)
-        with _application(to, plan) as app:
+        with running_application(to, plan, environ=to.db.environ) as app:
             with workers(to.db, plan.workers) as programs:
-                run = _Run(plan, app, to, programs, conn, admin)
+                run = Run(plan, app, to, programs, conn, admin)
                 called = {f"transaction-{way}-latency": run.paced(way) for way in _PUBLISHING}
                 called |= {f"transaction-{way}": run.flat_out(way) for way in _PUBLISHING}
             conn.execute(_SQL.clear_sleep_mark)
-            return called, _measure_producers(app, plan.seconds)
+            return called, measure_producers(app, plan.seconds, _PUBLISHING)
 
 
 @dataclass(slots=True)
-class _Application:
+class Application:
+    """The running application."""
+
     process: subprocess.Popen[str]
+    event_type: str
     next_number: int = 0
 
     def tell(self, value: object) -> None:
@@ -89,15 +95,18 @@ class _Application:
 
 
 @contextmanager
-def _application(to: Customers, plan: Plan) -> Iterator[_Application]:
-    db = to.db
-    argv = bound_to_parent([db.python, "-P", application.__file__])
+def running_application(
+    to: Customers, plan: Plan, *, environ: Mapping[str, str], event_type: str = "bench.transaction"
+) -> Iterator[Application]:
+    """Start the application, on the database that ``environ`` names."""
+    argv = bound_to_parent([to.db.python, "-P", application.__file__])
     pipe = subprocess.PIPE
-    with subprocess.Popen(argv, env=db.environ, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
-        app = _Application(process)
+    with subprocess.Popen(argv, env=environ, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
+        app = Application(process, event_type)
         app.tell(
             {
-                "url": db.environ["FENCEPOST_DATABASE_URL"],
+                "url": environ["FENCEPOST_DATABASE_URL"],
+                "event_type": event_type,
                 "clients": _CLIENTS,
                 "tenants": to.tenants,
                 "size": plan.tenant_payload,
@@ -106,36 +115,43 @@ def _application(to: Customers, plan: Plan) -> Iterator[_Application]:
         yield app
 
 
-def _measure_producers(app: _Application, seconds: float) -> Producers:
+def measure_producers(app: Application, seconds: float, ways: Sequence[Way]) -> Producers:
     """Measure the ways in short turns, since a shared machine's speed changes within seconds."""
     rates: dict[str, list[float]] = defaultdict(list)
     lone: dict[str, list[float]] = defaultdict(list)
     for _ in range(_TURNS):
-        for way in ("outbox", *_PUBLISHING):
+        for way in ("outbox", *ways):
             began = time.monotonic()
             committed = app.commit_for(way, seconds / 2 / _TURNS)
             rates[way].append(len(committed) / (time.monotonic() - began))
-        for way in ("invoice", *_PUBLISHING):
+        for way in ("invoice", *ways):
             lone[way] += app.commit_for(way, seconds / 8 / _TURNS, clients=1).values()
     return Producers(
         per_second={way: median(each) for way, each in rates.items()},
-        added_ms={way: 1000 * (median(lone[way]) - median(lone["invoice"])) for way in _PUBLISHING},
+        added_ms={way: 1000 * (median(lone[way]) - median(lone["invoice"])) for way in ways},
     )
 
 
 @dataclass(slots=True)
-class _Run:
+class Run:
+    """Measurements with workers. ``admin`` is on the application's server, whose WAL counts."""
+
     plan: Plan
-    app: _Application
+    app: Application
     to: Customers
     programs: Processes
     conn: Connection[Any]
     admin: Connection[Any]
     published: int = 0
 
+    @property
+    def rate(self) -> float:
+        """The fixed rate."""
+        return self.plan.rate or _RATE
+
     def paced(self, way: Way) -> Called:
-        """Measure at a fixed rate, with events at random moments."""
-        return self._measure(way, self.plan.rate or _RATE)
+        """Measure at the fixed rate, with events at random moments."""
+        return self._measure(way, self.rate)
 
     def flat_out(self, way: Way) -> Called:
         """Measure with all connections at full speed."""
@@ -144,14 +160,14 @@ class _Run:
     def _measure(self, way: Way, rate: float | None) -> Called:
         if self.plan.aged:
             self.admin.execute("CHECKPOINT")
-        self._publish(way, self.plan.seconds * _WARM_UP, rate)
+        self.publish(way, self.plan.seconds * _WARM_UP, rate)
         self._wait_for_records()
         first = self.app.next_number
         start = self.to.report()
-        wal_before = self._wal_bytes()
+        wal_before = self.wal_bytes()
         cpu_before = self._cpu_seconds()
         began = time.monotonic()
-        before_commit = self._publish(way, self.plan.seconds, rate)
+        before_commit = self.publish(way, self.plan.seconds, rate)
         cpu = self._cpu_seconds()
         self._wait_for_records()
         end = self.to.report(since=first)
@@ -164,29 +180,36 @@ class _Run:
             cpu_seconds_per_1000=figures.per_1000(cpu_before, cpu, events),
             worker_mb=self.programs.memory_mb(peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
-            wal_kb=(self._wal_bytes() - wal_before) / events / 1000,
+            wal_kb=(self.wal_bytes() - wal_before) / events / 1000,
         )
 
-    def _publish(self, way: Way, seconds: float, rate: float | None) -> dict[int, float]:
+    def publish(
+        self, way: Way, seconds: float, rate: float | None, **order: object
+    ) -> dict[int, float]:
+        """Commit for so long, wait for the webhooks, and return what ``commit`` returns."""
         if rate is None:
             committed = self.app.commit_for(way, seconds)
         else:
             rng = random.Random(0)  # noqa: S311 - the same moments in every run
             gaps = (rng.expovariate(rate) for _ in range(int(rate * seconds)))
-            committed = self.app.commit(way, moments=[*accumulate(gaps, initial=time.monotonic())])
-        self.published += len(committed)
+            moments = [*accumulate(gaps, initial=time.monotonic())]
+            committed = self.app.commit(way, moments=moments, **order)
+        self.published += 0 if way == "invoice" else len(committed)
         self.to.wait_for(self.published, self.programs, seconds=seconds)
         return committed
 
     def _wait_for_records(self) -> None:
-        self.programs.wait_for_records(self.conn, application.EVENT_TYPE, self.published)
+        self.programs.wait_for_records(self.conn, self.app.event_type, self.published)
 
-    def _wal_bytes(self) -> int:
-        ((position,),) = self.conn.execute(_SQL.read_wal_position)
+    def wal_bytes(self) -> int:
+        """Return the position of the application's WAL."""
+        ((position,),) = self.admin.execute(_SQL.read_wal_position)
         return int(position)
 
     def _cpu_seconds(self) -> dict[str, float]:
         others = {"receiver": self.to.process.pid, "application": self.app.process.pid}
+        if self.admin.info.host != self.conn.info.host:
+            others["source"] = figures.postmaster(self.admin.info.backend_pid) or 0
         used = cpu_by_program(self.conn, self.programs, others)
         used.pop("caller", None)  # this process only waits
         return used

@@ -20,6 +20,7 @@ from fencepost.bench.figures import (
     Overload,
     Plan,
     Producers,
+    Relayed,
     Waits,
     machine,
     versions,
@@ -69,8 +70,8 @@ _DELIVERIES: Final = {
 @click.option(
     "--deliveries",
     type=click.IntRange(1),
-    help="Deliveries in the backlogs of `drain` and `overload`; `published` uses half as many."
-    " Default: about ten seconds of work.",
+    help="Deliveries in the backlogs of `drain`, `overload` and `relay`; `published` uses half as"
+    " many. Default: about ten seconds of work.",
 )
 @click.option(
     "--seconds",
@@ -82,7 +83,7 @@ _DELIVERIES: Final = {
     "--rate",
     type=click.FloatRange(0, min_open=True),
     help="Events per second in `steady` (default: half the rate of the previous part)"
-    ", `latency`, `tenants-latency` and `transaction` (100), and `long-tail` (200).",
+    ", `latency`, `tenants-latency`, `transaction` and `relay` (100), and `long-tail` (200).",
 )
 @click.option(
     "--connections",
@@ -138,7 +139,8 @@ def bench_command(
 
     The parts with customers give each tenant a host of its own. Two are close to production, with
     TLS and responses after 100 ms. In `transaction`, 16 connections each commit an invoice and an
-    event, by SQL and by `publish()`. In `https`, each event is an HTTP call.
+    event, by SQL and by `publish()`. In `https`, each event is an HTTP call. `relay` is
+    `transaction` with the application on a second, embedded server that has only an outbox.
 
     `overload` offers those customers' workers twice what they can send. `long-tail` has a few
     large tenants and thousands of small ones, responses after 20 ms to 2 s, and 2% failures.
@@ -202,6 +204,8 @@ def _print(figures: Figures) -> None:
         facts |= _facts_of(part, found, mark)
     if figures.producers:
         facts |= _facts_of_producers(figures.producers)
+    if figures.relayed:
+        facts |= _facts_of_relay(figures.relayed)
     if figures.overload:
         facts |= _facts_of_overload(figures.overload)
     published = figures.published_to_delivered_per_second
@@ -257,6 +261,20 @@ def _facts_of_producers(producers: Producers) -> dict[str, str]:
         )
         facts[f"no worker, {way}, one connection"] = f"an event adds {added_ms:.2f} ms"
     return facts
+
+
+def _facts_of_relay(relayed: Relayed) -> dict[str, str]:
+    backlog = relayed.backlog
+    rates = ", ".join(f"{rate:,.0f}" for rate in backlog.per_second)
+    memory = ", ".join(_number(megabytes, "MB") or "-" for megabytes in backlog.worker_mb)
+    facts = {
+        "the source's WAL": f"{relayed.wal_kb:.2f} kB for an event of 500 bytes",
+        "after silence": f"{relayed.after_silence_ms:,.0f} ms at most, from commit to request",
+        "idle": f"{relayed.idle_writes} writes; connections: {', '.join(relayed.idle_sessions)}",
+        f"backlog of {backlog.rows:,}": f"{rates} rows/s in its quarters; worker {memory}",
+        **_facts_of_producers(relayed.producers),
+    }
+    return {f"relay, {name}": text for name, text in facts.items()}
 
 
 def _facts_of_overload(overload: Overload) -> dict[str, str]:

@@ -57,7 +57,7 @@ def apply_command(
     exit_code: bool,
     as_json: bool,
 ) -> None:
-    """Make subscriptions, alerts, event types and tenants' limits match a file.
+    """Make subscriptions, alerts, event types, tenants' limits and sources match a file.
 
     All of it is applied, or nothing. See docs/reference/configuration.md. At its simplest:
 

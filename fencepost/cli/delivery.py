@@ -27,6 +27,7 @@ from fencepost.cli.terminal import (
     print_facts,
     print_json,
     print_with_tenants,
+    say,
     tenant_option,
 )
 from fencepost.deliveries.explanation import as_text, format_duration
@@ -59,6 +60,8 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
     with connected(require=("keys",)) as db:
         cover(db, [] if tenant is None else [check_tenant(tenant)], all_nodes=all_nodes)
         hits = ops.deliveries.search(db, text, tenant=tenant).hits
+        if not hits and (why := ops.sources.explain_missing(db, text)):
+            say(why)
     if as_json:
         print_json({"data": [to_shape(shapes.Found, hit) for hit in hits]})
         return

@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Generator
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from random import Random
@@ -197,7 +198,7 @@ class Show:
     ) -> None:
         self._services = services
         self._until = None if seconds is None else time.monotonic() + seconds
-        self._producer = Producer.of(services.settings)
+        self._producer = replace(Producer.of(services.settings), to_outbox=False)
         self._random = Random(7)  # noqa: S311 - the same events each time
         self._published = 0
         self._connections: dict[Role, Connection[Any]] = {}

@@ -18,6 +18,7 @@ from psycopg import Connection
 
 from fencepost import __version__
 from fencepost.cli.doctor_rights import check_rights
+from fencepost.cli.doctor_sources import check_sources
 from fencepost.cli.findings import Finding
 from fencepost.cli.root import FAILED, Command
 from fencepost.cli.session import Session, open_connection, settings_at
@@ -75,7 +76,7 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
     """Diagnose problems with this installation.
 
     Checks settings, keys, database, rights, environment, replication, clocks, schema, workers and
-    their jobs, outbox, leases, the health of subscriptions, outbound connections, client
+    their jobs, sources, outbox, leases, the health of subscriptions, outbound connections, client
     certificates, single sign-on and table bloat, and suggests fixes. Changes nothing. In a fleet it
     checks every node, and sets one mark on the owner to see that it arrives.
 
@@ -183,6 +184,7 @@ def _examine_database(
     yield from check_keys(conn, settings, is_detached=found.is_detached)
     yield from check_work(conn)
     yield from check_jobs(conn)
+    yield from check_sources(conn)
     yield from check_conventions(conn, settings)
     yield from check_refused(conn)
     yield from check_egress(conn)

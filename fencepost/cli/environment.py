@@ -83,8 +83,9 @@ def confirm_command(*, only: bool, yes: bool) -> None:
 def detach(*, force: bool, yes: bool) -> None:
     """Make a copy safe, and give it this name.
 
-    Removes every subscription, signing secret, tenant's contact and queued e-mail, for good. The
-    history, tenants, event types, users and tokens stay. It needs none of the original's keys.
+    Removes every subscription, signing secret, source, tenant's contact and queued e-mail, for
+    good. The history, tenants, event types, users and tokens stay. It needs none of the original's
+    keys.
     """
     with connected(role="owner") as db:
         found = _read(db)

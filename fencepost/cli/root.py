@@ -27,6 +27,7 @@ COMMANDS: Final = {
     "units": ("run", "Install the systemd units."),
     "publish": ("event", "Publish an event."),
     "database-url": ("database_url", "Print the database's URL, to publish from any language."),
+    "source": ("source", "Relay the outbox tables of other databases."),
     "listen": ("listen", "Forward new events to a server on your own machine."),
     "subscription": ("subscription", "Manage subscriptions: which URL receives which events."),
     "apply": ("configuration", "Make the configuration match a YAML file."),

@@ -13,6 +13,7 @@ from contextlib import (
     nullcontext,
     suppress,
 )
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, TypeVar
 
@@ -88,7 +89,7 @@ class Session(Context):
         return self.settings.endpoint_keyring(DatabaseKeyStore(self.settings, self.role))
 
     def producer(self) -> Producer:
-        return Producer.of(self.settings)
+        return replace(Producer.of(self.settings), to_outbox=False)  # that is for applications
 
     @property
     def conn(self) -> Connection[Any]:

@@ -314,7 +314,7 @@ def remove(tenant: str, *, yes: bool) -> None:
     tenant finish first. Later events are refused until it is created again.
     """
     with connected() as db:
-        store.get_tenant(db.conn, tenant)
+        store.check_removable(db.conn, tenant)
         confirm("remove it and erase its data", tenant.strip(), yes=yes)
         removed = ops.tenants.remove(db, tenant, batches=_BATCHES)
     click.echo(f"{tenant} is removed.")

@@ -43,6 +43,7 @@ class Fencepost:
         self.subscriptions = resources.Subscriptions(self._api)
         self.event_types = resources.EventTypes(self._api)
         self.tenants = resources.Tenants(self._api)
+        self.sources = resources.Sources(self._api)
         self.mail = resources.Mail(self._api)
         self.users = resources.Users(self._api)
         self.tokens = resources.Tokens(self._api)

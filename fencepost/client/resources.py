@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final, TypeAlias, Unpack
 from urllib.parse import unquote
@@ -146,6 +146,38 @@ class Mail(_Resource):
     def get_test(self, mail_id: Id) -> shapes.TestMail:
         """Return what has become of a test message."""
         return self._api.get(shapes.TestMail, "mail", "tests", mail_id)
+
+
+class Sources(_Resource):
+    """The databases whose outbox tables are relayed."""
+
+    def list(self) -> Sequence[shapes.Source]:
+        """Return all sources, with their backlog and lag."""
+        return self._api.get(shapes.Sources, "sources")["data"]
+
+    def get(self, name: str) -> shapes.Source:
+        """Return a source."""
+        return self._api.get(shapes.Source, "sources", name)
+
+    def pause(self, name: str) -> shapes.Source:
+        """Stop relaying a source. Its rows wait."""
+        return self._api.post(shapes.Source, "sources", name, "pause")
+
+    def resume(self, name: str) -> shapes.Source:
+        """Go on relaying a source."""
+        return self._api.post(shapes.Source, "sources", name, "resume")
+
+    def refused(self, name: str, *, code: str | None = None) -> Iterator[shapes.RefusedRow]:
+        """List the rows that could not become events, newest first."""
+        return self._api.list(shapes.RefusedRow, "sources", name, "refused", code=code)
+
+    def retry(self, name: str, **choice: Unpack[shapes.RowChoice]) -> int:
+        """Try refused rows again, and return their number: ``retry("shop", code="too_large")``."""
+        return self._api.post(shapes.ChosenRows, "sources", name, "retry", **choice)["count"]
+
+    def discard(self, name: str, **choice: Unpack[shapes.RowChoice]) -> int:
+        """Delete refused rows for good, and return their number."""
+        return self._api.post(shapes.ChosenRows, "sources", name, "discard", **choice)["count"]
 
 
 class Replays(_Resource):

@@ -22,6 +22,7 @@ from fencepost.models import (
     Slowdown,
     Subscription,
     TrailRow,
+    source_of,
 )
 from fencepost.text import format_moment, one_line
 
@@ -575,11 +576,14 @@ def _received(row: TrailRow, detail: Mapping[str, object]) -> str:
     if backfill := detail.get("backfill"):
         published = detail.get("published_at")
         return f"Created by backfill {backfill} for an event published at {published}"
-    return f"Payload received by node {detail.get('node') or row.worker_id}"
+    node = detail.get("node") or row.worker_id
+    if source := source_of(node):
+        return f"Written to the outbox of source {source}"
+    return f"Payload received by node {node}"
 
 
 def _encrypted(_: TrailRow, detail: Mapping[str, object]) -> str:
-    by = {"producer": "by its producer", "fan-out": "at fan-out"}
+    by = {"producer": "by its producer", "fan-out": "at fan-out", "relay": "by the relay"}
     how = by.get(str(detail.get("sealed_by")), "")
     return f"Encrypted {how} (key id: {_short(detail.get('key_id'))})".replace("  ", " ")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -13,6 +13,7 @@ from uuid import UUID, uuid5
 from fencepost.deliveries.explanation import format_duration
 from fencepost.health.diagnosis import Survey, full_name
 from fencepost.health.incidents import RECOVERY, TELL_AFTER
+from fencepost.relay.sources import BEHIND_SECONDS, Source, SourceState
 
 
 class AlertKind(StrEnum):
@@ -29,6 +30,9 @@ class AlertKind(StrEnum):
     TRANSACTION_OLD = "transaction.old"
     CLOCK_WRONG = "clock.wrong"
     JOB_FAILING = "job.failing"
+    SOURCE_FAILING = "source.failing"
+    SOURCE_BEHIND = "source.behind"
+    SOURCE_REFUSED = "source.refused"
     NODE_AWAY = "node.away"
     NODE_SLOT_LOST = "node.slot_lost"
     NODE_STALE = "node.stale"
@@ -40,6 +44,11 @@ class AlertKind(StrEnum):
     def is_about_node(self) -> bool:
         """Whether one node of a fleet may raise it about another."""
         return self.startswith("node.")
+
+    @property
+    def is_about_source(self) -> bool:
+        """Whether it is about a source. The alert's note then begins with its name."""
+        return self.startswith("source.")
 
     @property
     def event_type(self) -> str:
@@ -106,6 +115,9 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
             30, _5_MIN, _5_MIN, "The clocks of {note} and the database differ by {time}"
         ),
         AlertKind.JOB_FAILING: Rule(1, _1_MIN, _5_MIN, "A background job keeps failing: {note}"),
+        AlertKind.SOURCE_FAILING: Rule(0, _1_MIN, _1_MIN, "Source {note}"),
+        AlertKind.SOURCE_BEHIND: Rule(BEHIND_SECONDS, _1_MIN, _1_MIN, "Source {note}"),
+        AlertKind.SOURCE_REFUSED: Rule(1, _IMMEDIATELY, _IMMEDIATELY, "Source {note}"),
         # The thresholds of these are in store/fleet/nodes.py. Their note is the node's name.
         AlertKind.NODE_AWAY: Rule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
         AlertKind.NODE_SLOT_LOST: Rule(
@@ -133,8 +145,8 @@ MOST_COUNTED: Final = 1_000
 class Reading:
     """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
 
-    In a reading about a node or a reason, ``subscription_id`` holds an id of that. ``since`` is
-    when the problem began, if that is known.
+    In a reading about a node, a source or a reason, ``subscription_id`` holds an id of that.
+    ``since`` is when the problem began, if that is known.
     """
 
     kind: AlertKind
@@ -155,6 +167,19 @@ def readings_of(survey: Survey) -> Sequence[Reading]:
             key = uuid5(UUID(int=0), reason.code)
             readings.append(Reading(AlertKind.DELIVERIES_BLOCKED, key, float(len(hit)), note))
     return readings
+
+
+def readings_of_source(source: Source) -> Iterator[Reading]:
+    """Yield what is wrong with a source."""
+    note = f"{source.name}: {source.summary}"
+    if source.state is SourceState.FAILING:
+        yield Reading(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
+    elif source.is_late:
+        yield Reading(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
+    if source.refused:
+        rows = "1 row was" if source.refused == 1 else f"{source.refused:,} rows were"
+        note = f"{source.name}: {rows} refused"
+        yield Reading(AlertKind.SOURCE_REFUSED, source.id, source.refused, note)
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +216,8 @@ class Alert:
             note=self.note,
             because=f": {self.note}" if self.note else "",
         )
-        if self.node and not self.kind.is_about_node and self.kind != AlertKind.SUBSCRIPTION_PAUSED:
+        is_local = not (self.kind.is_about_node or self.kind.is_about_source)
+        if self.node and is_local and self.kind != AlertKind.SUBSCRIPTION_PAUSED:
             text += f" on node {self.node}"
         if self.closed_at is None or self.closed_at == self.opened_at:
             return f"Not seen lately: {text}" if self.is_quiet else text

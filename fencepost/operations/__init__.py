@@ -18,6 +18,7 @@ from fencepost.operations import (
     nodes,
     payloads,
     publishing,
+    sources,
     subscriptions,
     tenants,
     workers,
@@ -25,5 +26,6 @@ from fencepost.operations import (
 
 __all__ = [
     "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "figures", "health",
-    "incidents", "mail", "nodes", "payloads", "publishing", "subscriptions", "tenants", "workers",
+    "incidents", "mail", "nodes", "payloads", "publishing", "sources", "subscriptions", "tenants",
+    "workers",
 ]  # fmt: skip

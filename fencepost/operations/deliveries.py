@@ -14,10 +14,11 @@ from psycopg import Connection
 
 from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter, Page, Position
 from fencepost.deliveries.merging import merge_pages
-from fencepost.errors import ConflictError, SettingsError
+from fencepost.errors import ConflictError, NotFoundError, SettingsError
 from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.operations.context import Context
+from fencepost.operations.sources import explain_missing
 from fencepost.store import deliveries
 from fencepost.store.events import Label, get_event, hash_ref, read_labels
 from fencepost.store.fleet import Node
@@ -31,8 +32,16 @@ def locate(ctx: Context, id_: UUID) -> UUID:
 
 
 def locate_event(ctx: Context, id_: UUID) -> UUID:
-    """Make an event's node the current one, and return its id. Raises NodeAwayError."""
+    """Make an event's node the current one, and return its id.
+
+    Raises NodeAwayError, and NotFoundError, which says so if a source's row was refused.
+    """
     ctx.use(ctx.locate(lambda conn: get_event(conn, id_)))
+    try:
+        get_event(ctx.conn, id_)
+    except NotFoundError as error:
+        why = explain_missing(ctx, str(id_))
+        raise NotFoundError(f"{error} {why}" if why else str(error)) from None
     return id_
 
 

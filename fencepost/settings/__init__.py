@@ -70,6 +70,12 @@ class Settings:
         secret=True,
     )
     schema: str = setting(read.schema, "schema for Fencepost's tables", default="public")
+    outbox: bool = setting(
+        read.flag,
+        "`1` makes `publish()` write to the table `fencepost_outbox`, for the"
+        " [relay](../guides/relay.md)",
+        default="0",
+    )
     home: Path = setting(
         read.folder, "folder for the embedded database and generated keys", default="./.fencepost"
     )

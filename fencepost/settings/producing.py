@@ -17,7 +17,7 @@ from fencepost.settings import SETTINGS, Settings
 from fencepost.settings.table import CONFIG, PREFIX, gather
 
 USED: Final = frozenset(
-    PREFIX + name for name in ("KEYS", "SCHEMA", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
+    PREFIX + name for name in ("KEYS", "SCHEMA", "OUTBOX", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
 )
 
 _URL: Final = PREFIX + "DATABASE_URL"  # it only matters whether there is one

@@ -26,6 +26,8 @@ from fencepost.health.diagnosis import Diagnosis
 from fencepost.health.incidents import Incident
 from fencepost.health.story import Story, headline
 from fencepost.health.story import timeline as tell
+from fencepost.relay.rows import Refusal
+from fencepost.relay.sources import Source
 from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, Window
 from fencepost.subscriptions.spec import MASK
 
@@ -396,3 +398,13 @@ def _percentiles(percentiles: Percentiles) -> shapes.Percentiles:
     names = ("p50_ms", "p95_ms", "p99_ms", "max_ms")
     rounded = {name: round(getattr(percentiles, name), 3) for name in names}
     return to_shape(shapes.Percentiles, percentiles, **rounded)
+
+
+def source_json(source: Source) -> shapes.Source:
+    """Return a source, without its URL."""
+    return to_shape(shapes.Source, source)
+
+
+def refused_row_json(row: Refusal) -> shapes.RefusedRow:
+    """Return a source's refused row, without its content."""
+    return to_shape(shapes.RefusedRow, row)

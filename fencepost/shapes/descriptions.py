@@ -156,6 +156,7 @@ FIELDS: Final[Mapping[str, str]] = _OF_OPTIONS | {
     "since": "since when they have waited",
     "started_at": "when it started",
     "started_by": "who started it",
+    "source": "the source's name",
     "state": "its current state",
     "status": "the HTTP status",
     "subject": "the certificate's subject",

@@ -24,6 +24,7 @@ from fencepost.store.diagnoses import read_survey
 from fencepost.store.fleet.nodes import Health, Problem, Reached
 from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load
+from fencepost.store.relay.sources import list_sources
 from fencepost.store.rollups import EVERYTHING
 
 _SQL = load("alerts.sql")
@@ -60,6 +61,8 @@ def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
     ]
     readings += _read_failing(conn)
     readings += alerts.readings_of(read_survey(conn, most=None))
+    for source in list_sources(conn):
+        readings += alerts.readings_of_source(source)
     age = health.oldest_transaction(conn)
     if age >= RULES[AlertKind.TRANSACTION_OLD].least:
         readings.append(Reading(AlertKind.TRANSACTION_OLD, None, age))
@@ -122,7 +125,7 @@ def follow(conn: Connection[Any], wrong: Sequence[Reading]) -> Sequence[Alert]:
         "closes_after": [rule.closes_after for rule in RULES.values()],
         "wrong_kinds": [reading.kind for reading in wrong],
         "subscription_ids": [reading.subscription_id or EVERYTHING for reading in wrong],
-        "values": [reading.value for reading in wrong],
+        "values": [float(reading.value) for reading in wrong],
         "notes": [reading.note for reading in wrong],
         "beginnings": [reading.since for reading in wrong],
     }
@@ -187,6 +190,6 @@ def _fetch(conn: Connection[Any], query: LiteralString, params: dict[str, Any]) 
 
 
 def _alert(*, kind: str, **columns: Any) -> Alert:  # noqa: ANN401 - a row
-    if kind == AlertKind.DELIVERIES_BLOCKED:
+    if kind == AlertKind.DELIVERIES_BLOCKED or AlertKind(kind).is_about_source:
         columns["subscription_id"] = None
     return Alert(kind=AlertKind(kind), **columns)

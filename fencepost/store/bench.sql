@@ -88,6 +88,8 @@ CREATE TABLE invoices (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, custo
 CREATE TABLE outbox (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, event_type text, payload jsonb, key text UNIQUE, tenant text, refs jsonb,
     created_at timestamptz DEFAULT now());
+
+-- name: grant_application
 GRANT INSERT ON invoices, outbox TO fencepost_producer;
 
 -- name: add_old_events
@@ -125,3 +127,25 @@ SELECT pg_current_wal_insert_lsn() - '0/0';
 SELECT count(*) FROM webhook_publish_sealed_many_for(
     %(ids)s, array_fill(%(event_type)s::text, ARRAY[%(count)s::int]), array_fill('application/json'::text, ARRAY[%(count)s::int]),
     '{}', %(sizes)s::integer[], %(key_ids)s, %(sealed)s, '{}', 'bench', %(tenants)s, '{}', '{}');
+
+-- name: vacuum_source
+VACUUM fencepost_outbox, invoices;
+
+-- name: read_next_transaction
+SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint;
+
+-- name: list_relay_sessions
+SELECT array_agg(state) FROM pg_stat_activity WHERE application_name = 'fencepost relay';
+
+-- name: fill_source
+INSERT INTO fencepost_outbox (event_type, payload)
+SELECT 'unsubscribed.backlog', to_json(rpad(md5(n::text), %(size)s::integer, 'x')) FROM generate_series(1, %(rows)s::integer) n;
+
+-- name: read_last_row
+SELECT lastval();
+
+-- name: has_row
+SELECT true FROM fencepost_outbox WHERE id = %(id)s;
+
+-- name: has_waiting_events
+SELECT EXISTS (SELECT FROM webhook_outboxes);

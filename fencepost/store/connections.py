@@ -90,10 +90,7 @@ def connect(
         SettingsError: the login may not take the role, or lacks a required setting.
     """
     with errors_as_ours():
-        limits = {key: _NETWORK[key] for key in _NETWORK.keys() - conninfo_to_dict(url).keys()}
-        conn = psycopg.connect(  # our binary arrays are always UTF-8
-            url, autocommit=True, application_name=name, client_encoding="utf8", **limits
-        )
+        conn = _open(url, name)
     try:
         with errors_as_ours():
             prepare(conn, role=role, schema=schema, statement_limit=statement_limit)
@@ -101,6 +98,20 @@ def connect(
         conn.close()
         raise
     return conn
+
+
+def connect_to_source(url: str) -> Connection[Any]:
+    """Open an autocommit connection to an application's database, and set nothing on it."""
+    conn = _open(url, "fencepost relay")
+    conn.prepare_threshold = None
+    return conn
+
+
+def _open(url: str, name: str) -> Connection[Any]:
+    limits = {key: _NETWORK[key] for key in _NETWORK.keys() - conninfo_to_dict(url).keys()}
+    return psycopg.connect(  # our binary arrays are always UTF-8
+        url, autocommit=True, application_name=name, client_encoding="utf8", **limits
+    )
 
 
 def connect_as_login(url: str, *, timeout: int | None = None) -> Connection[Any]:

@@ -6,6 +6,7 @@ error message must not keep an outcome from being recorded.
 
 from __future__ import annotations
 
+import codecs
 import re
 from typing import Any, Final
 
@@ -31,12 +32,21 @@ def unstorable(error: object) -> InvalidInputError | None:
     return InvalidInputError("text", f"The database's encoding cannot store {lacking}; remove it.")
 
 
+def codec_of(encoding: str) -> str:
+    """Return Python's codec for a server encoding. SQL_ASCII stores the UTF-8 that it is given."""
+    name = encoding.replace("SQL_ASCII", "UTF8").replace("WIN", "cp").replace("KOI8", "koi8_")
+    try:
+        return codecs.lookup(name).name
+    except LookupError:  # EUC_TW and MULE_INTERNAL
+        return "ascii"
+
+
 def replace_unstorable(conn: Connection[Any]) -> None:
     """Make a connection send ``?`` for such characters in arrays of ``texts`` and ``jsonbs``."""
     encoding = conn.info.parameter_status("server_encoding") or ""
     if not _SINGLE_BYTE.fullmatch(encoding):
         return
-    codec = encoding.replace("WIN", "cp")
+    codec = codec_of(encoding)
     for name, kind in (("text", type(texts([]))), ("jsonb", type(jsonbs([])))):
 
         class Replacing(Dumper):

@@ -28,6 +28,7 @@ UPDATE webhook_subscriptions SET removed_at = fencepost_now(), config_version = 
  WHERE removed_at IS NULL;
 DELETE FROM webhook_signing_secrets;
 UPDATE webhook_tenants SET contacts = DEFAULT WHERE contacts <> '{}';
+DELETE FROM webhook_sources;
 DELETE FROM webhook_mail;
 DELETE FROM webhook_news;
 DELETE FROM webhook_alerts WHERE closed_at IS NULL;

@@ -19,7 +19,7 @@ from fencepost.encryption.sealing import KEY_BYTES, digest
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Event
 from fencepost.store.audit import check_reason, log_action, need_transaction
-from fencepost.store.lists import fetch_all, fetch_one
+from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import byteas, load, raw_uuids, uuids
 
 _SQL = load("events.sql")
@@ -102,6 +102,11 @@ class Finding:
     event_id: UUID
     message: str
     created_at: datetime
+
+
+def read_relayed_at(conn: Connection[Any], event_id: UUID) -> datetime | None:
+    """Return when an event has left its source's outbox. Bound requests may not call this."""
+    return fetch_value(conn, _SQL.read_relayed_at, {"id": event_id})
 
 
 def read_finding(conn: Connection[Any], event_id: UUID) -> str | None:

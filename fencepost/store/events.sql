@@ -9,6 +9,9 @@ e.only_subscription_id, e.traceparent, e.erased_at, e.created_at, e.tenant,
 -- name: get_event
 SELECT {columns} FROM webhook_events e WHERE e.id = %(id)s
 
+-- name: read_relayed_at
+SELECT relayed_at FROM webhook_events WHERE id = %(id)s
+
 -- name: read_payload
 -- A payload is either sealed, or in the outbox until fan-out seals it.
 SELECT e.event_type, e.content_type, e.erased_at, p.sealed, o.payload AS clear

@@ -18,12 +18,14 @@ from fencepost.encryption import sealing
 from fencepost.encryption.keyring import Keyring, mac_key_id
 from fencepost.encryption.kms import Purpose, WrappedKey
 from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, UndecryptableError
+from fencepost.relay.rows import refusal_context
 from fencepost.settings import Settings
 from fencepost.store.connections import Role, connect, errors_as_ours
 from fencepost.store.fleet import Node, mark_copies, read_fleet, wait_for_mark
 from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load
 from fencepost.store.refused import reason_of, write_batch
+from fencepost.store.relay.sources import url_context
 
 _SQL = load("keys.sql")
 
@@ -191,6 +193,13 @@ KINDS: Final = (
         is_optional=True,
     ),
     Kind(
+        "refused rows",
+        _KEYS,
+        *_statements("webhook_source_refusals", "sealed"),
+        lambda row: refusal_context(row.id),
+        is_optional=True,
+    ),
+    Kind(
         "endpoint URLs",
         _ENDPOINT_KEYS,
         *_statements("webhook_subscriptions", "endpoint_sealed"),
@@ -226,6 +235,13 @@ KINDS: Final = (
         *_statements("webhook_signing_secrets", "sealed", part="subscription_id"),
         lambda row: ("signing-secret", str(row.part), str(row.id)),
         is_copied=True,
+    ),
+    Kind(
+        "source URLs",
+        _ENDPOINT_KEYS,
+        *_statements("webhook_sources", "url_sealed"),
+        lambda row: url_context(row.id),
+        is_optional=True,
     ),
     Kind(
         "responses",

@@ -40,13 +40,18 @@ class Queries:
         return iter(self._statements.items())
 
 
+def read_text(file: str) -> str:
+    """Return the whole text of a ``.sql`` file."""
+    return (_FOLDER / file).read_text(encoding="utf-8")
+
+
 @cache
 def load(file: str) -> Queries:
     """Read a ``.sql`` file: each statement follows a line ``-- name: verb_object``.
 
     Parameters are named, ``%(like_this)s``; a literal percent sign is ``%%``.
     """
-    parts = _NAME.split((_FOLDER / file).read_text(encoding="utf-8"))
+    parts = _NAME.split(read_text(file))
     names, texts = parts[1::2], parts[2::2]
     if len(set(names)) != len(names):
         raise ValueError(f"{file} names a statement twice")

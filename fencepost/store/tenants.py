@@ -26,6 +26,7 @@ from fencepost.store.fleet import read_fleet
 from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.refused import is_transient
+from fencepost.store.relay import refusals
 from fencepost.subscriptions.spec import read_limits
 from fencepost.text import check_address
 
@@ -180,12 +181,18 @@ def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     return _logged(conn, "resume", tenant, actor, {})
 
 
+def check_removable(conn: Connection[Any], tenant: str) -> str:
+    """Return a tenant's id. Raise NotFoundError unless it exists, or has events or refused rows."""
+    id_ = check_tenant(tenant)
+    return id_ if fetch_value(conn, _SQL.has_data, {"id": id_}) else get_tenant(conn, id_).id
+
+
 def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     """End a tenant's access and bulk actions, erase its endpoints and refuse its later events.
 
     Once this is committed, ``erase_batch`` deals with its events and deliveries. Idempotent.
     """
-    current = _lock(conn, get_tenant(conn, tenant).id)
+    current = _lock(conn, check_removable(conn, tenant))
     if current.removed_at is not None:
         return current
     params = {"id": tenant}
@@ -195,6 +202,7 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
         conn.execute(sql.SQL(_SQL.cancel_bulk).format(table=sql.Identifier(table)), params)
     conn.execute(_SQL.remove, params)
     people.end_access(conn, tenant)
+    refusals.erase_removed(conn)
     return _logged(conn, "remove", tenant, actor, {"endpoints": endpoints})
 
 

@@ -75,6 +75,11 @@ SELECT count(*)
 -- name: register
 INSERT INTO webhook_tenants (id, node) VALUES (%(id)s, %(node)s) ON CONFLICT DO NOTHING
 
+-- name: has_data
+-- Publishing creates no tenant.
+SELECT EXISTS (SELECT FROM webhook_events WHERE tenant = %(id)s)
+    OR EXISTS (SELECT FROM webhook_source_refusals WHERE tenant = %(id)s AND state <> 'discarded')
+
 -- name: lock_tenant
 SELECT FROM webhook_tenants WHERE id = %(id)s FOR NO KEY UPDATE
 

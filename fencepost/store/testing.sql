@@ -31,3 +31,22 @@ ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append
 -- name: empty_table
 -- TRUNCATE would wait for a test's open transaction, even if that has only read.
 DELETE FROM {table};
+
+-- name: take_turn
+-- Test processes that start together would each create the table.
+SELECT pg_advisory_xact_lock(hashtextextended('fencepost_outbox', 0));
+
+-- name: has_schema
+SELECT to_regnamespace(quote_ident(%(schema)s)) IS NOT NULL;
+
+-- name: create_schema
+CREATE SCHEMA {schema};
+
+-- name: has_outbox
+SELECT to_regclass(quote_ident(%(schema)s) || '.fencepost_outbox') IS NOT NULL;
+
+-- name: mark_outbox
+COMMENT ON TABLE {schema}.fencepost_outbox IS 'fencepost.testing';
+
+-- name: is_outbox_marked
+SELECT obj_description(to_regclass(quote_ident(%(schema)s) || '.fencepost_outbox'), 'pg_class') = 'fencepost.testing';

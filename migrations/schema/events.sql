@@ -4,6 +4,7 @@
 --   sealed_by             who encrypted the payload; NULL while it waits in clear in an outbox
 --   only_subscription_id  the event goes to this subscription alone
 --   written_in            the publishing transaction, recorded only while somebody listens
+--   relayed_at            when it came from a source; created_at is its time in the application
 CREATE TABLE webhook_events (
     id uuid NOT NULL,
     event_type text NOT NULL,
@@ -22,13 +23,15 @@ CASE
     WHEN ((pg_sequence_last_value('webhook_listened_until'::regclass))::double precision > date_part('epoch'::text, now())) THEN ((pg_current_xact_id())::text)::bigint
     ELSE NULL::bigint
 END,
-    CONSTRAINT webhook_events_payload_bytes_check CHECK ((payload_bytes >= 0)),
-    CONSTRAINT webhook_events_sealed_by_check CHECK ((sealed_by = ANY (ARRAY['producer'::text, 'fan-out'::text])))
+    relayed_at timestamp with time zone,
+    CONSTRAINT webhook_events_payload_bytes_check CHECK ((payload_bytes >= 0))
 );
 ALTER TABLE webhook_events
     ADD CONSTRAINT event_type_form CHECK (fencepost_is_event_type(event_type)) NOT VALID;
 ALTER TABLE ONLY webhook_events
     ADD CONSTRAINT webhook_events_pkey PRIMARY KEY (id);
+ALTER TABLE webhook_events
+    ADD CONSTRAINT webhook_events_sealed_by_check CHECK ((sealed_by = ANY (ARRAY['producer'::text, 'fan-out'::text, 'relay'::text]))) NOT VALID;
 CREATE INDEX webhook_events_erased ON webhook_events USING btree (id) WHERE (erased_at IS NOT NULL);
 CREATE INDEX webhook_events_of_tenant ON webhook_events USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_events_own ON webhook_events USING btree (id) WHERE ((tenant IS NULL) AND (event_type ~~ 'fencepost.%'::text));

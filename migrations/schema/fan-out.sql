@@ -262,7 +262,8 @@ BEGIN
                UNION ALL
                SELECT 2, 'ENCRYPTED', worker, 0,
                       jsonb_build_object('key_id', key_ids[m.place],
-                                         'sealed_by', CASE WHEN payloads[m.place] IS NULL THEN 'producer' ELSE 'fan-out' END), made_at
+                                         'sealed_by', CASE WHEN payloads[m.place] IS NOT NULL THEN 'fan-out'
+                                                           WHEN starts_with(m.node, 'outbox of ') THEN 'relay' ELSE 'producer' END), made_at
                UNION ALL
                SELECT 3, 'LEASED', worker, 1, jsonb_build_object('lease_seconds', extract(epoch FROM lease), 'waited_for', 'worker'),
                       m.leased_at

@@ -424,7 +424,7 @@ REVOKE ALL ON FUNCTION fencepost_take_in_one(new_id uuid, event_type text, conte
 
 
 -- The same for a batch: all or none.
-CREATE FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean DEFAULT false) RETURNS TABLE(place bigint, event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea, refusal text)
+CREATE FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean DEFAULT false, published_at timestamp with time zone[] DEFAULT NULL::timestamp with time zone[], traceparents text[] DEFAULT NULL::text[]) RETURNS TABLE(place bigint, event_id uuid, is_duplicate boolean, is_alike boolean, first_mac bytea, refusal text)
     LANGUAGE plpgsql
     SET search_path TO 'public', 'pg_temp'
     SET plan_cache_mode TO 'force_generic_plan'
@@ -486,11 +486,20 @@ BEGIN
     END LOOP;
     fresh := ARRAY(SELECT i FROM generate_series(1, total) i WHERE first_ids[i] = event_ids[i]);
 
-    INSERT INTO webhook_events
-           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant, created_at)
-    SELECT event_ids[i], event_types[i], content_types[i], payload_bytes[i], idempotency_keys[i], at_node,
-           CASE WHEN clear[i] IS NULL THEN 'producer' END, subscriptions[i], tenants[i], moment
-      FROM unnest(fresh) i;
+    IF published_at IS NULL THEN
+        INSERT INTO webhook_events
+               (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant, created_at)
+        SELECT event_ids[i], event_types[i], content_types[i], payload_bytes[i], idempotency_keys[i], at_node,
+               CASE WHEN clear[i] IS NULL THEN 'producer' END, subscriptions[i], tenants[i], moment
+          FROM unnest(fresh) i;
+    ELSE   -- from a source's outbox
+        INSERT INTO webhook_events
+               (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant, created_at,
+                traceparent, relayed_at)
+        SELECT event_ids[i], event_types[i], content_types[i], payload_bytes[i], idempotency_keys[i], at_node,
+               'relay', subscriptions[i], tenants[i], published_at[i], traceparents[i], moment
+          FROM unnest(fresh) i;
+    END IF;
     INSERT INTO webhook_payloads (event_id, key_id, sealed)
     SELECT event_ids[i], key_ids[i], sealed[i] FROM unnest(fresh) i WHERE clear[i] IS NULL;
     IF has_refs THEN
@@ -511,7 +520,7 @@ BEGIN
            first_macs[i], NULL::text
       FROM generate_series(1, total) i;
 END $$;
-REVOKE ALL ON FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean) FROM PUBLIC;
+REVOKE ALL ON FUNCTION fencepost_take_in_for(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], clear_refs jsonb[], sealed_refs bytea[], is_test boolean, published_at timestamp with time zone[], traceparents text[]) FROM PUBLIC;
 
 
 -- Returns why an event's type, content type, idempotency key or size is refused, or NULL.
@@ -778,6 +787,7 @@ CREATE TABLE webhook_publish_settings (
 ALTER TABLE ONLY webhook_publish_settings
     ADD CONSTRAINT webhook_publish_settings_pkey PRIMARY KEY (is_only_row);
 GRANT SELECT ON TABLE webhook_publish_settings TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_publish_settings TO fencepost_worker;
 
 
 -- The events that wait for fan-out, for an application's tests. The payload is NULL if the producer encrypted it.

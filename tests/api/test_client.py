@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 from uuid import UUID, uuid4
 
 import pytest
@@ -24,6 +25,7 @@ from support.dashboard import Role
 from support.moves import make_failing
 from support.receiver import Answer, Receiver, in_turn
 from support.records import Records
+from support.tour import play_sources
 
 
 @pytest.fixture(name="fencepost", scope="module")
@@ -59,6 +61,7 @@ def test_every_operation_can_be_reached(
     use_bulk_actions(fencepost, sub.id, len(others))
     use_figures(fencepost)
     use_incidents(fencepost, records)
+    use_sources(fencepost, records)
     use_people(fencepost)
     use_tenants(fencepost, "acme")
     for path, operations in describe_api(app)["paths"].items():
@@ -203,6 +206,16 @@ def use_incidents(fencepost, records):
     assert fencepost.incidents.send_missing(id_)["replay"]
     message = fencepost.mail.test("ops@example.com")
     assert fencepost.mail.get_test(message["id"])["state"] == "waiting"
+
+
+def use_sources(fencepost, records):
+    play_sources(records)
+    assert fencepost.sources.list()[0] == fencepost.sources.get("billing") | {"lag_seconds": ANY}
+    assert fencepost.sources.pause("billing")["state"] == "paused"
+    assert fencepost.sources.resume("billing")["state"] != "paused"
+    first, _ = fencepost.sources.refused("billing")
+    assert fencepost.sources.retry("billing", code="invalid_json") == 2
+    assert fencepost.sources.discard("billing", ids=[first["id"]]) == 1
 
 
 def use_figures(fencepost: Fencepost) -> None:

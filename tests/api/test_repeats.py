@@ -25,7 +25,8 @@ MAKE_NOTHING = {
     "pause_subscription", "resume_subscription", "pause_tenant", "resume_tenant",
     "start_replay", "pause_replay", "resume_replay", "cancel_replay", "start_discard",
     "cancel_discard", "set_role", "disable_user", "enable_user", "end_sessions",
-    "end_portal_sessions",
+    "end_portal_sessions", "pause_source", "resume_source", "retry_refused_rows",
+    "discard_refused_rows",
     "send_missing",  # finds the replay that it has started
 }  # fmt: skip
 

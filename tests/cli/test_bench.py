@@ -97,6 +97,17 @@ def test_the_parts_with_customers_have_their_figures(bench: Commands) -> None:
     assert parts["long-tail"]["connections_per_1000"] > 0
 
 
+def test_the_relay_part_has_its_figures(bench):
+    options = ("--tenants=3", "--seconds=0.3", "--deliveries=30")
+    found = json.loads(bench.run("bench", "--part=relay", *options, "--json").stdout)
+    assert (found["invariants"], len(found["parts"])) == ({}, 4)
+    relay = found["relay"]
+    assert relay["producers"]["per_second"].keys() == {"outbox", "insert", "python"}
+    assert 0.5 < relay["wal_kb"] < 3
+    assert len(relay["idle_sessions"]) == 1
+    assert len(relay["backlog"]["per_second"]) == 4
+
+
 def test_the_transaction_and_overload_parts_have_their_figures(bench, monkeypatch):
     monkeypatch.setattr("fencepost.cli.bench.AGED_EVENTS", 100)
     parts = ("--part=transaction", "--aged", "--part=overload")

@@ -160,6 +160,17 @@ CASES = [
         "user.add", "POST /users", {"name": "new-{tenant}", "role": "viewer"}, "/settings/users",
         command="user add new-{tenant} --role viewer --password-stdin",
     ),
+    *(
+        Case(f"source.{verb}", f"POST /sources/{{tenant}}/{verb}", before=before,
+             page=f"/sources/{{tenant}}/{verb}", command=f"source {verb} {{tenant}}")
+        for verb, before in (("pause", "source"), ("resume", "paused source"))
+    ),
+    *(
+        Case(f"source.{verb}", f"POST /sources/{{tenant}}/{verb}", {"ids": ["{row}"]},
+             f"/sources/{{tenant}}/{verb}", {"row": "{row}"}, before="source",
+             command=f"source {verb} {{tenant}} {{row}} {flags}")
+        for verb, flags in (("retry", ""), ("discard", "--yes"))
+    ),
     of_user("set-role", "user set-role {tenant} --role viewer", body={"role": "viewer"}),
     of_user("reset-password", ""),
     of_user("disable", "user disable {tenant}"),
@@ -211,10 +222,23 @@ ROWS = {
     "event types": "webhook_event_types r WHERE r.name LIKE '%%' || %(type)s ORDER BY r.name",
     "tokens": "webhook_api_tokens r WHERE r.name LIKE '%%' || %(tenant)s ORDER BY r.name",
     "users": "webhook_users r WHERE r.name LIKE '%%' || %(tenant)s ORDER BY r.name",
+    "sources": "webhook_sources r WHERE r.name = %(tenant)s",
+    "refused rows": "webhook_source_refusals r WHERE r.id = %(row)s",
     "audit": "webhook_operator_actions r WHERE r.created_at > %(began)s ORDER BY r.id",
 }
 OF_THE_CALL = {"request_id", "address", "moved_in", "written_in", "snapshot", "position", "node"}
 """Columns that say where and in which transaction something was done."""
+SOURCE_WITH_A_REFUSED_ROW = """
+WITH source AS (
+    INSERT INTO webhook_sources (id, name, url_sealed, address, outbox_schema,
+                                 keep_seconds, paused_at)
+    VALUES (gen_random_uuid(), %(tenant)s, '', 'db', 'public', 0,
+            CASE WHEN %(is_paused)s THEN now() END)
+    RETURNING id
+)
+INSERT INTO webhook_source_refusals (id, source_id, state, code, reason, sealed, published_at)
+SELECT gen_random_uuid(), id, 'refused', 'invalid', 'no type', '', now() FROM source RETURNING id
+"""
 
 
 def prepare(records, before):
@@ -239,6 +263,10 @@ def prepare(records, before):
         if before.endswith("replay"):
             draft = bulk.draft_replay(conn, DeliveryFilter(sub=(sub,)), reason="fixed", **by)
             replay = bulk.start_replay(conn, draft.id, **by).id
+        row = None
+        if before.endswith("source"):
+            made = {"tenant": tenant, "is_paused": before == "paused source"}
+            ((row,),) = conn.execute(SOURCE_WITH_A_REFUSED_ROW, made)
         {
             "paused replay": lambda: bulk.move(conn, Replay, replay, "pause", **by),
             "paused": lambda: subscriptions.pause_subscription(conn, sub, **by),
@@ -250,7 +278,7 @@ def prepare(records, before):
     event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", dead)
     return {
         "tenant": tenant, "sub": sub, "dead": dead, "event": event, "type": f"{tenant}.paid",
-        "late": late, "replay": replay, "user": user, "token": token.id,
+        "late": late, "replay": replay, "user": user, "token": token.id, "row": row,
     }  # fmt: skip
 
 
@@ -351,7 +379,7 @@ def differences(case, interfaces):
     """Yield "action interface key" and both values for all that differs from the API."""
     expected = observe(interfaces, "api", case)
     assert case.action in expected.values() or case.action == "event.publish"
-    assert ("refused" in expected.values()) == case.is_refused
+    assert (expected.get("audit.0.outcome") == "refused") == case.is_refused
     for interface in offered_by(case):
         seen = observe(interfaces, interface, case)
         keys = expected.keys() | seen.keys()

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from flask.testing import FlaskClient
 
+from fencepost.dashboard.views.health import OF_SOURCES
 from fencepost.store.rollups import fold, read_progress
 from fencepost.worker import metrics as worker_metrics
 from support.factories import pass_time
@@ -69,6 +70,7 @@ def test_c126_no_number_falls_below_nothing(viewer: FlaskClient, records: Record
 def test_every_alert_is_about_something_that_is_told(viewer: FlaskClient) -> None:
     names = {name.partition("{")[0] for name in read(viewer)}
     names |= {family.name for family in worker_metrics.READY.collect()}
+    names |= {f"fencepost_{name}" for name in OF_SOURCES}  # without a source, they have no line
     for_any, _ = RULES.split("name: fencepost-fleet")
     assert set(re.findall(r"fencepost_[a-z_]+", for_any)) <= names
 

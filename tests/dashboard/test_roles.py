@@ -114,6 +114,7 @@ def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
     known |= {f"{kind}.{name}" for kind in ("replay", "discard") for name in bulk}
     known |= {f"subscription.{name}" for name in ("add", "update", "pause", "resume", "remove")}
     known |= {f"tenant.{name}" for name in ("create", "update", "pause", "resume", "remove")}
+    known |= {"source.retry", "source.discard"}
     changes = [
         route
         for route in routes(app)

@@ -121,7 +121,7 @@ def test_no_read_fails_and_a_node_that_is_away_is_named(fleet, new_app):
     eventually(lambda: 'data-testid="away"' not in operator.get("/_f/away").text)
     fleet.catch_up()
     fleet.a.crash()
-    assert walk("a") <= about(on_a | {"on_the_owner_too": on_b["mail_id"]})
+    assert all("/sources" in path for path in walk("a") - about(on_a | {"mail": on_b["mail_id"]}))
     assert 'data-testid="away"' not in customer.get("/portal/docs").text
 
 

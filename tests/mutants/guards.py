@@ -13,6 +13,11 @@ from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, M
 
 _GUARD: Final = re.compile(r"^ *AND .*-- guard: (.+)$")
 _MOVE: Final = re.compile(r"^ +\(State\.(\w+), Cause\.(\w+)\): _move\(.*\n", re.MULTILINE)
+_RELAY: Final = (
+    "tests/postgres/relay/test_leases.py",
+    "tests/postgres/relay/test_exactly_once.py",
+    "tests/postgres/relay/test_refused_rows.py",
+)
 _NOTICE: Final = {
     "leases.sql": (
         LEASES,
@@ -27,6 +32,10 @@ _NOTICE: Final = {
     "subscriptions.sql": ("tests/postgres/configuration/test_subscriptions.py",),
     "events.sql": ("tests/postgres/erasing/test_erasure.py",),
     "bodies.sql": ("tests/postgres/fan_out/test_filters.py",),
+    "outbox.sql": (*_RELAY, "tests/fleet/test_relay.py"),
+    "sources.sql": _RELAY,
+    "intake.sql": _RELAY,
+    "refusals.sql": _RELAY,
     "fleet.sql": ("tests/fleet/test_membership.py",),
     "bulk.sql": (
         "tests/postgres/bulk/test_requeue.py",

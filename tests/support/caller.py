@@ -20,7 +20,7 @@ from support.dashboard import portal_client
 from support.moves import open_incident
 from support.records import add_minute
 
-PLACES = {"number": "1", "event_type": "a.b"}
+PLACES = {"number": "1", "event_type": "a.b", "source": "billing"}
 KINDS = {
     "sub": ["subscription_id"], "subscription": ["subscription_id"], "replay": ["replay_id"],
     "tenant": ["tenant"], "type": ["word"], "worker": ["word"], "actor": ["word"],

@@ -246,6 +246,15 @@ FAULTS: Final = read("""
   postgres/sending/worker_faults: a row that is refused costs no other and is not logged
   dashboard/hostile_answers: any bytes of an answer are kept and shown as text
 
+# A source
+
+54 a source freezes | SIGSTOP of the relay's session
+  chaos/relay: a frozen source delays no other and says so
+55 our database loses events whose rows were relayed | a standby that lacks the last commits
+  chaos/relay: kept rows bring back what an asynchronous failover has lost
+56 the worker that relays it freezes, and wakes | SIGSTOP for longer than its lease, under load
+  chaos/relay: a worker that freezes under load hands over and breaks no order
+
 # Keys and people
 
 41 a payload is harmed, or its key is missing | a flipped bit; a keyring without the key

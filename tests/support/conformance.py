@@ -37,6 +37,8 @@ RELATED: Final = frozenset(
         "event_type",  # Schemathesis also tries ids from other responses here
         "tenant",  # may be removed, fixed already, or a "*" taken from another response
         "ref",  # names must differ
+        "ids",  # exactly one of ids, code and all
+        "user",  # user_name needs it
         "recipient",  # stricter than the format
         "node",  # must be in the fleet
         "success_statuses",  # must not be listed as failures too

@@ -36,6 +36,7 @@ FOR_STRANGERS: Final = frozenset({"session.login", "session.link"})
 """Endpoints whose pages show themselves to those who are not logged in."""
 INSIDE: Final = "inside-only"
 TENANT: Final = "the-longest-id-".ljust(128, "w")
+FAILING_SOURCE: Final = "the-longest-name-".ljust(40, "w")
 
 
 def tour(records: Records) -> Tour:
@@ -83,6 +84,7 @@ def tour(records: Records) -> Tour:
     _describe(records)
     going_on, settled = play_incidents(records, TENANT)
     test_mail = mail.add_test(records.conn, "ops@example.com")
+    play_sources(records)
     tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
     return {
@@ -151,9 +153,32 @@ def tour(records: Records) -> Tour:
         "tenants.edit": [f"{tenant}/confirm/update"],
         "tenants.portal": [f"{tenant}/confirm/portal"],
         "workers.index": ["/workers"],
+        "sources.index": ["/sources"],
+        "sources.show": ["/sources/billing", f"/sources/{FAILING_SOURCE}"],
+        "sources.confirm_discard": ["/sources/billing/discard"],
         "nodes.index": ["/nodes"],
         "audit.index": ["/audit"],
     }  # fmt: skip
+
+
+def play_sources(records: Records) -> None:
+    """One source is behind and has refused rows, and the other cannot be read."""
+    records.conn.execute(
+        "INSERT INTO webhook_sources (id, name, url_sealed, address, outbox_schema, keep_seconds,"
+        "  worker_id, lease_expires_at, backlog, lag_seconds, read_at, problem)"
+        " SELECT gen_random_uuid(), name, '', repeat('db.internal.', 9) || 'example:5432/shop',"
+        "  'public', 600, 'a', fencepost_now() + '1 hour', 123456, 90, fencepost_now(), problem"
+        " FROM (VALUES ('billing', NULL), (%s, %s)) AS s(name, problem)",
+        (FAILING_SOURCE, "it has no table public.fencepost_outbox; see `fencepost source sql`"),
+    )
+    records.conn.execute(
+        "INSERT INTO webhook_source_refusals"
+        "  (id, source_id, state, tenant, event_type, code, reason, sealed, published_at)"
+        " SELECT gen_random_uuid(), id, state, %s, 'invoice.paid', 'invalid_json', %s, '',"
+        "  fencepost_now()"
+        " FROM webhook_sources, unnest(ARRAY['refused', 'retrying']) state WHERE name = 'billing'",
+        (TENANT, "payload is not valid JSON: Expecting property name enclosed in double quotes"),
+    )
 
 
 def portal_tour(records: Records) -> Tour:

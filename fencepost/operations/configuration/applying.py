@@ -16,8 +16,11 @@ from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.models import Subscription
 from fencepost.operations.configuration.reading import SECTIONS, Entry, File
 from fencepost.operations.context import Context
+from fencepost.operations.sources import read_spec as read_source
 from fencepost.operations.subscriptions import insert, save, set_secret
+from fencepost.relay.sources import Source, SourceSpec
 from fencepost.store import configuration, event_types, subscriptions, tenants
+from fencepost.store.relay import sources
 from fencepost.store.subscriptions import Secrets
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import USUAL, Conventions
@@ -114,6 +117,8 @@ class Plan:
         if "tenants" in file.sections:
             self._plan_tenants(prune=prune and tenant is None)
         self._plan_subscriptions(prune=prune, tenant=tenant)
+        if "sources" in file.sections:
+            self._plan_sources(prune=prune and tenant is None)
         file.check()
 
     def run(self) -> None:
@@ -223,6 +228,42 @@ class Plan:
             details = _differences(old, {**old, **limits})
             run = partial(tenants.update_tenant, self._conn, tenant, limits, actor=self._actor)
             self._add(Change("update", "tenant", tenant, None, details, line, run))
+
+    def _plan_sources(self, *, prune: bool) -> None:
+        stored = {source.name: source for source in sources.list_sources(self._conn)}
+        for entry in self._file.sections["sources"]:
+            self._plan_source(entry, stored.pop(entry.fields.get("name", ""), None))
+        for source in stored.values() if prune else ():
+            run = partial(sources.remove_source, self._conn, source.name, actor=self._actor)
+            details = [f"url: {source.address}"]
+            self._add(Change("remove", "source", source.name, None, details, 1, run))
+
+    def _plan_source(self, entry: Entry, old: Source | None) -> None:
+        try:
+            before = sources.read_spec(self._conn, self._keyring, old) if old else None
+        except FencepostError as error:
+            self._file.report(entry.line, f"its stored URL cannot be compared: {error}")
+            return
+
+        if (spec := self._validate(entry, ["name", "url"], partial(_read_source, before))) is None:
+            return
+        self._claim(entry, "source", spec.name)
+        details = _differences(_source_state(before), _source_state(spec), is_new=not old)
+        is_paused = entry.fields.get("paused")
+        if is_paused not in (None, bool(old and old.paused_at)):
+            details.append(f"paused: {json.dumps(is_paused)}")
+
+        def run() -> None:
+            conn, actor = self._conn, self._actor
+            if old is None:
+                sources.add_source(conn, self._keyring, spec, actor=actor)
+            elif spec != before:
+                sources.update_source(conn, self._keyring, old, spec, actor=actor)
+            if is_paused is not None:
+                sources.set_paused(conn, spec.name, is_paused=is_paused, actor=actor)
+
+        action = "update" if old else "add"
+        self._add(Change(action, "source", spec.name, None, details, entry.line, run))
 
     def _plan_subscriptions(self, *, prune: bool, tenant: str | None) -> None:
         stored = defaultdict(list)
@@ -407,6 +448,24 @@ class Plan:
                 subscriptions.pause_subscription if is_paused else subscriptions.resume_subscription
             )
             act(self._conn, old.id, actor=self._actor)
+
+
+def _read_source(stored: SourceSpec | None, fields: Mapping[str, Any]) -> SourceSpec:
+    """Validate an entry, with the stored URL for a masked one."""
+    if not isinstance(fields.get("paused"), bool | None):
+        raise InvalidInputError("paused", "paused must be true or false")
+    url = fields["url"]
+    if url is _PLACEHOLDERS["url"]:
+        url = "postgresql://placeholder"
+    url = _unmask("url", url, stored.url if stored and url == MASK else None)
+    return read_source({**fields, "url": url})
+
+
+def _source_state(spec: SourceSpec | None) -> dict[str, Any]:
+    if spec is None:
+        return {"schema": "public", "keep_seconds": 0}
+    url = _Hidden(spec.url, sources.address_of(spec.url))
+    return {"url": url, "schema": spec.schema, "keep_seconds": spec.keep_seconds}
 
 
 def _is_limited(settings: Mapping[str, object]) -> bool:

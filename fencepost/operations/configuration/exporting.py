@@ -16,8 +16,10 @@ from fencepost.models import Subscription
 from fencepost.operations.configuration.applying import ALERTS, NO_SETTINGS, section_of
 from fencepost.operations.configuration.reading import SECTIONS
 from fencepost.operations.context import Context
+from fencepost.relay.sources import Source
 from fencepost.store import configuration
 from fencepost.store.audit import log_change
+from fencepost.store.relay import sources
 from fencepost.store.subscriptions import Secrets, read_secrets
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import USUAL, Conventions
@@ -49,10 +51,29 @@ def read_sections(
             sections["tenants"].append(_without({"id": id_, **limits}, NO_SETTINGS))
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
+    del sections["sources"]  # an earlier release would refuse the section
+    if stored := sources.list_sources(ctx.conn):
+        sections["sources"] = [_source(ctx, source, recipient) for source in stored]
     blank = asdict(EventType(""))
     for each in configuration.all_event_types(ctx.conn):
         sections["event_types"].append(_without(asdict(each) | {"updated_at": None}, blank))
     return sections
+
+
+def _source(ctx: Context, source: Source, recipient: Recipient | None) -> dict[str, Any]:
+    fields: dict[str, Any] = {
+        "name": source.name,
+        "url": MASK,
+        "schema": source.schema,
+        "keep_seconds": source.keep_seconds,
+    }
+    if recipient:
+        url = sources.read_spec(ctx.conn, ctx.endpoint_keyring, source).url
+        # Two installations must never relay one table: each would get a part of its rows.
+        fields |= {"url": {"sealed": recipient.seal(url)}, "paused": True}
+        params = {"for": str(recipient)}
+        sources.log_source(ctx.conn, ctx.caller.name, "export", source, params=params)
+    return _without(fields, {"schema": "public", "keep_seconds": 0})
 
 
 def _subscription(

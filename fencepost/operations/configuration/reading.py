@@ -42,6 +42,8 @@ SECTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     | {"internal": "flag", "feature": "text"},
     "tenants": {"id": "text", "max_in_flight": "number", "rate_limit_per_second": "number"}
     | {"contacts": "texts", "features": "texts"},
+    "sources": {"name": "text", "url": "secret", "schema": "text", "keep_seconds": "number"}
+    | {"paused": "flag"},
 }
 
 _MAY_BE_BLANK: Final = frozenset({"description", "group", "example"})

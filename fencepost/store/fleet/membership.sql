@@ -32,6 +32,7 @@ SELECT what FROM (VALUES ('subscriptions', EXISTS (SELECT FROM webhook_subscript
                          ('events', EXISTS (SELECT FROM webhook_events)),
                          ('tenants', EXISTS (SELECT FROM webhook_tenants)),
                          ('event types', EXISTS (SELECT FROM webhook_event_types)),
+                         ('sources', EXISTS (SELECT FROM webhook_sources)),
                          ('users', EXISTS (SELECT FROM webhook_users)),
                          ('tokens', EXISTS (SELECT FROM webhook_api_tokens))) AS own(what, has_rows)
  WHERE has_rows

@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
+from itertools import cycle
 from typing import Any
 from uuid import UUID
 
@@ -17,7 +18,7 @@ from psycopg import Connection
 from conftest import MakeSettings
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
-from fencepost.health.alerts import RULES, AlertKind
+from fencepost.health.alerts import RULES, AlertKind, Reading
 from fencepost.publish import Producer
 from fencepost.store import alerts, fanout
 from fencepost.store.diagnoses import Released, note_releases
@@ -196,6 +197,25 @@ def forgotten_session(url: str) -> RandomFaults:
             yield
 
 
+def troubled_source(conn, columns, *, with_refusal=False):
+    conn.execute(
+        "INSERT INTO webhook_sources (id, name, url_sealed, address, outbox_schema, keep_seconds,"
+        " worker_id, lease_expires_at, read_at, backlog)"
+        " VALUES (gen_random_uuid(), 'billing', '', 'db', 'public', 0, 'w', 'infinity', now(), 0)"
+    )
+    conn.execute(f"UPDATE webhook_sources SET {columns}")
+    conn.execute(
+        "INSERT INTO webhook_source_refusals (id, source_id, state, code, reason, published_at)"
+        " SELECT id, id, 'refused', 'invalid', 'no', now() FROM webhook_sources WHERE %s",
+        (with_refusal,),
+    )
+    try:
+        while True:
+            yield
+    finally:
+        conn.execute("DELETE FROM webhook_sources")
+
+
 TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] = {
     AlertKind.DLQ_GROWING: deaths,
     AlertKind.RETRIES_HIGH: failures,
@@ -206,7 +226,19 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] 
     AlertKind.DELIVERIES_BLOCKED: keyless,
     AlertKind.CLOCK_WRONG: wrong_clock,
     AlertKind.JOB_FAILING: failing_job,
+    AlertKind.SOURCE_FAILING: lambda conn, *_: troubled_source(conn, "problem = 'it is down'"),
+    AlertKind.SOURCE_BEHIND: lambda conn, *_: troubled_source(conn, "lag_seconds = 61"),
+    AlertKind.SOURCE_REFUSED: lambda conn, *_: troubled_source(
+        conn, "backlog = 0", with_refusal=True
+    ),
 }
+
+
+def test_counts_and_times_are_followed_together(watch):
+    wrong = [Reading(kind, None, value) for kind, value in zip(RULES, cycle([1, 0.5]))]
+    with watch.conn.transaction():
+        opened = alerts.follow(watch.conn, wrong)
+    assert AlertKind.SOURCE_REFUSED in {alert.kind for alert in opened}
 
 
 @pytest.mark.slow

@@ -1,0 +1,91 @@
+"""Sources and their refused rows. Only commands add a source or set its URL."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from flask import request
+
+from fencepost import operations as ops
+from fencepost import shapes
+from fencepost.dashboard.api.requests import accepts, takes
+from fencepost.dashboard.api.responses import Listed, as_page, read_positions
+from fencepost.dashboard.api.routes import blueprint
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.ui.names import read_id
+from fencepost.errors import InvalidInputError
+from fencepost.relay.rows import Code
+from fencepost.shapes import convert
+
+
+@blueprint.get("/sources")
+@requires("viewer")
+def list_sources() -> shapes.Sources:
+    """List the databases whose outbox tables are relayed, with their backlog and lag."""
+    return {"data": [convert.source_json(source) for source in ops.sources.list_all(ctx)]}
+
+
+@blueprint.get("/sources/<source>")
+@requires("viewer")
+def read_source(source: str) -> shapes.Source:
+    """Get a source."""
+    return convert.source_json(ops.sources.get(ctx, source))
+
+
+@blueprint.post("/sources/<source>/pause")
+@requires("admin")
+@accepts()
+def pause_source(source: str, body: dict[str, Any]) -> shapes.Source:
+    """Stop relaying a source, and disconnect from it. Its rows wait."""
+    del body
+    return convert.source_json(ops.sources.set_paused(ctx, source, is_paused=True))
+
+
+@blueprint.post("/sources/<source>/resume")
+@requires("admin")
+@accepts()
+def resume_source(source: str, body: dict[str, Any]) -> shapes.Source:
+    """Go on relaying a source."""
+    del body
+    return convert.source_json(ops.sources.set_paused(ctx, source, is_paused=False))
+
+
+@blueprint.get("/sources/<source>/refused")
+@requires("viewer")
+@takes(shapes.RefusedRowQuery)
+def list_refused_rows(source: str) -> Listed[shapes.RefusedRow]:
+    """List a source's rows that could not become events, newest first, without their content."""
+    code = request.args.get("code")
+    if code is not None and code not in set(Code):
+        raise InvalidInputError("code", f"code must be one of: {', '.join(Code)}")
+    scope = f"refused rows of {source} {code}"
+    window = read_positions(scope)
+    page = ops.sources.list_refused(
+        ctx, source, limit=window.limit, code=code, after=window.after, before=window.before
+    )
+    return as_page(page, convert.refused_row_json, scope=scope)
+
+
+@blueprint.post("/sources/<source>/retry")
+@requires("operator")
+@accepts(shapes.RowChoice)
+def retry_refused_rows(source: str, body: dict[str, Any]) -> shapes.ChosenRows:
+    """Try refused rows again. Those that still fail stay refused."""
+    return _decide(source, "retry", body)
+
+
+@blueprint.post("/sources/<source>/discard")
+@requires("operator")
+@accepts(shapes.RowChoice)
+def discard_refused_rows(source: str, body: dict[str, Any]) -> shapes.ChosenRows:
+    """Delete refused rows for good."""
+    return _decide(source, "discard", body)
+
+
+def _decide(
+    source: str, verb: Literal["retry", "discard"], body: dict[str, Any]
+) -> shapes.ChosenRows:
+    ids = [read_id(text, "refused row") for text in body.get("ids", ())]
+    choice = ops.sources.choose(ids, body.get("code"), is_all=body.get("all", False))
+    return {"count": ops.sources.decide(ctx, source, verb, choice)}

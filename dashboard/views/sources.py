@@ -1,0 +1,104 @@
+"""``/sources``: the databases whose outboxes are relayed, and the rows that were refused."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, Final, Literal
+
+from flask import Blueprint, Response, g, request, url_for
+from werkzeug.wrappers import Response as BaseResponse
+
+from fencepost import operations as ops
+from fencepost.dashboard.auth import requires
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.ui.htmx import go, render, render_region, shared
+from fencepost.dashboard.ui.names import read_id
+from fencepost.errors import InvalidInputError
+from fencepost.store.lists import read_clock
+from fencepost.store.relay.refusals import Choice
+
+blueprint = Blueprint("sources", __name__)
+
+_SHOWN: Final = 100
+
+
+@blueprint.get("/sources")
+@requires("viewer")
+def index() -> Response:
+    """List the sources."""
+    return render("sources/list.html", sources=ops.sources.list_all(ctx))
+
+
+@blueprint.get("/_f/sources")
+@requires("viewer")
+@shared
+def table() -> Response:
+    """Refresh the list."""
+    sources = ops.sources.list_all(ctx)
+    return render_region("sources/list.html", "table", version=sources, sources=sources)
+
+
+@blueprint.get("/sources/<name>")
+@requires("viewer")
+def show(name: str) -> Response:
+    """Show a source and its refused rows."""
+    return render("sources/show.html", **_read_page(name))
+
+
+@blueprint.get("/_f/sources/<name>")
+@requires("viewer")
+@shared
+def region(name: str) -> Response:
+    """Refresh a source's page."""
+    context = _read_page(name)
+    version = (context, str(g.actor.role))
+    return render_region("sources/show.html", "source", version=version, **context)
+
+
+def _read_page(name: str) -> dict[str, Any]:
+    return {
+        "source": ops.sources.get(ctx, name),
+        "refusals": ops.sources.list_refused(ctx, name, limit=_SHOWN).rows,
+    }
+
+
+@blueprint.post("/sources/<name>/<any(pause, resume):verb>")
+@requires("admin")
+def set_paused(name: str, verb: str) -> BaseResponse:
+    """Pause or resume a source."""
+    ops.sources.set_paused(ctx, name, is_paused=verb == "pause")
+    return go(url_for(".show", name=name))
+
+
+@blueprint.get("/sources/<name>/discard")
+@requires("operator")
+def confirm_discard(name: str) -> Response:
+    """Ask before discarding one refused row, or all that there are now."""
+    source = ops.sources.get(ctx, name)
+    row = request.args.get("row")
+    return render(
+        "sources/discard.html",
+        source=source,
+        row_id=row and read_id(row, "refused row"),
+        until=read_clock(ctx.conn).isoformat(),
+    )
+
+
+@blueprint.post("/sources/<name>/<any(retry, discard):verb>")
+@requires("operator")
+def decide(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
+    """Retry or discard one refused row, or all."""
+    row = request.form.get("row")
+    choice = Choice(ids=[read_id(row, "refused row")] if row else None, until=_read_until())
+    if verb == "discard" and choice == Choice():
+        raise InvalidInputError("until", "Confirm the discard on the source's page.")
+    ops.sources.decide(ctx, name, verb, choice)
+    return go(url_for(".show", name=name))
+
+
+def _read_until() -> datetime | None:
+    text = request.form.get("until")
+    try:
+        return datetime.fromisoformat(text) if text else None
+    except ValueError:
+        raise InvalidInputError("until", "until must be a time in ISO 8601") from None

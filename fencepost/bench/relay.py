@@ -1,0 +1,145 @@
+"""The part that publishes as ``transaction`` does, but to an outbox on a server of its own."""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.bench.customers import OVER_HTTPS, customers
+from fencepost.bench.database import Database, Processes, make_log_files, workers
+from fencepost.bench.figures import Backlog, Called, Plan, Relayed
+from fencepost.bench.transaction import Run, Way, measure_producers, running_application
+from fencepost.local.postgres import Embedded
+from fencepost.store.connections import connect_as_login
+from fencepost.store.lists import fetch_value
+from fencepost.store.queries import load
+from fencepost.store.relay.outbox import table_sql
+
+_SQL: Final = load("bench.sql")
+_EVENT_TYPE: Final = "bench.relay"
+_WAYS: Final[tuple[Way, ...]] = ("insert", "python")
+_SMALL_PAYLOAD: Final = 500
+_SILENCE_SECONDS: Final = 2.5  # after which the relay polls at its slowest
+_QUARTERS: Final = 4
+
+
+def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, Called], Relayed]:
+    """Publish with workers, drain a backlog, then publish without workers. None may be running."""
+    traffic = replace(OVER_HTTPS, tenants=plan.tenants or OVER_HTTPS.tenants)
+    with (
+        _source(db) as (url, source),
+        customers(db, "relay", traffic) as to,
+        db.connect("owner") as conn,
+    ):
+        db.run("source", "add", "bench", url)
+        environ = {**db.environ, "FENCEPOST_DATABASE_URL": url, "FENCEPOST_OUTBOX": "1"}
+        with running_application(to, plan, environ=environ, event_type=_EVENT_TYPE) as app:
+            with workers(to.db, plan.workers) as programs:
+                run = Run(replace(plan, aged=0), app, to, programs, conn, source)
+                called = {f"relay-{way}-latency": run.paced(way) for way in _WAYS}
+                called |= {f"relay-{way}": run.flat_out(way) for way in _WAYS}
+                wal_kb = _measure_wal(run)
+                after_silence_ms = _measure_after_silence(run)
+                idle = _measure_idle(source)
+                backlog = _drain_backlog(db, plan, url, source, programs)
+                programs.wait_for(
+                    "the fan-out",
+                    lambda: not fetch_value(conn, _SQL.has_waiting_events),
+                    timeout=60 + plan.deliveries / 100,
+                )
+            db.run("source", "remove", "bench", "--yes")
+            producers = measure_producers(app, plan.seconds, _WAYS)
+    return called, Relayed(
+        producers=producers,
+        wal_kb=wal_kb,
+        after_silence_ms=after_silence_ms,
+        idle_writes=idle[0],
+        idle_sessions=idle[1],
+        backlog=backlog,
+    )
+
+
+@contextmanager
+def _source(db: Database) -> Iterator[tuple[str, Connection[Any]]]:
+    """Start the application's server, and yield its URL and a superuser's connection."""
+    with Embedded(db.folder / "source") as server:
+        make_log_files(server.superuser_url())
+        with connect_as_login(server.url()) as conn:
+            conn.execute(_SQL.create_application)
+            conn.execute(table_sql().encode())
+        with connect_as_login(server.superuser_url()) as admin:
+            yield server.url(), admin
+
+
+def _measure_wal(run: Run) -> float:
+    """Return the source's WAL for a small event, from its insert to its vacuum, in kB."""
+
+    def wal_of(way: Way) -> float:
+        before = run.wal_bytes()
+        count = len(run.publish(way, run.plan.seconds, run.rate, size=_SMALL_PAYLOAD))
+        run.admin.execute(_SQL.vacuum_source)
+        return (run.wal_bytes() - before) / count
+
+    run.admin.execute(_SQL.vacuum_source)
+    return (wal_of("insert") - wal_of("invoice")) / 1000
+
+
+def _measure_after_silence(run: Run) -> float:
+    """Return the longest time from commit to request of a few lone events, in milliseconds."""
+    rng = random.Random(0)  # noqa: S311 - the same moments in every run
+    count = max(1, round(run.plan.seconds))
+    gaps = (_SILENCE_SECONDS + rng.random() / 2 for _ in range(count))
+    first = run.app.next_number
+    run.app.commit("insert", moments=[*accumulate(gaps, initial=time.monotonic())][1:])
+    run.published += count
+    run.to.wait_for(run.published, run.programs, seconds=run.plan.seconds)
+    return float(max(run.to.report(since=first)["delays_ms"].values()))
+
+
+def _measure_idle(source: Connection[Any]) -> tuple[int, list[str]]:
+    """Return how many transactions have written in a silence, and the relay's sessions' states."""
+    before = fetch_value(source, _SQL.read_next_transaction) or 0
+    threading.Event().wait(_SILENCE_SECONDS)
+    writes = (fetch_value(source, _SQL.read_next_transaction) or 0) - before
+    return writes, fetch_value(source, _SQL.list_relay_sessions) or []
+
+
+def _drain_backlog(
+    db: Database, plan: Plan, url: str, source: Connection[Any], programs: Processes
+) -> Backlog:
+    """Relay rows that nobody subscribes to, beside a long transaction that has published too."""
+    rows = max(plan.deliveries, _QUARTERS)
+    db.run("source", "pause", "bench")
+    with connect_as_login(url) as long, long.transaction(force_rollback=True):
+        long.execute(_SQL.fill_source, {"rows": 1, "size": _SMALL_PAYLOAD})
+        first = (fetch_value(long, _SQL.read_last_row) or 0) + 1
+        source.execute(_SQL.fill_source, {"rows": rows, "size": _SMALL_PAYLOAD})
+        db.run("source", "resume", "bench")
+        moments, memory = [], []
+        for quarter in range(_QUARTERS + 1):
+            programs.wait_for(
+                "the backlog",
+                partial(_is_gone, source, first + (rows - 1) * quarter // _QUARTERS),
+                timeout=60 + rows / 100,
+            )
+            moments.append(time.monotonic())
+            memory.append(programs.memory_mb())
+    seconds = [later - earlier for earlier, later in pairwise(moments)]
+    return Backlog(
+        rows=rows,
+        per_second=[rows / _QUARTERS / max(each, 0.001) for each in seconds],
+        worker_mb=memory[1:],
+    )
+
+
+def _is_gone(source: Connection[Any], id_: int) -> bool:
+    return not fetch_value(source, _SQL.has_row, {"id": id_})

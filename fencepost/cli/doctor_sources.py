@@ -1,0 +1,58 @@
+"""``fencepost doctor``'s checks of sources. It reads the workers' reports, and connects to none."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.cli.findings import Finding
+from fencepost.deliveries.explanation import format_duration
+from fencepost.relay.sources import Source, SourceState
+from fencepost.store.relay.sources import list_sources
+
+_SKEW_SECONDS: Final = 60.0
+
+
+def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
+    """Report each source's state, its refused rows, a twin and a wrong clock."""
+    first_of: dict[tuple[str, str], str] = {}
+    for source in list_sources(conn):
+        subject = f"source {source.name}"
+        yield _state(subject, source)
+        first = first_of.setdefault((source.address, source.schema), source.name)
+        if first != source.name:
+            yield Finding(
+                "warning",
+                subject,
+                f"it has the same table as source {first}, so events may overtake each other",
+                "remove one of them",
+            )
+        if source.refused:
+            yield Finding(
+                "warning",
+                subject,
+                f"refused rows: {source.refused:,}",
+                f"see why with: fencepost source refused {source.name}; then retry or discard them",
+            )
+        skew = abs(source.clock_ahead or 0)
+        if skew > _SKEW_SECONDS:
+            yield Finding(
+                "warning",
+                subject,
+                f"its clock is off by {format_duration(skew * 1000)}: no event is missed, but lists"
+                " of events sort and filter by the time in their ids",
+                "sync it with NTP",
+            )
+
+
+def _state(subject: str, source: Source) -> Finding:
+    lag = format_duration(source.lag_seconds * 1000)
+    message = f"{source.summary} (backlog {source.backlog_in_words}, lag {lag})"
+    if source.state is SourceState.RELAYING:
+        return Finding("ok", subject, message)
+    is_broken = source.state is SourceState.FAILING or (
+        source.state is SourceState.UNREAD and source.is_late
+    )
+    return Finding("problem" if is_broken else "warning", subject, message, source.advice)

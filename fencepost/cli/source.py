@@ -1,0 +1,301 @@
+"""``fencepost source``: the databases whose outbox tables are relayed, and their refused rows."""
+
+from __future__ import annotations
+
+import base64
+import json
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal
+from uuid import UUID
+
+import click
+
+from fencepost import operations as ops
+from fencepost.cli.root import Group
+from fencepost.cli.session import connected
+from fencepost.cli.terminal import (
+    combine,
+    confirm,
+    json_option,
+    print_json,
+    print_table,
+    print_with_tenants,
+    say,
+    yes_option,
+)
+from fencepost.deliveries.explanation import format_duration
+from fencepost.operations.configuration.reading import read_text
+from fencepost.relay.rows import Code
+from fencepost.relay.sources import MAX_KEEP_SECONDS, SourceSpec, SourceState
+from fencepost.settings import values
+from fencepost.shapes import convert
+from fencepost.store.lists import read_clock
+from fencepost.store.relay.outbox import SourceError, table_sql
+from fencepost.store.relay.refusals import Choice
+
+_NAME = click.argument("name")
+_CODE = click.Choice([*map(str, Code)])
+_URL = "postgresql://relay:secret@db.internal/billing"
+_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
+
+_settings_options = combine(
+    click.option(
+        "--url-file",
+        type=click.Path(dir_okay=False, allow_dash=True),
+        help="Read the URL from a file, or with - from standard input.",
+    ),
+    click.option("--schema", help="The schema of fencepost_outbox. A new source has public."),
+    click.option(
+        "--keep-seconds",
+        type=click.IntRange(0, MAX_KEEP_SECONDS),
+        help="Keep relayed rows this long, so that a failover of Fencepost's database loses"
+        " no event. A new source has 0.",
+    ),
+    click.option("--no-check", is_flag=True, help="Do not try the connection from this machine."),
+)
+_choice_options = combine(
+    _NAME,
+    click.argument("ids", metavar="[ID]...", nargs=-1, type=click.UUID),
+    click.option("--code", type=_CODE, help="All rows with this code."),
+    click.option("--all", "is_all", is_flag=True, help="All refused rows."),
+)
+
+
+@click.group("source", cls=Group)
+def source_command() -> None:
+    """Relay the outbox tables of other databases.
+
+    A source is a PostgreSQL database with the table fencepost_outbox. Workers turn each committed
+    row into one event.
+    """
+
+
+@source_command.command("sql", examples=("fencepost source sql > 0042_outbox.sql",))
+@click.option("--schema", help="Name the table with this schema.")
+def sql(schema: str | None) -> None:
+    """Print the statement that creates the table, for your own migrations."""
+    try:
+        click.echo(table_sql(schema and values.schema(schema)), nl=False)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--schema") from None
+
+
+@source_command.command(
+    "add",
+    examples=(
+        f"fencepost source add billing {_URL}",
+        "fencepost source add billing --url-file /run/secrets/billing --keep-seconds 600",
+    ),
+)
+@_NAME
+@click.argument("url", required=False)
+@_settings_options
+def add(
+    name: str,
+    url: str | None,
+    url_file: str | None,
+    *,
+    no_check: bool,
+    **fields: Any,  # noqa: ANN401
+) -> None:
+    """Add a source. Its login needs SELECT, UPDATE and DELETE on that table, and nothing else."""
+    url = _read_url(url, url_file)
+    if url is None:
+        raise click.UsageError("give the URL, or --url-file")
+    spec = ops.sources.read_spec({"name": name, "url": url, **fields})
+    with connected(require=("endpoint_keys",)) as db:
+        _try(spec, is_wanted=not no_check)
+        source = ops.sources.add(db, spec)
+    click.echo(f"Added source {source.name}. Workers relay its rows from {source.address}.")
+
+
+@source_command.command("edit", examples=("fencepost source edit billing --keep-seconds 600",))
+@_NAME
+@click.option("--url", help="The new URL.")
+@_settings_options
+def edit(
+    name: str,
+    url: str | None,
+    url_file: str | None,
+    *,
+    no_check: bool,
+    **fields: Any,  # noqa: ANN401
+) -> None:
+    """Change a source's URL, its schema, or how long it keeps rows."""
+    given = {"url": _read_url(url, url_file), **fields}
+    changes = {field: value for field, value in given.items() if value is not None}
+    if not changes:
+        raise click.UsageError("give at least one option to change")
+    with connected(require=("endpoint_keys",)) as db:
+        spec = ops.sources.edited(db, name, changes)
+        _try(spec, is_wanted=not no_check and changes.keys() != {"keep_seconds"})
+        ops.sources.update(db, spec)
+    click.echo(f"Changed source {name}.")
+
+
+def _read_url(url: str | None, file: str | None) -> str | None:
+    if file is None:
+        return url
+    if url is not None:
+        raise click.UsageError("give the URL or --url-file, not both")
+    try:
+        return sys.stdin.read().strip() if file == "-" else read_text(Path(file))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--url-file") from None
+
+
+def _try(spec: SourceSpec, *, is_wanted: bool) -> None:
+    try:
+        if is_wanted:
+            ops.sources.try_source(spec)
+    except SourceError as error:
+        raise click.ClickException(
+            f"source {spec.name}: {error}. Nothing was saved; to save it anyway, add --no-check"
+        ) from None
+
+
+@source_command.command("list", examples=("fencepost source list",))
+@json_option
+def list_(*, as_json: bool) -> None:
+    """List the sources, with their backlog and lag."""
+    with connected() as db:
+        sources = ops.sources.list_all(db)
+    if as_json:
+        print_json({"data": [convert.source_json(source) for source in sources]})
+        return
+    print_table(
+        ("name", "state", "backlog", "lag", "refused", "address"),
+        [
+            (one.name, one.state, one.backlog_in_words, format_duration(one.lag_seconds * 1000),
+             one.refused, one.address)
+            for one in sources
+        ],
+    )  # fmt: skip
+    for source in sources:
+        if source.state is SourceState.FAILING:
+            say(f"Source {source.name}: {source.summary}")
+
+
+@source_command.command("pause", examples=("fencepost source pause billing",))
+@_NAME
+def pause(name: str) -> None:
+    """Stop relaying a source, and disconnect from it. Its rows wait."""
+    with connected() as db:
+        ops.sources.set_paused(db, name, is_paused=True)
+    click.echo(f"Source {name} is paused. Its rows wait in the outbox.")
+
+
+@source_command.command("resume", examples=("fencepost source resume billing",))
+@_NAME
+def resume(name: str) -> None:
+    """Go on relaying a source."""
+    with connected() as db:
+        ops.sources.set_paused(db, name, is_paused=False)
+    click.echo(f"Source {name} is relayed again.")
+
+
+@source_command.command("remove", examples=("fencepost source remove billing --yes",))
+@_NAME
+@yes_option
+def remove(name: str, *, yes: bool) -> None:
+    """Remove a source. Its table stays, and so do the rows that have not been relayed."""
+    with connected() as db:
+        source = ops.sources.get(db, name)
+        if source.state is not SourceState.RELAYING:
+            say(f"Source {name} may have rows that were not relayed: {source.summary}.")
+        confirm("remove this source", name, yes=yes)
+        ops.sources.remove(db, name)
+    click.echo(f"Removed source {name}.")
+
+
+@source_command.command("refused", examples=("fencepost source refused billing",))
+@_NAME
+@click.option("--limit", type=click.IntRange(1, 10_000), default=50, help="How many to show.")
+@click.option("--code", type=_CODE, help="Only rows with this code.")
+@json_option
+def refused(name: str, limit: int, code: str | None, *, as_json: bool) -> None:
+    """List the rows that could not become events, newest first."""
+    with connected() as db:
+        rows = ops.sources.list_refused(db, name, limit=limit, code=code).rows
+    if as_json:
+        print_json({"data": [convert.refused_row_json(row) for row in rows]})
+        return
+    print_with_tenants(
+        ("id", "published", "type", "code", "reason"),
+        [(row.id, row.published_at, row.event_type, row.code, row.reason) for row in rows],
+        [row.tenant for row in rows],
+        retrying=[row.is_retrying for row in rows],
+    )
+
+
+@source_command.command("reveal", examples=(f"fencepost source reveal billing {_ID}",))
+@_NAME
+@click.argument("row_id", metavar="ID", type=click.UUID)
+def reveal(name: str, row_id: UUID) -> None:
+    """Print a refused row as JSON, so that you can publish it again corrected. This is audited.
+
+    A payload that is not UTF-8 is printed as payload_base64, and one that could not be decrypted as
+    encrypted_base64.
+    """
+    with connected(require=("keys",)) as db:
+        row = ops.sources.reveal(db, name, row_id)
+    texts = ("event_type", "tenant", "content_type", "idempotency_key", "traceparent")
+    columns: dict[str, object] = {name: getattr(row, name) for name in texts}
+    columns["refs"] = _as_json(row.refs)
+    columns["subscription"] = row.subscription and str(row.subscription)
+    for column in ("payload", "binary_payload", "encrypted"):
+        columns |= _printable(column, getattr(row, column), is_only=row.payload is None)
+    print_json({column: value for column, value in columns.items() if value is not None})
+
+
+def _as_json(text: str | None) -> object:
+    try:
+        return text and json.loads(text)
+    except (ValueError, RecursionError):
+        return text
+
+
+def _printable(column: str, body: bytes | None, *, is_only: bool) -> dict[str, object]:
+    if body is None:
+        return {}
+    if column == "binary_payload" and is_only:
+        column = "payload"
+    try:
+        return {column: body.decode()}
+    except UnicodeDecodeError:
+        return {f"{column}_base64": base64.b64encode(body).decode()}
+
+
+@source_command.command(
+    "retry",
+    examples=(
+        f"fencepost source retry billing {_ID}",
+        "fencepost source retry billing --code too_large",
+    ),
+)
+@_choice_options
+def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -> None:
+    """Try refused rows again, as after raising a limit. Those that still fail stay refused."""
+    count = _decide(name, "retry", ops.sources.choose(ids, code, is_all=is_all))
+    click.echo(f"Rows to be tried again: {count:,}. See: fencepost source refused {name}")
+
+
+@source_command.command("discard", examples=(f"fencepost source discard billing {_ID} --yes",))
+@_choice_options
+@yes_option
+def discard(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool, yes: bool) -> None:
+    """Delete refused rows for good."""
+    count = _decide(name, "discard", ops.sources.choose(ids, code, is_all=is_all), is_confirmed=yes)
+    click.echo(f"Rows discarded: {count:,}.")
+
+
+def _decide(
+    name: str, verb: Literal["retry", "discard"], choice: Choice, *, is_confirmed: bool = True
+) -> int:
+    with connected() as db:
+        ops.sources.get(db, name)
+        seen = replace(choice, until=read_clock(db.conn))
+        confirm("delete these rows, which exist nowhere else", verb, yes=is_confirmed)
+        return ops.sources.decide(db, name, verb, seen)

@@ -1,0 +1,139 @@
+"""Sources and their refused rows. In a fleet, the owner has them all."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Literal
+from uuid import UUID
+
+from fencepost.deliveries.filters import Page, Position
+from fencepost.errors import InvalidInputError, NodeAwayError
+from fencepost.operations.context import Context
+from fencepost.relay.rows import Refusal, Row
+from fencepost.relay.sources import Source, SourceSpec, check_keep, check_name
+from fencepost.settings import values
+from fencepost.store.relay import outbox, refusals, sources
+from fencepost.store.relay.refusals import Choice
+
+
+def read_spec(fields: Mapping[str, Any]) -> SourceSpec:
+    """Validate a source's settings. One that is None gets its default. Raises InvalidInputError."""
+    return SourceSpec(
+        name=check_name(fields.get("name")),
+        url=_check("url", values.database_url, fields.get("url") or ""),
+        schema=_check("schema", values.schema, fields.get("schema") or "public"),
+        keep_seconds=check_keep(fields.get("keep_seconds") or 0),
+    )
+
+
+def _check(name: str, read: Callable[[str], str], text: str) -> str:
+    try:
+        return read(text)
+    except ValueError as error:
+        raise InvalidInputError(name, f"{name} {error}") from None
+
+
+def try_source(spec: SourceSpec) -> None:
+    """Connect from here, and raise SourceError unless a worker could relay the source."""
+    outbox.check_source(spec.url, spec.schema, clock=time.monotonic)
+
+
+def list_all(ctx: Context) -> Sequence[Source]:
+    """Return all sources, by name."""
+    ctx.use_owner()
+    return sources.list_sources(ctx.conn)
+
+
+def get(ctx: Context, name: str) -> Source:
+    """Return a source, or raise NotFoundError."""
+    ctx.use_owner()
+    return sources.get_source(ctx.conn, name)
+
+
+def add(ctx: Context, spec: SourceSpec) -> Source:
+    """Add a source, which a worker then relays."""
+    ctx.use_owner()
+    with ctx.acting("source.add", spec.name) as (conn, actor):
+        return sources.add_source(conn, ctx.endpoint_keyring, spec, actor=actor)
+
+
+def edited(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSpec:
+    """Return a source's settings with some changed. A new URL needs no key for the old one."""
+    source = get(ctx, name)
+    stored = SourceSpec(name=name, url="", schema=source.schema, keep_seconds=source.keep_seconds)
+    if "url" not in changes:
+        stored = sources.read_spec(ctx.conn, ctx.endpoint_keyring, source)
+    spec = replace(stored, **changes)
+    return read_spec({field: getattr(spec, field) for field in spec.__slots__})
+
+
+def update(ctx: Context, spec: SourceSpec) -> Source:
+    """Replace the settings of the source of this name."""
+    source = get(ctx, spec.name)
+    with ctx.acting("source.update", spec.name) as (conn, actor):
+        return sources.update_source(conn, ctx.endpoint_keyring, source, spec, actor=actor)
+
+
+def set_paused(ctx: Context, name: str, *, is_paused: bool) -> Source:
+    """Pause or resume a source. While it is paused, its rows wait and nobody connects to it."""
+    ctx.use_owner()
+    with ctx.acting("source.pause" if is_paused else "source.resume", name) as (conn, actor):
+        return sources.set_paused(conn, name, is_paused=is_paused, actor=actor)
+
+
+def remove(ctx: Context, name: str) -> Source:
+    """Remove a source. Its table and the rows in it stay."""
+    ctx.use_owner()
+    with ctx.acting("source.remove", name) as (conn, actor):
+        return sources.remove_source(conn, name, actor=actor)
+
+
+def list_refused(
+    ctx: Context,
+    name: str,
+    *,
+    limit: int,
+    code: str | None = None,
+    after: Position | None = None,
+    before: Position | None = None,
+) -> Page[Refusal]:
+    """Return a page of a source's refused rows, newest first."""
+    source = get(ctx, name)
+    return refusals.list_refusals(
+        ctx.conn, source, limit=limit, code=code, after=after, before=before
+    )
+
+
+def explain_missing(ctx: Context, text: str) -> str | None:
+    """Say why there is no event with this id, if a source's row was refused. Not to a tenant."""
+    if ctx.caller.tenant is None:
+        with suppress(ValueError, NodeAwayError):
+            id_ = UUID(text)
+            ctx.use_owner()
+            return refusals.explain(ctx.conn, id_)
+    return None
+
+
+def choose(ids: Sequence[UUID], code: str | None, *, is_all: bool) -> Choice:
+    """Choose refused rows in exactly one way, so that an omission never means all of them."""
+    if bool(ids) + bool(code) + is_all != 1:
+        raise InvalidInputError("ids", "Choose the rows by either their ids, or a code, or all.")
+    return Choice(ids=list(ids) or None, code=code)
+
+
+def decide(ctx: Context, name: str, verb: Literal["retry", "discard"], choice: Choice) -> int:
+    """Retry or discard refused rows, and return their number."""
+    source = get(ctx, name)
+    act = refusals.retry if verb == "retry" else refusals.discard
+    with ctx.acting(f"source.{verb}", name) as (conn, actor):
+        return act(conn, source, choice, actor=actor)
+
+
+def reveal(ctx: Context, name: str, id_: UUID) -> Row:
+    """Return a refused row as it was written, and log the access."""
+    source = get(ctx, name)
+    with ctx.acting("source.reveal", name) as (conn, actor):
+        return refusals.reveal(conn, ctx.keyring, source, id_, actor=actor)

@@ -1,0 +1,273 @@
+"""A row of an outbox table: its checks, its encrypted forms, and its refusal."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from enum import StrEnum
+from typing import Final, NamedTuple
+from uuid import UUID
+
+from fencepost import events, schemas
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
+
+_LENGTH_BYTES: Final = 4
+_TEXTS: Final = ("event_type", "tenant", "content_type", "idempotency_key", "refs", "traceparent")
+_BODIES: Final = ("payload", "binary_payload", "encrypted")
+
+
+class Code(StrEnum):
+    """Why a row was refused."""
+
+    INVALID = "invalid"
+    TOO_LARGE = "too_large"
+    INVALID_JSON = "invalid_json"
+    SCHEMA_MISMATCH = "schema_mismatch"
+    KEY_REUSED = "key_reused"
+    NOT_ENCRYPTED = "not_encrypted"
+    KEY_MISSING = "key_missing"
+    UNDECRYPTABLE = "undecryptable"
+    TENANT_REMOVED = "tenant_removed"
+
+
+class RefusedError(Exception):
+    """A row cannot become an event. The message never quotes its content."""
+
+    def __init__(self, code: Code, reason: str) -> None:
+        super().__init__(reason)
+        self.code = code
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """The columns that an application has written, unchecked.
+
+    Attributes:
+        id: its place in the table.
+        event_id: the id that its event gets, however often it is read.
+        stored_id: the column ``event_id``, which differs only if that is no UUIDv7.
+        published: when it was published, on this process's monotonic clock.
+        size: the bytes of all its columns.
+        is_left: it is too large to read, so only its type and tenant are here.
+        was_encrypted: ``decrypt`` has made this from a row that ``publish`` wrote.
+    """
+
+    event_id: UUID
+    published: float
+    event_type: str
+    tenant: str | None = None
+    content_type: str | None = None
+    idempotency_key: str | None = None
+    refs: str | None = field(default=None, repr=False)
+    traceparent: str | None = None
+    subscription: UUID | None = None
+    payload: bytes | None = field(default=None, repr=False)
+    binary_payload: bytes | None = field(default=None, repr=False)
+    encrypted: bytes | None = field(default=None, repr=False)
+    id: int = 0
+    stored_id: UUID | None = None
+    size: int = 0
+    is_left: bool = False
+    was_encrypted: bool = False
+
+    @property
+    def body(self) -> bytes | None:
+        """The payload, from whichever column has it in clear."""
+        return self.binary_payload if self.payload is None else self.payload
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Refusal:
+    """A refused row, without its content. Its type and tenant are None unless they are valid."""
+
+    id: UUID
+    is_retrying: bool
+    tenant: str | None
+    event_type: str | None
+    code: str
+    reason: str
+    published_at: datetime
+    refused_at: datetime
+
+
+class Rules(NamedTuple):
+    """What the installation demands of events.
+
+    ``schemas`` has the JSON Schema of each type that refuses payloads. ``codec`` is that of its
+    database.
+    """
+
+    max_payload_bytes: int
+    require_sealed: bool
+    schemas: Mapping[str, str]
+    codec: str
+
+
+class Content(NamedTuple):
+    """The checked parts of a row, with their defaults."""
+
+    payload: bytes
+    content_type: str
+    idempotency_key: str
+    refs: Mapping[str, str] | None
+    traceparent: str | None
+
+
+def check(row: Row, rules: Rules) -> Content:
+    """Apply the rules of publishing to a decrypted row. Raise RefusedError."""
+    if row.is_left:
+        raise RefusedError(
+            Code.TOO_LARGE,
+            f"the row has {row.size} bytes, the limit is {rules.max_payload_bytes}; it is too"
+            f" large to copy, so it stays in the outbox, with the id {row.id}",
+        )
+    if rules.require_sealed and not row.was_encrypted:
+        raise RefusedError(
+            Code.NOT_ENCRYPTED, "only encrypted payloads are accepted (FENCEPOST_REQUIRE_SEALED)"
+        )
+    try:
+        content = _read_content(row, rules)
+    except events.PayloadTooLargeError as error:
+        raise RefusedError(Code.TOO_LARGE, str(error)) from None
+    except events.InvalidJsonError as error:
+        raise RefusedError(Code.INVALID_JSON, str(error)) from None
+    except InvalidInputError as error:
+        raise RefusedError(Code.INVALID, str(error)) from None
+    schema = rules.schemas.get(row.event_type)
+    if schema and (found := schemas.find_mismatch(schemas.compile_text(schema), content.payload)):
+        reason = f"the payload does not match the schema of {row.event_type}: {found}"
+        raise RefusedError(Code.SCHEMA_MISMATCH, reason)
+    return content
+
+
+def _read_content(row: Row, rules: Rules) -> Content:
+    events.check_event_type(row.event_type)
+    if row.tenant is not None:
+        _check_tenant(row.tenant, rules.codec)
+    content_type = events.JSON if row.content_type is None else row.content_type
+    events.check_content_type(content_type)
+    # A move copies a tenant's keys ahead of its events, so a key recognises a row on any node.
+    key = str(row.event_id) if row.idempotency_key is None else row.idempotency_key
+    events.check_idempotency_key(key)
+    if row.body is None or None not in (row.payload, row.binary_payload):
+        raise InvalidInputError("payload", "a row must have either payload or binary_payload")
+    events.check_payload(row.body, content_type, max_bytes=rules.max_payload_bytes)
+    trace = events.read_traceparent(row.traceparent)
+    return Content(row.body, content_type, key, _read_refs(row.refs), trace)
+
+
+def _check_tenant(tenant: str, codec: str) -> None:
+    try:
+        events.check_tenant(tenant).encode(codec)
+    except UnicodeEncodeError:
+        reason = "tenant has a character that the encoding of Fencepost's database lacks"
+        raise InvalidInputError("tenant", reason) from None
+
+
+def _read_refs(text: str | None) -> Mapping[str, str] | None:
+    try:
+        refs = None if text is None else json.loads(text)
+    except (ValueError, RecursionError):
+        refs = text  # refused below
+    return None if refs is None else events.check_refs(refs)
+
+
+def valid_tenant(row: Row, codec: str) -> str | None:
+    """Return a row's tenant if it may be stored in clear."""
+    try:
+        _check_tenant(row.tenant or "", codec)
+    except InvalidInputError:
+        return None
+    return row.tenant
+
+
+def valid_type(row: Row) -> str | None:
+    """Return a row's type if it may be stored in clear. An invalid one could be a payload."""
+    try:
+        events.check_event_type(row.event_type)
+    except InvalidInputError:
+        return None
+    return row.event_type
+
+
+# The column ``encrypted``. Its format is a promise: rows of every release must open.
+
+
+def encrypt(row: Row, keyring: Keyring) -> bytes:
+    """Encrypt a row's payload and references, bound to its id, types and tenant."""
+    return keyring.seal(_pack((row.refs or "").encode(), row.body or b""), context=_context(row))
+
+
+def decrypt(row: Row, keyring: Keyring) -> Row:
+    """Return a row with its payload and references in clear.
+
+    Raises:
+        RefusedError: it cannot be decrypted.
+        KeyUnavailableError: AWS KMS is away, so nothing can be said yet.
+    """
+    if row.encrypted is None:
+        return row
+    try:
+        refs, body = _unpack(keyring.open(row.encrypted, context=_context(row)))
+    except UndecryptableError as error:
+        raise RefusedError(Code.UNDECRYPTABLE, str(error)) from None
+    except KeyUnavailableError as error:
+        if not keyring.can_seal:
+            raise
+        raise RefusedError(Code.KEY_MISSING, str(error)) from None
+    return replace(
+        row,
+        refs=refs.decode() or None,
+        payload=None,
+        binary_payload=body,
+        encrypted=None,
+        was_encrypted=True,
+    )
+
+
+def _context(row: Row) -> tuple[str, ...]:
+    texts = (row.event_type, row.content_type or "", row.tenant or "")
+    return "outbox", str(row.event_id), json.dumps(texts)
+
+
+# A refused row, as Fencepost keeps it
+
+
+def seal_refused(row: Row, keyring: Keyring) -> bytes:
+    """Encrypt all that is needed to try a row again."""
+    bodies = {name: body for name in _BODIES if (body := getattr(row, name)) is not None}
+    head = {name: getattr(row, name) for name in _TEXTS} | {
+        "subscription": row.subscription and str(row.subscription),
+        "was_encrypted": row.was_encrypted,
+        "sizes": {name: len(body) for name, body in bodies.items()},
+    }
+    data = _pack(json.dumps(head).encode(), b"".join(bodies.values()))
+    return keyring.seal(data, context=refusal_context(row.event_id))
+
+
+def open_refused(blob: bytes, keyring: Keyring, *, event_id: UUID, published: float = 0) -> Row:
+    """Reverse ``seal_refused``. Raises like ``Keyring.open``."""
+    head, rest = _unpack(keyring.open(blob, context=refusal_context(event_id)))
+    fields = json.loads(head)
+    for name, size in fields.pop("sizes").items():
+        fields[name] = rest[:size]
+        rest = rest[size:]
+    fields["subscription"] = fields["subscription"] and UUID(fields["subscription"])
+    return Row(event_id=event_id, published=published, **fields)
+
+
+def refusal_context(event_id: object) -> tuple[str, ...]:
+    """Return the encryption context of a refused row."""
+    return "refused-row", str(event_id)
+
+
+def _pack(head: bytes, rest: bytes) -> bytes:
+    return len(head).to_bytes(_LENGTH_BYTES) + head + rest
+
+
+def _unpack(data: bytes) -> tuple[bytes, bytes]:
+    end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
+    return data[_LENGTH_BYTES:end], data[end:]

@@ -1,0 +1,159 @@
+"""Sources: the databases whose outbox tables are relayed, and how each of them is doing."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import StrEnum
+from typing import Final
+from uuid import UUID
+
+from fencepost.deliveries.explanation import format_duration
+from fencepost.errors import InvalidInputError
+
+MAX_KEEP_SECONDS: Final = 86_400
+"""The shortest retention. A kept row is recognised by its event, which must still exist."""
+
+BEHIND_SECONDS: Final = 60
+PAUSED_SECONDS: Final = 3600
+"""The lags at which a running and a paused source need attention."""
+
+EXACT_BACKLOG: Final = 10_000
+"""A larger backlog is estimated."""
+
+_STALE_SECONDS: Final = 5  # a worker reports every two
+
+_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
+
+
+class SourceState(StrEnum):
+    """How a source is doing."""
+
+    RELAYING = "relaying"
+    BEHIND = "behind"
+    FAILING = "failing"
+    UNREAD = "unread"  # no worker has its lease
+    PAUSED = "paused"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourceSpec:
+    """What an administrator sets."""
+
+    name: str
+    url: str = field(repr=False)
+    schema: str = "public"
+    keep_seconds: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Source:
+    """A stored source, with the last report of the worker that relays it.
+
+    Attributes:
+        address: the URL's host, port and database.
+        worker_id: the holder of its lease, unless that has expired.
+        backlog: the rows that waited at ``read_at``. None before the first read.
+        reported_lag: how long the oldest of them had waited, in seconds.
+        unread_seconds: the time since ``read_at``, or since it was added.
+        clock_ahead: of the source's clock, in seconds.
+        refused: the rows that wait for a retry or a discard.
+    """
+
+    id: UUID
+    name: str
+    address: str
+    schema: str
+    keep_seconds: int
+    paused_at: datetime | None
+    worker_id: str | None
+    problem: str | None
+    backlog: int | None
+    reported_lag: float
+    read_at: datetime | None
+    unread_seconds: float
+    clock_ahead: float | None
+    refused: int
+
+    @property
+    def state(self) -> SourceState:
+        """One word for how it is doing."""
+        if self.paused_at:
+            return SourceState.PAUSED
+        if self.problem:
+            return SourceState.FAILING
+        if self.worker_id is None or self.read_at is None:
+            return SourceState.UNREAD
+        return SourceState.BEHIND if self.reported_lag >= BEHIND_SECONDS else SourceState.RELAYING
+
+    @property
+    def is_read(self) -> bool:
+        """Whether a worker reads it without trouble."""
+        return self.state in {SourceState.RELAYING, SourceState.BEHIND}
+
+    @property
+    def lag_seconds(self) -> float:
+        """The longest that a row may have waited. It grows for as long as nobody reads."""
+        return self.reported_lag if self.is_read else self.reported_lag + self.unread_seconds
+
+    @property
+    def is_late(self) -> bool:
+        """Whether its lag needs attention."""
+        return self.lag_seconds >= (PAUSED_SECONDS if self.paused_at else BEHIND_SECONDS)
+
+    @property
+    def summary(self) -> str:
+        """Its state, as a sentence without a capital or a full stop."""
+        lag = format_duration(self.lag_seconds * 1000)
+        match self.state:
+            case SourceState.PAUSED:
+                return f"it is paused, and rows have waited for up to {lag}"
+            case SourceState.FAILING:
+                return str(self.problem)
+            case SourceState.UNREAD:
+                return f"no worker has read it for {format_duration(self.unread_seconds * 1000)}"
+            case SourceState.BEHIND:
+                return f"{self.backlog_in_words} rows wait, the oldest for {lag}"
+            case SourceState.RELAYING:
+                return "its rows are being relayed"
+
+    @property
+    def advice(self) -> str | None:
+        """What to do about its state, in the same form."""
+        return _ADVICE.get(self.state, "").format(name=self.name) or None
+
+    @property
+    def backlog_in_words(self) -> str:
+        """The number of waiting rows, marked if it is an estimate or from an earlier read."""
+        if self.backlog is None:
+            return "unknown"
+        if not self.is_read and self.unread_seconds >= _STALE_SECONDS:
+            return f"at least {self.backlog:,}" if self.backlog else "unknown"
+        return f"about {self.backlog:,}" if self.backlog > EXACT_BACKLOG else f"{self.backlog:,}"
+
+
+_ADVICE: Final = {
+    SourceState.PAUSED: "run `fencepost source resume {name}`",
+    SourceState.FAILING: "workers keep trying, and go on by themselves once that is mended",
+    SourceState.UNREAD: "start a worker of version 0.5 or later; in a fleet, on the owner",
+    SourceState.BEHIND: "if the backlog does not shrink, check the load of both databases",
+}
+
+
+def check_name(name: object) -> str:
+    """Return a valid name, or raise InvalidInputError."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise InvalidInputError(
+            "name", "name must be a lowercase letter and up to 39 more, digits, _ or -"
+        )
+    return name
+
+
+def check_keep(seconds: object) -> int:
+    """Return a valid time to keep relayed rows, or raise InvalidInputError."""
+    if type(seconds) is not int or not 0 <= seconds <= MAX_KEEP_SECONDS:
+        raise InvalidInputError(
+            "keep_seconds", f"keep_seconds must be a whole number from 0 to {MAX_KEEP_SECONDS}"
+        )
+    return seconds

@@ -1,0 +1,1 @@
+"""The relay's statements, in the application's database and in ours."""

@@ -1,0 +1,52 @@
+-- From a source's rows to events. Each statement commits by itself, and repeating one changes nothing.
+
+-- name: prepare
+-- On the owner: which of a batch's rows are done already, where their tenants live, and what the installation demands.
+SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed,
+       ARRAY(SELECT i.id FROM unnest((SELECT %(ids)s)) AS i(id)
+              WHERE (SELECT true FROM webhook_events e WHERE e.id = i.id)
+                 OR (SELECT r.state <> 'retrying' FROM webhook_source_refusals r WHERE r.id = i.id)),
+       (SELECT json_object_agg(t.id, t.node) FROM webhook_tenants t WHERE t.id = ANY (%(tenants)s) AND t.node IS NOT NULL),
+       (SELECT json_object_agg(t.id, CASE WHEN t.removed_at IS NULL THEN date_part('epoch', fencepost_now() - t.created_at) END)
+          FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant WHERE r.tenant = ANY (%(tenants)s)),
+       (SELECT json_object_agg(t.name, t.schema::text) FROM webhook_event_types t
+         WHERE t.name = ANY (%(types)s) AND t.validation = 'refuse'),
+       EXISTS (SELECT FROM webhook_nodes)
+  FROM webhook_sources s CROSS JOIN webhook_publish_settings p
+ WHERE s.id = %(source_id)s
+   AND s.fencing_token = %(fencing_token)s                     -- guard: the lease was lost
+   AND {is_our_environment}                                    -- guard: a restore has put a copy under the worker
+
+-- name: server
+-- Changes with every restart, failover and restore, any of which may have lost commits.
+concat(date_part('epoch', pg_postmaster_start_time()), ' ', 'webhook_events'::regclass::oid)
+
+-- name: read_mark
+SELECT m.fencing_token = %(fencing_token)s AND m.server = {server} FROM webhook_source_marks m WHERE m.source_id = %(source_id)s
+
+-- name: raise_token
+-- On any node: fence off the workers that had the lease before. This waits for a batch that one of them is writing.
+INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(source_id)s, %(fencing_token)s)
+    ON CONFLICT (source_id) DO UPDATE SET fencing_token = excluded.fencing_token
+ WHERE m.source_id = excluded.source_id
+   AND m.fencing_token <= excluded.fencing_token               -- guard: a later holder was here
+RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intact, m.relayed_at
+
+-- name: confirm_server
+UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_id)s
+
+-- name: publish
+-- Returns no row if it was fenced off. Otherwise it returns one for each refusal and each repeated key, and at least one.
+WITH mark AS (
+    UPDATE webhook_source_marks m SET relayed_at = greatest(fencepost_now(), m.relayed_at + interval '1 microsecond')
+     WHERE m.source_id = %(source_id)s
+       AND m.fencing_token = %(fencing_token)s                 -- guard: a later holder was here
+       AND m.server = {server}                                 -- guard: older rows may have to be relayed again first
+    RETURNING m.relayed_at
+)
+SELECT mark.relayed_at, r.place, r.is_alike, r.first_mac, r.refusal
+  FROM mark
+  LEFT JOIN LATERAL webhook_relay_events(
+           %(ids)s, %(event_types)s, %(content_types)s, %(keys)s, %(sizes)s::integer[], %(key_ids)s, %(payloads)s, %(macs)s,
+           CASE WHEN mark.relayed_at IS NOT NULL THEN %(node)s::text END, %(tenants)s, %(subscriptions)s::uuid[], %(refs)s,
+           ARRAY(SELECT (SELECT fencepost_now()) - make_interval(secs => age) FROM unnest(%(ages)s) age), %(traceparents)s) r ON true

@@ -1,0 +1,264 @@
+"""The relay's statements on an application's outbox table. Each commits by itself."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, LiteralString
+from uuid import UUID
+
+import psycopg
+from psycopg import ClientCursor, Connection
+
+from fencepost.errors import FencepostError
+from fencepost.publish import uuid7
+from fencepost.relay import times
+from fencepost.relay.cursor import Cursor
+from fencepost.relay.rows import Row
+from fencepost.relay.sources import EXACT_BACKLOG
+from fencepost.relay.times import Moment
+from fencepost.store.connections import connect_to_source
+from fencepost.store.encodings import codec_of
+from fencepost.store.queries import load, read_text
+
+_SQL: Final = load("relay/outbox.sql")
+
+BATCH_ROWS: Final = 400
+BATCH_BYTES: Final = 2 * 1024**2
+TIMEOUT_SECONDS: Final = 10.0
+_SCAN_ROWS: Final = 10_000
+_OLDEST_SERVER: Final = 130000
+_UUID_VERSION: Final = 7
+_LAST_MILLISECOND: Final = 2**48 - 1
+_COLUMNS: Final = (
+    "id", "event_type", "tenant", "payload", "binary_payload", "content_type", "idempotency_key",
+    "refs", "traceparent", "subscription", "event_id", "published_at", "encrypted", "relayed_at",
+)  # fmt: skip
+
+
+class SourceError(FencepostError):
+    """A source cannot be read. The message says why."""
+
+
+def table_sql(schema: str | None = None) -> str:
+    """Return the statement that creates the table."""
+    name = "fencepost_outbox" if schema is None else f'"{schema}".fencepost_outbox'
+    return read_text("relay/table.sql").replace("{table}", name)
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """The result of one read. ``began`` and ``ended.ours`` are on the monotonic clock."""
+
+    rows: Sequence[Row]
+    open_transactions: Collection[int]
+    is_full: bool
+    began: float
+    ended: Moment
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """What all reads need to know.
+
+    Attributes:
+        held: the tenants whose rows are passed over.
+        max_row_bytes: a larger row is returned without its content.
+        caught_up: the last read that left no row behind.
+    """
+
+    held: Collection[str]
+    max_row_bytes: int
+    caught_up: Moment | None
+
+
+class Outbox:
+    """The table in ``schema``, on an autocommit connection. Methods raise psycopg's errors."""
+
+    def __init__(self, conn: Connection[Any], schema: str, *, clock: Callable[[], float]) -> None:
+        self.timeout = TIMEOUT_SECONDS
+        self._conn = conn
+        self._schema = schema
+        self._table = f'"{schema}".fencepost_outbox'
+        self._clock = clock
+        self._encoding = conn.info.parameter_status("server_encoding") or "UTF8"
+        self._codec = codec_of(self._encoding)
+
+    def check(self) -> None:
+        """Raise SourceError unless this login can relay the table."""
+        if self._conn.info.server_version < _OLDEST_SERVER:
+            raise SourceError("it needs PostgreSQL 13 or later")
+        ((is_standby, exists, has_rights, is_filtered, columns, login),) = self._run(
+            _SQL.inspect, schema=self._schema
+        )
+        table = f"{self._schema}.fencepost_outbox"
+        if is_standby:
+            raise SourceError("it is a read-only standby; the URL must lead to the primary")
+        if not exists:
+            raise SourceError(
+                f"it has no table {table}; create it with the SQL of `fencepost source sql`, or"
+                " name its schema with `--schema`"
+            )
+        if not has_rights:
+            raise SourceError(
+                f"the login lacks rights; run there: `GRANT USAGE ON SCHEMA {self._schema} TO"
+                f" {login}; GRANT SELECT, UPDATE, DELETE ON {table} TO {login}`"
+            )
+        if is_filtered:
+            raise SourceError(
+                "row-level security could hide rows from the login; run there:"
+                f" `ALTER TABLE {table} DISABLE ROW LEVEL SECURITY`, or give the login BYPASSRLS"
+            )
+        if lacking := [name for name in _COLUMNS if name not in columns]:
+            raise SourceError(
+                f"{table} lacks the columns {', '.join(lacking)}; see `fencepost source sql`"
+            )
+
+    def read_waiting(self, cursor: Cursor, reading: Reading) -> Read:
+        """Read the oldest rows that have not been relayed."""
+        return self._read(
+            _SQL.waiting,
+            reading,
+            start=cursor.start,
+            transactions=_array(cursor.floors),
+            floors=_array(cursor.floors.values()),
+        )
+
+    def read_expired(self, reading: Reading, *, after: int, before: datetime) -> Read:
+        """Read the oldest kept rows that were relayed before a time."""
+        return self._read(_SQL.expired, reading, after=after, before=before)
+
+    def measure(self, first: int, caught_up: Moment | None) -> tuple[int, float]:
+        """Return how many rows wait from an id on, and the seconds that the oldest has waited."""
+        ((count, span, oldest, now),) = self._run(
+            _SQL.measure, first=first, limit=EXACT_BACKLOG + 1
+        )
+        if not count:
+            return 0, 0.0
+        read = Moment(self._clock(), now)
+        waited = read.ours - times.published(oldest, read=read, caught_up=caught_up)
+        return count if count <= EXACT_BACKLOG else span, waited
+
+    def delete(self, rows: Sequence[Row]) -> None:
+        """Delete rows whose events or refusals are durable."""
+        if rows:
+            self._run(_SQL.delete, **_keys(rows))
+
+    def mark(self, rows: Sequence[Row], at: datetime | None) -> None:
+        """Keep rows as relayed at a time of our database. With None, they never expire."""
+        if rows:
+            self._run(_SQL.mark, at=at or "infinity", **_keys(rows))
+
+    def unmark(self, since: datetime | None, *, after: int) -> tuple[int | None, int]:
+        """Let a batch of the rows that were kept after ``since`` wait again.
+
+        Return the last id of the batch, which is None at the table's end, and their number.
+        """
+        ((last, count),) = self._run(_SQL.unmark, since=since, after=after, limit=_SCAN_ROWS)
+        return last, count
+
+    def delete_forgotten(self, *, after: int, forgotten: datetime) -> int:
+        """Delete a batch of the rows that were relayed before a time, and return their number."""
+        params = {"after": after, "forgotten": forgotten, "limit": BATCH_ROWS}
+        return len(self._run(_SQL.delete_forgotten, **params))
+
+    def retry_left(self, ids: Collection[int]) -> None:
+        """Let rows that were too large to copy wait again."""
+        self._run(_SQL.retry_left, ids=_array(ids))
+
+    def delete_left(self, ids: Collection[int]) -> None:
+        """Delete rows that were too large to copy."""
+        self._run(_SQL.delete_left, ids=_array(ids))
+
+    def _read(self, rows: LiteralString, reading: Reading, **params: object) -> Read:
+        began = self._clock()
+        found = self._run(
+            _SQL.read.replace("{rows}", rows),
+            held=list(reading.held),
+            limit=BATCH_ROWS,
+            max_bytes=BATCH_BYTES,
+            max_row_bytes=reading.max_row_bytes,
+            encoding=self._encoding,
+            **params,
+        )
+        ended = Moment(self._clock(), found[0][1])
+        snapshot = next(columns[0] for columns in found if columns[0])
+        open_transactions = [int(xid) for xid in snapshot.split(":")[2].split(",") if xid]
+        read = [self._row(columns, ended, reading) for columns in found if columns[2] is not None]
+        read.sort(key=lambda row: row.id)
+        is_full = len(read) == BATCH_ROWS or sum(row.size for row in read) >= BATCH_BYTES
+        return Read(read, open_transactions, is_full, began, ended)
+
+    def _row(self, columns: Sequence[Any], read: Moment, reading: Reading) -> Row:
+        _, _, id_, stored_id, stamp, size, subscription, binary, encrypted, text, *texts = columns
+        event_type, tenant, content_type, key, refs, traceparent = (
+            None if raw is None else raw.decode(self._codec, "surrogateescape") for raw in texts
+        )
+        if text is not None and self._codec != "utf-8":
+            text = text.decode(self._codec, "surrogateescape").encode("utf-8", "surrogateescape")
+        return Row(
+            id=id_,
+            stored_id=stored_id,
+            event_id=_event_id(stored_id, id_, stamp),
+            published=times.published(stamp, read=read, caught_up=reading.caught_up),
+            event_type=event_type or "",
+            tenant=tenant,
+            content_type=content_type,
+            idempotency_key=key,
+            refs=refs,
+            traceparent=traceparent,
+            subscription=subscription,
+            payload=text,
+            binary_payload=binary,
+            encrypted=encrypted,
+            size=size,
+            is_left=size > reading.max_row_bytes,
+        )
+
+    def _run(self, statement: str, **params: object) -> list[Any]:
+        query = f"{_SQL.begin}\n{statement}".replace("{table}", self._table)
+        with ClientCursor(self._conn) as cur:
+            cur.execute(query.encode(), {"timeout": f"{self.timeout * 1000:.0f}", **params})
+            while cur.nextset():
+                pass
+            return cur.fetchall() if cur.description else []
+
+
+def _event_id(stored_id: UUID, row_id: int, stamp: float) -> UUID:
+    """Events need a UUIDv7. If an application sets another, derive one that never changes."""
+    if stored_id.version == _UUID_VERSION:
+        return stored_id
+    digest = hashlib.sha256(f"{stored_id} {row_id}".encode()).digest()
+    return uuid7(int(min(max(stamp * 1000, 0), _LAST_MILLISECOND)), digest[:10])
+
+
+def _keys(rows: Sequence[Row]) -> Mapping[str, str]:
+    return {
+        "ids": _array([row.id for row in rows]),
+        "stored_ids": _array([row.stored_id for row in rows]),
+    }
+
+
+def _array(values: Collection[object]) -> str:
+    return "{" + ",".join(map(str, values)) + "}"
+
+
+def explain(error: psycopg.Error) -> SourceError:
+    """Return what a source's error means for an operator."""
+    text = " ".join((error.diag.message_primary or str(error)).split())[:300]
+    if isinstance(error, psycopg.errors.QueryCanceled | psycopg.errors.LockNotAvailable):
+        return SourceError(f"it is too slow, or its table is locked: {text}")
+    if isinstance(error, psycopg.OperationalError):
+        return SourceError(f"it cannot be reached: {text}")
+    return SourceError(f"it refuses the relay: {text}")
+
+
+def check_source(url: str, schema: str, *, clock: Callable[[], float]) -> None:
+    """Connect once, and raise SourceError unless the source can be relayed from here."""
+    try:
+        with connect_to_source(url) as conn:
+            Outbox(conn, schema, clock=clock).check()
+    except psycopg.Error as error:
+        raise explain(error) from None

@@ -1,0 +1,121 @@
+-- The table fencepost_outbox, in an application's database. table.sql creates it.
+
+-- name: insert
+-- A producer's statement. Its login needs no right but INSERT.
+INSERT INTO {schema}.fencepost_outbox (event_id, event_type, tenant, content_type, idempotency_key, subscription, traceparent, encrypted)
+VALUES (%(event_id)s::uuid, %(event_type)s::text, %(tenant)s::text, %(content_type)s::text, %(idempotency_key)s::text,
+        %(subscription)s::uuid, coalesce(%(traceparent)s::text, nullif(current_setting('fencepost.traceparent', true), '')),
+        %(encrypted)s::bytea)
+RETURNING true
+
+-- name: list_published
+-- For an application's tests. A row that repeats a key makes no event.
+SELECT event_id::text, event_type, tenant, content_type, refs::text, subscription::text, convert_to(payload, 'UTF8'), binary_payload,
+       encrypted
+  FROM (SELECT *, row_number() OVER (PARTITION BY tenant, idempotency_key ORDER BY id) AS use FROM {schema}.fencepost_outbox) o
+ WHERE (%(tenant)s::text IS NULL OR tenant = %(tenant)s) AND (idempotency_key IS NULL OR use = 1)
+ ORDER BY id
+
+-- name: begin
+-- Precedes each of the relay's statements, in the same message. So they share a transaction, which a frozen worker cannot leave
+-- open, and no setting outlives it in a pooler. The table's statistics usually say that it is empty, so only its key may be used.
+-- If a crash undoes a write, its rows are read again and recognised.
+SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+SELECT set_config('statement_timeout', %(timeout)s, true), set_config('synchronous_commit', 'off', true),
+       set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
+       set_config('enable_sort', 'off', true), set_config('jit', 'off', true),
+       set_config('max_parallel_workers_per_gather', '0', true);
+
+-- name: inspect
+SELECT pg_is_in_recovery(), c.oid IS NOT NULL,
+       has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'DELETE')
+       AND has_any_column_privilege(c.oid, 'UPDATE'),
+       row_security_active(c.oid),
+       ARRAY(SELECT a.attname::text FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0),
+       quote_ident(current_user)
+  FROM (SELECT) one
+  LEFT JOIN pg_namespace n ON n.nspname = %(schema)s
+  LEFT JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = 'fencepost_outbox'
+
+-- name: read
+-- Returns a row even if none is found, and the snapshot with the first. Text is returned as it is stored, because one row that
+-- cannot be converted would fail them all. Only the rows within max_bytes are returned, and at least one.
+SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
+       r.id, r.event_id, date_part('epoch', r.published_at), r.size, r.subscription,
+       CASE WHEN r.fits THEN r.binary_payload END, CASE WHEN r.fits THEN r.encrypted END,
+       CASE WHEN r.fits THEN convert_to(r.payload, %(encoding)s) END,
+       convert_to(CASE WHEN r.fits THEN r.event_type ELSE left(r.event_type, 200) END, %(encoding)s),
+       convert_to(CASE WHEN r.fits THEN r.tenant ELSE left(r.tenant, 200) END, %(encoding)s),
+       CASE WHEN r.fits THEN convert_to(r.content_type, %(encoding)s) END,
+       CASE WHEN r.fits THEN convert_to(r.idempotency_key, %(encoding)s) END,
+       CASE WHEN r.fits THEN convert_to(r.refs::text, %(encoding)s) END,
+       CASE WHEN r.fits THEN convert_to(r.traceparent, %(encoding)s) END
+  FROM (SELECT) one
+  LEFT JOIN (
+       SELECT o.*, o.size <= %(max_row_bytes)s AS fits, row_number() OVER oldest AS place, sum(o.size) OVER oldest - o.size AS before
+         FROM (SELECT o.*, coalesce(octet_length(o.payload), 0)::bigint + coalesce(octet_length(o.binary_payload), 0)
+                           + coalesce(octet_length(o.encrypted), 0) + octet_length(o.event_type) + coalesce(octet_length(o.tenant), 0)
+                           + coalesce(octet_length(o.content_type), 0) + coalesce(octet_length(o.idempotency_key), 0)
+                           + coalesce(octet_length(o.refs::text), 0) + coalesce(octet_length(o.traceparent), 0) AS size
+                 FROM ({rows}
+                      ) o) o
+       WINDOW oldest AS (ORDER BY o.id)) r ON r.before < %(max_bytes)s
+
+-- name: waiting
+-- fencepost/relay/cursor.py explains where this starts.
+SELECT * FROM {table} o
+ WHERE o.id > (SELECT least(%(start)s::bigint, min(t.floor))
+                 FROM unnest(%(transactions)s::text[]::xid8[], %(floors)s::bigint[]) AS t(xid, floor)
+                WHERE pg_visible_in_snapshot(t.xid, pg_current_snapshot()))
+   AND o.relayed_at IS NULL
+   AND (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE         -- guard: rows that wait for their node would fill the batches
+ ORDER BY o.id LIMIT %(limit)s
+
+-- name: expired
+-- Only the oldest kept rows are looked at, so that this is quick while none has expired. Run delete_forgotten first.
+SELECT * FROM (SELECT * FROM {table} o WHERE o.id > %(after)s::bigint AND isfinite(o.relayed_at) ORDER BY o.id LIMIT %(limit)s) o
+ WHERE (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE
+   AND o.relayed_at <= %(before)s::timestamptz                 -- guard: a failover of our database could still lose its event
+
+-- name: measure
+-- Beyond the limit, the backlog is estimated from its ids.
+SELECT count(*), (SELECT max(id) FROM {table}) - min(o.id) + 1, date_part('epoch', min(o.published_at)), date_part('epoch', clock_timestamp())
+  FROM (SELECT id, published_at FROM {table} WHERE id >= %(first)s::bigint AND relayed_at IS NULL ORDER BY id LIMIT %(limit)s) o
+
+-- name: delete
+DELETE FROM {table}
+ WHERE id = ANY (%(ids)s::bigint[])
+   AND event_id = ANY (%(stored_ids)s::uuid[])                 -- guard: ids repeat after the source is restored
+
+-- name: mark
+UPDATE {table} SET relayed_at = %(at)s::timestamptz
+ WHERE id = ANY (%(ids)s::bigint[])
+   AND event_id = ANY (%(stored_ids)s::uuid[])                 -- guard: ids repeat after the source is restored
+
+-- name: unmark
+-- Returns the last id that it has looked at, and how many rows wait again.
+WITH
+kept AS MATERIALIZED (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(limit)s),
+unmarked AS (
+    UPDATE {table} SET relayed_at = NULL
+     WHERE id = ANY (ARRAY(SELECT id FROM kept WHERE isfinite(relayed_at) AND (relayed_at <= %(since)s::timestamptz) IS NOT TRUE))
+    RETURNING id
+)
+SELECT (SELECT max(id) FROM kept), (SELECT count(*) FROM unmarked)
+
+-- name: delete_forgotten
+-- The oldest kept rows, if retention may have deleted their events. They could no longer be recognised.
+DELETE FROM {table}
+ WHERE id = ANY (ARRAY(SELECT o.id
+                         FROM (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint AND isfinite(relayed_at)
+                                ORDER BY id LIMIT %(limit)s) o
+                        WHERE o.relayed_at < %(forgotten)s::timestamptz))
+RETURNING true
+
+-- name: retry_left
+UPDATE {table} SET relayed_at = NULL WHERE id = ANY (%(ids)s::bigint[]) AND relayed_at = 'infinity'
+
+-- name: delete_left
+DELETE FROM {table}
+ WHERE id = ANY (%(ids)s::bigint[])
+   AND relayed_at = 'infinity'                                 -- guard: another row has this id after the source is restored

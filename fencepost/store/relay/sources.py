@@ -1,0 +1,220 @@
+"""Stores sources, and leases each to one worker. Changes need a transaction, on the owner."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final
+from uuid import UUID, uuid4
+
+from psycopg import Connection
+from psycopg.conninfo import conninfo_to_dict
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import ConflictError, NotFoundError
+from fencepost.relay.sources import Source, SourceSpec
+from fencepost.store import environment
+from fencepost.store.audit import log_action, need_transaction
+from fencepost.store.lists import fetch_all, fetch_one, fetch_value
+from fencepost.store.queries import load, texts
+from fencepost.text import one_line
+
+_SQL: Final = load("relay/sources.sql")
+_TAKE: Final = _SQL.take.format(is_our_environment=environment.IS_OURS)
+
+
+def list_sources(conn: Connection[Any]) -> Sequence[Source]:
+    """Return all sources, by name."""
+    return fetch_all(conn, Source, _SQL.list_sources, {"name": None})
+
+
+def get_source(conn: Connection[Any], name: str) -> Source:
+    """Return a source, or raise NotFoundError."""
+    shown = one_line(name)[:60]
+    found = fetch_one(conn, Source, _SQL.list_sources, {"name": shown}) if name.isascii() else None
+    if found is None:
+        raise NotFoundError(f"There is no source {shown!r}; see: fencepost source list")
+    return found
+
+
+def read_spec(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSpec:
+    """Return a source's settings with its URL. Raises like ``Keyring.open``."""
+    sealed = fetch_value(conn, _SQL.read_url, {"id": source.id}) or b""
+    url = open_url(keyring, source.id, sealed)
+    return SourceSpec(
+        name=source.name, url=url, schema=source.schema, keep_seconds=source.keep_seconds
+    )
+
+
+def url_context(source_id: object) -> tuple[str, ...]:
+    """Return the encryption context of a source's URL."""
+    return "source", str(source_id)
+
+
+def open_url(keyring: Keyring, source_id: UUID, sealed: bytes) -> str:
+    """Decrypt a source's URL with the endpoint keys."""
+    return keyring.open(sealed, context=url_context(source_id)).decode()
+
+
+def address_of(url: str) -> str:
+    """Return where a URL leads, without its login and options."""
+    parts = conninfo_to_dict(url)
+    host = parts.get("host") or parts.get("hostaddr") or "localhost"
+    database = parts.get("dbname") or parts.get("user") or ""
+    return one_line(f"{host}:{parts.get('port') or 5432}/{database}")
+
+
+def add_source(conn: Connection[Any], keyring: Keyring, spec: SourceSpec, *, actor: str) -> Source:
+    """Add a source. Raises ConflictError if its name is taken."""
+    need_transaction(conn)
+    if not conn.execute(_SQL.add, _columns(keyring, uuid4(), spec)).rowcount:
+        raise ConflictError(
+            f"There is already a source {spec.name!r}; change it with: fencepost source edit"
+        )
+    return _logged(conn, "add", spec, actor)
+
+
+def update_source(
+    conn: Connection[Any], keyring: Keyring, source: Source, spec: SourceSpec, *, actor: str
+) -> Source:
+    """Replace a source's settings."""
+    need_transaction(conn)
+    statement = _SQL.update.format(end_lease=_SQL.end_lease)
+    conn.execute(statement, _columns(keyring, source.id, spec))
+    return _logged(conn, "update", spec, actor)
+
+
+def _columns(keyring: Keyring, id_: UUID, spec: SourceSpec) -> dict[str, object]:
+    return {
+        "id": id_,
+        "name": spec.name,
+        "url_sealed": keyring.seal(spec.url.encode(), context=url_context(id_)),
+        "address": address_of(spec.url),
+        "schema": spec.schema,
+        "keep_seconds": spec.keep_seconds,
+    }
+
+
+def _logged(conn: Connection[Any], verb: str, spec: SourceSpec, actor: str) -> Source:
+    source = get_source(conn, spec.name)
+    params = {"address": source.address, "schema": spec.schema, "keep_seconds": spec.keep_seconds}
+    log_source(conn, actor, verb, source, params=params)
+    return source
+
+
+def log_source(
+    conn: Connection[Any],
+    actor: str,
+    verb: str,
+    source: Source,
+    *,
+    params: dict[str, Any] | None = None,
+    affected: int = 1,
+) -> None:
+    """Add an action on a source to the audit log."""
+    action = f"source.{verb}"
+    log_action(
+        conn, actor=actor, action=action, target=source.name, params=params, affected=affected
+    )
+
+
+def set_paused(conn: Connection[Any], name: str, *, is_paused: bool, actor: str) -> Source:
+    """Pause or resume a source. Doing so twice changes nothing."""
+    need_transaction(conn)
+    source = get_source(conn, name)
+    statement = _SQL.set_paused.format(end_lease=_SQL.end_lease)
+    if conn.execute(statement, {"id": source.id, "is_paused": is_paused}).rowcount:
+        log_source(conn, actor, "pause" if is_paused else "resume", source)
+    return get_source(conn, name)
+
+
+def remove_source(conn: Connection[Any], name: str, *, actor: str) -> Source:
+    """Remove a source. Raises ConflictError while it has refused rows, which would be lost."""
+    need_transaction(conn)
+    conn.execute(_SQL.lock, {"id": get_source(conn, name).id})
+    source = get_source(conn, name)
+    if source.refused:
+        raise ConflictError(
+            f"Source {name} has refused rows ({source.refused:,}), which exist nowhere else;"
+            f" retry or discard them first. See: fencepost source refused {name}"
+        )
+    conn.execute(_SQL.remove, {"id": source.id})
+    log_source(conn, actor, "remove", source, params={"address": source.address})
+    return source
+
+
+# Leases
+
+
+class LeaseLostError(Exception):
+    """Another worker relays the source by now, or it was changed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lease:
+    """A worker's right to relay a source, with what its last holder has reported."""
+
+    source_id: UUID
+    name: str
+    fencing_token: int
+    url_sealed: bytes = field(repr=False)
+    schema: str
+    keep_seconds: int
+    problem: str | None
+    caught_up_ago: float | None
+    caught_up_by_source: float | None
+
+    @property
+    def key(self) -> dict[str, object]:
+        """The parameters by which a statement checks it."""
+        return {"source_id": self.source_id, "fencing_token": self.fencing_token}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """What a relay knows of its source. Times are in seconds, and None is unknown."""
+
+    problem: str | None = None
+    backlog: int | None = None
+    lag: float | None = None
+    read_ago: float | None = None
+    caught_up_ago: float | None = None
+    caught_up_by_source: float | None = None
+
+
+def any_active(conn: Connection[Any]) -> bool:
+    """Return whether any source is to be relayed."""
+    return bool(fetch_value(conn, _SQL.any_active))
+
+
+def take_lease(
+    conn: Connection[Any],
+    *,
+    worker_id: str,
+    lease: timedelta,
+    environment: str | None,
+    passed_over: Collection[UUID] = (),
+) -> Lease | None:
+    """Lease one source that no worker holds."""
+    params = {
+        "worker_id": worker_id,
+        "lease": lease,
+        "environment": environment,
+        "passed_over": list(passed_over),
+    }
+    return fetch_one(conn, Lease, _TAKE, params)
+
+
+def renew_lease(conn: Connection[Any], held: Lease, report: Report, *, lease: timedelta) -> bool:
+    """Store a report, and let the lease end after ``lease``. Return False if it was lost."""
+    params = {
+        "lease": lease,
+        "problems": texts([report.problem and one_line(report.problem)]),
+        "backlog": report.backlog,
+        "lag": report.lag,
+        "read_ago": report.read_ago,
+        "caught_up_ago": report.caught_up_ago,
+        "caught_up_by_source": report.caught_up_by_source,
+    }
+    return bool(conn.execute(_SQL.renew, held.key | params).rowcount)

@@ -1,0 +1,72 @@
+-- Sources, and the lease of the worker that relays each. In a fleet, only the owner has them.
+
+-- name: list_sources
+SELECT s.id, s.name, s.address, s.outbox_schema AS schema, s.keep_seconds, s.paused_at,
+       CASE WHEN s.lease_expires_at > t.now THEN s.worker_id END AS worker_id,
+       s.problem, s.backlog, s.lag_seconds AS reported_lag, s.read_at,
+       greatest(date_part('epoch', t.now - coalesce(s.read_at, s.created_at)), 0) AS unread_seconds, s.clock_ahead,
+       (SELECT count(*) FROM webhook_source_refusals r WHERE r.source_id = s.id AND r.state IN ('refused', 'retrying')) AS refused
+  FROM webhook_sources s CROSS JOIN (SELECT fencepost_now() AS now) t
+ WHERE s.name = coalesce(%(name)s, s.name)
+ ORDER BY s.name
+
+-- name: read_url
+SELECT url_sealed FROM webhook_sources WHERE id = %(id)s
+
+-- name: add
+INSERT INTO webhook_sources (id, name, url_sealed, address, outbox_schema, keep_seconds)
+VALUES (%(id)s, %(name)s, %(url_sealed)s, %(address)s, %(schema)s, %(keep_seconds)s)
+    ON CONFLICT (name) DO NOTHING
+
+-- name: end_lease
+-- Every change ends the lease, so that no worker goes on with what it knew before.
+fencing_token = fencing_token + 1, worker_id = NULL, lease_expires_at = NULL, problem = NULL
+
+-- name: update
+UPDATE webhook_sources
+   SET url_sealed = %(url_sealed)s, address = %(address)s, outbox_schema = %(schema)s, keep_seconds = %(keep_seconds)s, {end_lease}
+ WHERE id = %(id)s
+
+-- name: set_paused
+UPDATE webhook_sources SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_now() END, {end_lease}
+ WHERE id = %(id)s AND (paused_at IS NOT NULL) <> %(is_paused)s
+
+-- name: lock
+-- Waits for a relay that is recording refusals.
+SELECT FROM webhook_sources WHERE id = %(id)s FOR UPDATE
+
+-- name: remove
+DELETE FROM webhook_sources WHERE id = %(id)s
+
+-- name: any_active
+SELECT EXISTS (SELECT FROM webhook_sources WHERE paused_at IS NULL)
+
+-- name: take
+-- The token follows the clock, so that it is also above those that a restore has forgotten, and that other nodes remember.
+WITH free AS MATERIALIZED (
+    SELECT s.id FROM webhook_sources s
+     WHERE s.id <> ALL (%(passed_over)s::uuid[])
+       AND s.paused_at IS NULL                                          -- guard: it is paused
+       AND (s.lease_expires_at > fencepost_now()) IS NOT TRUE           -- guard: another worker relays it
+       AND {is_our_environment}                                         -- guard: a copy would take the original's rows
+     ORDER BY s.name LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
+)
+UPDATE webhook_sources s
+   SET worker_id = %(worker_id)s, lease_expires_at = fencepost_now() + %(lease)s,
+       fencing_token = greatest(s.fencing_token + 1, date_part('epoch', fencepost_now()) * 1000)
+  FROM free WHERE s.id = free.id
+RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_schema AS schema, s.keep_seconds, s.problem,
+          date_part('epoch', fencepost_now() - s.caught_up_at) AS caught_up_ago,
+          date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source
+
+-- name: renew
+-- The report's times are seconds ago. Without a read since the lease began, the earlier figures stay.
+UPDATE webhook_sources s
+   SET lease_expires_at = t.now + %(lease)s, problem = (%(problems)s::text[])[1],
+       backlog = coalesce(%(backlog)s, s.backlog), lag_seconds = coalesce(%(lag)s, s.lag_seconds),
+       read_at = coalesce(t.now - make_interval(secs => %(read_ago)s), s.read_at),
+       caught_up_at = coalesce(t.now - make_interval(secs => %(caught_up_ago)s), s.caught_up_at),
+       clock_ahead = coalesce(%(caught_up_by_source)s - date_part('epoch', t.now) + %(caught_up_ago)s, s.clock_ahead)
+  FROM (SELECT fencepost_now() AS now) t
+ WHERE s.id = %(source_id)s
+   AND s.fencing_token = %(fencing_token)s                              -- guard: the lease was lost

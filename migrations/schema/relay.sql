@@ -1,0 +1,137 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- The databases whose outbox tables are relayed, each with its lease and its holder's last report. In a fleet, only the owner has any.
+--   caught_up_at  the last read that left no row behind; no later row is taken for older
+--   clock_ahead   of the source's clock at that read, in seconds
+CREATE TABLE webhook_sources (
+    id uuid NOT NULL,
+    name text NOT NULL COLLATE pg_catalog."C",
+    url_sealed bytea NOT NULL,
+    address text NOT NULL,
+    outbox_schema text NOT NULL,
+    keep_seconds integer NOT NULL,
+    paused_at timestamp with time zone,
+    created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    worker_id text,
+    fencing_token bigint DEFAULT 0 NOT NULL,
+    lease_expires_at timestamp with time zone,
+    problem text,
+    backlog bigint,
+    lag_seconds double precision DEFAULT 0 NOT NULL,
+    read_at timestamp with time zone,
+    caught_up_at timestamp with time zone,
+    clock_ahead double precision
+);
+ALTER TABLE ONLY webhook_sources
+    ADD CONSTRAINT source_name_is_unique UNIQUE (name);
+ALTER TABLE ONLY webhook_sources
+    ADD CONSTRAINT webhook_sources_pkey PRIMARY KEY (id);
+GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_sources TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_sources TO fencepost_worker;
+GRANT UPDATE (worker_id, fencing_token, lease_expires_at, problem, backlog, lag_seconds, read_at, caught_up_at, clock_ahead)
+    ON TABLE webhook_sources TO fencepost_worker;
+
+
+-- What this database knows of each source, on every node.
+--   fencing_token  the highest that it has seen
+--   server         the run of the server in which the source's kept rows were last checked
+--   relayed_at     its last batch; after a restart, rows that were kept later are relayed again
+CREATE TABLE webhook_source_marks (
+    source_id uuid NOT NULL,
+    fencing_token bigint NOT NULL,
+    server text,
+    relayed_at timestamp with time zone
+);
+ALTER TABLE ONLY webhook_source_marks
+    ADD CONSTRAINT webhook_source_marks_pkey PRIMARY KEY (source_id);
+GRANT SELECT,INSERT ON TABLE webhook_source_marks TO fencepost_worker;
+GRANT UPDATE (fencing_token, server, relayed_at)
+    ON TABLE webhook_source_marks TO fencepost_worker;
+
+
+-- The rows that could not become events, under the ids that their events would have had.
+--   state        refused, retrying or discarded
+--   left_row_id  the row's id in its source, if it was too large to copy
+CREATE TABLE webhook_source_refusals (
+    id uuid NOT NULL,
+    source_id uuid NOT NULL,
+    state text NOT NULL,
+    tenant text COLLATE pg_catalog."C",
+    event_type text,
+    code text NOT NULL,
+    reason text NOT NULL,
+    sealed bytea,
+    left_row_id bigint,
+    published_at timestamp with time zone NOT NULL,
+    refused_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+);
+ALTER TABLE ONLY webhook_source_refusals ALTER COLUMN sealed SET STORAGE EXTERNAL;
+ALTER TABLE ONLY webhook_source_refusals
+    ADD CONSTRAINT webhook_source_refusals_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_source_refusals_left ON webhook_source_refusals USING btree (source_id) WHERE (left_row_id IS NOT NULL);
+CREATE INDEX webhook_source_refusals_of_source ON webhook_source_refusals USING btree (source_id, state, published_at);
+CREATE INDEX webhook_source_refusals_of_tenant ON webhook_source_refusals USING btree (tenant) WHERE (state <> 'discarded'::text);
+ALTER TABLE ONLY webhook_source_refusals
+    ADD CONSTRAINT refusal_of_source FOREIGN KEY (source_id) REFERENCES webhook_sources(id) ON DELETE CASCADE;
+GRANT SELECT ON TABLE webhook_source_refusals TO fencepost_dashboard;
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_source_refusals TO fencepost_worker;
+GRANT UPDATE (state, code, reason, sealed, refused_at)
+    ON TABLE webhook_source_refusals TO fencepost_dashboard;
+GRANT UPDATE (state, code, reason, sealed, left_row_id, refused_at)
+    ON TABLE webhook_source_refusals TO fencepost_worker;
+
+
+-- Publishes a source's rows, except those that are events already. Returns the refused ones and the repeated keys.
+CREATE FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], sealed_refs bytea[], published_at timestamp with time zone[], traceparents text[]) RETURNS TABLE(place integer, is_alike boolean, first_mac bytea, refusal text)
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_seqscan TO 'off'
+    SET jit TO 'off'
+    AS $$
+#variable_conflict use_variable
+DECLARE
+    max_bytes CONSTANT integer := (SELECT s.max_payload_bytes FROM webhook_publish_settings s);
+    taken integer[] := '{}';
+    picked record;
+BEGIN
+    FOR n IN 1 .. cardinality(event_ids) LOOP
+        -- A tenant that is moving has its keys on the new node before its events.
+        CONTINUE WHEN EXISTS (SELECT FROM webhook_events e WHERE e.id = event_ids[n])
+                   OR event_ids[n] = (SELECT k.event_id FROM webhook_tenant_idempotency_keys k
+                                       WHERE (k.key, k.tenant) >= (idempotency_keys[n], tenants[n]) ORDER BY k.key, k.tenant LIMIT 1);
+        refusal := coalesce(
+            fencepost_event_fault(event_types[n], content_types[n], idempotency_keys[n], payload_bytes[n], max_bytes, false),
+            fencepost_address_fault(tenants[n], subscriptions[n], NULL));
+        IF refusal IS NULL THEN
+            taken := taken || n;
+        ELSE
+            place := n;
+            RETURN NEXT;
+        END IF;
+    END LOOP;
+    IF taken = '{}' THEN
+        RETURN;
+    END IF;
+
+    SELECT array_agg(event_ids[n]) AS ids, array_agg(event_types[n]) AS types, array_agg(content_types[n]) AS content_types,
+           array_agg(idempotency_keys[n]) AS keys, array_agg(payload_bytes[n]) AS sizes, array_agg(key_ids[n]) AS key_ids,
+           array_agg(sealed[n]) AS payloads, array_agg(macs[n]) AS macs, array_agg(tenants[n]) AS tenants,
+           array_agg(subscriptions[n]) AS subscriptions, array_agg(sealed_refs[n]) AS refs,
+           array_agg(published_at[n]) AS times, array_agg(traceparents[n]) AS traces
+      INTO picked FROM unnest(taken) n;
+    FOR place, is_alike, first_mac, refusal IN
+        SELECT taken[t.place], t.is_alike, t.first_mac, t.refusal
+          FROM fencepost_take_in_for(
+                   picked.ids, picked.types, picked.content_types, picked.keys, picked.sizes, '{}', picked.key_ids, picked.payloads,
+                   picked.macs, at_node, picked.tenants, picked.subscriptions, '{}', picked.refs, false, picked.times, picked.traces) t
+         WHERE t.is_duplicate OR t.refusal IS NOT NULL
+    LOOP
+        IF refusal IS NOT NULL THEN   -- a removal has committed since the check, and nothing was written
+            RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = refusal;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+REVOKE ALL ON FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], sealed_refs bytea[], published_at timestamp with time zone[], traceparents text[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], sealed_refs bytea[], published_at timestamp with time zone[], traceparents text[]) TO fencepost_worker;

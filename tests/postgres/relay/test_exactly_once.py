@@ -1,0 +1,193 @@
+"""Each committed row is one event, in order, whatever commits late, dies or is restored."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import psycopg
+import pytest
+
+from fencepost.store.relay.outbox import BATCH_ROWS, Outbox
+from support.factories import pass_time
+
+
+class KilledError(BaseException):
+    pass
+
+
+def die(*_):
+    raise KilledError
+
+
+def read_on(ours, relay, app):
+    """Relay a few rows, some seconds apart, so that the cursor leaves earlier ids behind."""
+    ids = []
+    for _ in range(3):
+        ids.append(app.insert())
+        ours.clock.skipped += 1.1
+        ours.drain(relay)
+    return ids
+
+
+def lose_events(records, ids, *, since):
+    """Do to our database what a failover to a standby does that lacked these events."""
+    for table in ("webhook_outbox", "webhook_payloads", "webhook_idempotency_keys"):
+        records.conn.execute(f"DELETE FROM {table} WHERE event_id = ANY (%s)", (ids,))
+    records.conn.execute("DELETE FROM webhook_events WHERE id = ANY (%s)", (ids,))
+    if since is not None:
+        records.conn.execute(
+            "UPDATE webhook_source_marks SET server = 'another', relayed_at = %s", (since,)
+        )
+
+
+@pytest.fixture
+def keeping(app, ours):
+    ours.add(app.url, keep_seconds=600)
+    return ours.relay()
+
+
+def test_a_worker_that_dies_before_it_deletes_causes_no_second_event(app, ours, relay, monkeypatch):
+    ids = [app.insert(), app.insert(tenant="acme"), app.insert(idempotency_key="k")]
+    app.insert("not JSON")
+    with monkeypatch.context() as patch:
+        patch.setattr(Outbox, "delete", die)
+        with pytest.raises(KilledError):
+            relay()
+    assert app.count() == 4
+    ours.drain(ours.take_over(relay))
+    assert (ours.event_ids(), len(ours.refused()), app.count()) == (ids, 1, 0)
+
+
+def test_a_row_stays_while_its_event_cannot_be_written(app, ours, relay, records):
+    id_ = app.insert()
+    records.conn.execute("REVOKE EXECUTE ON FUNCTION webhook_relay_events FROM fencepost_worker")
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        relay()
+    assert app.count() == 1
+    assert "permission denied" in relay.report().problem
+    records.conn.execute("GRANT EXECUTE ON FUNCTION webhook_relay_events TO fencepost_worker")
+    ours.drain(relay)
+    assert (ours.event_ids(), relay.report().problem) == ([id_], None)
+
+
+def test_a_row_that_commits_late_is_read_at_once_and_before_what_follows_it(app, ours, relay):
+    with psycopg.connect(app.url) as slow:
+        late = app.insert(on=slow)
+        passed = read_on(ours, relay, app)
+    following = app.insert()
+    relay()
+    assert ours.event_ids() == [*passed, late, following]
+
+
+def test_a_late_transaction_of_several_batches_keeps_its_order(app, ours, relay):
+    with psycopg.connect(app.url) as slow:
+        late = [app.insert(on=slow) for _ in range(BATCH_ROWS + 5)]
+        passed = read_on(ours, relay, app)
+    following = app.insert()
+    ours.drain(relay)
+    assert ours.event_ids() == [*passed, *late, following]
+
+
+def test_a_row_with_an_id_from_long_ago_is_found_by_a_sweep(app, ours, relay):
+    ((cached,),) = app.conn.execute("SELECT nextval('fencepost_outbox_id_seq')")
+    read_on(ours, relay, app)
+    id_ = app.insert(id=cached)
+    ours.tidy(relay)
+    assert ours.event_ids()[-1] == id_
+
+
+def test_ids_may_start_again(app, ours, relay):
+    before = read_on(ours, relay, app)
+    app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
+    first = app.insert()
+    ours.tidy(relay)
+    second = app.insert()
+    relay()
+    assert ours.event_ids() == [*before, first, second]
+
+
+def test_a_restored_source_brings_back_rows_and_no_event(app, ours, relay):
+    ids = [app.insert(), app.insert(tenant="acme")]
+    app.conn.execute("CREATE TABLE backup AS SELECT * FROM fencepost_outbox")
+    ours.drain(relay)
+    app.conn.execute("INSERT INTO fencepost_outbox SELECT * FROM backup")
+    ours.tidy(relay)
+    assert (ours.event_ids(), app.count()) == (ids, 0)
+
+
+@pytest.mark.parametrize(("keep_seconds", "method"), [(0, "delete"), (600, "mark")])
+def test_a_new_row_that_got_an_old_id_in_a_restore_is_not_taken_for_relayed(
+    app, ours, monkeypatch, keep_seconds, method
+):
+    original, new = getattr(Outbox, method), []
+
+    def after_a_restore(outbox, rows, *args):
+        if rows and not new:
+            app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
+            new.append(app.insert())
+        original(outbox, rows, *args)
+
+    monkeypatch.setattr(Outbox, method, after_a_restore)
+    ours.add(app.url, keep_seconds=keep_seconds)
+    old = app.insert()
+    ours.tidy(ours.relay())
+    assert ours.event_ids() == [old, *new]
+
+
+def test_a_kept_row_leaves_when_its_time_is_up(app, ours, keeping, records):
+    id_ = app.insert()
+    ours.tidy(keeping)
+    pass_time(records.conn, 590)
+    ours.tidy(keeping)
+    assert app.count("relayed_at IS NOT NULL") == 1
+    pass_time(records.conn, 601)
+    ours.tidy(keeping)
+    assert (ours.event_ids(), app.count()) == ([id_], 0)
+
+
+def test_what_a_failover_lost_is_relayed_again_before_anything_newer(app, ours, keeping, records):
+    safe = app.insert()
+    ours.drain(keeping)
+    replicated = records.value("SELECT relayed_at FROM webhook_source_marks")
+    lost = [app.insert(), app.insert()]
+    ours.drain(keeping)
+    lose_events(records, lost, since=replicated)
+    newer = app.insert()
+    ours.drain(keeping)
+    assert ours.event_ids() == [safe, *lost, newer]
+
+
+def test_a_failover_is_noticed_while_no_row_comes(app, ours, keeping, records):
+    ours.drain(keeping)
+    before = records.value("SELECT fencepost_now()")
+    lost = app.insert()
+    ours.drain(keeping)
+    lose_events(records, [lost], since=before)
+    ours.tidy(keeping)
+    assert ours.event_ids() == [lost]
+
+
+def test_a_loss_that_nothing_showed_is_made_up_before_the_row_leaves(app, ours, keeping, records):
+    lost = app.insert()
+    ours.drain(keeping)
+    lose_events(records, [lost], since=None)
+    pass_time(records.conn, 601)
+    ours.tidy(keeping)
+    assert (ours.event_ids(), app.count()) == ([lost], 0)
+
+
+def test_kept_rows_whose_events_have_expired_do_not_come_twice(app, ours, keeping, records):
+    app.insert_many(BATCH_ROWS + 5)
+    ours.drain(keeping)
+    lose_events(records, ours.event_ids(), since=None)
+    pass_time(records.conn, timedelta(days=31).total_seconds())
+    ours.tidy(keeping)
+    assert (ours.event_ids(), app.count()) == ([], 0)
+
+
+def test_rows_that_were_kept_leave_once_keeping_is_turned_off(app, ours, keeping, records):
+    id_ = app.insert()
+    ours.drain(keeping)
+    records.conn.execute("UPDATE webhook_sources SET keep_seconds = 0")
+    ours.tidy(ours.take_over(keeping))
+    assert (ours.event_ids(), app.count()) == ([id_], 0)

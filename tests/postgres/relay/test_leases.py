@@ -1,0 +1,93 @@
+"""One worker relays a source, and one that has lost the lease writes nothing."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from fencepost.store.relay import intake, refusals, sources
+from fencepost.store.relay.sources import LeaseLostError
+
+
+def pause(ours, *, is_paused=True):
+    with ours.conn.transaction():
+        sources.set_paused(ours.conn, "billing", is_paused=is_paused, actor="test")
+
+
+def freeze_before(monkeypatch, module, name, meanwhile):
+    """Let something happen once, between a relay's last check and its write."""
+    original = getattr(module, name)
+
+    def late(*args, **options):
+        monkeypatch.setattr(module, name, original)
+        meanwhile()
+        return original(*args, **options)
+
+    monkeypatch.setattr(module, name, late)
+
+
+def test_a_lease_is_given_once_and_again_after_it_expires(ours, relay):
+    assert ours.take_lease("b") is None
+    ours.report(relay, lease=timedelta())
+    assert ours.take_lease("b").fencing_token > relay.lease.fencing_token
+    assert not ours.report(relay)
+
+
+def test_a_paused_source_is_not_leased_and_its_rows_wait(app, ours, relay):
+    pause(ours)
+    id_ = app.insert()
+    relay()
+    assert relay.is_lost
+    assert (ours.take_lease(), ours.event_ids(), app.count()) == (None, [], 1)
+    pause(ours, is_paused=False)
+    ours.drain(ours.relay())
+    assert ours.event_ids() == [id_]
+
+
+def test_a_worker_that_wakes_after_a_takeover_writes_no_event(app, ours, relay, monkeypatch):
+    def take_over():
+        with ours.db.use() as conn:
+            ours.report(relay, lease=timedelta())
+            intake.raise_token(conn, ours.take_lease("b"))
+
+    freeze_before(monkeypatch, intake, "publish", take_over)
+    app.insert()
+    relay()
+    assert relay.is_lost
+    assert (ours.event_ids(), app.count()) == ([], 1)
+
+
+def test_nor_does_it_record_a_refusal(app, ours, relay, monkeypatch):
+    freeze_before(monkeypatch, refusals, "record", lambda: ours.take_over(relay))
+    app.insert("not JSON")
+    relay()
+    assert relay.is_lost
+    assert (ours.refused(), app.count()) == ([], 1)
+
+
+def test_a_token_stays_above_those_that_a_restore_has_forgotten(ours, relay, records):
+    records.conn.execute("UPDATE webhook_sources SET fencing_token = 0, lease_expires_at = NULL")
+    with ours.db.use() as conn:
+        intake.raise_token(conn, ours.take_lease("b"))
+        with pytest.raises(LeaseLostError):
+            intake.raise_token(conn, relay.lease)
+
+
+def test_a_relay_leaves_the_source_alone_once_its_lease_may_have_expired(app, ours, relay):
+    app.insert()
+    relay.valid_until = ours.clock() - 1
+    relay()
+    assert (relay.links(), app.count()) == ([], 1)
+
+
+def test_a_copy_of_our_database_takes_no_row_of_the_original(app, ours, records):
+    ours.add(app.url)
+    records.conn.execute("UPDATE webhook_environment SET names = '{production}'")
+    assert ours.take_lease(environment="staging") is None
+    relay = ours.relay(environment="production")
+    ours.drain(relay)
+    records.conn.execute("UPDATE webhook_environment SET names = '{other}'")
+    app.insert()
+    relay()
+    assert (ours.event_ids(), app.count()) == ([], 1)

@@ -1,0 +1,261 @@
+"""A row that cannot be an event holds up no other, and is kept with its reason."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from datetime import timedelta
+
+import pytest
+
+from fencepost import publish
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import ConflictError, NotFoundError
+from fencepost.publish import Producer
+from fencepost.store import keys, tenants
+from fencepost.store.connections import connect
+from fencepost.store.relay import refusals, sources
+from fencepost.worker.relay import relay as relay_module
+from support.factories import pass_time
+
+SECRET = "4111111111111111"
+LARGE = json.dumps(SECRET * 20_000)
+
+BAD_ROWS = {
+    "type": ({"event_type": f"paid by {SECRET}"}, "invalid"),
+    "reserved type": ({"event_type": "fencepost.test"}, "invalid"),
+    "empty tenant": ({"tenant": ""}, "invalid"),
+    "every tenant": ({"tenant": "*"}, "invalid"),
+    "long tenant": ({"tenant": SECRET * 100}, "invalid"),
+    "content type": ({"content_type": "a/b\r\nX: y"}, "invalid"),
+    "key": ({"idempotency_key": f"a {SECRET}"}, "invalid"),
+    "references": ({"refs": [SECRET]}, "invalid"),
+    "subscription": ({"subscription": uuid.UUID(int=1)}, "invalid"),
+    "no payload": ({"payload": None}, "invalid"),
+    "two payloads": ({"binary_payload": b"{}"}, "invalid"),
+    "JSON": ({"payload": f'{{"card": {SECRET},}}'}, "invalid_json"),
+    "size": ({"payload": LARGE}, "too_large"),
+    "reused key": ({"payload": '"b"', "idempotency_key": "used"}, "key_reused"),
+    "ciphertext": ({"payload": None, "encrypted": b"noise"}, "undecryptable"),
+}
+
+
+def set_limit(records, max_bytes):
+    records.conn.execute("UPDATE webhook_publish_settings SET max_payload_bytes = %s", (max_bytes,))
+
+
+def stored_text(records):
+    return records.value("SELECT string_agg(r::text, '') FROM webhook_source_refusals r")
+
+
+def test_bad_rows_hold_up_no_other_and_are_kept_encrypted(app, ours, relay, records):
+    good, codes = [app.insert('"a"', idempotency_key="used")], {}
+    for columns, code in BAD_ROWS.values():
+        codes[app.insert(**{"payload": f'"{SECRET}"', **columns})] = code
+        good.append(app.insert())
+    ours.drain(relay)
+    assert (ours.event_ids(), app.count()) == (good, 0)
+    assert {row.id: row.code for row in ours.refused()} == codes
+    assert ours.source().refused == len(codes)
+    assert SECRET not in stored_text(records)
+    assert SECRET.encode().hex() not in stored_text(records)
+
+
+def test_a_refused_row_can_be_read_and_that_is_logged(app, ours, relay, records):
+    id_ = app.insert("{", event_type="not a type", refs={"a": 1})
+    ours.drain(relay)
+    with ours.conn.transaction():
+        row = refusals.reveal(ours.conn, ours.keyring, ours.source(), id_, actor="dana")
+    assert (row.event_type, row.payload, row.refs) == ("not a type", b"{", '{"a": 1}')
+    assert records.value("SELECT actor FROM webhook_operator_actions ORDER BY id DESC") == "dana"
+
+
+def test_a_row_that_our_database_rejects_is_found_among_the_others(app, ours, relay, records):
+    records.conn.execute("ALTER TABLE webhook_events ADD CHECK (event_type <> 'odd.one')")
+    ids = [app.insert(event_type="odd.one" if n == 4 else "a.b") for n in range(9)]
+    ours.drain(relay)
+    assert [row.id for row in ours.refused()] == [ids.pop(4)]
+    assert ours.event_ids() == ids
+
+
+def test_the_installations_rules_apply(app, ours, relay, records, keyring):
+    records.conn.execute(
+        "INSERT INTO webhook_event_types (name, schema, validation)"
+        """ VALUES ('invoice.paid', '{"required": ["n"]}', 'refuse');"""
+        " UPDATE webhook_publish_settings SET require_sealed = true"
+    )
+    producer = Producer(keyring, to_outbox=True)
+    with app.conn.transaction():
+        app.insert('{"n": 1}')
+        publish(app.conn, "invoice.paid", {}, producer=producer)
+        good = publish(app.conn, "invoice.paid", {"n": 1}, producer=producer)
+    ours.drain(relay)
+    assert ours.event_ids() == [good]
+    assert {row.code for row in ours.refused()} == {"not_encrypted", "schema_mismatch"}
+
+
+def test_a_retry_makes_the_event_with_its_id_and_its_time(app, ours, relay, records):
+    large = app.insert(LARGE, tenant="acme", refs={"a": "b"})
+    hopeless = app.insert("{")
+    ours.drain(relay)
+    published = {row.id: row.published_at for row in ours.refused()}
+    set_limit(records, 1_000_000)
+    pass_time(records.conn, 3600)
+    assert ours.decide(refusals.retry) == 2
+    ours.tidy(relay)
+    assert ours.payload(large) == LARGE.encode()
+    assert abs(ours.event(large).created_at - published[large]) < timedelta(seconds=10)
+    assert [(row.id, row.is_retrying) for row in ours.refused()] == [(hopeless, False)]
+
+
+def test_a_discarded_row_stays_discarded_when_the_source_is_restored(app, ours, relay, records):
+    id_ = app.insert(LARGE)
+    ours.drain(relay)
+    assert ours.decide(refusals.discard, ids=[id_]) == 1
+    assert records.value("SELECT count(sealed) FROM webhook_source_refusals") == 0
+    set_limit(records, 1_000_000)
+    app.insert(LARGE, event_id=id_)
+    ours.drain(relay)
+    assert (ours.event_ids(), ours.refused(), app.count()) == ([], [], 0)
+    with pytest.raises(NotFoundError):
+        ours.decide(refusals.retry, ids=[id_])
+
+
+def test_a_discard_during_a_retry_stands(app, ours, relay, monkeypatch):
+    app.insert("{")
+    ours.drain(relay)
+    ours.decide(refusals.retry)
+    record = refusals.record
+
+    def late(*args, **options):
+        ours.decide(refusals.discard)
+        record(*args, **options)
+
+    monkeypatch.setattr(refusals, "record", late)
+    ours.tidy(relay)
+    assert ours.refused() == []
+
+
+def test_a_discard_leaves_the_rows_that_were_refused_after_it_was_asked_for(app, ours, relay):
+    app.insert("{")
+    ours.drain(relay)
+    seen = ours.refused()[0].refused_at
+    unseen = app.insert("{")
+    ours.drain(relay)
+    ours.decide(refusals.discard, until=seen)
+    assert [row.id for row in ours.refused()] == [unseen]
+
+
+def test_discarded_ids_are_forgotten_with_retention(app, ours, relay, records):
+    app.insert("{")
+    ours.drain(relay)
+    ours.decide(refusals.discard)
+    app.insert("{")
+    ours.drain(relay)
+    pass_time(records.conn, 2 * 86_400)
+    with ours.db.use() as conn:
+        refusals.forget_discarded(conn, keep=timedelta(days=1))
+    assert records.value("SELECT array_agg(state) FROM webhook_source_refusals") == ["refused"]
+
+
+def test_a_row_whose_key_was_missing_is_relayed_by_a_worker_that_has_it(app, ours, relay, environ):
+    new = Keyring.generate()
+    with app.conn.transaction():
+        id_ = publish(app.conn, "a.b", {}, producer=Producer(Keyring.parse(new), to_outbox=True))
+    ours.drain(relay)
+    assert [row.code for row in ours.refused()] == ["key_missing"]
+    ours.drain(ours.take_over(relay, keyring=Keyring.parse(f"{environ()['FENCEPOST_KEYS']},{new}")))
+    assert (ours.payload(id_), ours.refused()) == (b"{}", [])
+
+
+def test_rotation_covers_refused_rows_and_urls(app, ours, relay, records, environ):
+    with app.conn.transaction():
+        producer = Producer(ours.keyring, max_payload_bytes=10**6, to_outbox=True)
+        id_ = publish(app.conn, "a.b", LARGE.encode(), producer=producer)
+    ours.drain(relay)
+    new = Keyring.generate()
+    with connect(ours.url, role="owner") as conn:
+        for kind in keys.KINDS:
+            old = environ()[kind.setting]
+            list(keys.rewrap(conn, Keyring.parse(f"{new},{old}"), kind))
+    ours.keyring = ours.endpoint_keyring = Keyring.parse(new)
+    set_limit(records, 1_000_000)
+    ours.decide(refusals.retry)
+    ours.drain(ours.take_over(relay))
+    assert ours.payload(id_) == LARGE.encode()
+
+
+def test_a_removal_erases_a_tenants_refused_rows_and_those_that_still_wait(
+    app, ours, relay, records
+):
+    app.insert("{", tenant="acme")
+    other = app.insert("{", tenant="globex")
+    ours.drain(relay)
+    with ours.conn.transaction():
+        tenants.remove_tenant(ours.conn, "acme", actor="test")  # which was never created
+    assert [row.id for row in ours.refused()] == [other]
+    app.insert(tenant="acme")
+    ours.drain(relay)
+    assert (ours.event_ids(), app.count()) == ([], 0)
+    assert records.value("SELECT count(sealed) FROM webhook_source_refusals") == 1
+
+
+def test_a_row_from_before_a_removal_never_reaches_the_tenants_successor(app, ours, relay):
+    app.insert(tenant="acme")
+    with ours.conn.transaction():
+        tenants.create_tenant(ours.conn, "acme", {}, actor="test")
+        tenants.remove_tenant(ours.conn, "acme", actor="test")
+    tenants.erase_batch(ours.conn, "acme")
+    with ours.conn.transaction():
+        tenants.create_tenant(ours.conn, "acme", {}, actor="test")
+    app.conn.execute("UPDATE fencepost_outbox SET published_at = published_at - interval '1 s'")
+    new = app.insert(tenant="acme")
+    ours.drain(relay)
+    assert ours.event_ids() == [new]
+
+
+def test_a_source_with_refused_rows_is_not_removed(app, ours, relay):
+    app.insert("{")
+    ours.drain(relay)
+    with pytest.raises(ConflictError, match="retry or discard"), ours.conn.transaction():
+        sources.remove_source(ours.conn, "billing", actor="test")
+
+
+# Rows that are too large to copy
+
+
+@pytest.fixture
+def huge(app, ours, relay, monkeypatch):
+    monkeypatch.setattr(relay_module, "MAX_COPIED_BYTES", 0)
+    id_ = app.insert(json.dumps("x" * 400_000))
+    following = app.insert()
+    ours.tidy(relay)
+    assert ours.event_ids() == [following]
+    return id_
+
+
+def test_a_huge_row_stays_in_its_source_until_a_retry_succeeds(app, ours, relay, records, huge):
+    assert "stays in the outbox" in ours.refused()[0].reason
+    ours.decide(refusals.retry)
+    ours.tidy(relay)
+    assert ([row.id for row in ours.refused()], app.count()) == ([huge], 1)
+    set_limit(records, 1_000_000)
+    ours.decide(refusals.retry)
+    ours.tidy(relay)
+    assert (len(ours.payload(huge)), ours.refused(), app.count()) == (400_002, [], 0)
+
+
+@pytest.mark.usefixtures("huge")
+def test_a_discard_deletes_a_huge_row_in_its_source(app, ours, relay):
+    ours.decide(refusals.discard)
+    ours.tidy(relay)
+    assert app.count() == 0
+
+
+@pytest.mark.usefixtures("huge")
+def test_a_discard_spares_the_row_that_got_its_id_in_a_restore(app, ours, relay):
+    app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
+    id_ = app.insert()
+    ours.decide(refusals.discard)
+    ours.tidy(relay)
+    assert id_ in ours.event_ids()

@@ -1,0 +1,65 @@
+"""An event counts from its time in the application, and no wrong clock makes that earlier."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from fencepost.relay.times import Moment, published
+from support.factories import make_subscription
+
+HOUR = 3600
+
+
+@pytest.mark.parametrize(
+    ("offset_before", "offset_at_insert", "offset_now", "expected"),
+    [
+        pytest.param(0, 0, 0, 500, id="right"),
+        pytest.param(-HOUR, -HOUR, -HOUR, 500, id="always behind"),
+        pytest.param(HOUR, HOUR, HOUR, 500, id="always ahead"),
+        pytest.param(-HOUR, -HOUR, 0, 500, id="corrected after the insert"),
+        pytest.param(0, -HOUR, -HOUR, 500, id="set back before the insert"),
+        pytest.param(0, 0, -HOUR, 900, id="set back after it"),
+        pytest.param(0, HOUR, HOUR, 900, id="set forward before it"),
+    ],
+)
+def test_a_rows_time_is_right_or_else_later(offset_before, offset_at_insert, offset_now, expected):
+    caught_up, read = Moment(100, 100 + offset_before), Moment(900, 900 + offset_now)
+    assert published(500 + offset_at_insert, read=read, caught_up=caught_up) == expected
+
+
+def recipients(ours, records):
+    ours.fan_out()
+    return records.value(
+        "SELECT coalesce(array_agg(subscription_id), '{}') FROM webhook_deliveries"
+    )
+
+
+def test_an_endpoint_that_was_added_while_a_row_waited_does_not_get_it(app, ours, relay, records):
+    ours.report(relay)
+    earlier = make_subscription(records.conn)
+    app.insert()
+    make_subscription(records.conn, created_at=datetime.now(UTC) + timedelta(seconds=0.5))
+    ours.drain(ours.take_over(relay))
+    assert recipients(ours, records) == [earlier]
+
+
+def test_a_backlog_keeps_its_age(app, ours):
+    id_ = app.insert(published_at=datetime.now(UTC) - timedelta(hours=3))
+    ours.add(app.url)
+    ours.drain(ours.relay())
+    assert round((datetime.now(UTC) - ours.event(id_).created_at) / timedelta(minutes=1)) == 180
+
+
+@pytest.mark.parametrize("stamp", ["1970-01-01", "2999-01-01", "-infinity", "infinity"])
+@pytest.mark.parametrize("is_taken_over", [False, True])
+def test_a_wrong_time_makes_no_endpoint_miss_the_event(
+    app, ours, relay, records, stamp, is_taken_over
+):
+    subscription = make_subscription(records.conn)
+    ours.drain(relay)
+    id_ = app.insert(published_at=stamp)
+    ours.drain(ours.take_over(relay) if is_taken_over else relay)
+    assert recipients(ours, records) == [subscription]
+    assert abs(ours.event(id_).created_at - datetime.now(UTC)) < timedelta(minutes=1)

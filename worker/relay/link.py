@@ -1,0 +1,139 @@
+"""Connections that another thread can cut. No timeout ends the wait for a server that is frozen."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.errors import DatabaseUnavailableError, FencepostError
+from fencepost.store.fleet import Node
+
+_CONNECT_WAIT_SECONDS: Final = 1.0
+_RECONNECT_SECONDS: Final = 1.0
+
+
+class Link:
+    """An open connection. One thread uses it, and any may call ``cut`` and ``cut_if_stuck``."""
+
+    def __init__(self, conn: Connection[Any], *, clock: Callable[[], float]) -> None:
+        self.conn = conn
+        self.was_cut = False
+        self._clock = clock
+        self._socket = socket.socket(fileno=os.dup(conn.fileno()))
+        self._lock = threading.Lock()
+        self._deadline: float | None = None
+
+    @contextmanager
+    def use(self, seconds: float) -> Iterator[Connection[Any]]:
+        """Yield the connection for work that must end within ``seconds``."""
+        self._deadline = self._clock() + seconds
+        try:
+            yield self.conn
+        finally:
+            self._deadline = None
+
+    def cut_if_stuck(self) -> None:
+        """Cut the connection if its work has passed its deadline."""
+        deadline = self._deadline
+        if deadline is not None and self._clock() > deadline:
+            self.cut()
+
+    def cut(self) -> None:
+        """Make whatever waits for the server fail."""
+        with self._lock, suppress(OSError):
+            self.was_cut = True
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close the connection."""
+        self.conn.close()
+        with self._lock:
+            self._socket.close()
+
+
+class NodeLinks:
+    """Links to the other nodes of a fleet. A node that is away delays no other's tenants.
+
+    Attributes:
+        away: why, by name, until the node answers again.
+    """
+
+    def __init__(
+        self, open_: Callable[[Node], Connection[Any]], *, clock: Callable[[], float]
+    ) -> None:
+        self.away: dict[str, str] = {}
+        self._open = open_
+        self._clock = clock
+        self._links: dict[str, Link] = {}
+        self._opening: dict[str, Future[Connection[Any]]] = {}
+        self._failed_at: dict[str, float] = {}
+
+    def to(self, node: Node) -> Link | None:
+        """Return the link to a node, or None while it is away. Only the first try is waited for."""
+        name = node.name
+        if name in self._links:
+            return self._links[name]
+        if name not in self._opening:
+            if name in self.away and self._clock() < self._failed_at[name] + _RECONNECT_SECONDS:
+                return None
+            self._opening[name] = self._begin_opening(node)
+        wait([self._opening[name]], 0 if name in self.away else _CONNECT_WAIT_SECONDS)
+        if not self._opening[name].done():
+            self.away.setdefault(name, "it does not answer")
+            return None
+        try:
+            self._links[name] = Link(self._opening.pop(name).result(), clock=self._clock)
+        except FencepostError as error:
+            self.drop(name, str(error))
+            return None
+        self.away.pop(name, None)
+        return self._links[name]
+
+    def drop(self, name: str, why: str) -> None:
+        """Note that a node has gone away."""
+        self.away[name] = why
+        self._failed_at[name] = self._clock()
+        if link := self._links.pop(name, None):
+            link.close()
+
+    def keep_only(self, names: set[str]) -> None:
+        """Forget the nodes that have left the fleet."""
+        for name in (self._links.keys() | self.away.keys()) - names:
+            self.drop(name, "")
+            del self.away[name]
+
+    def all(self) -> list[Link]:
+        """Return the open links."""
+        return list(self._links.values())
+
+    def close(self) -> None:
+        """Close the links, also those that are still being opened."""
+        self.keep_only(set())
+        while self._opening:
+            self._opening.popitem()[1].add_done_callback(_close_result)
+
+    def _begin_opening(self, node: Node) -> Future[Connection[Any]]:
+        future: Future[Connection[Any]] = Future()
+
+        def open_() -> None:
+            try:
+                future.set_result(self._open(node))
+            except FencepostError as error:
+                future.set_exception(error)
+            except Exception as error:  # noqa: BLE001 - or the future would never be done
+                future.set_exception(DatabaseUnavailableError(type(error).__name__))
+
+        threading.Thread(target=open_, name=f"relay to {node.name}", daemon=True).start()
+        return future
+
+
+def _close_result(future: Future[Connection[Any]]) -> None:
+    if future.exception() is None:
+        future.result().close()

@@ -1,0 +1,78 @@
+"""The relay's one connection to its source."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import psycopg
+
+from fencepost.store.connections import connect_to_source
+from fencepost.store.relay.outbox import TIMEOUT_SECONDS, Outbox, SourceError, explain
+from fencepost.worker.relay.link import Link
+
+_MAX_TIMEOUT_SECONDS: Final = 160.0
+_MARGIN_SECONDS: Final = 2.0  # for the server to report its own timeout
+
+
+class SourceConnection:
+    """Connects on demand. Each timeout doubles the next, so that a slow source makes progress.
+
+    Attributes:
+        link: the open connection, if any.
+    """
+
+    def __init__(
+        self,
+        read_url: Callable[[], str],
+        schema: str,
+        *,
+        on_connect: Callable[[], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self.link: Link | None = None
+        self._read_url = read_url
+        self._schema = schema
+        self._on_connect = on_connect
+        self._clock = clock
+        self._outbox: Outbox | None = None
+        self._timeout = TIMEOUT_SECONDS
+
+    @contextmanager
+    def use(self) -> Iterator[Outbox]:
+        """Yield the table for one statement. Raises SourceError, and then disconnects."""
+        try:
+            if self.link is None:
+                self.link = Link(connect_to_source(self._read_url()), clock=self._clock)
+            with self.link.use(self._timeout + _MARGIN_SECONDS) as conn:
+                if self._outbox is None:
+                    self._outbox = Outbox(conn, self._schema, clock=self._clock)
+                    self._outbox.check()
+                    self._on_connect()
+                self._outbox.timeout = self._timeout
+                yield self._outbox
+        except SourceError:
+            self.close()
+            raise
+        except psycopg.Error as error:
+            raise self._fail(error) from error
+
+    def note_success(self) -> None:
+        """Return to the usual timeout."""
+        self._timeout = TIMEOUT_SECONDS
+
+    def close(self) -> None:
+        """Disconnect. The next use connects again."""
+        if self.link is not None:
+            self.link.close()
+        self.link = None
+        self._outbox = None
+
+    def _fail(self, error: psycopg.Error) -> SourceError:
+        was_cut = self.link is not None and self.link.was_cut
+        self.close()
+        waited = self._timeout
+        if was_cut or isinstance(error, psycopg.errors.QueryCanceled):
+            self._timeout = min(2 * waited, _MAX_TIMEOUT_SECONDS)
+        return SourceError(f"it has not answered for {waited:g} s") if was_cut else explain(error)
