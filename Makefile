@@ -226,6 +226,9 @@ soak: setup ## a million deliveries under random faults, in under an hour; DELIV
 soak-fleet: setup ## the same for 1,000 tenants on three nodes, which crash while tenants move
 	$(BIN)/python tests/soak_fleet.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
+soak-relay: setup ## the same from two applications' outbox tables; FLEET=1 for three nodes
+	$(BIN)/python tests/soak_relay.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED)) $(if $(FLEET),--fleet)
+
 screenshots: needs.browser setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/
 	$(PYTEST) tests/browser/gallery.py
 

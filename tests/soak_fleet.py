@@ -252,7 +252,7 @@ class Operator:
         troubles = itertools.cycle((self._lagging, self._without_slot, nullcontext))
         for random_faults in troubles:
             try:
-                self._move()
+                self.move()
             finally:
                 self._run.has_moved.set()
             quiet, node = self._rng.choice(list(EDITED.items()))
@@ -267,7 +267,7 @@ class Operator:
         for shop in self.shops.values():
             shop.close()
 
-    def _move(self):
+    def move(self):
         """Move some tenants, one of them with an ordered subscription."""
         to = self._rng.choice(list(FIRST_FAULTS))
         others = [e for e in self._run.endpoints.values() if self._homes.get(e.tenant, to) != to]
@@ -555,7 +555,7 @@ def _account(run, shops, operator, troubles, log):
         verifying = threads.submit(run.command, "verify", "--all")
         with log.open() as lines:
             requests = [tuple(map(sys.intern, line.split())) for line in lines]
-        stored, events, own, rows, wire = _read_nodes(run, requests)
+        stored, events, own, rows, wire = read_nodes(run, requests)
         verified = verifying.result()
     acknowledged = {event: id_ for shop in shops for event, id_ in shop.acknowledged.items()}
     rolled_back = set().union(*(shop.rolled_back for shop in shops))
@@ -602,7 +602,7 @@ def _account(run, shops, operator, troubles, log):
     return Account(tuple((rows | must_be_none).items()), tuple(faults))
 
 
-def _read_nodes(run, requests):
+def read_nodes(run, requests):
     """Return the ids of deliveries, events and our own events, totals, and broken wire rules."""
     stored, events, own, totals, wire = Counter(), Counter(), set(), Counter(), {}
     ended = [endpoint.id for endpoint in run.endpoints.values() if not endpoint.path]

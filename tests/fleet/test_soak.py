@@ -1,10 +1,11 @@
-"""A short soak of three nodes; ``make soak-fleet`` is the long one."""
+"""Short soaks of three nodes; ``make soak-fleet`` and ``make soak-relay`` are the long ones."""
 
 from __future__ import annotations
 
 import os
 from functools import partial
 
+import soak_relay
 from soak import run_in_folder
 from soak_fleet import Endpoint, judge_arrivals, soak
 from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL
@@ -25,6 +26,14 @@ def test_nothing_is_lost_while_nodes_crash_and_tenants_move():
         "endpoints given another URL",
     )
     assert all(rows[name] for name in (ABSENCE, CRASH, CUT, FREEZE, KILL, *happened))
+
+
+def test_each_row_of_two_sources_is_one_event_while_all_servers_crash():
+    account = run_in_folder(partial(soak_relay.soak, 3_000, SEED, fleet=True))
+    assert account.faults == ()
+    rows = dict(account.rows)
+    assert rows["effects at the receiver"] + rows["rows refused and kept"] >= 3_000
+    assert all(rows[name] for name in (CRASH, FREEZE, KILL, "tenants moved", "rows rolled back"))
 
 
 def judge(endpoint, *answers):

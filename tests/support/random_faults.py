@@ -47,14 +47,14 @@ def environ_of(url: str, keys: str, endpoint_keys: str, folder: Path) -> dict[st
 class RandomFaults:
     """Runs workers, injects faults and restarts the workers that die.
 
-    ``environ`` comes from ``environ_of``. Logs go in ``folder``. The same ``seed`` produces the
-    same faults in the same order. Those in ``first`` always happen, and the others follow up to
-    ``pause`` seconds apart.
+    ``environ`` comes from ``environ_of``, or is None for a server without workers. Logs go in
+    ``folder``. The same ``seed`` produces the same faults in the same order. Those in ``first``
+    always happen, and the others follow up to ``pause`` seconds apart.
     """
 
     def __init__(
         self,
-        environ: Mapping[str, str],
+        environ: Mapping[str, str] | None,
         server: Embedded,
         folder: Path,
         *,
@@ -74,13 +74,13 @@ class RandomFaults:
         self._stop = threading.Event()
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
-        self._faults: Mapping[str, tuple[int, Callable[[], None]]] = {
-            KILL: (12, self._kill),
-            FREEZE: (6, self._freeze),
+        self._faults: dict[str, tuple[int, Callable[[], None]]] = {
             CUT: (8, self._cut),
             CRASH: (2, self._crash),
             ABSENCE: (1, lambda: self._crash(self._chance.uniform(1.2, 2) * LEASE_SECONDS)),
         }
+        if environ is not None:
+            self._faults = {KILL: (12, self._kill), FREEZE: (6, self._freeze), **self._faults}
 
     def end(self) -> None:
         """Stop injecting faults and leave the workers running."""
@@ -97,15 +97,16 @@ class RandomFaults:
         try:
             for name in self._first:
                 self._stop.wait(self._chance.uniform(1, 2))
-                self._inject(name)
+                self.inject(name)
             while not self._stop.wait(self._chance.uniform(0.5, self._pause)):
                 names = list(self._faults)
                 weights = [weight for weight, _ in self._faults.values()]
-                self._inject(*self._chance.choices(names, weights))
+                self.inject(*self._chance.choices(names, weights))
         except BaseException as error:  # noqa: BLE001 - told by ``end``
             self._failure = error
 
-    def _inject(self, name: str) -> None:
+    def inject(self, name: str) -> None:
+        """Cause one fault, and undo it."""
         self._faults[name][1]()
         self.done[name] += 1
 
@@ -140,13 +141,15 @@ class RandomFaults:
         self._server.start()
 
     def __enter__(self) -> Self:
-        self._workers = [self._start() for _ in range(WORKERS)]
+        if self._environ is not None:
+            self._workers = [self._start() for _ in range(WORKERS)]
         return self
 
     def begin(self) -> None:
         """Wait for the workers, then start injecting faults."""
-        with psycopg.connect(self._server.superuser_url(), autocommit=True) as conn:
-            wait_for_workers(conn, WORKERS)
+        if self._workers:
+            with psycopg.connect(self._server.superuser_url(), autocommit=True) as conn:
+                wait_for_workers(conn, WORKERS)
         self._thread.start()
 
     def __exit__(self, *_: object) -> None:
