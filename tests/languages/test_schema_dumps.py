@@ -11,24 +11,17 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.local.postgres import Embedded, packaged_bin_dir
 from fencepost.store.schema import migrate
 from support import host
 from support.manual import guide
-from support.toolchains import TOOLCHAINS
+from support.toolchains import TOOLCHAINS, rails_database
 
 
 def blocks(heading):
     section = guide("testing").partition(f"\n### {heading}\n")[2].partition("\n##")[0]
     return re.findall(r"^```\w+\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
-
-
-def rails_database(url):
-    parts = conninfo_to_dict(url)
-    names = {"database": parts.pop("dbname"), "username": parts.pop("user")}
-    return {"adapter": "postgresql"} | names | parts | {"schema_search_path": "public,webhooks"}
 
 
 @pytest.fixture(scope="module")

@@ -4,6 +4,8 @@ import os
 import sys
 from pathlib import Path
 
+from psycopg.conninfo import conninfo_to_dict
+
 _VENV = Path(sys.prefix)
 _PLACES = (os.environ["PATH"], _VENV / "bin", _VENV / "go/bin", "/usr/local/go/bin")
 
@@ -16,3 +18,10 @@ TOOLCHAINS = {
     "JAVA_TOOL_OPTIONS": os.environ.get("JAVA_TOOL_OPTIONS", "")
     + " -XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
 }
+
+
+def rails_database(url):
+    """Return an entry of ``config/database.yml``."""
+    parts = conninfo_to_dict(url)
+    names = {"database": parts.pop("dbname"), "username": parts.pop("user")}
+    return {"adapter": "postgresql"} | names | parts | {"schema_search_path": "public,webhooks"}

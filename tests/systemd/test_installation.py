@@ -126,6 +126,21 @@ def test_expressions_run_under_the_system_call_filter(machine):
     received(machine, "doubled")
 
 
+def test_a_source_is_relayed_with_rights_on_its_table_alone(machine):
+    create, grant = blocks("Add a source", "relay")
+    (insert,) = blocks("Publish", "relay")
+    machine.run(
+        "runuser -u postgres -- env -C / createdb billing\n"
+        'psql() { shift; runuser -u postgres -- env -C / psql -v ON_ERROR_STOP=1 billing "$@"; }\n'
+        + create.replace("-f ", "<")
+        + grant.replace("db.internal/billing", f"db/billing?sslmode=verify-full&sslrootcert={CA}")
+        + insert.replace("'acme'", "NULL").replace("7", '"relayed"')
+        + "unset -f psql"
+    )
+    received(machine, "relayed")
+    machine.eventually("fencepost source list | grep '^billing  *relaying  *0 '")
+
+
 def test_single_sign_on_logs_in(machine):
     machine.eventually(f"{CURL} https://example.okta.com/jwks_uri")
     provider = machine.run(f"{CURL} -o /dev/null -w '%{{redirect_url}}' {SITE}/login/sso")
