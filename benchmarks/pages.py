@@ -283,6 +283,8 @@ def regions_of(app: Flask, page: str, body: str, what: str) -> Iterator[Address]
 
 def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
     """Fill in a rule's path arguments, once for each kind of sample."""
+    if "/sources/<" in rule.rule:
+        return {}  # this history has no source
     kinds: Mapping[str, Mapping[str, Sequence[object]]] = {
         "delivery_id": samples.deliveries,
         "subscription_id": samples.signers if "public-keys" in rule.rule else samples.subscriptions,

@@ -385,6 +385,7 @@ def test_the_file_in_the_reference_applies(apply, monkeypatch):
     manual = (Path(__file__).parents[2] / "docs/reference/configuration.md").read_text()
     monkeypatch.setenv("PAGER_URL", URL)
     monkeypatch.setenv("BILLING_KEY", "hush")
+    monkeypatch.setenv("BILLING_DATABASE_URL", "postgresql://relay@db.example.test/billing")
     text = re.search(r"```yaml\n(.*?)```", manual, re.DOTALL)[1]
     assert "to add" in apply(text, "--dry-run").stdout
 

@@ -41,6 +41,7 @@ OTHERS = {
     "fencepost/service.py": "talks to systemd",
     "fencepost/settings/__init__.py": "reads this machine's name",
     "worker/metrics.py": "listens for probes",
+    "worker/relay/link.py": "cuts its connection to a database that does not answer",
     "worker/smtp.py": "sends to the operator's mail server",
 }
 
