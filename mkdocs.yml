@@ -79,6 +79,7 @@ nav:
           - reference/subscriptions.md
           - reference/requests.md
           - reference/signatures.md
+          - reference/formats.md
           - reference/expressions.md
           - reference/catalogue.md
       - When it fails:

@@ -42,7 +42,7 @@ class EventType:
     """A described event type. ``example`` and ``schema`` are parsed JSON, or None.
 
     No tenant sees or receives an ``internal`` type, and only those with its ``feature`` one that
-    names a feature.
+    names a feature. ``label`` is its name in a header template's ``{event.label}``.
     """
 
     name: str
@@ -56,6 +56,7 @@ class EventType:
     _: KW_ONLY
     internal: bool = False
     feature: str | None = None
+    label: str = ""
 
     @property
     def shown_example(self) -> object:
@@ -162,6 +163,13 @@ def _group(value: object) -> str:
     return "" if value == "" else check_line(value, field="group", longest=LONGEST_GROUP)
 
 
+def _label(value: object) -> str:
+    label = "" if value == "" else check_line(value, field="label", longest=LONGEST_GROUP)
+    if not label.isascii():
+        raise InvalidInputError("label", "label must be ASCII, since it goes in a header")
+    return label
+
+
 def _schema(value: object) -> object:
     if _json("schema", value) is None:
         return None
@@ -217,6 +225,7 @@ _CHECKS: Final[Mapping[str, Callable[[object], object]]] = {
     "name": _name,
     "description": _description,
     "group": _group,
+    "label": _label,
     "example": lambda value: _json("example", value),
     "schema": _schema,
     "validation": _validation,

@@ -90,6 +90,7 @@ class Routing(StrEnum):
     NOT_SUBSCRIBED = "not_subscribed"
     NO_ENDPOINT = "no_endpoint"
     PRIVATE_TYPE = "private_type"
+    TURNED_OFF = "turned_off"
 
     @property
     def why(self) -> str | None:
@@ -100,6 +101,7 @@ class Routing(StrEnum):
             Routing.NOT_SUBSCRIBED: "No endpoint had chosen this type",
             Routing.NO_ENDPOINT: "There was no endpoint at the time",
             Routing.PRIVATE_TYPE: "This type was not open to the tenant",
+            Routing.TURNED_OFF: "The endpoint for this type was turned off",
         }.get(self)
 
 
@@ -137,6 +139,7 @@ class Outgoing:
     tenant: str | None = None  # whose share of name lookups it uses
     authority: str | None = None  # as PEM; trusted in place of the transport's
     success_statuses: Collection[int] = ()  # after these, as after a 2xx, it is sent to its end
+    method: str = "POST"
 
 
 @dataclass(slots=True)
@@ -172,6 +175,14 @@ class Subscription(Terms):
     oauth2: Mapping[str, Any] | None = field(default=None, hash=False)  # masked
     certificate_subject: str | None = None
     certificate_expires_at: datetime | None = None
+    former_signatures: Mapping[str, Mapping[str, Any]] | None = field(default=None, hash=False)
+    """The signature's fields under each scheme that it has left."""
+    off_at: datetime | None = None  # its state is then paused
+
+    @property
+    def shown_state(self) -> str:
+        """Whether it is active, paused or off."""
+        return "off" if self.off_at else self.state
 
     @property
     def terms(self) -> Terms:

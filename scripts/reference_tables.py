@@ -30,7 +30,7 @@ from fencepost.operations.configuration import reading
 from fencepost.operations.switching import table as csv
 from fencepost.settings import Settings
 from fencepost.store import deliveries, event_log
-from fencepost.subscriptions import credentials, headers, options, signing, spec, urls
+from fencepost.subscriptions import credentials, headers, options, signing, spec, templates, urls
 from fencepost.worker.transport import call, head
 
 # Commands
@@ -220,6 +220,8 @@ def limits() -> str:
             "Event types": options.MOST_EVENT_TYPES,
             "Custom headers": headers.MAX_HEADERS,
             "Size of custom headers": _size(headers.MAX_HEADER_BYTES),
+            "Header templates": headers.MAX_HEADERS,
+            "Characters in a header template": templates.LONGEST,
             "Characters in a secret": signing.LONGEST_SECRET,
             "Overlap of two secrets": _time(signing.LONGEST_OVERLAP),
             "A certificate or key": _size(options.LONGEST_PEM),

@@ -21,6 +21,7 @@ from fencepost.expressions.source import reads_refs
 from fencepost.models import ErrorClass, Lease, Reply
 from fencepost.settings import Settings
 from fencepost.store import bodies
+from fencepost.store.event_types import read_type_labels
 from fencepost.store.events import read_stored_refs
 from fencepost.store.leases import (
     Claimed,
@@ -33,10 +34,11 @@ from fencepost.store.refused import wait_after_timeouts
 from fencepost.store.schema import head
 from fencepost.store.settlements import Settlement
 from fencepost.store.subscriptions import open_certificate, open_headers, open_oauth2
-from fencepost.subscriptions import chat
+from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
+from fencepost.subscriptions.options import OPTIONS
 from fencepost.subscriptions.signing import SCHEMES, Signature
 from fencepost.subscriptions.urls import check_url
 
@@ -76,9 +78,13 @@ class Endpoint:
     certificate: ClientCertificate | None = None
     conventions: Conventions = USUAL
     signature: Signature = field(init=False)
+    sends_secret: bool = field(init=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "signature", self.sealed.signature)
+        object.__setattr__(
+            self, "sends_secret", templates.send_secret(self.sealed.header_templates)
+        )
 
 
 @dataclass(slots=True)
@@ -91,6 +97,7 @@ class Prepared:
     body: bytes = field(repr=False)
     traceparent: str | None = None
     named_tenant: str | None = None  # the event's, if the subscription is for every tenant
+    header_parts: Mapping[str, str] | None = field(default=None, repr=False)  # for its templates
     has_waited: bool = False  # for a token, so its subscription may have been edited since
     failure: Reply | None = None  # the attempt's outcome, if it fails before its request
     jobs: list[Job] = field(default_factory=list, repr=False)
@@ -128,6 +135,20 @@ def filtered(claimed: Claimed, condition: str) -> Settlement:
     """Return the settlement for a delivery whose filter is false because of this condition."""
     detail = {"operator": "Fencepost", "condition": clean_text(condition)}
     return Settlement(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
+
+
+def _needs_event(sealed: SealedEndpoint) -> object:
+    return (
+        sealed.is_for_every_tenant
+        or sealed.filter
+        or sealed.keeps_bodies
+        or sealed.header_templates
+    )
+
+
+def _needs_context(one: Prepared) -> object:
+    sealed = one.endpoint.sealed
+    return sealed.is_for_every_tenant or sealed.header_templates or _needs_jobs(one)
 
 
 def _needs_filter(one: Prepared) -> bool:
@@ -196,7 +217,7 @@ class Preparer:
                 ready.append(one)
             else:
                 set_aside.append(one)
-        if any(s.is_for_every_tenant or s.filter or s.keeps_bodies for s in endpoints.values()):
+        if any(map(_needs_event, endpoints.values())):
             ended = self._complete(conn, ready)
             ready = [one for one in ready if one.claimed.lease not in ended]
             set_aside += ended.values()
@@ -208,14 +229,11 @@ class Preparer:
         self, conn: Connection[Any], ready: Sequence[Prepared]
     ) -> dict[Lease, Settlement]:
         """Add what needs more of the event. Return settlements for the deliveries that end here."""
-        chosen = {
-            one.claimed.lease.delivery_id: one
-            for one in ready
-            if one.endpoint.sealed.is_for_every_tenant or _needs_jobs(one)
-        }
+        chosen = {one.claimed.lease.delivery_id: one for one in ready if _needs_context(one)}
         contexts = bodies.read_contexts(conn, chosen)
         ended = {}
         with_jobs = []
+        with_templates = []
         for id_, one in chosen.items():
             if id_ not in contexts:  # a crash has undone its fan-out, so fencing refuses this too
                 ended[one.claimed.lease] = release(one.claimed, "unsupported")
@@ -224,7 +242,48 @@ class Preparer:
                 one.named_tenant = contexts[id_].tenant
             if _needs_jobs(one):
                 with_jobs.append(one)
+            if one.endpoint.sealed.header_templates:
+                with_templates.append(one)
+        ended |= self._add_header_parts(conn, with_templates, contexts)
         return ended | self._add_jobs(conn, with_jobs, contexts)
+
+    def _add_header_parts(
+        self,
+        conn: Connection[Any],
+        chosen: Sequence[Prepared],
+        contexts: Mapping[UUID, bodies.Context],
+    ) -> dict[Lease, Settlement]:
+        """Give deliveries what their templates need. Return settlements for those that end here."""
+
+        def sent_type(one: Prepared) -> str:
+            to_tenant = one.endpoint.sealed.has_tenant
+            return self._conventions.sent_type(one.claimed.event_type, to_tenant=to_tenant)
+
+        def those_that(use: Callable[[Sequence[str]], bool]) -> list[Prepared]:
+            return [one for one in chosen if use(one.endpoint.sealed.header_templates)]
+
+        types = set(map(sent_type, those_that(templates.use_label)))
+        labels = read_type_labels(conn, types) if types else {}
+        refs = read_stored_refs(conn, {o.claimed.event_id for o in those_that(templates.use_refs)})
+        ended = {}
+        for one in chosen:
+            claimed, lines = one.claimed, one.endpoint.sealed.header_templates
+            stored = refs.get(claimed.event_id) if templates.use_refs(lines) else None
+            try:
+                opened = stored.open(self._keyring) if stored else {}
+            except (KeyUnavailableError, UndecryptableError) as error:
+                ended[claimed.lease] = self._unopened(claimed, error)
+                continue
+            one.header_parts = templates.values_of(
+                lines,
+                event_id=claimed.event_id,
+                event_type=sent_type(one),
+                label=labels.get(sent_type(one)),
+                tenant=contexts[claimed.lease.delivery_id].tenant,
+                refs=opened,
+                delivery_id=claimed.lease.delivery_id,
+            )
+        return ended
 
     def _add_jobs(
         self,
@@ -327,6 +386,8 @@ class Preparer:
         ring, id_ = self._endpoint_keyring, str(sealed.id)
         url = ring.open(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
         check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
+        OPTIONS["http_method"].read(sealed.http_method)
+        templates.check(sealed.header_templates)
         headers: dict[str, str] = {}
         if sealed.headers_sealed is not None:
             headers = open_headers(ring, sealed.id, sealed.headers_sealed)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from http import HTTPStatus
@@ -30,7 +31,7 @@ from fencepost.store.deliveries import seal_response
 from fencepost.store.leases import Attempted, SealedEndpoint
 from fencepost.store.settlements import Settlement
 from fencepost.store.workers import Failure
-from fencepost.subscriptions import chat
+from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.request import request_headers
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
@@ -76,6 +77,12 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         endpoint.secrets, message_id=message_id, timestamp=timestamp, body=prepared.body
     )
     sealed = endpoint.sealed
+    custom = endpoint.headers
+    if sealed.header_templates:
+        signer = templates.Signer(endpoint.secrets, prepared.body)
+        values = prepared.header_parts or {}
+        made = templates.render(sealed.header_templates, values, timestamp=timestamp, signer=signer)
+        custom = (*custom, *made)
     is_read = sealed.success_text or sealed.failure_text or sealed.transform in chat.TEMPLATES
     confirms = sealed.transform == "discord" and not sealed.success_statuses  # 200 instead of 204
     return (Inspected if is_read else Outgoing)(
@@ -94,7 +101,7 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
             signed=(timestamp, signature),
             tenant=prepared.named_tenant,
             traceparent=prepared.traceparent,
-            custom=endpoint.headers,
+            custom=custom,
         ),
         body=prepared.body,
         is_to_tenant=endpoint.sealed.has_tenant,
@@ -103,6 +110,7 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         authority=sealed.certificate_authority,
         tenant=claimed.tenant if sealed.has_tenant else None,
         success_statuses=sealed.success_statuses,
+        method=sealed.http_method,
     )
 
 
@@ -110,6 +118,30 @@ def certificate_of(endpoint: Endpoint) -> tuple[str, str] | None:
     """Return the client certificate and its key as the transport takes them."""
     own = endpoint.certificate
     return None if own is None else (own.certificate, own.key)
+
+
+def _spellings(character: str) -> str:
+    """Return a pattern for a character, also as JSON, a URL or HTML would escape it."""
+    if character.isalnum():
+        return character
+    code = ord(character)
+    plain = "[ +]" if character == " " else re.escape(character)
+    return rf"(?i:\\u{code:04x}|%{code:02x}|&#?\w{{2,6}};|\\?{plain})"
+
+
+def without_secrets(reply: Reply, secrets: Sequence[str]) -> Reply:
+    """Mask the secrets in an answer that repeats the request's headers, as debug pages do."""
+    pattern = re.compile("|".join("".join(map(_spellings, secret)) for secret in secrets))
+
+    def masked(text: str) -> str:
+        return pattern.sub("***", text)
+
+    return replace(
+        reply,
+        message=reply.message and masked(reply.message),
+        headers=tuple((name, masked(value)) for name, value in reply.headers),
+        body=masked(reply.body.decode("latin-1")).encode("latin-1"),
+    )
 
 
 def unsent(prepared: Prepared, why: str) -> Settlement:
@@ -195,6 +227,8 @@ class Sender:
 
     def _answered(self, sent: SentRequest, reply: Reply) -> None:
         hooks.reach("answered", sent)
+        if sent.prepared.endpoint.sends_secret:
+            reply = without_secrets(reply, sent.prepared.endpoint.secrets)
         was_lost = self._in_flight.hand_over(sent.prepared.claimed.lease)
         try:
             settlement = decide(sent, reply, rng=self._rng, was_lost=was_lost)

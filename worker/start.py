@@ -225,7 +225,8 @@ class Starter:
         attempts = []
         for one in ready:
             sealed = one.endpoint.sealed
-            attempts.append((one.claimed.lease, sealed.endpoint_masked, sealed.config_version))
+            target = sealed.endpoint_masked, sealed.config_version, sealed.http_method
+            attempts.append((one.claimed.lease, *target))
         attempted = attempt_many(conn, attempts, worker_id=self._worker_id, lease=self._lease)
         hooks.reach("attempted", attempted)
         batch.ready = []

@@ -119,6 +119,7 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     return {
         "delivery_id": str(id_),
         "attempt": attempt,
+        "method": exchange.method,
         "url": exchange.url,
         "ip": exchange.ip,
         "headers": list(exchange.headers),

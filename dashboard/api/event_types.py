@@ -102,7 +102,10 @@ def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedC
 @requires("admin")
 @accepts()
 def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
-    """Forget an event type's description. Its events are still accepted and delivered."""
+    """Forget an event type's description. Its events are still accepted and delivered.
+
+    A private type is refused with 409, since removing it would open it to every tenant.
+    """
     with ctx.acting("event_type.remove", event_type, asked=body) as (conn, actor):
         event_types.remove_event_type(conn, event_type, actor=actor)
     return "", 204

@@ -29,6 +29,7 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui.header_parts import read_values
 from fencepost.errors import (
     InvalidInputError,
     KeyUnavailableError,
@@ -45,6 +46,7 @@ from fencepost.store.audit import log_action
 from fencepost.store.bodies import Trial, try_event
 from fencepost.store.events import read_payload, read_refs
 from fencepost.store.subscriptions import find_subscription
+from fencepost.subscriptions import templates
 from fencepost.subscriptions.options import Sending
 from fencepost.subscriptions.request import request_headers
 from fencepost.subscriptions.spec import read_tenant
@@ -102,6 +104,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
             start = positions.get(source)
             poll = listen.read_new(conn, start, sub=sub, tenant=tenant, event_types=types)
             with_refs = sub is not None and reads_refs(sub.filter, sub.transform)
+            with_refs |= templates.use_refs(_templates_of(sub))
             return source, poll, _read_contents(conn, poll, source, with_refs=with_refs)
 
     # On all nodes, since a tenant may move to any of them.
@@ -124,8 +127,23 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
         "cursor": _write_cursor(cursor),
         "tenant": tenant,
         "subscription": convert.subscription_json(sub) if sub else None,
-        "signature": {} if sub else runtime().settings.conventions.inherit_signature({}),
+        "signature": {} if sub else _usual_signature(),
     }
+
+
+def _usual_signature() -> dict[str, Any]:
+    """Return the signature's fields, header templates and method that a new subscription gets."""
+    conventions = runtime().settings.conventions
+    fields = conventions.inherit_signature({})
+    if conventions.header_templates:
+        fields["header_templates"] = conventions.header_templates
+    if conventions.http_method != "POST":
+        fields["http_method"] = conventions.http_method
+    return fields
+
+
+def _templates_of(sub: Subscription | None) -> Sequence[str]:
+    return (sub or runtime().settings.conventions).header_templates
 
 
 def _signer() -> URLSafeSerializer:
@@ -199,6 +217,7 @@ def _prepare(
                 published_at=event.created_at,
                 body=body and convert.body_json(body),
                 headers=_headers(event, body, sub, tenant) if body else {},
+                header_parts=_header_parts(event, refs, sub, tenant),
             )
         )
         if time.monotonic() > deadline:
@@ -217,6 +236,20 @@ def _try(
         owner=sub.tenant or str(sub.id),
     )
     return replace(trial, event_type=event.event_type)
+
+
+def _header_parts(
+    event: listen.NewEvent, refs: Mapping[str, str], sub: Subscription | None, tenant: str | None
+) -> dict[str, str]:
+    to_tenant = tenant not in (None, events.EVERY_TENANT)
+    return read_values(
+        _templates_of(sub),
+        event_id=event.id,
+        sent_type=runtime().settings.conventions.sent_type(event.event_type, to_tenant=to_tenant),
+        tenant=event.tenant,
+        refs=refs,
+        delivery_id=uuid4(),
+    )
 
 
 def _headers(

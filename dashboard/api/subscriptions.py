@@ -26,6 +26,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.names import read_id
+from fencepost.dashboard.ui.picker import find_unknown
 from fencepost.dashboard.ui.revealing import whole_url, whole_urls
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import NotFoundError
@@ -129,24 +130,27 @@ def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
 
 @blueprint.post("/subscriptions/<subscription_id>/pause")
 @requires("operator")
-@accepts(shapes.Reason)
+@accepts(shapes.Pausing)
 def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
-    """Pause a subscription. Its deliveries wait until it is resumed."""
+    """Pause a subscription, so that its deliveries wait, or turn it off, so that it gets none."""
+    stop = subscriptions.turn_off if body.get("off") else subscriptions.pause_subscription
     id_ = read_id(subscription_id, "subscription")
     with ctx.acting("subscription.pause", id_, asked=body) as (conn, actor):
-        sub = subscriptions.pause_subscription(conn, id_, reason=body.get("reason"), actor=actor)
+        sub = stop(conn, id_, reason=body.get("reason"), actor=actor)
     return _as_json(sub)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/resume")
 @requires("operator")
-@accepts()
+@accepts(shapes.Resuming)
 def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
-    """Resume a paused subscription."""
+    """Resume a subscription that is paused or off.
+
+    If discarding what waits takes over ten seconds, it goes on, and the answer is 409. Try again.
+    """
     id_ = read_id(subscription_id, "subscription")
-    with ctx.acting("subscription.resume", id_, asked=body) as (conn, actor):
-        sub = subscriptions.resume_subscription(conn, id_, actor=actor)
-    return _as_json(sub)
+    discard = body.get("waiting") == "discard"
+    return _as_json(ops.pauses.resume_subscription(ctx, id_, discard=discard))
 
 
 @blueprint.post("/subscriptions/<subscription_id>/reveal-secret")
@@ -166,12 +170,12 @@ def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
 @requires("admin")
 @accepts(shapes.Rotation)
 def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
-    """Create a signing secret. The old one stays valid during the overlap."""
+    """Create a signing secret, or set the given one. The old one stays valid during the overlap."""
     id_ = read_id(subscription_id, "subscription")
     overlap = signing.OVERLAP
     if "overlap_seconds" in body:
         overlap = timedelta(seconds=body["overlap_seconds"])
-    sub, secret = ops.subscriptions.rotate_secret(ctx, id_, overlap)
+    sub, secret = ops.subscriptions.rotate_secret(ctx, id_, overlap, secret=body.get("secret"))
     return {**_as_json(sub), "secret": secret}
 
 
@@ -199,4 +203,8 @@ def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[sh
 
 def _as_json(sub: Subscription) -> shapes.Subscription:
     url, healths = whole_url(sub.id), ops.health.of_listed(ctx, [sub])
-    return convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
+    shown = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
+    if sub.state == "paused":
+        waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_subscription(sub.id))
+        shown["waiting"] = convert.waiting_json(*waiting)
+    return {**shown, "warnings": list(find_unknown(sub.event_types).values())}

@@ -26,7 +26,7 @@ from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import base_url
 from fencepost.deliveries.filters import Page
 from fencepost.models import Tenant
-from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
+from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape, waiting_json
 from fencepost.store import people, tenants
 from fencepost.text import path_segment
 
@@ -112,12 +112,10 @@ def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 
 @blueprint.post("/tenants/<tenant:tenant>/resume")
 @requires("operator")
-@accepts()
+@accepts(shapes.Resuming)
 def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
-    """Resume a paused tenant."""
-    with ctx.acting("tenant.resume", tenant, asked=body) as (conn, actor):
-        resumed = tenants.resume_tenant(conn, tenant, actor=actor)
-    return _as_json(resumed)
+    """Resume a paused tenant, as a subscription is resumed."""
+    return _as_json(ops.pauses.resume_tenant(ctx, tenant, discard=body.get("waiting") == "discard"))
 
 
 @blueprint.post("/tenants/<tenant:tenant>/portal-link")
@@ -154,4 +152,8 @@ def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 
 
 def _as_json(tenant: Tenant) -> shapes.Tenant:
-    return tenant_json(tenant, ops.health.of_tenants(ctx, [tenant]).get(tenant.id))
+    shown = tenant_json(tenant, ops.health.of_tenants(ctx, [tenant]).get(tenant.id))
+    if tenant.state == "paused":
+        waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_tenant(tenant.id))
+        shown["waiting"] = waiting_json(*waiting)
+    return shown

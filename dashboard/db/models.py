@@ -86,6 +86,7 @@ class Subscription(Base):
     state: Mapped[str]
     paused_reason: Mapped[str | None]
     paused_at: Mapped[datetime | None]
+    off_at: Mapped[datetime | None]
     certificate_expires_at: Mapped[datetime | None]
     removed_at: Mapped[datetime | None]
     created_at: Mapped[datetime]

@@ -50,7 +50,12 @@ OF_SUBSCRIPTIONS: Final = (
         Role.OPERATOR, "pause", asks_reason=True,
     ),
     Action(
-        "resume", "Resume", "Its held deliveries are sent.", Role.OPERATOR, "play", "primary",
+        "turn-off", "Turn off",
+        "It gets no events until it is turned on, and none wait for it. What it misses can be "
+        "sent later.", Role.OPERATOR, "square", asks_reason=True,
+    ),
+    Action(
+        "resume", "Resume", "It gets its events again.", Role.OPERATOR, "play", "primary",
     ),
     Action(
         "test", "Send test event",
@@ -136,6 +141,7 @@ def of_subscription(
     if subscription.removed_at is not None:
         return []
     hidden = {"pause" if subscription.state == "paused" else "resume"}
+    hidden |= {"turn-off", "test"} if subscription.off_at else set()
     hidden |= set() if has_old_secrets else {"revoke-secret"}
     hidden |= {"reveal-secret"} if subscription.signature_scheme == "ed25519" else set()
     offered = (each for each in OF_SUBSCRIPTIONS if each.name not in hidden and role.may(each.role))
@@ -143,8 +149,10 @@ def of_subscription(
 
 
 def worded_for(subscription: Subscription, action: Action) -> Action:
-    """Return an action in the words that fit the subscription's signature scheme."""
-    if subscription.signature.is_single and action.name == "rotate-secret":
+    """Return an action in the words that fit the subscription's signature scheme and state."""
+    if subscription.off_at and action.name == "resume":
+        return replace(action, label="Turn on")
+    if subscription.signs_with_one_secret and action.name == "rotate-secret":
         return replace(action, effect=_ONE_SIGNATURE)
     if subscription.signature_scheme != "ed25519":
         return action

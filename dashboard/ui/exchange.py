@@ -7,6 +7,7 @@ import hashlib
 import html
 import json
 import re
+import time
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ from typing import Final
 
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.ui.header_parts import masked_headers
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
@@ -98,6 +100,11 @@ class Exchange:
     body: Content | None
 
     @property
+    def method(self) -> str:
+        """The request's HTTP method."""
+        return str((self.sent.detail or {}).get("method", "POST"))
+
+    @property
     def url(self) -> str:
         """The masked URL that was called."""
         return str((self.sent.detail or {}).get("url") or "")
@@ -167,7 +174,10 @@ def _headers(
         signed=(at, [(name, MASK if name in secret else value) for name, value in shown]),
         tenant=None if delivery.tenant else event.tenant,  # one to "*" has no tenant of its own
         traceparent=event.traceparent,
-        custom=_masked(subscription, MASK),
+        custom=[
+            *_masked(subscription, MASK),
+            *masked_headers(subscription, delivery, tenant=event.tenant, timestamp=at, mask=MASK),
+        ],
     )
     with suppress(KeyUnavailableError, UndecryptableError):
         transformed = read_body(connection(), runtime().keyring, delivery.id)
@@ -188,6 +198,7 @@ def headers_to_copy(
 
     ``tenant`` is the event's.
     """
+    now = int(time.time())
     headers = request_headers(
         subscription,
         runtime().settings.conventions,
@@ -200,7 +211,10 @@ def headers_to_copy(
         token="",
         signed=None,
         tenant=None if delivery.tenant else tenant,
-        custom=_masked(subscription, "***"),
+        custom=[
+            *_masked(subscription, "***"),
+            *masked_headers(subscription, delivery, tenant=tenant, timestamp=now, mask="***"),
+        ],
     )
     return [(name, value) for name, value in headers if value]
 

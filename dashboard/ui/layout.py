@@ -77,7 +77,7 @@ _MACROS: Final = {
 _MOST_RUNNING: Final = 3
 _BELONGS_TO: Final = {"discards": "dlq", "docs": "event_types"}
 """The navigation section for pages that have no link of their own."""
-_IN_PORTAL_BELONGS_TO: Final = {"deliveries": "events", "incidents": "subscriptions"}
+_IN_PORTAL_BELONGS_TO: Final = {"deliveries": "events"}
 
 
 class Navigation:

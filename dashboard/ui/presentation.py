@@ -337,6 +337,7 @@ REPLAYS: Final[Mapping[str, Look]] = {
 SUBSCRIPTIONS: Final[Mapping[str, Look]] = {
     "active": Look("Active", "quiet", "check"),
     "paused": Look("Paused", "quiet", "paused"),
+    "off": Look("Off", "quiet", "square"),
     "removed": Look("Removed", "quiet", "square"),
 }
 

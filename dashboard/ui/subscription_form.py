@@ -78,6 +78,7 @@ def show_values(found: Subscription) -> dict[str, str]:
         "name": "" if is_portal() and _is_default_name(found.name, url) else found.name,
         "url": url,
         "headers": "\n".join(f"{name}: {MASK}" for name in found.header_names),
+        "header_templates": "\n".join(found.header_templates),
         "client_secret": None,
         "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
     }
@@ -90,7 +91,13 @@ def show_values(found: Subscription) -> dict[str, str]:
 
 def show_defaults() -> dict[str, str]:
     """Return the form values that a new subscription gets from the installation."""
-    return {name: _as_text(value) for name, value in ctx.settings.conventions.signature.items()}
+    conventions = ctx.settings.conventions
+    values = {name: _as_text(value) for name, value in conventions.signature.items()}
+    return values | {
+        "header_templates": "\n".join(conventions.header_templates),
+        "http_method": conventions.http_method,
+        "off_when_gone": _as_text(conventions.off_when_gone),
+    }
 
 
 def _as_text(value: object) -> str:
@@ -203,6 +210,8 @@ def form_value(name: str, text: str) -> object:
     written_as = OPTIONS[name].kind.written_as if name in OPTIONS else name
     if written_as == "flag":
         return bool(text)
+    if written_as == "lines":
+        return [line for line in text.split("\n") if line.strip()]
     if not text:
         return None
     if written_as == "headers":

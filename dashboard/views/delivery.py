@@ -378,6 +378,7 @@ def send_by_hand(
     body: str | None,
     file_name: str,
     has_certificate: bool = False,
+    method: str = "POST",
 ) -> str:
     """Return shell commands that sign a request with the user's secret and send it.
 
@@ -398,7 +399,7 @@ def send_by_hand(
     ]
     commands, signed = _sign_by_hand(signature, body_out)
     lines += commands
-    lines.append(f'{body_out} | curl -sS -i -X POST "$URL" \\')
+    lines.append(f'{body_out} | curl -sS -i -X {method} "$URL" \\')
     lines += [f"  -H {quote(f'{name}: {value}')} \\" for name, value in headers]
     lines += [
         '  -H "webhook-id: $ID" -H "webhook-timestamp: $TS" \\',
@@ -420,7 +421,7 @@ def _sign_by_hand(signature: signing.Signature, body_out: str) -> tuple[list[str
     time = "${TS}000" if "_ms" in signature.content else "${TS}"
     headers = {"svix-id": "$ID"} if signature.scheme == "svix" else {}
     headers |= {signature.timestamp_header: time} if signature.timestamp_header else {}
-    headers[signature.header] = "$SIGNATURE"
+    headers |= {signature.header: "$SIGNATURE"} if signature.header else {}
     if signature.scheme == "ed25519":
         return [], {}
     if signature.has_key_in_base64:
@@ -514,6 +515,7 @@ def _command(
         url=subscription.endpoint_masked,
         signature=subscription.signature,
         message_id=str(story.delivery.event_id),
+        method=subscription.http_method,
         headers=headers_to_copy(story.delivery, subscription, content_type, tenant),
         body=content.text if content.fits_a_command else None,
         file_name=file_name,

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import lru_cache
 from itertools import islice
 from operator import itemgetter
+from statistics import mode
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
@@ -32,7 +33,7 @@ from fencepost.resources import resource
 from fencepost.schema_examples import resolve
 from fencepost.store.event_types import get_event_type, get_event_types
 from fencepost.store.subscriptions import list_subscriptions
-from fencepost.subscriptions import signing
+from fencepost.subscriptions import signing, templates
 
 blueprint = Blueprint("docs", __name__)
 
@@ -61,7 +62,8 @@ def index() -> Response:
         if found.is_private and "actor" not in g:
             raise NotFoundError(f"There is no event type {name}.")
         return render("docs/type.html", event_type=found, **context)
-    groups, (signatures, presets) = event_groups(), _in_use()
+    groups = event_groups()
+    signatures, presets, lines = _in_use()
     names = [each.name for group in groups for each in group.types]
     inline = get_event_types(connection(), names) if len(names) <= _MOST_INLINE else ()
     return render(
@@ -72,6 +74,8 @@ def index() -> Response:
         most_told=MOST_TOLD,
         retry=retry,
         signatures=signatures,
+        header_templates=lines,
+        template_parts=templates.list_parts(lines),
         conventions=runtime().settings.conventions,
         presets=presets,
         api_url=_api_url(),
@@ -81,18 +85,24 @@ def index() -> Response:
     )
 
 
-def _in_use() -> tuple[list[signing.Signature], set[str | None]]:
-    """Return the signatures and presets that a customer has or can get, the most used one first."""
+def _in_use() -> tuple[list[signing.Signature], set[str | None], Sequence[str]]:
+    """Return the signatures and presets that a customer has or can get, and its usual templates.
+
+    The most used signature is first.
+    """
     conventions = runtime().settings.conventions
-    offered = [{"signature_scheme": scheme} for scheme in (None, "standard", "ed25519")]
+    lines: Sequence[str] = conventions.header_templates
+    schemes = (None, "standard") if templates.use_secret(lines) else (None, "standard", "ed25519")
+    offered = [{"signature_scheme": scheme} for scheme in schemes]
     signatures = [signing.read_signature(conventions.inherit_signature(each)) for each in offered]
     presets: set[str | None] = {conventions.retry_preset}
     if "actor" in g and g.actor.tenant:
         own = list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows
         signatures[:0] = (each for each, _ in Counter(one.signature for one in own).most_common())
         presets.update(one.retry_preset for one in own)
+        lines = mode(one.header_templates for one in own) if own else lines
     _, *others = dict.fromkeys(replace(one, with_standard=False) for one in signatures)
-    return [signatures[0], *others], presets
+    return [signatures[0], *others], presets, lines
 
 
 def _list_routes() -> list[str]:
@@ -145,6 +155,8 @@ def _share_with_other_pages(state: BlueprintSetupState) -> None:
 @lru_cache(maxsize=64)
 def _snippets(signature: signing.Signature) -> Mapping[str, str]:
     """Return code that verifies a signature, by language. Some schemes have none."""
+    if not signature.header:  # only header templates sign
+        return {}
     if signature.is_single:
         return {
             name: render_template(f"verify/{name.lower()}.txt", how=signature)

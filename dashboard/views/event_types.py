@@ -126,7 +126,8 @@ def change(event_type: str) -> BaseResponse:
 def confirm(event_type: str) -> Response:
     """Ask before removing a type."""
     found = event_types.get_event_type(connection(), event_type)
-    return render("event_types/confirm.html", name=found.name, is_private=found.is_private)
+    event_types.check_removable(found)
+    return render("event_types/confirm.html", name=found.name)
 
 
 @blueprint.post("/event-types/<path:event_type>/remove")
@@ -169,7 +170,7 @@ def import_file() -> Response:
 
 def _texts(event_type: EventType) -> Mapping[str, str]:
     """Return the form's values."""
-    plain = ("name", "description", "group", "validation", "feature")
+    plain = ("name", "description", "group", "label", "validation", "feature")
     texts = {field: getattr(event_type, field) or "" for field in plain}
     texts |= {flag: "1" * getattr(event_type, flag) for flag in ("deprecated", "internal")}
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
@@ -182,6 +183,7 @@ def _read_form() -> dict[str, object]:
     fields: dict[str, object] = {
         "description": form.get("description", ""),
         "group": form.get("group", "").strip(),
+        "label": form.get("label", "").strip(),
         "validation": form.get("validation", "off"),
         "deprecated": "deprecated" in form,
         "internal": "internal" in form,

@@ -475,7 +475,7 @@ def count_subscriptions(
     failing, ranked = unhealthy.having(Health.FAILING), unhealthy.ranked()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_NAMED]}
     # Two conditions, since each has an index and their OR has none.
-    held = present.where(Subscription.state == "paused").union(
+    held = present.where(Subscription.state == "paused", Subscription.off_at.is_(None)).union(
         present.where(Subscription.tenant.in_(paused))
     )
     return SubscriptionCounts(

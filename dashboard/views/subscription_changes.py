@@ -49,17 +49,19 @@ def confirm(subscription_id: str, name: str) -> Response:
 @requires("operator")
 @in_portal
 def act(subscription_id: str, name: str) -> BaseResponse:
-    """Pause or resume a subscription."""
+    """Pause a subscription or turn it off, or resume it."""
     id_ = read_id(subscription_id, "subscription")
+    is_off = bool(request.form.get("off"))
     try:
-        with ctx.acting(f"subscription.{name}", id_) as (conn, actor):
-            if name == "pause":
-                reason = request.form.get("reason", "").strip() or None
-                subscriptions.pause_subscription(conn, id_, reason=reason, actor=actor)
-            else:
-                subscriptions.resume_subscription(conn, id_, actor=actor)
+        if name == "resume":
+            discard = request.form.get("waiting") == "discard"
+            ops.pauses.resume_subscription(ctx, id_, discard=discard)
+        else:
+            stop = subscriptions.turn_off if is_off else subscriptions.pause_subscription
+            with ctx.acting("subscription.pause", id_) as (conn, actor):
+                stop(conn, id_, reason=request.form.get("reason", "").strip() or None, actor=actor)
     except InvalidInputError as error:
-        return _confirmation(id_, name, fault=error)
+        return _confirmation(id_, "turn-off" if is_off else name, fault=error)
     return go(url_for(".show", subscription_id=id_))
 
 
@@ -104,9 +106,13 @@ def rotate(subscription_id: str) -> Response:
     if seconds not in _OVERLAPS:
         fault = InvalidInputError("overlap_seconds", "Choose when the old secret stops.")
         return _confirmation(id_, "rotate-secret", fault=fault)
-    subscription, secret = ops.subscriptions.rotate_secret(
-        ctx, id_, timedelta(seconds=int(seconds))
-    )
+    given = request.form.get("secret", "").strip() or None
+    try:
+        subscription, secret = ops.subscriptions.rotate_secret(
+            ctx, id_, timedelta(seconds=int(seconds)), secret=given
+        )
+    except InvalidInputError as error:
+        return _confirmation(id_, "rotate-secret", fault=error)
     return render(
         "subscriptions/secret.html",
         subscription=subscription,
@@ -140,12 +146,16 @@ def _confirmation(id_: UUID, name: str, *, fault: InvalidInputError | None = Non
     standing = ops.figures.read(
         ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
     )
+    waiting = None
+    if name == "resume":
+        waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_subscription(id_))
     return render(
         "subscriptions/confirm.html",
         status=422 if fault else 200,
         subscription=found,
         action=actions.worded_for(found, action),
         standing=standing,
+        waiting=waiting,
         faults={fault.field: str(fault)} if fault else {},
         overlaps=_OVERLAPS,
         usual_overlap=_USUAL_OVERLAP,
@@ -243,7 +253,6 @@ def _form(
         given = form.read_typed()
     else:
         given = saved or form.show_defaults() | {"tenant": request.args.get("tenant", "")}
-    scheme = current.signature_scheme if current else None
     return render(
         "subscriptions/form.html",
         status=422 if fault else 200,
@@ -254,7 +263,9 @@ def _form(
         options_of=form.list_options,
         fixed_tenant=g.actor.tenant or (current and current.tenant),
         faults=form.locate(fault) if fault else {},
-        schemes=ops.subscriptions.customer_schemes(ctx, scheme) if is_portal() else signing.SCHEMES,
+        schemes=ops.subscriptions.customer_schemes(ctx, current)
+        if is_portal()
+        else signing.SCHEMES,
         usual_scheme=ctx.settings.conventions.scheme,
         presets=list(PRESETS),
         usual_deadline=runtime().settings.deadline_seconds,

@@ -22,7 +22,7 @@ from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Subscription as SubscriptionRow
 from fencepost.dashboard.db.models import Tenant, count_rows, db, is_among
 from fencepost.dashboard.runtime import is_portal, runtime
-from fencepost.dashboard.ui import actions
+from fencepost.dashboard.ui import actions, picker
 from fencepost.dashboard.ui.event_log import SHORT, read_log
 from fencepost.dashboard.ui.exchange import encoding_of, read_content
 from fencepost.dashboard.ui.htmx import is_htmx, render, render_list, render_region, shared
@@ -477,6 +477,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
         if subscription.signature_scheme == "ed25519"
         else [],
         "strip": draw_strip(subscription),
+        "unknown_types": picker.find_unknown(subscription.event_types),
         "success": read_success([id_])[id_] if is_portal() else None,
         "overlap_end": subscriptions.read_overlap_end(conn, id_),
         "actions": actions.of_subscription(

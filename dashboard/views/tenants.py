@@ -170,11 +170,11 @@ def act(tenant: str, name: str) -> BaseResponse:
     """Pause or resume a tenant."""
     reason = request.form.get("reason", "").strip() or None
     try:
-        with ctx.acting(f"tenant.{name}", tenant, asked={"reason": reason}) as (conn, actor):
-            if name == "pause":
+        if name == "resume":
+            ops.pauses.resume_tenant(ctx, tenant, discard=request.form.get("waiting") == "discard")
+        else:
+            with ctx.acting("tenant.pause", tenant, asked={"reason": reason}) as (conn, actor):
                 tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
-            else:
-                tenants.resume_tenant(conn, tenant, actor=actor)
     except InvalidInputError as error:
         return _form(tenant, name, fault=error)
     return go(url_for(".show", tenant=tenant))
@@ -241,8 +241,12 @@ def _limits_of(tenant: Tenant) -> dict[str, str]:
 def _form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
     tenant = tenants.get_tenant(connection(), id_)
     saved = _limits_of(tenant)
+    waiting = None
+    if name == "resume":
+        waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_tenant(tenant.id))
     return render(
         "tenants/confirm.html",
+        waiting=waiting,
         status=422 if fault else 200,
         tenant=tenant,
         saved=saved,

@@ -143,6 +143,7 @@ def show(name: str, *, as_json: bool) -> None:
 @_VALIDATION
 @click.option("--description", help="When it is sent, for your customers.")
 @click.option("--group", help="The heading that it is listed under.")
+@click.option("--label", help="What a header template's {event.label} says for it.")
 @click.option("--deprecated/--no-deprecated", default=None, help="Advise against subscribing.")
 @click.option("--internal/--no-internal", default=None, help="No tenant sees or receives it.")
 @click.option("--feature", metavar="NAME|none", help="Only tenants with this feature do.")
@@ -175,10 +176,7 @@ def _print(entry: Entry, *, as_json: bool) -> None:
 def remove(name: str, *, yes: bool) -> None:
     """Forget a type's description. Its events are still accepted and delivered."""
     with reading() as db:
-        if store.get_event_type(db.conn, name).is_private:
-            say(
-                f"{name} is private. Once it is removed, every tenant sees and receives its events."
-            )
+        store.check_removable(store.get_event_type(db.conn, name))
     confirm("remove it from the catalogue", name, yes=yes)
     with connected() as db, db.acting("event_type.remove", name) as (conn, actor):
         store.remove_event_type(conn, name, actor=actor)

@@ -12,7 +12,9 @@ def word(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
     """Return the one word for a table."""
     if thing.removed_at:
         return "removing" if thing.state == "removing" else "removed"
-    return diagnosis.health if diagnosis else "unknown"
+    if diagnosis is None:
+        return "unknown"
+    return "off" if diagnosis.is_off else diagnosis.health
 
 
 def in_words(facts: Mapping[str, object], diagnosis: Diagnosis | None) -> dict[str, object]:
@@ -22,4 +24,5 @@ def in_words(facts: Mapping[str, object], diagnosis: Diagnosis | None) -> dict[s
     problems = "; ".join(
         f"{each.detail} ({each.reason.operators_advice})" for each in diagnosis.problems
     )
-    return {**facts, "state": None, "problems": problems or None}
+    health = "off" if diagnosis.is_off else diagnosis.health
+    return {**facts, "state": None, "health": health, "problems": problems or None}

@@ -29,7 +29,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT
 from fencepost.models import ErrorClass, Reply
 from fencepost.shapes.convert import moment
-from fencepost.subscriptions import chat, signing
+from fencepost.subscriptions import chat, signing, templates
 from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.urls import read_own_url
 from fencepost.text import mask_url, one_line
@@ -300,11 +300,18 @@ class Forwarder:
 
     def _send(self, event: shapes.HeardEvent, body: bytes, heard: shapes.PollResult) -> Reply:
         sub, signature, now = heard["subscription"], _signature(heard), int(time.time())
-        signed = signature.sign(
-            [self._secret(signature.scheme)], message_id=event["event_id"], timestamp=now, body=body
+        secrets = [self._secret(signature.scheme)]
+        signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
+        options: Mapping[str, Any] = sub or heard.get("signature", {})  # 0.4.0 has fewer
+        templated = templates.render(
+            options.get("header_templates", ()),
+            event.get("header_parts", {}),
+            timestamp=now,
+            signer=templates.Signer(secrets, body),
         )
         headers = {
             **event["headers"],
+            **dict(templated),
             **self.headers,
             "webhook-timestamp": str(now),
             **dict(signed),
@@ -318,6 +325,7 @@ class Forwarder:
             deadline=deadline,
             verify=self.verify,
             success_statuses=statuses,
+            method=options.get("http_method", "POST"),
         )
         if reply.error is ErrorClass.TIMEOUT and UNREAD not in str(reply.message):
             reply.message = f"no response within {deadline:g} s"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
@@ -36,6 +37,7 @@ from fencepost.cli.terminal import (
     tenant_option,
     yes_option,
 )
+from fencepost.cli.waiting import tell_resumed, waiting_option, wants_discard
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.models import CERTIFICATE_WARNING, Subscription
 from fencepost.shapes.convert import subscription_json, trial_json
@@ -352,6 +354,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         return
     facts = health.in_words(shown, diagnosis) | {
         "headers": sub.header_names or None,
+        "header_templates": "; ".join(sub.header_templates) or None,
         "created_at": sub.created_at,
         "removed_at": sub.removed_at,
         "oauth2": [f"{name}={value}" for name, value in (sub.oauth2 or {}).items() if value]
@@ -387,18 +390,47 @@ def pause(which: str, tenant: str | None, reason: str | None) -> None:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.acting("subscription.pause", sub.id, asked={"reason": reason}) as (conn, actor):
             paused = store.pause_subscription(conn, sub.id, reason=reason, actor=actor)
+    if paused.off_at:
+        raise click.ClickException(f"{paused.name} is off; resume it before you pause it")
     click.echo(f"{paused.name} is paused: {paused.paused_reason}. Its deliveries are held.")
 
 
-@subscription_command.command("resume", examples=("fencepost subscription resume shop",))
+@subscription_command.command(
+    "turn-off", examples=("fencepost subscription turn-off shop --reason 'contract ended'",)
+)
 @_WHICH
-def resume(which: str, tenant: str | None) -> None:
-    """Resume a subscription and send its held deliveries."""
+@click.option("--reason", metavar="TEXT", help="The reason, hidden from its tenant.")
+def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
+    """Give a subscription no events until it is resumed. None wait for it meanwhile."""
     with connected() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        with db.acting("subscription.resume", sub.id) as (conn, actor):
-            resumed = store.resume_subscription(conn, sub.id, actor=actor)
-    click.echo(f"{resumed.name} is active.")
+        with db.acting("subscription.pause", sub.id, asked={"reason": reason}) as (conn, actor):
+            off = store.turn_off(conn, sub.id, reason=reason, actor=actor)
+    click.echo(f"{off.name} is off: {off.paused_reason}. It gets no events.")
+
+
+@subscription_command.command(
+    "resume",
+    examples=(
+        "fencepost subscription resume shop",
+        "fencepost subscription resume shop --waiting discard",
+    ),
+)
+@_WHICH
+@waiting_option
+def resume(which: str, tenant: str | None, waiting: str | None) -> None:
+    """Resume a subscription that is paused or off."""
+    with connected() as db:
+        sub = store.find_subscription(db.conn, which, tenant)
+        scope = ops.pauses.of_subscription(sub.id)
+        discard = sub.state == "paused" and wants_discard(db, scope, waiting)
+        resumed = ops.pauses.resume_subscription(db, sub.id, discard=discard, patience=math.inf)
+    tell_resumed(resumed.name, has_discarded=discard)
+    if sub.off_at:
+        backfill_command = (
+            f"fencepost subscription backfill {sub.id} --from {sub.off_at.isoformat()}"
+        )
+        say(f"To send the events that it missed while it was off: {backfill_command}")
 
 
 @subscription_command.command(
@@ -415,22 +447,27 @@ def resume(which: str, tenant: str | None) -> None:
     default=signing.OVERLAP.total_seconds() / 3600,
     help="How long the old secret stays valid.",
 )
+@secret_options
 @json_option
-def rotate(which: str, tenant: str | None, overlap_hours: float, *, as_json: bool) -> None:
-    """Create a new signing secret and print it once.
+def rotate(
+    which: str, tenant: str | None, overlap_hours: float, *, as_json: bool, **options: str | None
+) -> None:
+    """Create a new signing secret, or set the given one, and print it once.
 
     During the overlap, both secrets sign. The headers of github, shopify and custom hold one
     signature, so there the old secret signs until the overlap ends.
     """
     with connected(require=("endpoint_keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        sub, secret = ops.subscriptions.rotate_secret(db, sub.id, timedelta(hours=overlap_hours))
+        sub, secret = ops.subscriptions.rotate_secret(
+            db, sub.id, timedelta(hours=overlap_hours), secret=read_fields(options).get("secret")
+        )
         shown = _as_json(db, sub) if as_json else {}
     if as_json:
         print_json({**shown, "secret": secret})
     else:
         click.echo(secret)
-    if sub.signature.is_single and overlap_hours:
+    if sub.signs_with_one_secret and overlap_hours:
         say(
             f"The old secret signs for {overlap_hours:g} more hours, then this one. Let the"
             " receiver accept both; `fencepost subscription revoke-secret` switches at once."
@@ -449,7 +486,7 @@ def reveal(which: str, tenant: str | None) -> None:
             _, secret = store.reveal_secret(conn, db.endpoint_keyring, sub.id, actor=actor)
             stops_at = store.read_overlap_end(conn, sub.id)
     click.echo(secret)
-    if stops_at and sub.signature.is_single:
+    if stops_at and sub.signs_with_one_secret:
         say(f"The old secret signs until {format_moment(stops_at)}. Let the receiver accept both.")
     if sub.standard_signature and secret != signing.as_standard(secret):
         say("For the standard signature, use whsec_ followed by the base64 of this text.")

@@ -29,6 +29,7 @@ from fencepost.subscriptions.options import (
     Option,
     Patterns,
     Statuses,
+    Templates,
     Terms,
 )
 
@@ -121,6 +122,8 @@ def _option(option: Option) -> Callable[[F], F]:
             settings = {"type": int, "multiple": True}
         case Patterns():
             settings = {"metavar": "GLOB", "multiple": True}
+        case Templates():
+            settings = {"metavar": "'NAME: VALUE'", "multiple": True}
         case Expression():
             settings = {"metavar": "CEL|@FILE", "callback": text_or_file}
         case Authorities():
@@ -138,7 +141,12 @@ expression_options = combine(
         for name in ("event_types", "filter", "transform", "transform_content_type")
     )
 )
-signature_options = combine(*(_option(OPTIONS[name]) for name in (*signing.FIELDS, "retry_preset")))
+signature_options = combine(
+    *(
+        _option(OPTIONS[name])
+        for name in (*signing.FIELDS, "header_templates", "http_method", "retry_preset")
+    )
+)
 field_options = combine(
     *map(_option, OPTIONS.values()),
     click.option(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -27,6 +28,7 @@ from fencepost.cli.terminal import (
     say,
     yes_option,
 )
+from fencepost.cli.waiting import tell_resumed, waiting_option, wants_discard
 from fencepost.errors import (
     ConflictError,
     FencepostError,
@@ -247,11 +249,14 @@ def pause(tenant: str, reason: str | None) -> None:
 
 @tenant_command.command("resume", examples=("fencepost tenant resume acme",))
 @_TENANT
-def resume(tenant: str) -> None:
-    """Resume a tenant and send its held deliveries."""
-    with connected() as db, db.acting("tenant.resume", tenant) as (conn, actor):
-        store.resume_tenant(conn, tenant, actor=actor)
-    click.echo(f"{tenant} is active.")
+@waiting_option
+def resume(tenant: str, waiting: str | None) -> None:
+    """Resume a tenant."""
+    with connected() as db:
+        is_paused = store.get_tenant(db.conn, tenant).state == "paused"
+        discard = is_paused and wants_discard(db, ops.pauses.of_tenant(tenant), waiting)
+        ops.pauses.resume_tenant(db, tenant, discard=discard, patience=math.inf)
+    tell_resumed(tenant, has_discarded=discard)
 
 
 @tenant_command.command("link", examples=("fencepost tenant link acme --read-only",))

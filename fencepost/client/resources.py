@@ -364,9 +364,15 @@ class Subscriptions(_Resource):
         path = ("subscriptions", subscription_id, "pause")
         return self._api.post(shapes.Subscription, *path, reason=reason)
 
-    def resume(self, subscription_id: Id) -> shapes.Subscription:
-        """Resume a paused subscription."""
-        return self._api.post(shapes.Subscription, "subscriptions", subscription_id, "resume")
+    def turn_off(self, subscription_id: Id, *, reason: str | None = None) -> shapes.Subscription:
+        """Give it no events until it is resumed. None wait for it meanwhile."""
+        path = ("subscriptions", subscription_id, "pause")
+        return self._api.post(shapes.Subscription, *path, reason=reason, off=True)
+
+    def resume(self, subscription_id: Id, **choice: Unpack[shapes.Resuming]) -> shapes.Subscription:
+        """Resume a subscription. With ``waiting="discard"``, what has waited is not sent."""
+        path = ("subscriptions", subscription_id, "resume")
+        return self._api.post(shapes.Subscription, *path, **choice)
 
     def reveal_secret(self, subscription_id: Id) -> shapes.SubscriptionWithSecret:
         """Return the current signing secret. The access is recorded in the audit log."""
@@ -379,15 +385,17 @@ class Subscriptions(_Resource):
         subscription_id: Id,
         *,
         overlap: timedelta | None = None,
+        secret: str | None = None,
         idempotency_key: str | None = None,
     ) -> shapes.SubscriptionWithSecret:
-        """Create a signing secret. The old one stays valid for ``overlap``, by default a day."""
+        """Set a given or a new secret. The old one stays for ``overlap``, by default a day."""
         seconds = None if overlap is None else overlap.total_seconds()
         path = ("subscriptions", subscription_id, "rotate-secret")
         return self._api.create(
             shapes.SubscriptionWithSecret,
             *path,
             overlap_seconds=seconds,
+            secret=secret,
             idempotency_key=idempotency_key,
         )
 
@@ -522,9 +530,9 @@ class Tenants(_Resource):
         """Hold its deliveries until it is resumed."""
         return self._api.post(shapes.Tenant, *self._path(tenant), "pause", reason=reason)
 
-    def resume(self, tenant: OwnId) -> shapes.Tenant:
-        """Resume a paused tenant."""
-        return self._api.post(shapes.Tenant, *self._path(tenant), "resume")
+    def resume(self, tenant: OwnId, **choice: Unpack[shapes.Resuming]) -> shapes.Tenant:
+        """Resume a paused tenant. With ``waiting="discard"``, what has waited is not sent."""
+        return self._api.post(shapes.Tenant, *self._path(tenant), "resume", **choice)
 
     def portal_link(
         self,

@@ -602,7 +602,7 @@ def _leased(row: TrailRow, detail: Mapping[str, object]) -> str:
 
 
 def _attempted(_: TrailRow, detail: Mapping[str, object]) -> str:
-    return f"POST {detail.get('url')} (attempt {detail.get('attempt')})"
+    return f"{detail.get('method', 'POST')} {detail.get('url')} (attempt {detail.get('attempt')})"
 
 
 def _failed(row: TrailRow, detail: Mapping[str, object]) -> str:

@@ -97,7 +97,7 @@ _STATUS_HINTS: Final[Mapping[int | None, str]] = {
         " request is in your application's log, that says why it was refused."
     ),
     404: "Check the path in the endpoint's URL.",
-    405: "The URL must accept POST requests.",
+    405: "The URL must accept the request's method, which is POST unless you chose another.",
     410: "That status asks us to stop sending to this endpoint.",
     413: "Raise its limit on the size of requests.",
     415: "It must accept the request's Content-Type.",

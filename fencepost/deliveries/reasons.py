@@ -170,6 +170,8 @@ _ALL: Final = (
            "dlq.growing", "the subscription was removed", "nothing has to be done"),
     Reason("paused", Whose.NOBODY, Source.PAUSE, End.FIX, "subscription.paused",
            "the endpoint is paused", "resume it"),
+    Reason("off", Whose.NOBODY, Source.PAUSE, End.FIX, "subscription.paused",
+           "the endpoint is turned off, and gets no events", "turn it on if it is to get them"),
     Reason("tenant_paused", Whose.NOBODY, Source.PAUSE, End.FIX, "tenant.paused",
            "all deliveries of the tenant are paused", "an operator has to resume it"),
 )

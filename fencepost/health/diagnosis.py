@@ -101,6 +101,11 @@ class Diagnosis:
         """The subscription's name, after its tenant's."""
         return full_name(self.tenant, self.name)
 
+    @property
+    def is_off(self) -> bool:
+        """Whether it is paused only because it is turned off."""
+        return self.health is Health.PAUSED and {p.reason.code for p in self.problems} == {"off"}
+
     @classmethod
     def merged(cls, parts: Sequence[Diagnosis]) -> Diagnosis:
         """Return the worst of a subscription's diagnoses on several nodes, with all problems."""

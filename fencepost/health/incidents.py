@@ -126,7 +126,10 @@ class Outcome(NamedTuple):
 
 
 class Endpoint(NamedTuple):
-    """What the rules need of a subscription. ``resumed_at`` may be its tenant's."""
+    """What the rules need of a subscription. ``resumed_at`` may be its tenant's.
+
+    One that is off counts as removed.
+    """
 
     id: UUID
     tenant: str | None = None
@@ -373,7 +376,7 @@ class Incident:
         self._step(self.paused_at, StepKind.PAUSED, self.pause_cause)
 
     def abandon(self, at: datetime) -> None:
-        """End it because the subscription was removed, or given to a tenant."""
+        """End it because the subscription was removed, turned off or given to a tenant."""
         if not self.settled_at:
             self._step(at, StepKind.REMOVED)
         self.closed_at = self.closed_at or at

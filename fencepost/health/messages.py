@@ -26,7 +26,8 @@ _WORDS: Final = {
         f"Your server answered 410, which asks us to stop. {_RESUME}",
     ),
     ("paused", "manual"): ("was paused by our team", f"Contact support to learn why. {_RESUME}"),
-    ("resumed", "manual"): ("was resumed", "We now send the events that have waited."),
+    ("paused", "off"): ("was turned off", "It gets no events until you turn it on."),
+    ("resumed", "manual"): ("was resumed", "We send it events again."),
     ("recovered", "complete"): ("works again", "No event was lost."),
     ("recovered", "incomplete"): (
         "works again, but has missed {missing}",

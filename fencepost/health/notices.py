@@ -23,6 +23,7 @@ EVENTS: Final = {
     ("paused", "failing"): "was paused because it kept failing",
     ("paused", "gone"): "was paused because it answered 410 Gone",
     ("paused", "manual"): "was paused by our team",
+    ("paused", "off"): "was turned off",
 }
 """The kinds and reasons that are also published as events. The others are only mailed."""
 

@@ -172,7 +172,7 @@ def headline(story: Story, *, for_customer: bool) -> str:
     if incident.is_open:
         return f"{name} is failing"
     if not incident.recovered_at:
-        return f"{name} was removed or handed over while it failed"
+        return f"{name} was removed, turned off or handed over while it failed"
     if not account.missing:
         return "Nothing is missing"
     return f"{name} works again, but has missed {count_missing(account)}"
@@ -264,7 +264,7 @@ class _Teller:
             StepKind.REMINDED: "The pause was a day away, so a reminder was due",
             StepKind.RECOVERED: "Deliveries got through again",
             StepKind.RELAPSED: "It failed again",
-            StepKind.REMOVED: "The endpoint was removed or handed over",
+            StepKind.REMOVED: "The endpoint was removed, turned off or handed over",
         }
         if step.kind == StepKind.OPENED and step.at - self._incident.began_at < _SAME_COMMIT:
             return None

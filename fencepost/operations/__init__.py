@@ -16,6 +16,7 @@ from fencepost.operations import (
     incidents,
     mail,
     nodes,
+    pauses,
     payloads,
     publishing,
     sources,
@@ -26,6 +27,6 @@ from fencepost.operations import (
 
 __all__ = [
     "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "figures", "health",
-    "incidents", "mail", "nodes", "payloads", "publishing", "sources", "subscriptions", "tenants",
-    "workers",
+    "incidents", "mail", "nodes", "pauses", "payloads", "publishing", "sources", "subscriptions",
+    "tenants", "workers",
 ]  # fmt: skip

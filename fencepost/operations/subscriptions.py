@@ -12,6 +12,7 @@ from uuid import UUID
 from fencepost.errors import (
     ConflictError,
     ForbiddenError,
+    InvalidInputError,
     RateLimitedError,
 )
 from fencepost.events import check_globs
@@ -21,7 +22,7 @@ from fencepost.operations.publishing import Homes, at_homes
 from fencepost.store import bodies, subscriptions
 from fencepost.store.audit import log_action
 from fencepost.store.publishing import publish_test
-from fencepost.subscriptions import signing
+from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.options import MOST_EVENT_TYPES, OPTIONS, Terms
 from fencepost.subscriptions.spec import (
@@ -37,8 +38,9 @@ from fencepost.subscriptions.spec import (
 
 TESTS_PER_MINUTE: Final = 30
 LONGEST_CUSTOMER_OVERLAP: Final = timedelta(days=1)
+SHORTEST_CUSTOMER_SECRET: Final = 16
 CUSTOMER_FIELDS: Final = frozenset(
-    name for name in FIELDS if name not in OPTIONS or OPTIONS[name].by_customers
+    name for name in (*FIELDS, "secret") if name not in OPTIONS or OPTIONS[name].by_customers
 )
 
 Review = Callable[[Terms, Subscription | None], object]
@@ -100,7 +102,7 @@ def update(
     checked = check_expressions(fields)
     with ctx.acting("subscription.update", id_) as (conn, _):
         old = subscriptions.lock_subscription(conn, id_)
-        _check_customer_scheme(ctx, fields, old.signature_scheme)
+        _check_customer_scheme(ctx, fields, old)
         given = merge(checked, old) if merge else checked
         change = read_change(given, old, endpoint_rules(ctx), ctx.settings.conventions)
         if review:
@@ -176,16 +178,24 @@ def _check_customer(ctx: Context, fields: Mapping[str, Any]) -> None:
             raise ForbiddenError(
                 f"Customers cannot set {name!r}; leave it out, or contact support."
             )
+    if isinstance(secret := fields.get("secret"), str) and len(secret) < SHORTEST_CUSTOMER_SECRET:
+        why = f"secret must have at least {SHORTEST_CUSTOMER_SECRET} characters"
+        raise InvalidInputError("secret", why)
 
 
-def customer_schemes(ctx: Context, current: str | None = None) -> list[str]:
-    """Return the schemes that a customer may choose for an endpoint."""
-    chosen = {*signing.STANDARD_SCHEMES, ctx.settings.conventions.scheme, current}
+def customer_schemes(ctx: Context, current: Subscription | None = None) -> list[str]:
+    """Return the schemes that a customer may choose for an endpoint, also those that it has had."""
+    conventions = ctx.settings.conventions
+    chosen = {*signing.STANDARD_SCHEMES, conventions.scheme}
+    if current:
+        chosen |= {current.signature_scheme, *(current.former_signatures or ())}
+    if templates.use_secret((current or conventions).header_templates):
+        chosen.discard("ed25519")
     return [each for each in signing.SCHEMES if each in chosen]
 
 
 def _check_customer_scheme(
-    ctx: Context, fields: Mapping[str, Any], current: str | None = None
+    ctx: Context, fields: Mapping[str, Any], current: Subscription | None = None
 ) -> None:
     schemes = customer_schemes(ctx, current)
     if ctx.caller.is_customer and fields.get("signature_scheme") not in (None, *schemes):
@@ -204,15 +214,16 @@ def _refuse_redirect(ctx: Context, id_: UUID) -> None:
 
 
 def rotate_secret(
-    ctx: Context, id_: UUID, overlap: timedelta = signing.OVERLAP
+    ctx: Context, id_: UUID, overlap: timedelta = signing.OVERLAP, *, secret: str | None = None
 ) -> tuple[Subscription, str]:
-    """Create a signing secret, and return it. The old one stays valid for ``overlap``."""
+    """Replace the signing secret, by default with a new one. The old one stays for ``overlap``."""
+    _check_customer(ctx, {"secret": secret})
     if ctx.caller.is_customer and overlap > LONGEST_CUSTOMER_OVERLAP:
         longest = LONGEST_CUSTOMER_OVERLAP.total_seconds()
         raise ForbiddenError(f"An old secret can stay valid for {longest:.0f} s at most.")
     with ctx.acting("subscription.rotate_secret", id_) as (conn, actor):
         return subscriptions.rotate_secret(
-            conn, ctx.endpoint_keyring, id_, overlap=overlap, actor=actor
+            conn, ctx.endpoint_keyring, id_, overlap=overlap, actor=actor, secret=secret
         )
 
 

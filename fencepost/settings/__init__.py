@@ -25,6 +25,7 @@ from fencepost.settings.table import PREFIX, gather, setting, settings_of
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import PRESETS, USUAL, USUAL_PREFIX, Conventions
 from fencepost.subscriptions.egress import EndpointRules, Network
+from fencepost.subscriptions.options import HTTP_METHODS
 
 _GENERATED: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
 
@@ -257,6 +258,18 @@ class Settings:
     )
     standard_signature: bool = setting(
         read.flag, "`1` gives them the signature of Standard Webhooks too", default="0"
+    )
+    header_templates: tuple[str, ...] = setting(
+        read.header_templates,
+        "their [header templates](signatures.md#header-templates), on lines or between `;`",
+        default="",
+        shown="none",
+    )
+    http_method: str = setting(
+        read.choice(*HTTP_METHODS), "their method: `POST`, `PUT` or `PATCH`", default="POST"
+    )
+    off_when_gone: bool = setting(
+        read.flag, "`1` lets a 410 turn them off, instead of pausing them", default="0"
     )
     retry_preset: str = setting(
         read.choice(*PRESETS),
@@ -521,6 +534,9 @@ def _conventions(get: Callable[[str], Any]) -> Conventions:
         signature,
         get("retry_preset"),
         get("endpoint_notices"),
+        get("header_templates") or (),
+        get("off_when_gone"),
+        get("http_method"),
     )
 
 

@@ -17,7 +17,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.encryption.keyring import Entries
 from fencepost.errors import InvalidInputError, SettingsError
-from fencepost.subscriptions import signing
+from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import Network
 from fencepost.text import check_address
 
@@ -280,6 +280,15 @@ def signature_content(text: str) -> str:
     if not re.fullmatch(signing.CONTENT, text):
         raise ValueError("expected body, or timestamp, a separator and body, as in timestamp.body")
     return text
+
+
+def header_templates(text: str) -> tuple[str, ...]:
+    """Parse templates. A semicolon separates two only in front of a header's name."""
+    lines = re.split(r"\n|;(?= *[\w-]+ *:)|; *$", text)
+    try:
+        return templates.check([line for line in lines if line.strip()])
+    except InvalidInputError as error:
+        raise ValueError(str(error).removeprefix(f"{error.field}: ")) from None
 
 
 def scopes(text: str) -> tuple[str, ...]:

@@ -39,7 +39,7 @@ from fencepost.health.alerts import AlertKind
 from fencepost.health.incidents import Health, Stage, StepKind
 from fencepost.health.story import EntryKind
 from fencepost.models import FASTEST_REPLAY, MOST_CONTACTS, MOST_FEATURES, ErrorClass
-from fencepost.subscriptions import credentials, headers, options, signing, spec
+from fencepost.subscriptions import credentials, headers, options, signing, spec, templates
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import LONGEST_REASON
 
@@ -107,6 +107,7 @@ __all__ = [
     "NewUser",
     "OAuth2",
     "Opaque",
+    "Pausing",
     "Payload",
     "Percentiles",
     "PollResult",
@@ -125,6 +126,7 @@ __all__ = [
     "ReplayDraft",
     "ReplayPart",
     "ReplayStart",
+    "Resuming",
     "RevokedSecrets",
     "RoleChange",
     "Rotation",
@@ -165,6 +167,7 @@ __all__ = [
     "User",
     "UserWithLogin",
     "UserWithSessions",
+    "WaitingDeliveries",
     "Window",
     "Worker",
     "Workers",
@@ -548,7 +551,15 @@ class LoggedEvent(TypedDict):
     published_at: Moment
     erased_at: Moment | None
     routing: Annotated[
-        Literal["pending", "routed", "filtered", "not_subscribed", "no_endpoint", "private_type"],
+        Literal[
+            "pending",
+            "routed",
+            "filtered",
+            "not_subscribed",
+            "no_endpoint",
+            "private_type",
+            "turned_off",
+        ],
         Meta(description="`routed` if it has deliveries, or else why not"),
     ]
     why: Annotated[str | None, Meta(description="the same in words; null if it is routed")]
@@ -634,6 +645,7 @@ class Attempt(TypedDict):
 
     delivery_id: Id
     attempt: Count
+    method: Annotated[str, Meta(description="POST, PUT or PATCH")]
     url: str
     ip: str | None
     headers: Annotated[Headers, Meta(description="rebuilt, not recorded; see `headers_note`")]
@@ -962,6 +974,12 @@ class Limits(TypedDict, total=False):
     )
 
 
+HeaderTemplate: TypeAlias = Annotated[
+    str, Meta(max_length=templates.LONGEST, examples=["X-Event: {event.type}"])
+]
+HttpMethod: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*options.HTTP_METHODS]})]
+
+
 class Terms(Limits, Expressions, total=False):
     """Optional subscription settings. Null selects the default."""
 
@@ -1011,6 +1029,12 @@ class Terms(Limits, Expressions, total=False):
     certificate_authority: Annotated[
         Pem | None, Meta(description="PEM; trusted for this endpoint in place of the public ones")
     ]
+    header_templates: Annotated[
+        list[HeaderTemplate] | None,
+        Meta(description="headers whose values have parts; null selects the installation's"),
+    ]
+    http_method: HttpMethod | None
+    off_when_gone: bool | None
 
 
 class SubscriptionChange(Terms, total=False):
@@ -1045,6 +1069,7 @@ class Rotation(TypedDict, total=False):
             extra_json_schema={"default": signing.OVERLAP.total_seconds()},
         ),
     ]
+    secret: Annotated[str, Meta(description="the new secret; generated if omitted")]
 
 
 class TestEvent(TypedDict, total=False):
@@ -1075,6 +1100,33 @@ class HealthProblem(TypedDict):
 HealthProblems: TypeAlias = Annotated[
     list[HealthProblem], Meta(description="the reasons for its health, worst first")
 ]
+
+
+class WaitingDeliveries(TypedDict):
+    """What a resume would send."""
+
+    count: Annotated[int, Meta(description="how many wait, up to 100,001")]
+    oldest_at: Annotated[Moment | None, Meta(description="when the oldest was published")]
+
+
+Backlogged: TypeAlias = Annotated[
+    WaitingDeliveries,
+    Meta(description="what a resume would send; only in a pause, and not in lists"),
+]
+
+
+class Pausing(Reason, total=False):
+    """A request to pause a subscription."""
+
+    off: Annotated[bool, Meta(description="turn it off, so that no event waits for it")]
+
+
+class Resuming(TypedDict, total=False):
+    """A request to end a pause."""
+
+    waiting: Annotated[
+        Literal["send", "discard"], Meta(description="what to do with what waits; default: send")
+    ]
 
 
 class Subscription(TypedDict):
@@ -1114,9 +1166,19 @@ class Subscription(TypedDict):
     oauth2: OAuth2 | None
     client_certificate: Certificate | None
     certificate_authority: str | None
-    state: Annotated[str, Meta(extra_json_schema={"enum": ["active", "paused"]})]
+    header_templates: list[str]
+    http_method: HttpMethod
+    off_when_gone: bool
+    state: Annotated[str, Meta(extra_json_schema={"enum": ["active", "paused", "off"]})]
+    waiting: NotRequired[Backlogged]
     health: HealthWord
     problems: HealthProblems
+    warnings: NotRequired[
+        Annotated[
+            list[str],
+            Meta(description="event types that the catalogue lacks; only for one subscription"),
+        ]
+    ]
     paused_reason: str | None
     created_at: Moment
     removed_at: Moment | None
@@ -1203,6 +1265,9 @@ class HeardEvent(TypedDict):
     message: Annotated[str | None, Meta(description="the condition that was false, or the error")]
     body: Annotated[Body | None, Meta(description="null unless `outcome` is `sent`")]
     headers: Annotated[dict[str, str], Meta(description="without timestamp, signature and secrets")]
+    header_parts: NotRequired[
+        Annotated[dict[str, str], Meta(description="the event's values for header templates")]
+    ]
 
 
 class PollResult(TypedDict):
@@ -1231,11 +1296,22 @@ CatalogueFile: TypeAlias = Annotated[
 ]
 
 
+TypeLabel: TypeAlias = Annotated[
+    str,
+    Meta(
+        max_length=catalogue.LONGEST_GROUP,
+        pattern=headers.VALUE,
+        description="what a header template's `{event.label}` says for it; empty for its name",
+    ),
+]
+
+
 class EventTypeChange(TypedDict, total=False):
     """The fields to set. Null removes an example or a schema."""
 
     description: Annotated[str, Meta(max_length=catalogue.LONGEST_DESCRIPTION)]
     group: Annotated[str, Meta(max_length=catalogue.LONGEST_GROUP, examples=["Billing"])]
+    label: TypeLabel
     example: Annotated[Any, Meta(description="a payload, for documentation and test events")]
     schema: Annotated[Detail | bool | None, Meta(description="a self-contained JSON Schema")]
     validation: Validation
@@ -1257,6 +1333,7 @@ class CatalogueEntry(TypedDict):
     described: bool
     description: str
     group: str
+    label: TypeLabel
     has_schema: bool
     validation: Validation
     deprecated: bool
@@ -1343,6 +1420,7 @@ class Tenant(OnNode):
 
     tenant: str
     state: Literal["active", "paused", "removing", "removed"]
+    waiting: NotRequired[Backlogged]
     health: HealthWord
     problems: HealthProblems
     max_in_flight: int | None

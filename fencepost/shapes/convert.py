@@ -10,7 +10,7 @@ import base64
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Protocol, TypeVar, cast, overload
+from typing import Final, Protocol, TypeVar, cast, overload
 from uuid import UUID
 
 import msgspec
@@ -45,12 +45,17 @@ def moment(at: datetime | None) -> str | None:
     return at.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
+_ADDED_LATER: Final = frozenset({"warnings", "waiting"})
+"""What only the answer about a single subscription or tenant has. The caller adds it."""
+
+
 def to_shape(shape: type[Shape], source: object, /, **overrides: object) -> Shape:
     """Fill each field of ``shape`` from ``overrides`` or the same attribute of ``source``."""
     fields = {
         name: _json_value(overrides[name] if name in overrides else getattr(source, name))
         for name in shape.__annotations__
         if name != "fleet_node"
+        and (name in overrides or name not in _ADDED_LATER or hasattr(source, name))
     }
     return cast("Shape", fields)
 
@@ -212,6 +217,7 @@ def subscription_json(
         url=url or sub.endpoint_masked,
         headers=dict.fromkeys(sub.header_names, MASK),
         client_certificate=certificate,
+        state=sub.shown_state,
         **_health(diagnosis),
     )
 
@@ -408,3 +414,8 @@ def source_json(source: Source) -> shapes.Source:
 def refused_row_json(row: Refusal) -> shapes.RefusedRow:
     """Return a source's refused row, without its content."""
     return to_shape(shapes.RefusedRow, row)
+
+
+def waiting_json(count: int, oldest_at: datetime | None) -> shapes.WaitingDeliveries:
+    """Return what a resume would send."""
+    return {"count": count, "oldest_at": None if oldest_at is None else moment(oldest_at)}

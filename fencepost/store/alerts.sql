@@ -103,6 +103,7 @@ AND s.state = 'active' AND s.removed_at IS NULL AND (SELECT n.paused_reason FROM
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
  WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.paused_at IS DISTINCT FROM s.created_at   -- added paused, which is no news
+   AND s.off_at IS NULL
    AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
    -- Keep an alert that is already open on this node. Otherwise moving the tenant would close it, and announce that the pause has
    -- ended.

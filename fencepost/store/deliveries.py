@@ -525,3 +525,13 @@ def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
         sub=scope.sub if len(scope.sub) == 1 else (),
         tenant=scope.tenant if len(scope.tenant) == 1 else (),
     )
+
+
+def count_with_oldest(
+    conn: Connection[Any], scope: DeliveryFilter, most: int
+) -> tuple[int, datetime | None]:
+    """Count up to ``most`` of a pinned filter's deliveries, and find the oldest of those."""
+    conditions, params = where(scope)
+    query = sql.SQL(_SQL.count_with_oldest).format(conditions=conditions)
+    ((count, oldest),) = conn.execute(query, params | {"most": most})
+    return count, oldest

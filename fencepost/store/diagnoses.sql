@@ -3,8 +3,9 @@
 
 -- name: read_signs
 SELECT s.id, s.name, s.tenant,
-       CASE WHEN n.paused_reason IS NOT NULL THEN 'tenant_paused' WHEN s.state = 'paused' THEN 'paused' END AS pause,
-       CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at WHEN s.state = 'paused' THEN s.paused_at END AS paused_at,
+       CASE WHEN s.off_at IS NOT NULL THEN 'off' WHEN n.paused_reason IS NOT NULL THEN 'tenant_paused'
+            WHEN s.state = 'paused' THEN 'paused' END AS pause,
+       coalesce(s.off_at, CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at WHEN s.state = 'paused' THEN s.paused_at END) AS paused_at,
        CASE WHEN s.id = ANY (%(waiting)s::uuid[]) THEN (
            SELECT true FROM webhook_rollups r
             WHERE r.subscription_id = s.id AND r.minutes = 1 AND r.delivered > 0
@@ -231,7 +232,7 @@ SELECT EXISTS (SELECT FROM webhook_tenants_behind)
 -- All of them, those that are paused themselves, and those whose tenant is.
 SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL) AS total,
        (SELECT count(*) FROM webhook_subscriptions s
-         WHERE s.state = 'paused' AND s.removed_at IS NULL
+         WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
            AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL) AS paused,
        (SELECT count(*)
           FROM webhook_tenants n

@@ -48,13 +48,19 @@ SELECT i.id, f.*
 SELECT e.id,
        CASE WHEN e.event_type = ANY (webhook_closed_types(e.tenant, e.event_type)) THEN 'private_type'
             WHEN s.wants_it AND (SELECT true FROM webhook_once_private_types p WHERE p.name = e.event_type) THEN 'private_type'
+            WHEN s.was_off THEN 'turned_off'
             WHEN s.count > 0 THEN 'not_subscribed'
             ELSE 'no_endpoint' END
   FROM unnest(%(ids)s::uuid[], %(tenants)s::text[], %(types)s::text[], %(times)s::timestamptz[]) AS e(id, tenant, event_type, created_at)
  CROSS JOIN LATERAL (
-       SELECT count(*), bool_or(s.tenant = e.tenant AND e.event_type LIKE ANY (s.tenant_patterns)) AS wants_it
-         FROM (SELECT s.tenant, s.tenant_patterns FROM webhook_subscriptions s
+       SELECT count(*), bool_or(s.tenant = e.tenant AND e.event_type LIKE ANY (s.tenant_patterns)) AS wants_it,
+              bool_or(CASE WHEN s.was_off THEN e.event_type LIKE ANY (fencepost_patterns(s.event_types)) END) AS was_off
+         FROM (SELECT s.tenant, s.tenant_patterns, s.event_types,
+                      coalesce((SELECT f.was -> 'patterns' ? '(off)' FROM jsonb_array_elements(s.former_types) WITH ORDINALITY AS f(was, place)
+                                 WHERE (f.was -> 'until')::numeric > extract(epoch FROM e.created_at) ORDER BY f.place LIMIT 1),
+                               s.off_at IS NOT NULL) AS was_off
+                 FROM webhook_subscriptions s
                 WHERE (s.tenant = e.tenant OR s.tenant = '*' OR (s.tenant IS NULL AND e.tenant IS NULL))
                   AND greatest(s.created_at, s.tenant_since) <= e.created_at
                   AND coalesce(s.removed_at, 'infinity') > e.created_at
-                LIMIT CASE WHEN e.tenant IS NULL THEN 1 ELSE 1000 END) s) s
+                LIMIT CASE WHEN e.tenant IS NULL THEN 100 ELSE 1000 END) s) s

@@ -46,6 +46,11 @@ def get_event_type(conn: Connection[Any], name: str) -> EventType:
     return found[0]
 
 
+def read_type_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
+    """Return the labels of those of these types that are described."""
+    return dict(conn.execute(_SQL.read_labels, {"names": texts(names)}).fetchall())
+
+
 def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
     """Like ``list_event_types``, followed by the undescribed types that were published last.
 
@@ -116,10 +121,20 @@ def update_event_type(
     return get_entry(conn, name)
 
 
+def check_removable(event_type: EventType) -> None:
+    """Raise ConflictError for a private type, since one that is not described is open."""
+    if event_type.is_private:
+        raise ConflictError(
+            f"{event_type.name} is private, and removing it would show its events to every tenant,"
+            " past ones too. If you want that, first clear its internal or feature."
+        )
+
+
 def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
-    """Forget a type's description. Its events are still accepted, and open to every tenant."""
+    """Forget a type's description, unless it is private. Its events are still accepted."""
     _lock(conn)
-    conn.execute(_SQL.remove, {"name": get_event_type(conn, name).name})
+    check_removable(get_event_type(conn, name))
+    conn.execute(_SQL.remove, {"name": name})
     log_action(conn, actor=actor, action="event_type.remove", target=name, affected=1)
 
 
@@ -191,7 +206,7 @@ def _check_privacy(new: EventType) -> None:
 def _row(event_type: EventType) -> dict[str, object]:
     """Return the columns. JSON is in ASCII, which suits a database of any encoding."""
     plain = ("name", "description", "group", "validation", "deprecated", "internal", "feature")
-    row = {field: getattr(event_type, field) for field in plain}
+    row = {field: getattr(event_type, field) for field in (*plain, "label")}
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
         row[field] = None if value is None else json.dumps(value, separators=(",", ":"))
     return row

@@ -1,12 +1,12 @@
 -- The event catalogue.
 
 -- name: list_event_types
-SELECT name, description, group_name AS "group", validation, deprecated, updated_at, internal, feature
+SELECT name, description, group_name AS "group", validation, deprecated, updated_at, internal, feature, label
   FROM webhook_event_types
  ORDER BY group_name = '', group_name, name
 
 -- name: get_event_types
-SELECT name, description, group_name AS "group", example, schema, validation, deprecated, updated_at, internal, feature
+SELECT name, description, group_name AS "group", example, schema, validation, deprecated, updated_at, internal, feature, label
   FROM webhook_event_types
  WHERE name = ANY(%(names)s)
  ORDER BY name
@@ -15,7 +15,7 @@ SELECT name, description, group_name AS "group", example, schema, validation, de
 -- Limit the undescribed types, because a producer that puts ids into its type names creates any number of them.
 -- The range and order keep the count on its index, even if one type has all the findings.
 SELECT * FROM (
-    SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated, t.updated_at, t.internal, t.feature,
+    SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated, t.updated_at, t.internal, t.feature, t.label,
            true AS described,
            t.schema IS NOT NULL AS has_schema, p.last_published_at,
            (SELECT count(*) FROM (SELECT FROM webhook_schema_findings f WHERE f.event_type BETWEEN t.name AND t.name
@@ -23,7 +23,7 @@ SELECT * FROM (
       FROM webhook_event_types t LEFT JOIN webhook_published_types p USING (name)
      WHERE %(name)s::text IS NULL OR name = %(name)s
     UNION ALL
-   (SELECT name, '', '', 'off', false, NULL, false, NULL, false, false, last_published_at, 0
+   (SELECT name, '', '', 'off', false, NULL, false, NULL, '', false, false, last_published_at, 0
       FROM webhook_published_types p
      WHERE (%(name)s::text IS NULL OR name = %(name)s)
        AND NOT starts_with(name, 'fencepost.') AND NOT EXISTS (SELECT FROM webhook_event_types t WHERE t.name = p.name)
@@ -31,17 +31,21 @@ SELECT * FROM (
 ) e
  ORDER BY NOT described, "group" = '', "group", name
 
+-- name: read_labels
+SELECT name, label FROM webhook_event_types WHERE name = ANY(%(names)s)
+
 -- name: lock
 -- Writers compare before they write, so they take turns. Readers do not wait.
 LOCK TABLE webhook_event_types IN SHARE ROW EXCLUSIVE MODE
 
 -- name: save
-INSERT INTO webhook_event_types (name, description, group_name, example, schema, validation, deprecated, internal, feature)
-VALUES (%(name)s, %(description)s, %(group)s, %(example)s, %(schema)s, %(validation)s, %(deprecated)s, %(internal)s, %(feature)s)
+INSERT INTO webhook_event_types (name, description, group_name, example, schema, validation, deprecated, internal, feature, label)
+VALUES (%(name)s, %(description)s, %(group)s, %(example)s, %(schema)s, %(validation)s, %(deprecated)s, %(internal)s, %(feature)s,
+        %(label)s)
     ON CONFLICT (name) DO UPDATE
    SET description = excluded.description, group_name = excluded.group_name, example = excluded.example,
        schema = excluded.schema, validation = excluded.validation, deprecated = excluded.deprecated,
-       internal = excluded.internal, feature = excluded.feature, updated_at = excluded.updated_at
+       internal = excluded.internal, feature = excluded.feature, label = excluded.label, updated_at = excluded.updated_at
 
 -- name: remove
 DELETE FROM webhook_event_types WHERE name = %(name)s

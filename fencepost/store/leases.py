@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from functools import partial
 from random import Random
-from typing import Any, LiteralString, NamedTuple, cast
+from typing import Any, LiteralString, NamedTuple, TypeAlias, cast
 from uuid import UUID
 
 import psycopg
@@ -437,31 +437,38 @@ class Attempted:
     has_timed_out: bool = False
 
 
+Attempt: TypeAlias = tuple[Lease, str, int] | tuple[Lease, str, int, str]
+"""A lease, the masked URL, the configuration's version, and the HTTP method if it is given."""
+
+
+def _attempt_detail(url: object, version: object, method: object = "POST") -> dict[str, object]:
+    detail = {"attempt": 1, "url": url, "config_version": version}
+    return detail if method == "POST" else detail | {"method": method}
+
+
 def attempt_many(
     conn: Connection[Any],
-    attempts: Sequence[tuple[Lease, str, int]],
+    attempts: Sequence[Attempt],
     *,
     worker_id: str,
     lease: timedelta,
 ) -> dict[UUID, Attempted]:
     """Validate and renew leases, and count their attempts. Commit before sending.
 
-    Each attempt is a lease, the masked URL and the configuration version. A delivery missing from
-    the result has lost its lease and must not be sent; the fenced write is recorded.
+    A delivery missing from the result has lost its lease and must not be sent; the fenced write is
+    recorded.
     """
 
-    def write(query: LiteralString, some: Sequence[tuple[Lease, str, int]]) -> list[Attempted]:
-        numbers: dict[tuple[str, int], int] = {}
+    def write(query: LiteralString, some: Sequence[Attempt]) -> list[Attempted]:
+        numbers: dict[tuple[object, ...], int] = {}
         endpoints = [numbers.setdefault(one[1:], len(numbers) + 1) for one in some]
         params = {
             "worker_id": worker_id,
             "lease": lease,
-            "ids": uuids([lease_.delivery_id for lease_, _, _ in some]),
-            "tokens": bigints([lease_.fencing_token for lease_, _, _ in some]),
+            "ids": uuids([one[0].delivery_id for one in some]),
+            "tokens": bigints([one[0].fencing_token for one in some]),
             "endpoints": bigints(endpoints),
-            "details": jsonbs(
-                {"attempt": 1, "url": url, "config_version": version} for url, version in numbers
-            ),
+            "details": jsonbs(_attempt_detail(*target) for target in numbers),
         }
         return run(conn, query, params, args_row(Attempted))
 
@@ -471,7 +478,7 @@ def attempt_many(
         missed, unchecked = write_batch(conn, attempts, partial(write, _SQL.check_attempts))
         refused += unchecked
     if refused:
-        errors = {lease_.delivery_id: error for (lease_, _, _), error in refused}
+        errors = {lease_.delivery_id: error for (lease_, *_), error in refused}
         note_refused(conn, "attempt", errors)
         _, now = read_server_start(conn)
         missed += [

@@ -48,7 +48,8 @@ def claim_notices(conn: Connection[Any]) -> Sequence[Notice]:
     due += _claim(conn, _SQL.claim_failing)
     due += _claim(conn, _SQL.claim_reminders)
     due += [
-        replace(one, reason=PauseCause.of(one.reason)) for one in _claim(conn, _SQL.claim_pauses)
+        replace(one, reason=PauseCause.of(one.reason) if one.reason else "off")
+        for one in _claim(conn, _SQL.claim_pauses)
     ]
     return due + _claim(conn, _SQL.claim_certificates)
 

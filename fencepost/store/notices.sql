@@ -71,7 +71,7 @@ SELECT {endpoint}, 'recovered' AS kind, CASE m.missing WHEN 0 THEN 'complete' EL
  WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events AND (i.told_at IS NOT NULL OR m.missing >= %(many)s)
 
 -- name: claim_pauses
--- The reason is the pause's own text, which the caller replaces by its code: it is not meant for customers.
+-- The reason is the pause's own text, which the caller replaces by its code: it is not meant for customers. Off has none.
 WITH
 told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)
@@ -84,7 +84,8 @@ told AS (
      LIMIT %(limit)s
     RETURNING *
 )
-SELECT {endpoint}, n.kind, s.paused_reason AS reason, greatest(n.since, s.tenant_since) AS since,
+SELECT {endpoint}, n.kind, CASE WHEN s.off_at IS NULL THEN s.paused_reason ELSE '' END AS reason,
+       greatest(n.since, s.tenant_since) AS since,
        (SELECT f.id FROM webhook_open_incidents f WHERE f.subscription_id = s.id) AS incident_id, {recipients}
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id

@@ -12,7 +12,7 @@ from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus, Format
 from psycopg.pq.abc import PGresult
 
-from fencepost.errors import InvalidInputError
+from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_text
 from fencepost.publish import NewEvent, Producer, Sealed
 from fencepost.publish import publish_test as publish_to_one
@@ -115,6 +115,8 @@ def publish_test(
     ``event_type`` must be in the catalogue. Its example, given or made, is the payload.
     """
     subscription = lock_subscription(conn, subscription_id)
+    if subscription.off_at:
+        raise ConflictError("It is turned off, and gets no events.")
     plain = conventions.for_customer(TEST_EVENT_TYPE)
     if event_type == TEST_EVENT_TYPE or (
         event_type == plain and not get_event_types(conn, [plain])

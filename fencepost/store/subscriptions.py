@@ -36,7 +36,7 @@ from fencepost.store.lists import fetch_column, fetch_page, fetch_value
 from fencepost.store.queries import load
 from fencepost.store.schema import head
 from fencepost.store.workers import keyring_for_workers
-from fencepost.subscriptions import signing
+from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.options import LONGEST_NAME, Terms, needed_revision
@@ -243,6 +243,7 @@ def update_subscription(
     needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
     if scheme != old_scheme and not needs_key:
         _check_secrets_fit(_open_secrets(conn, endpoint_keyring, previous.id), previous, scheme)
+    _check_secrets_go_in_headers(conn, endpoint_keyring, previous.id, change.terms)
     if headers and MASK in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = unmask(endpoint_keyring, subscription_id, headers, stored)
@@ -252,6 +253,7 @@ def update_subscription(
     params = {
         "id": subscription_id,
         "revision": head(),
+        "former_signatures": _former_signatures(previous, scheme),
         "needs_revision": needed_revision(change.terms),
         **_plain(change.terms),
         **seal_endpoint(endpoint_keyring, subscription_id, change.endpoint),
@@ -262,6 +264,7 @@ def update_subscription(
     updated = _require(_run(conn, _SQL.update_subscription, params), subscription_id)
     before, now = asdict(previous), asdict(updated)
     changed = {name: now[name] for name in now if now[name] != before[name]}
+    changed.pop("former_signatures", None)
     if change.headers is not None:
         changed["headers"] = "replaced"
     if changed.get("certificate_expires_at"):
@@ -273,6 +276,15 @@ def update_subscription(
         overlap = signing.OVERLAP if old_scheme == "standard" else timedelta(0)
         rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
     return updated
+
+
+def _former_signatures(previous: Subscription, scheme: str) -> Jsonb | None:
+    former = dict(previous.former_signatures or {})
+    if scheme != previous.signature_scheme:
+        former[previous.signature_scheme] = {
+            name: getattr(previous, name) for name in signing.FIELDS
+        }
+    return Jsonb(former) if former else None
 
 
 def pause_subscription(
@@ -298,10 +310,32 @@ def pause_subscription(
     return replace(paused, paused_reason=why)  # a tenant can read its reason only once it is logged
 
 
+def turn_off(
+    conn: Connection[Any],
+    subscription_id: UUID,
+    *,
+    reason: str | None = None,
+    actor: str,
+    is_quiet: bool = False,
+) -> Subscription:
+    """Give a subscription no more events until it is resumed. What waits already is held.
+
+    With ``is_quiet`` its customer gets no notice.
+    """
+    previous = lock_subscription(conn, subscription_id)
+    why = check_line(reason or f"turned off by {actor}", field="reason", longest=LONGEST_REASON)
+    off = _run(conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet})
+    if off is None:
+        return previous
+    # As a pause, which is what decides who may read the reason, and who is told.
+    _log(conn, "pause", off, actor, reason=why, off=True)
+    return replace(off, paused_reason=why)
+
+
 def resume_subscription(
     conn: Connection[Any], subscription_id: UUID, *, actor: str
 ) -> Subscription:
-    """Release a subscription's held deliveries. Does nothing if it is not paused."""
+    """Turn a subscription on, and release its held deliveries. Does nothing if it is active."""
     previous = lock_subscription(conn, subscription_id)
     resumed = _run(conn, _SQL.resume_subscription, {"id": subscription_id})
     if resumed is not None:
@@ -500,6 +534,14 @@ def _open_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[st
     ]
 
 
+def _check_secrets_go_in_headers(
+    conn: Connection[Any], keyring: Keyring, id_: UUID, terms: Terms
+) -> None:
+    if templates.send_secret(terms.header_templates):
+        for secret in _open_secrets(conn, keyring, id_):
+            templates.check_secret(terms.header_templates, secret)
+
+
 def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:
     """Raise InvalidInputError if the receiver cannot know the keys that another scheme would use.
 
@@ -547,7 +589,9 @@ def rotate_secret(
     sub = lock_subscription(conn, subscription_id)
     ((_, secret_id),) = conn.execute(_SQL.make_ids)
     scheme = sub.signature_scheme
-    secret = signing.check_secret(secret or signing.generate_secret(scheme), scheme)
+    secret = signing.generate_secret(scheme) if secret is None else secret
+    secret = signing.check_secret(secret, scheme)
+    templates.check_secret(sub.header_templates, secret)
     params = {
         "id": subscription_id,
         "secret_id": secret_id,

@@ -3,7 +3,7 @@
 
 -- name: columns
 id, {terms}, endpoint_origin, endpoint_masked, header_names, state, fencepost_pause_reason(id, paused_reason) AS paused_reason,
-created_at, removed_at, oauth2, certificate_subject, certificate_expires_at
+created_at, removed_at, oauth2, certificate_subject, certificate_expires_at, former_signatures, off_at
 
 -- name: make_ids
 -- The ids are needed before the insert, because sealed values are bound to them.
@@ -108,6 +108,7 @@ UPDATE webhook_subscriptions
        certificate_subject = CASE WHEN %(keeps_certificate)s THEN certificate_subject ELSE %(certificate_subject)s END,
        certificate_expires_at = CASE WHEN %(keeps_certificate)s THEN certificate_expires_at ELSE %(certificate_expires_at)s END,
        certificate_sealed = CASE WHEN %(keeps_certificate)s THEN certificate_sealed ELSE %(certificate_sealed)s END,
+       former_signatures = %(former_signatures)s,
        -- A later revision than ours is needed for an option that this statement leaves as it is.
        needs_revision = CASE WHEN needs_revision > %(revision)s THEN needs_revision ELSE %(needs_revision)s END,
        config_version = config_version + 1, updated_at = fencepost_now()
@@ -121,6 +122,15 @@ UPDATE webhook_subscriptions
        paused_at = CASE WHEN %(is_new)s THEN created_at ELSE fencepost_now() END, updated_at = fencepost_now()
  WHERE id = %(id)s
    AND state = 'active' AND removed_at IS NULL         -- guard: paused once; the first reason stays
+RETURNING {columns}
+
+-- name: turn_off
+-- A trigger makes it match no event, until a resume.
+UPDATE webhook_subscriptions
+   SET state = 'paused', paused_reason = %(reason)s, off_at = fencepost_now(),
+       paused_at = CASE WHEN %(is_quiet)s THEN created_at ELSE fencepost_now() END, updated_at = fencepost_now()
+ WHERE id = %(id)s
+   AND off_at IS NULL AND removed_at IS NULL           -- guard: turned off once; the first reason stays
 RETURNING {columns}
 
 -- name: resume_subscription

@@ -92,11 +92,12 @@ SELECT i.subscription_id
         OR (s.state = 'paused') <> (i.paused_at IS NOT NULL)
         OR greatest(s.resumed_at, n.resumed_at) IS DISTINCT FROM i.resumed_at
         OR nullif(s.tenant, '*') IS DISTINCT FROM i.tenant
-        OR s.removed_at IS NOT NULL)
+        OR coalesce(s.removed_at, s.off_at) IS NOT NULL)
 
 -- name: read_endpoints
 -- In a fleet, a tenant's incidents move with it. A subscription that is no tenant's has its own on every node.
-SELECT s.id, nullif(s.tenant, '*') AS tenant, s.paused_reason, s.paused_at, greatest(s.resumed_at, n.resumed_at) AS resumed_at, s.removed_at
+SELECT s.id, nullif(s.tenant, '*') AS tenant, s.paused_reason, s.paused_at, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
+       coalesce(s.removed_at, s.off_at) AS removed_at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
   LEFT JOIN LATERAL (SELECT n.resumed_at FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true

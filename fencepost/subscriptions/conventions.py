@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from fencepost import __version__, events
-from fencepost.subscriptions import signing
+from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.headers import check_name
 
 USUAL_PREFIX: Final = "Fencepost-"
@@ -41,6 +41,9 @@ class Conventions:
     signature: Mapping[str, Any] = field(default_factory=dict)
     retry_preset: str = "three-days"
     endpoint_notices: bool = True
+    header_templates: tuple[str, ...] = ()
+    off_when_gone: bool = False
+    http_method: str = "POST"
 
     @property
     def of_workers(self) -> dict[str, object]:
@@ -79,7 +82,7 @@ class Conventions:
         if self.event_type_header:
             others = list(self.headers._replace(event_type=events.HEADER))
             check_name("event_type_header", self.event_type_header, taken=others)
-        signing.check_signature(self.inherit_signature({}), taken=self.headers)
+        check_signing(self.inherit_signature({}), self.header_templates, taken=self.headers)
 
     def for_customer(self, event_type: str) -> str:
         """Return what a customer reads for a stored type. Only tests and notices can differ."""
@@ -111,6 +114,16 @@ class Conventions:
         if self.has_own_name and is_ours and not fields.get("signature_header"):
             fields["signature_header"] = f"{self.header_prefix}Signature"
         return fields
+
+
+def check_signing(
+    fields: Mapping[str, Any], lines: Sequence[str], *, taken: Sequence[str] = ()
+) -> signing.Signature:
+    """Raise InvalidInputError unless ``signing.FIELDS`` and header templates fit together."""
+    is_signed = templates.use_secret(lines)
+    signature = signing.check_signature(fields, taken=taken, has_signing_template=is_signed)
+    templates.check_fit(lines, scheme=signature.scheme, taken=signature.names)
+    return signature
 
 
 USUAL: Final = Conventions()

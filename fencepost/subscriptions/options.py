@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_content_type, check_globs
-from fencepost.subscriptions import signing
+from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.conventions import PRESETS
 from fencepost.text import check_line
 
@@ -34,6 +34,7 @@ LOWEST_RATE: Final = 0.001
 HIGHEST_RATE: Final = 10_000
 SHORTEST_DEADLINE: Final = 0.1
 LONGEST_DEADLINE: Final = 300
+HTTP_METHODS: Final = ("POST", "PUT", "PATCH")
 
 _HIGHEST_STATUS: Final = 599
 _PRINTABLE_ASCII: Final = re.compile(r"[ -~]*")
@@ -43,8 +44,8 @@ class Kind(ABC):
     """The type of an option's values, and their check.
 
     Attributes:
-        written_as: how a file, a form or a flag writes one: as text, texts, number, numbers, flag,
-            expression or document.
+        written_as: how a file, a form or a flag writes one: as text, texts, lines, number, numbers,
+            flag, expression or document.
     """
 
     written_as: ClassVar[str] = "text"
@@ -204,6 +205,17 @@ class Patterns(Kind):
         return check_globs(value, field=name, most=MOST_EVENT_TYPES)
 
 
+class Templates(Kind):
+    """Header templates, which a form has on a line each."""
+
+    written_as = "lines"
+    expected = "a list of `NAME: VALUE`"
+
+    def check(self, name: str, value: object) -> object:
+        del name
+        return templates.check(value)
+
+
 class Expression(Kind):
     """CEL. ``spec.read_expression`` checks it, which takes a sandbox."""
 
@@ -361,6 +373,21 @@ class Sending:
         Authorities(), "Trust these for this endpoint, in place of the public authorities.",
         Input(), by_customers=True,
     )] = None
+    header_templates: Annotated[Sequence[str], Option(
+        Templates(), "Headers whose values have parts, such as 'X-Event: {event.type}'.",
+        Input(), flag="--header-template", since="0102",
+    )] = ()
+    http_method: Annotated[str, Option(
+        Choice(HTTP_METHODS), "The method of its requests.",
+        Input("request", "Method"), by_customers=True, since="0102",
+    )] = "POST"
+
+    @property
+    def signs_with_one_secret(self) -> bool:
+        """Whether an old secret signs in place of the new one, for as long as both are valid."""
+        signature = self.signature
+        is_single = signature.is_single and bool(signature.header)
+        return is_single or templates.use_one_secret(self.header_templates)
 
     @property
     def signature(self) -> signing.Signature:
@@ -388,6 +415,10 @@ class Terms(Sending):
     )] = None
     ordered: Annotated[bool, Option(
         Flag(), "Send one event at a time, in publishing order.", Input(),
+    )] = False
+    off_when_gone: Annotated[bool, Option(
+        Flag(), "Let a 410 turn it off, instead of pausing it.",
+        Input("success", "A 410 turns it off"), since="0103",
     )] = False
 # fmt: on
 
@@ -427,7 +458,8 @@ def options_as_markdown() -> str:
         default = ", ".join(each.default) if isinstance(each.default, tuple) else each.default
         facts = [each.help, f"Takes {each.kind.expected}."]
         if default not in (None, ""):
-            facts.append(f"Default: `{str(default).lower().removesuffix('.0')}`.")
+            shown = default if isinstance(default, str) else str(default).lower()
+            facts.append(f"Default: `{shown.removesuffix('.0')}`.")
         if each.by_customers:
             facts.append("*Customers may set it.*")
         lines.append(f"| `{name}`<br>`{each.flag}` | {' '.join(facts)} |")

@@ -74,7 +74,7 @@ def request_headers(
         own.append((names.tenant, quote(tenant, safe=_UNQUOTED)))
     if traceparent:
         own.append((events.HEADER, events.child_traceparent(traceparent, delivery_id, attempt)))
-    if custom or names != USUAL.headers:  # a subscription may be older than the settings
+    if custom or names != USUAL.headers:  # a subscription's own header wins
         taken = {name.lower() for name, _ in (*headers, *custom)}
         own = [each for each in own if each[0].lower() not in taken]
     return (*headers, *own, *custom)

@@ -109,6 +109,8 @@ class Signature:
 
     def in_words(self) -> str:
         """Describe it in one line."""
+        if not self.header:
+            return f"{self.scheme}, by its header templates"
         if not self.is_single:
             return f"{self.scheme}, in {self.header}"
         prefix = f" after {self.prefix!r}" if self.prefix else ""
@@ -145,7 +147,8 @@ class Signature:
             # Receivers compare lower-case hex and split on commas, so do not add spaces.
             macs = [f"v1={digest(secret.encode(), signed).hex()}" for secret in secrets]
             value = ",".join((f"t={time}", *macs))
-        headers.append((self.header, value))
+        if self.header:
+            headers.append((self.header, value))
         if self.with_standard:
             headers.append((_STANDARD_HEADER, _standard(secrets, message_id, timestamp, body)))
         return headers
@@ -191,10 +194,12 @@ def read_signature(fields: Mapping[str, Any]) -> Signature:
     return replace(_NAMED[scheme], **chosen) if chosen else _NAMED[scheme]
 
 
-def check_signature(fields: Mapping[str, Any], *, taken: Sequence[str] = ()) -> Signature:
+def check_signature(
+    fields: Mapping[str, Any], *, taken: Sequence[str] = (), has_signing_template: bool = False
+) -> Signature:
     """Like ``read_signature``, but raise InvalidInputError if the fields do not fit together.
 
-    ``taken`` are the headers that the installation sets.
+    ``taken`` are headers that it may not use. With a template that signs, ``custom`` needs none.
     """
     signature = read_signature(fields)
     scheme, header, of_time = signature.scheme, signature.header, signature.timestamp_header
@@ -206,11 +211,11 @@ def check_signature(fields: Mapping[str, Any], *, taken: Sequence[str] = ()) -> 
             if name == "standard_signature":
                 why = f"the scheme {scheme!r} is that signature already"
             raise InvalidInputError(name, f"{name}: {why}")
-    if not header:
+    if not header and (not has_signing_template or any(map(fields.get, PARTS))):
         raise InvalidInputError(
             "signature_header", "signature_header: the scheme 'custom' needs it"
         )
-    if scheme not in STANDARD_SCHEMES:
+    if header and scheme not in STANDARD_SCHEMES:
         check_name("signature_header", header, taken=taken)
     if of_time:
         check_name("signature_timestamp_header", of_time, taken=[header, *taken])

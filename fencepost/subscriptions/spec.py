@@ -13,8 +13,8 @@ from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.expressions.sandbox import Purpose
 from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
-from fencepost.subscriptions import chat, signing
-from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.subscriptions import chat, signing, templates
+from fencepost.subscriptions.conventions import USUAL, Conventions, check_signing
 from fencepost.subscriptions.credentials import MASK as MASK  # noqa: PLC0414
 from fencepost.subscriptions.credentials import (
     ClientCertificate,
@@ -71,24 +71,28 @@ def read_spec(
     The preset defaults to the installation's, unless a backoff field or ``ordered`` is set: in an
     ordered subscription, one failing event would block the others for days.
     """
-    given = _check_names(fields, (*FIELDS, "secret"))
+    given = dict(_check_names(fields, (*FIELDS, "secret")))
     name = _name(given.get("name"))
     own_rules = rules.of(read_tenant(given.get("tenant")))
     endpoint = check_new_url(given.get("url"), own_rules)
     if "retry_preset" not in given and not any(map(given.get, (*BACKOFF, "ordered"))):
         given = {**given, "retry_preset": conventions.retry_preset}
-    given = {**given, **_signature(given, None, conventions)}
+    given = {**given, **_signing(given, None, conventions)}
+    for inherited in ("http_method", "off_when_gone"):
+        if given.get(inherited) is None:
+            given[inherited] = getattr(conventions, inherited)
     terms = _terms(given, Terms(name=name), rules)
-    headers = _headers(given.get("headers"), terms, conventions)
+    headers = _headers(given.get("headers"), terms)
     secret = given.get("secret")
     if secret is not None:
         if not isinstance(secret, str):
             raise InvalidInputError("secret", "secret must be text")
         secret = signing.check_secret(secret, terms.signature_scheme)
+        templates.check_secret(terms.header_templates, secret)
     oauth2 = read_oauth2(given.get("oauth2"), own_rules)
     certificate = read_certificate(given.get("client_certificate"))
     _check_credentials(
-        [*headers, *terms.signature.names], endpoint.origin, oauth2=oauth2, certificate=certificate
+        [*headers, *_made_headers(terms)], endpoint.origin, oauth2=oauth2, certificate=certificate
     )
     return SubscriptionSpec(
         terms=terms,
@@ -116,15 +120,17 @@ def read_change(
         endpoint = check_new_url(given["url"], rules.of(tenant))
     elif tenant not in (current.tenant, EVERY_TENANT):
         check_url(current.endpoint_origin, rules.of(tenant))
-    given = {**given, **_signature(given, current, conventions)}
+    given = {**given, **_signing(given, current, conventions)}
     terms = _terms(given, replace(current.terms, name=name), rules)
     headers, shown = None, dict.fromkeys(current.header_names, MASK)
     if given.get("headers", shown) != shown:
-        headers = _headers(given["headers"], terms, conventions, stored=current.header_names)
+        headers = _headers(given["headers"], terms, stored=current.header_names)
     elif taken := {*map(str.lower, terms.signature.names)} & {*map(str.lower, shown)}:
         raise InvalidInputError(
             "signature_header", f"signature_header: {min(taken)} is a custom header already"
         )
+    else:
+        templates.check_fit(terms.header_templates, scheme=terms.signature_scheme, taken=shown)
     oauth2: OAuth2Client | EllipsisType | None = ...
     if given.get("oauth2", current.oauth2) != current.oauth2:
         oauth2 = read_oauth2(given["oauth2"], rules.of(tenant), current.oauth2)
@@ -132,7 +138,7 @@ def read_change(
     if "client_certificate" in given and not _is_shown(given["client_certificate"], current):
         certificate = read_certificate(given["client_certificate"])
     _check_credentials(
-        [*(shown if headers is None else headers), *terms.signature.names],
+        [*(shown if headers is None else headers), *_made_headers(terms)],
         endpoint.origin if endpoint else current.endpoint_origin,
         oauth2=current.oauth2 if oauth2 is ... else oauth2,
         certificate=current.certificate_expires_at if certificate is ... else certificate,
@@ -272,28 +278,49 @@ def _tenant(value: object, old: str | None) -> str | None:
     return read_tenant(value)
 
 
-def _signature(
-    given: Mapping[str, Any], old: Terms | None, conventions: Conventions
+def _signing(
+    given: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
-    """Return all of ``signing.FIELDS``. Another scheme keeps those of the old ones that it has."""
+    """Return all of ``signing.FIELDS``, and the header templates, which may sign too."""
+    lines = given.get(templates.FIELD, old and old.header_templates)
+    lines = conventions.header_templates if lines is None else templates.check(lines)
+    fields = _signature(given, old, conventions)
+    if old is None or fields != _stored_signature(old) or lines != old.header_templates:
+        check_signing(fields, lines)
+    return dict.fromkeys(signing.FIELDS) | fields | {templates.FIELD: lines}
+
+
+def _stored_signature(terms: Terms) -> dict[str, Any]:
+    return {name: getattr(terms, name) for name in signing.FIELDS}
+
+
+def _signature(
+    given: Mapping[str, Any], old: Subscription | None, conventions: Conventions
+) -> dict[str, Any]:
+    """A scheme that it has had gets its settings back. Another keeps those that it has too."""
     asked = {name: OPTIONS[name].read(given[name]) for name in signing.FIELDS if name in given}
     if given.get("signature_scheme") is None:
         asked.pop("signature_scheme", None)
-    stored = {name: getattr(old, name) for name in signing.FIELDS} if old else {}
+    if old is None:
+        return conventions.inherit_signature(asked)
+    stored = _stored_signature(old)
     scheme = asked.get("signature_scheme", conventions.scheme)
-    if old and ("signature_scheme" not in given or scheme == old.signature_scheme):
-        if (fields := stored | asked) == stored:
-            return stored
-    else:
-        is_free = scheme in {"stripe", "prefixed"}  # the others have a header of their own
-        kept = {
-            name: stored[name]
-            for name in ("standard_signature", *["signature_header"] * is_free)
-            if stored.get(name) and signing.applies(name, scheme)
-        }
-        fields = conventions.inherit_signature(kept | asked)
-    signing.check_signature(fields, taken=conventions.headers)
-    return dict.fromkeys(signing.FIELDS) | fields
+    if "signature_scheme" not in given or scheme == old.signature_scheme:
+        return stored | asked
+    if former := (old.former_signatures or {}).get(scheme):
+        return dict(former) | asked
+    is_free = scheme in {"stripe", "prefixed"}  # the others have a header of their own
+    kept = {
+        name: stored[name]
+        for name in ("standard_signature", *["signature_header"] * is_free)
+        if stored.get(name) and signing.applies(name, scheme)
+    }
+    return conventions.inherit_signature(kept | asked)
+
+
+def _made_headers(terms: Terms) -> list[str]:
+    """Return the headers that its signature and its templates set."""
+    return [*terms.signature.names, *templates.names(terms.header_templates)]
 
 
 def _content_type(given: Mapping[str, Any], new: Terms) -> str | None:
@@ -305,9 +332,7 @@ def _content_type(given: Mapping[str, Any], new: Terms) -> str | None:
     return None
 
 
-def _headers(
-    value: object, terms: Terms, conventions: Conventions, stored: Iterable[str] = ()
-) -> Mapping[str, str]:
+def _headers(value: object, terms: Terms, stored: Iterable[str] = ()) -> Mapping[str, str]:
     if value is None:
         return {}
     if not isinstance(value, Mapping):
@@ -318,8 +343,7 @@ def _headers(
             why = f"{name} has no saved value to keep; give it one, or leave it out"
             raise InvalidInputError("headers", why)
     unmasked = {name: "" if text == MASK else text for name, text in value.items()}
-    ours = [name for name in conventions.headers if name.lower() not in known]
-    check_headers(unmasked, ours=[*terms.signature.names, *ours])
+    check_headers(unmasked, ours=_made_headers(terms))
     return dict(value)
 
 

@@ -12,6 +12,7 @@ CREATE TABLE webhook_event_types (
     updated_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
     internal boolean DEFAULT false NOT NULL,
     feature text,
+    label text DEFAULT ''::text NOT NULL,
     CONSTRAINT internal_or_feature CHECK (((NOT internal) OR (feature IS NULL))),
     CONSTRAINT validation_known CHECK ((validation = ANY (ARRAY['off'::text, 'note'::text, 'refuse'::text]))),
     CONSTRAINT validation_needs_schema CHECK (((validation = 'off'::text) OR (schema IS NOT NULL)))
@@ -37,7 +38,8 @@ CREATE VIEW public_fencepost_tenant.webhook_event_types AS
     deprecated,
     updated_at,
     false AS internal,
-    NULL::text AS feature
+    NULL::text AS feature,
+    label
    FROM webhook_event_types
   WHERE (name <> ALL (( SELECT webhook_closed_types(fencepost_tenant()) AS webhook_closed_types)::text[]));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_event_types TO fencepost_tenant;

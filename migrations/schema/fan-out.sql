@@ -366,9 +366,9 @@ SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'),
        UNION ALL
        -- The one that the event is addressed to, whatever its types.
        SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
-         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at
+         FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at, s.off_at
                  FROM webhook_subscriptions s WHERE s.id = e.addressee OFFSET 0) s
-        WHERE e.addressee IS NOT NULL AND s.removed_at IS NULL) s
+        WHERE e.addressee IS NOT NULL AND s.removed_at IS NULL AND (s.off_at <= e.created_at) IS NOT TRUE) s
  WHERE s.created_at <= e.created_at
    AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
    AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)

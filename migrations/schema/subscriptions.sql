@@ -5,6 +5,8 @@
 --   event_type_patterns  event_types as LIKE patterns, unless it belongs to one tenant
 --   tenant_patterns      the same if it does; they are found by tenant, and stay out of the others' indexes
 --   former_types         its last 20 sets of patterns, for events that were published before an edit
+--   off_at               since when it is off, which is a pause in which it matches no event
+--   former_signatures    the signature's settings under each scheme that it has left
 --   needs_revision       workers of an earlier revision skip it, because they lack one of its options
 --   keeps_bodies         it has had a transformation, whose stored bodies retries still send
 --   config_version       raised by every change to what is sent
@@ -64,6 +66,11 @@ CREATE TABLE webhook_subscriptions (
     signature_timestamp_header text,
     standard_signature boolean DEFAULT false NOT NULL,
     transform_content_type text,
+    header_templates text[] DEFAULT '{}'::text[] NOT NULL,
+    http_method text DEFAULT 'POST'::text NOT NULL,
+    former_signatures jsonb,
+    off_when_gone boolean DEFAULT false NOT NULL,
+    off_at timestamp with time zone,
     CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
     CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
@@ -89,10 +96,11 @@ CREATE INDEX webhook_subscriptions_unowned ON webhook_subscriptions USING btree 
 CREATE INDEX webhook_subscriptions_wild ON webhook_subscriptions USING btree (id) WHERE ((removed_at IS NULL) AND fencepost_has_wildcard(event_type_patterns));
 CREATE TRIGGER webhook_subscriptions_bodies BEFORE INSERT OR UPDATE OF transform ON webhook_subscriptions FOR EACH ROW WHEN ((new.transform IS NOT NULL)) EXECUTE FUNCTION webhook_keep_bodies();
 CREATE TRIGGER webhook_subscriptions_flow AFTER INSERT OR UPDATE OF tenant, max_in_flight, rate_limit_per_second, ordered, removed_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_flow();
+CREATE TRIGGER webhook_subscriptions_off BEFORE UPDATE OF state, off_at, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_off();
 CREATE TRIGGER webhook_subscriptions_redirect AFTER UPDATE OF endpoint_sealed ON webhook_subscriptions FOR EACH ROW WHEN (((old.tenant_since IS NOT NULL) AND (new.endpoint_sealed <> old.endpoint_sealed) AND (CURRENT_USER = 'fencepost_tenant'::name))) EXECUTE FUNCTION webhook_refuse_redirect();
 CREATE TRIGGER webhook_subscriptions_removed_tenant AFTER INSERT OR UPDATE OF tenant ON webhook_subscriptions FOR EACH ROW WHEN ((new.tenant <> '*'::text)) EXECUTE FUNCTION webhook_refuse_removed_tenant();
-CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
-CREATE TRIGGER webhook_subscriptions_types BEFORE UPDATE OF event_type_patterns, tenant_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_former_types();
+CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, event_type_patterns, state, off_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
+CREATE TRIGGER webhook_subscriptions_types BEFORE UPDATE OF event_type_patterns, tenant_patterns, state, off_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_former_types();
 GRANT SELECT ON TABLE webhook_subscriptions TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_subscriptions TO fencepost_dashboard;
 GRANT UPDATE (state, paused_reason, paused_at, updated_at)
@@ -154,7 +162,12 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     signature_content,
     signature_timestamp_header,
     standard_signature,
-    transform_content_type
+    transform_content_type,
+    header_templates,
+    http_method,
+    former_signatures,
+    off_when_gone,
+    off_at
    FROM webhook_subscriptions
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;
@@ -216,6 +229,33 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_keep_tenant() FROM PUBLIC;
+
+
+-- Makes a subscription that is off match no event, and turns one off at a 410 if it has chosen that.
+CREATE FUNCTION webhook_keep_off() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF NEW.state = 'active' THEN
+        NEW.off_at := NULL;
+    ELSIF OLD.state = 'active' AND NEW.off_when_gone AND NEW.paused_reason = 'the endpoint answered 410 Gone' THEN
+        NEW.off_at := NEW.paused_at;
+    END IF;
+    IF NEW.off_at IS NOT NULL THEN
+        NEW.event_type_patterns := '{(off)}';   -- no event type has parentheses
+    ELSIF OLD.off_at IS NOT NULL THEN
+        NEW.event_type_patterns := fencepost_patterns(NEW.event_types);
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_off() FROM PUBLIC;
+
+
+-- Turns a subscription's event types into LIKE patterns.
+CREATE FUNCTION fencepost_patterns(event_types text[]) RETURNS text[]
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$ SELECT ARRAY(SELECT regexp_replace(replace(t.glob, '_', '\_'), '\*+', '%', 'g') FROM unnest(event_types) AS t(glob)) $$;
 
 
 -- Records the patterns that an edit replaces.

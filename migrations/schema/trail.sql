@@ -54,7 +54,7 @@ CREATE VIEW public_fencepost_tenant.webhook_delivery_attempts AS
             WHEN COALESCE(((detail ->> 'code'::text) = 'aborted'::text), (error_message ~ '^(lease lost|the worker stopped)'::text)) THEN '{"class": "local_error"}'::jsonb
             WHEN (state <> ALL (ARRAY['REPLAYED'::text, 'DISCARDED'::text])) THEN ( SELECT jsonb_object_agg(jsonb_each.key, jsonb_each.value) AS jsonb_object_agg
                FROM jsonb_each(a.detail) jsonb_each(key, value)
-              WHERE (jsonb_each.key = ANY ('{attempt,url,class,reason,delay_ms,due_at,waited_for,tenant_wait,published_at,reused,dns_ms,connect_ms,tls_ms,first_byte_ms}'::text[])))
+              WHERE (jsonb_each.key = ANY ('{attempt,method,url,class,reason,delay_ms,due_at,waited_for,tenant_wait,published_at,reused,dns_ms,connect_ms,tls_ms,first_byte_ms}'::text[])))
             WHEN ((detail ->> 'operator'::text) IN ( SELECT o.actor
                FROM public_fencepost_tenant.webhook_operator_actions o
               WHERE ((o.target = (a.detail ->> 'replay_id'::text)) AND (o.outcome = 'done'::text)))) THEN detail

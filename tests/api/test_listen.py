@@ -221,6 +221,18 @@ def listening(url, token, log, *arguments):
     assert "Traceback" not in log.read_text()
 
 
+def test_requests_have_the_method_and_the_templates(api, site, records, tenant, tmp_path):
+    token = records.token("operator", tenant=tenant, scopes=["listen"])
+    lines = ["X-Parts: {event.type} {event.refs.order} {secret}"]
+    with Receiver() as local:
+        api.subscribe(tenant=tenant, url=local.url, http_method="PATCH", header_templates=lines)
+        arguments = ["--subscription", "orders", "--forward-to", str(local.port)]
+        with listening(site, token, tmp_path / "log", *arguments) as secret:
+            api.publish(f"a.b?tenant={tenant}&ref=order:7", b"{}")
+            (got,) = local.wait_for(1)
+    assert (got.method, got.header("X-Parts")) == ("PATCH", f"a.b 7 {secret}")
+
+
 def test_requests_are_a_workers_but_for_their_secret(
     api, site, records, environment, tenant, tmp_path
 ):

@@ -14,7 +14,7 @@ import requests
 
 from fencepost.health.alerts import AlertKind, Reading
 from fencepost.store import alerts
-from fencepost.store.schema import head, migrate
+from fencepost.store.schema import migrate
 from support.commands import Commands
 from support.dashboard import form_token, portal_link, start, stop
 from support.ports import free_port
@@ -57,6 +57,7 @@ class Installation:
     def __init__(self, running, url, superuser_url, environ, folder):
         self.running, self.url, self.folder = running, url, folder
         self.today = lambda **chosen: environ(url, **chosen)
+        self.command = Commands(environ, url).run
         self.before = self.today(lease_seconds=6) | of_release(PREVIOUS, self.today())
         migrate_as(self.before, folder / "migrate.log")
         self.db = running.enter_context(psycopg.connect(superuser_url, autocommit=True))
@@ -103,6 +104,10 @@ def store_what_is_new(site, new, admin, receiver):
         "/subscriptions", "2", name="guarded", url=receiver.url, tenant="globex", oauth2=client,
         max_attempts=1,
     )  # fmt: skip
+    newer = {"name": "newer", "url": receiver.url, "tenant": "hooli", "off_when_gone": True}
+    signed = {"signature_scheme": "custom", "header_templates": ["X-Token: {secret}"]}
+    off = post("/subscriptions", "5", **newer, **signed)["id"]
+    new.ask(f"/api/v1/subscriptions/{off}/pause", "POST", token=admin, json={"off": True})
     post("/event-types", "3", name="checked", schema={"required": ["id"]}, validation="note")
     customer = post("/tokens", "4", name="theirs", role="customer", tenant="acme")["token"]
 
@@ -163,13 +168,14 @@ def check_rights(site, old_url, new_url, records, customer):
 
 
 def check_gate(site):
-    """The old worker leaves a subscription that needs today's revision to today's worker."""
-    need = "UPDATE webhook_subscriptions SET needs_revision = %s WHERE name = 'own'"
-    site.db.execute(need, (head(),))
+    """The old worker sends nothing for a subscription that has a new option, or is off."""
+    site.command("subscription", "edit", "own", "--http-method=PUT")
+    to_the_one_that_is_off = site.publish("invoice.paid", "hooli")
     skipped = site.publish("invoice.paid")
     for _ in range(2):
         site.wait_for_delivery(site.publish("invoice.paid", "acme"))
     assert site.has("webhook_deliveries WHERE event_id = %s AND fencing_token = 0", skipped)
+    assert not site.has("webhook_deliveries WHERE event_id = %s", to_the_one_that_is_off)
     with site.worker("newer", site.today()):
         site.wait_for_delivery(skipped)
 

@@ -43,7 +43,8 @@ def flags(tmp_path, monkeypatch):
         "--oauth2-audience", "b", "--oauth2-client-auth", "body", "--oauth2-resource", "r",
         "--oauth2-parameter", "a=1", "--oauth2-parameter", "b=2=2",
         "--client-certificate", tmp_path / "cert.pem", "--client-key-file", tmp_path / "key.pem",
-        "--certificate-authority", f"@{tmp_path}/cert.pem",
+        "--certificate-authority", f"@{tmp_path}/cert.pem", "--off-when-gone",
+        "--http-method", "PUT", "--header-template", "X-Type: {event.type}",
     ]  # fmt: skip
 
 

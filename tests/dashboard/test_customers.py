@@ -89,7 +89,7 @@ def test_every_other_route_is_closed(app, records, token):
 
 def test_the_fields_are_those_of_the_portals_form(app, records, customer):
     with app.test_request_context(environ_base={IN_PORTAL: "/portal"}):
-        offered = {*list_inputs(), "oauth2", "client_certificate", "tenant"}
+        offered = {*list_inputs(), "oauth2", "client_certificate", "tenant", "secret"}
     fields = shapes.NewSubscription.__annotations__.keys()
     assert fields & offered == CUSTOMER_FIELDS
     new = {"name": "n", "url": URL}

@@ -138,7 +138,8 @@ WAITS = {
 }
 TERMS = {"order": {"ordered": True}, "limited": {"max_in_flight": 1}}
 OF_ALL_WORKERS = {"kms_away": "trouble = 'AWS KMS is away'", "no_worker": "state = 'stopped'"}
-CODES = [code for code in REASONS if code != "subscription_removed"]  # which leaves no health
+NO_TROUBLE = {"subscription_removed", "off"}  # one leaves no health; test_off.py has the other
+CODES = [code for code in REASONS if code not in NO_TROUBLE]
 
 
 def ending(reason, lease):

@@ -114,6 +114,26 @@ def test_what_a_node_learns_reaches_the_owner_when_that_is_back(fleet, settings)
     assert fleet.a.value("SELECT last_used_at FROM webhook_api_tokens")
 
 
+def test_a_410_on_one_node_turns_it_off_on_all_and_a_resume_turns_it_on(fleet, settings):
+    def wait_until_fanned_out():
+        eventually(lambda: not fleet.b.rows("SELECT FROM webhook_outboxes"))
+
+    with Receiver(in_turn(410, 200)) as receiver, WorkerThread(Worker(settings(fleet.b.url))):
+        sub = fleet.a.records.subscription(url=receiver.url, off_when_gone=True)
+        fleet.catch_up()
+        fleet.b.publish()
+        eventually(lambda: fleet.a.value("SELECT off_at FROM webhook_subscriptions"))
+        fleet.catch_up()
+        fleet.b.publish()
+        wait_until_fanned_out()
+        with psycopg.connect(fleet.a.url) as conn, conn.transaction():
+            subscriptions.resume_subscription(conn, sub.id, actor="test")
+        fleet.catch_up()
+        later = fleet.b.publish()
+        assert receiver.wait_for(2)[1].header("webhook-id") == str(later)
+    assert fleet.b.value("SELECT count(*) FROM webhook_deliveries") == 2
+
+
 def test_a_pause_does_not_count_for_a_subscription_that_was_changed_since(fleet):
     sub = fleet.a.records.subscription()
     fleet.catch_up()

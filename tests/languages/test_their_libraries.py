@@ -6,6 +6,8 @@ import sys
 import pytest
 from svix.webhooks import Webhook, WebhookVerificationError
 
+from support import formats
+from support.commands import Commands
 from support.receiver import Receiver
 from support.sending import Sending
 from support.svix import SECRET, TOKEN, FakeSvix
@@ -89,3 +91,24 @@ def test_both_of_svix_s_sdks_read_the_server_that_the_import_is_tested_with(
         {"1": {}}, "A", ["f"], "acme", 7, 3, ["a"], ["c"], True, SECRET, {"X-A": "1"},
         ["X-Api-Key"], "js",
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("product", "label", "parsed"),
+    [("Gitea", "", "gitea.PushPayload"), ("GitLab", "Push Hook", "gitlab.PushEventPayload")],
+)
+def test_go_playgrounds_receivers(
+    product, label, parsed, environ, settings, db_url, run, copy_of, tmp_path
+):
+    def parse(secret):
+        request = {"method": got.method, "headers": dict(got.headers), "body": got.body.decode()}
+        given = json.dumps(request | {"product": product, "secret": secret})
+        return run("go", "run", ".", cwd=copy_of("tests/languages/go-receiver"), stdin=given)
+
+    fencepost = Commands(environ, db_url)
+    with Receiver() as receiver:
+        formats.import_endpoint(fencepost, product, receiver.url, tmp_path)
+        with formats.sending(fencepost, settings, db_url, "push", label, '{"ref": "main"}'):
+            (got,) = receiver.wait_for(1)
+    assert parse(formats.SECRET) == f"{parsed} <nil>"
+    assert "failed" in parse("another secret")

@@ -116,6 +116,10 @@ class Api:
         """Act; give the document."""
         return self.call("POST", path, **{"status": 200, **options}).json
 
+    def patch(self, path: str, **options: Any) -> Any:
+        """Change; give the document."""
+        return self.call("PATCH", path, **{"status": 200, **options}).json
+
     def publish(self, event_type: str, body: bytes, **options: Any) -> Any:
         """Publish one event; give the answer's document."""
         options = {"status": 202, "content_type": "application/json", **options}

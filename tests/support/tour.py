@@ -143,7 +143,8 @@ def tour(records: Records) -> Tour:
         "subscriptions.edit": [f"/subscriptions/{picky}/edit"],
         "subscriptions.show": [f"/subscriptions/{each}" for each in (sub.id, paused.id, picky)],
         "subscriptions.confirm": [
-            *(f"{confirm}/{name}" for name in ("pause", "test", "rotate-secret", "remove")),
+            *(f"{confirm}/{name}" for name in ("pause", "turn-off", "test", "rotate-secret")),
+            f"{confirm}/remove",
             f"/subscriptions/{paused.id}/confirm/resume",
         ],
         "subscriptions.test_result": [f"/subscriptions/{sub.id}/tests/{event}"],

@@ -18,6 +18,7 @@ HOUR, DAY = 3600, 86_400
 CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
 SEALED = SimpleNamespace(
     signature=None,
+    header_templates=(),
     id=uuid4(),
     deadline_seconds=None,
     user_agent=None,

@@ -52,8 +52,9 @@ def forward(
     deadline: float,
     verify: bool = True,
     success_statuses: Collection[int] = (),
+    method: str = "POST",
 ) -> Reply:
-    """POST once, on a new connection, without a proxy and without the address guard."""
+    """Send once, on a new connection, without a proxy and without the address guard."""
     loopback = ip_network("127.0.0.0/8"), ip_network("::1")
     rules = _NoGuard(allow_http=True, allow_networks=loopback)
     transport = _Forwarding(
@@ -62,6 +63,7 @@ def forward(
     by_name = {name.lower(): (name, value) for name, value in (*_login(url), *headers.items())}
     request = Inspected(Lease(uuid4(), "", 0), url, tuple(by_name.values()), body)
     request.success_statuses = success_statuses
+    request.method = method
     replies: SimpleQueue[Reply] = SimpleQueue()
     try:
         transport.send(request, lambda _, reply: replies.put(reply))

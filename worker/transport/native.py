@@ -93,7 +93,8 @@ class _Client:
         ours = [header for key, header in self._usual_headers if key not in given]
         lines = "".join([f"{name}: {value}\r\n" for name, value in (*ours, *headers)])
         length = len(call.outgoing.body)
-        return f"POST {call.target} HTTP/1.1\r\n{lines}Content-Length: {length}\r\n\r\n".encode()
+        start = f"{call.outgoing.method} {call.target} HTTP/1.1"
+        return f"{start}\r\n{lines}Content-Length: {length}\r\n\r\n".encode()
 
     def _wrap(self, call: Call) -> None:
         session = call.tls.session(call.key)

@@ -103,7 +103,9 @@ class _Adapter(HTTPAdapter):
         if call.phase is Phase.TLS:
             self._handshake(call)
         request = requests.PreparedRequest()
-        request.method, request.url, request.body = "POST", endpoint.origin, call.outgoing.body
+        request.method = call.outgoing.method
+        request.url = endpoint.origin
+        request.body = call.outgoing.body
         # Firewalls with the OWASP core rules reject requests without Accept.
         request.prepare_headers({"Host": endpoint.origin.partition("://")[2], "Accept": "*/*"})
         request.headers.update(call.outgoing.headers)

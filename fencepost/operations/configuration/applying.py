@@ -23,7 +23,7 @@ from fencepost.store import configuration, event_types, subscriptions, tenants
 from fencepost.store.relay import sources
 from fencepost.store.subscriptions import Secrets
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.subscriptions.conventions import USUAL, Conventions, check_signing
 from fencepost.subscriptions.credentials import MASK, ClientCertificate
 from fencepost.subscriptions.options import OPTIONS, Terms
 from fencepost.subscriptions.spec import (
@@ -40,8 +40,10 @@ ALERTS: Final = "fencepost.*"
 _NO_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
 NO_SETTINGS: Final[Mapping[str, object]] = {**_NO_LIMITS, "contacts": [], "features": []}
 """Contacts and features stay unless an entry names them: applications set them through the API."""
+_STATES: Final = {"paused": "paused", "turned_off": "off"}
+"""The states of a subscription, by the flags that ask for them."""
 _PRIVACY: Final = ("internal", "feature")
-"""An entry that names neither opens no type."""
+"""An entry opens a type only by naming the one that keeps it private."""
 # They replace a missing or invalid value, so that an entry's other fields are checked too.
 _PLACEHOLDERS: Final = {"name": "unnamed", "id": "unnamed", "url": "https://example.com/"}
 _OLD_SECRET_SIGNS: Final = (
@@ -50,7 +52,7 @@ _OLD_SECRET_SIGNS: Final = (
 _LONGEST_SHOWN: Final = 300
 _OPENS: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
-    " or run `fencepost event-type remove`"
+    " or open it first"
 )
 _NO_MATCH: Final = "id: matches none of this name; to change one instead, use its id from `export`"
 
@@ -190,8 +192,9 @@ class Plan:
                 continue
             self._claim(entry, "event type", new.name)
             old = stored.pop(new.name, None)
-            if old and entry.fields.keys().isdisjoint(_PRIVACY):
-                new = replace(new, internal=old.internal, feature=old.feature)
+            if old and not new.is_private:
+                kept = {name: getattr(old, name) for name in _PRIVACY if name not in entry.fields}
+                new = replace(new, **kept)
             details = _differences(state(old or EventType(new.name)), state(new), is_new=not old)
             contents = Contents({new.name: state(new)}, [])
             run = partial(event_types.import_event_types, conn, contents, actor=who)
@@ -333,7 +336,8 @@ class Plan:
         terms = spec.terms
         self._claim(entry, "subscription", terms.name, terms.tenant, entry.fields.get("id"))
         new = _state(terms, spec.endpoint.url, spec)
-        is_paused = entry.fields.get("paused")
+        was = old.shown_state if old else "active"
+        state = _wanted_state(was, entry.fields)
         run: Callable[[], object]
         if old is None or secrets is None:
             blank = Terms(name=terms.name, tenant=terms.tenant, event_types=())
@@ -343,20 +347,21 @@ class Plan:
             )
             if has_namesake:
                 details.append(_NO_MATCH)
-            run = partial(self._insert, spec, is_paused=bool(is_paused))
+            run = partial(self._insert, spec, state)
             self.generated += spec.secret is None
             self._added[terms.tenant, spec.endpoint.url] = terms.name
         else:
             secrets = secrets.for_scheme(terms.signature_scheme)
             kept = replace(secrets, secret=secrets.secret if spec.secret else "")
             details = _differences(_state(old.terms, secrets.url, kept), new)
-            if spec.secret not in (None, secrets.secret) and terms.signature.is_single:
+            if spec.secret not in (None, secrets.secret) and terms.signs_with_one_secret:
                 details.append(_OLD_SECRET_SIGNS)
-            run = partial(self._update, old, secrets, spec, is_paused=is_paused)
+            run = partial(self._update, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
             self.generated += spec.secret is None and "ed25519" in schemes and len(schemes) > 1
-        if is_paused not in (None, old is not None and old.state == "paused"):
-            details.append(f"paused: {json.dumps(is_paused)}")
+        for flag, name in _STATES.items():
+            if (state == name) != (was == name):
+                details.append(f"{flag}: {json.dumps(state == name)}")
         if details:
             self.new_terms.append(terms)
         action = "update" if old else "add"
@@ -374,8 +379,9 @@ class Plan:
         """Validate an entry like a new subscription, with stored values for its masked ones."""
         fields = {**given, "secret": given.get("secret") or None}
         fields.pop("id", None)
-        if not isinstance(fields.pop("paused", None), bool | None):
-            raise InvalidInputError("paused", "paused must be true or false")
+        for flag in _STATES:
+            if not isinstance(fields.pop(flag, None), bool | None):
+                raise InvalidInputError(flag, f"{flag} must be true or false")
         if section == "alerts" and fields.get("event_types") is None:
             fields["event_types"] = [ALERTS]
         is_same_url = old and secrets and fields["url"] == old.endpoint_masked
@@ -413,23 +419,41 @@ class Plan:
         """Return the defaults for an entry. Those of the installation never change a receiver."""
         ours = self._ctx.settings.conventions
         if old is not None:
+            ours = replace(
+                ours,
+                header_templates=ours.header_templates if old.header_templates else (),
+                off_when_gone=ours.off_when_gone and old.off_when_gone,
+                http_method=ours.http_method if old.http_method == ours.http_method else "POST",
+            )
             with suppress(InvalidInputError):
                 named = {
                     name: OPTIONS[name].read(fields[name])
                     for name in signing.FIELDS
                     if fields.get(name) is not None
                 }
-                if signing.check_signature(named) == old.signature:
-                    return replace(USUAL, retry_preset=ours.retry_preset)
+                if check_signing(named, old.header_templates) == old.signature:
+                    kept = ("retry_preset", "header_templates", "off_when_gone", "http_method")
+                    return replace(USUAL, **{name: getattr(ours, name) for name in kept})
         return ours
 
-    def _insert(self, spec: SubscriptionSpec, *, is_paused: bool) -> None:
+    def _insert(self, spec: SubscriptionSpec, state: str) -> None:
         added, _ = insert(self._ctx, spec)
-        if is_paused:
-            subscriptions.pause_subscription(self._conn, added.id, actor=self._actor, is_new=True)
+        self._set_state(added, state, is_new=True)
+
+    def _set_state(self, sub: Subscription, state: str, *, is_new: bool = False) -> None:
+        conn, actor = self._conn, self._actor
+        if state == sub.shown_state:
+            return
+        if state == "off":
+            subscriptions.turn_off(conn, sub.id, actor=actor, is_quiet=True)
+            return
+        if sub.state == "paused":
+            subscriptions.resume_subscription(conn, sub.id, actor=actor)
+        if state == "paused":
+            subscriptions.pause_subscription(conn, sub.id, actor=actor, is_new=is_new)
 
     def _update(
-        self, old: Subscription, secrets: Secrets, spec: SubscriptionSpec, *, is_paused: bool | None
+        self, old: Subscription, secrets: Secrets, spec: SubscriptionSpec, state: str
     ) -> None:
         certificate = spec.client_certificate
         change = SubscriptionChange(
@@ -443,11 +467,16 @@ class Plan:
             save(self._ctx, old, change)
         if spec.secret is not None and spec.secret != secrets.secret:
             set_secret(self._ctx, old.id, spec.secret)
-        if is_paused is not None:
-            act = (
-                subscriptions.pause_subscription if is_paused else subscriptions.resume_subscription
-            )
-            act(self._conn, old.id, actor=self._actor)
+        self._set_state(old, state)
+
+
+def _wanted_state(state: str, fields: Mapping[str, Any]) -> str:
+    """Return an entry's state. What it does not name stays, and off outranks a pause."""
+    is_in = {
+        name: state == name if fields.get(flag) is None else fields[flag]
+        for flag, name in _STATES.items()
+    }
+    return next((name for name in ("off", "paused") if is_in[name]), "active")
 
 
 def _read_source(stored: SourceSpec | None, fields: Mapping[str, Any]) -> SourceSpec:

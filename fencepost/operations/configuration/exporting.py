@@ -98,13 +98,9 @@ def _subscription(
         {None} if has_own else {USUAL.retry_preset, conventions.retry_preset}
     ):
         fields["retry_preset"] = sub.retry_preset
-    named = {name: fields[name] for name in signing.FIELDS if name in fields}
-    if signing.read_signature(conventions.inherit_signature(named)) != sub.signature:
-        fields |= {"signature_scheme": sub.signature_scheme}
-        if is_moving and signing.applies("signature_header", sub.signature_scheme):
-            fields["signature_header"] = sub.signature.header  # so that nothing is inherited
+    fields |= _against_defaults(sub, fields, conventions, is_moving=is_moving)
     if is_moving and sub.state == "paused":
-        fields["paused"] = True
+        fields["turned_off" if sub.off_at else "paused"] = True
     if sub.header_names:
         fields["headers"] = dict.fromkeys(sub.header_names, MASK)
     if sub.oauth2:
@@ -114,6 +110,26 @@ def _subscription(
     if sub.certificate_expires_at:
         fields["client_certificate"] = MASK
     return fields
+
+
+def _against_defaults(
+    sub: Subscription, fields: Mapping[str, Any], conventions: Conventions, *, is_moving: bool
+) -> dict[str, Any]:
+    """Return the fields that keep a subscription from inheriting what it does not have."""
+    more: dict[str, Any] = {}
+    named = {name: fields[name] for name in signing.FIELDS if name in fields}
+    if signing.read_signature(conventions.inherit_signature(named)) != sub.signature:
+        more["signature_scheme"] = sub.signature_scheme
+        has_header = signing.applies("signature_header", sub.signature_scheme)
+        if is_moving and has_header and sub.signature.header:
+            more["signature_header"] = sub.signature.header
+    if conventions.header_templates and not sub.header_templates:
+        more["header_templates"] = []
+    if sub.http_method != conventions.http_method:
+        more["http_method"] = sub.http_method
+    if conventions.off_when_gone and not sub.off_when_gone:
+        more["off_when_gone"] = False
+    return more
 
 
 def _seal(fields: dict[str, Any], secrets: Secrets, seal: Callable[[str], str]) -> None:

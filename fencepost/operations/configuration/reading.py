@@ -26,8 +26,10 @@ MAX_BYTES: Final = 64_000_000
 _SUBSCRIPTION: Final[Mapping[str, Any]] = dict.fromkeys(FIELDS, "text") | {
     "id": "text",
     "paused": "flag",
+    "turned_off": "flag",
     **dict.fromkeys(("url", "secret"), "secret"),
     **{name: option.kind.written_as for name, option in OPTIONS.items()},
+    "header_templates": "texts",
     "headers": "headers",
     "oauth2": dict.fromkeys(("token_url", "client_secret"), "secret")
     | dict.fromkeys(("client_id", "scope", "audience", "resource", "client_auth"), "text")
@@ -37,7 +39,7 @@ _SUBSCRIPTION: Final[Mapping[str, Any]] = dict.fromkeys(FIELDS, "text") | {
 SECTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "subscriptions": _SUBSCRIPTION,
     "alerts": _SUBSCRIPTION,
-    "event_types": dict.fromkeys(("name", "description", "group", "validation"), "text")
+    "event_types": dict.fromkeys(("name", "description", "group", "label", "validation"), "text")
     | {"example": "json", "schema": "json", "deprecated": "flag"}
     | {"internal": "flag", "feature": "text"},
     "tenants": {"id": "text", "max_in_flight": "number", "rate_limit_per_second": "number"}

@@ -1,0 +1,59 @@
+"""The values of header templates' parts, for requests that are shown or forwarded."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from uuid import UUID
+
+from fencepost.dashboard.db.database import connection
+from fencepost.dashboard.runtime import runtime
+from fencepost.errors import KeyUnavailableError, UndecryptableError
+from fencepost.models import Delivery, Subscription
+from fencepost.store.event_types import read_type_labels
+from fencepost.store.events import read_refs
+from fencepost.subscriptions import templates
+from fencepost.subscriptions.headers import Header
+
+
+def read_values(
+    lines: Sequence[str],
+    *,
+    event_id: UUID,
+    sent_type: str,
+    tenant: str | None,
+    refs: Mapping[str, str],
+    delivery_id: UUID,
+) -> dict[str, str]:
+    """Return ``templates.values_of``, with the label that the catalogue has now."""
+    labels = read_type_labels(connection(), [sent_type]) if templates.use_label(lines) else {}
+    return templates.values_of(
+        lines,
+        event_id=event_id,
+        event_type=sent_type,
+        label=labels.get(sent_type),
+        tenant=tenant,
+        refs=refs,
+        delivery_id=delivery_id,
+    )
+
+
+def masked_headers(
+    subscription: Subscription, delivery: Delivery, *, tenant: str | None, timestamp: int, mask: str
+) -> list[Header]:
+    """Return a delivery's headers from templates, with ``mask`` for all that needs the secret."""
+    lines = subscription.header_templates
+    refs = {}
+    if templates.use_refs(lines):
+        with suppress(KeyUnavailableError, UndecryptableError):
+            refs = read_refs(connection(), runtime().keyring, delivery.event_id)
+    conventions = runtime().settings.conventions
+    values = read_values(
+        lines,
+        event_id=delivery.event_id,
+        sent_type=conventions.sent_type(delivery.event_type, to_tenant=delivery.tenant is not None),
+        tenant=tenant,
+        refs=refs,
+        delivery_id=delivery.id,
+    )
+    return templates.render(lines, values, timestamp=timestamp, signer=mask)

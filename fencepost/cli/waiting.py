@@ -1,0 +1,39 @@
+"""The choice that ends a pause: to send what has waited, or to discard it."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from fencepost import operations as ops
+from fencepost.cli.session import Session
+from fencepost.cli.terminal import say
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.store.lists import read_clock
+
+_CHOICE = click.Choice(["send", "discard"])
+
+waiting_option = click.option(
+    "--waiting",
+    type=_CHOICE,
+    help="What to do with the events that have waited. A terminal asks; otherwise they are sent.",
+)
+
+
+def wants_discard(db: Session, scope: DeliveryFilter, given: str | None) -> bool:
+    """Say what waits, and return whether the user wants it discarded."""
+    waiting = ops.pauses.read_waiting(db, scope)
+    if not waiting.number:
+        return False
+    say(waiting.in_words(read_clock(db.conn)))
+    if given is None and sys.stdin.isatty():
+        given = click.prompt("Send or discard", type=_CHOICE, default="send", err=True)
+    return given == "discard"
+
+
+def tell_resumed(name: str, *, has_discarded: bool) -> None:
+    """Say that a pause has ended."""
+    if has_discarded:
+        say("What had waited is discarded.")
+    click.echo(f"{name} is active.")

@@ -1,0 +1,278 @@
+"""Header templates: values that are put together from fixed text and parts of a request.
+
+A template is one line, such as ``X-Signature: sha256={signature sha256 hex}``. It has no
+conditions and no functions, and no part can make it end early or continue on another line.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import re
+import string
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+from urllib.parse import quote
+from uuid import UUID
+
+from fencepost.errors import InvalidInputError
+from fencepost.subscriptions.headers import MAX_HEADERS, Header, check_name, is_value
+from fencepost.subscriptions.signing import ALGORITHMS, ENCODINGS
+
+FIELD: Final = "header_templates"
+LONGEST: Final = 300
+
+PARTS: Final = {
+    "event.id": "the event's id, which is the same in every request for it",
+    "event.type": "the event's type",
+    "event.label": "the label of the event's type, or the type if it has none",
+    "event.tenant": "the account that the event belongs to",
+    "event.refs.NAME": "the event's reference of that name",
+    "delivery.id": "the delivery's id, which is the same in its retries",
+    "delivery.hex": "the delivery's id without hyphens",
+    "timestamp": "the time of the request, in seconds since 1970",
+    "timestamp_ms": "the time of the request, in milliseconds since 1970, to the second",
+    "signature HASH ENCODING CONTENT": (
+        "an HMAC that is keyed with the secret's text; it covers the body, or else that content,"
+        " in which + joins two values directly"
+    ),
+    "signatures HASH ENCODING CONTENT": "the same for each valid secret, with commas between",
+    "secret": "the secret itself",
+}
+"""What may stand between braces, with words for operators and customers alike."""
+
+_REF: Final = "event.refs."
+_TOKENS: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
+_SIGNED_WORDS: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
+_BETWEEN: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
+_SAFE: Final = " " + string.punctuation.replace("%", "")
+_MAY_BE_TEMPLATES: Final = frozenset({"content-version"})  # Ghost's; it says nothing of the body
+
+
+class Value(NamedTuple):
+    """A part that is known without the secret."""
+
+    name: str
+
+
+class Secret(NamedTuple):
+    """The part ``{secret}``."""
+
+
+class Hmac(NamedTuple):
+    """A signature. ``content`` has fixed text at even places, and names of values between."""
+
+    algorithm: str
+    encoding: str
+    content: tuple[str, ...]
+    of_each_secret: bool
+
+
+class Template(NamedTuple):
+    """A header's name, and the pieces of its value."""
+
+    name: str
+    pieces: tuple[str | Value | Secret | Hmac, ...]
+
+
+class Signer(NamedTuple):
+    """What the secret parts are made from. ``secrets`` are the valid ones, newest first."""
+
+    secrets: Sequence[str]
+    body: bytes
+
+
+@lru_cache(maxsize=1024)
+def parse(line: str) -> Template:
+    """Read a template, or raise InvalidInputError."""
+    name, colon, text = (each.strip() for each in line.partition(":"))
+    if not (colon and text and is_value(text)) or len(line) > LONGEST:
+        raise _invalid(f"each is NAME: VALUE, in at most {LONGEST} printable ASCII characters")
+    if name.lower() not in _MAY_BE_TEMPLATES:
+        check_name(FIELD, name)
+    return Template(name, tuple(_piece(name, token) for token in _TOKENS.finditer(text)))
+
+
+def check(lines: object) -> tuple[str, ...]:
+    """Return valid templates as they are stored, or raise InvalidInputError."""
+    if not isinstance(lines, list | tuple) or not all(isinstance(each, str) for each in lines):
+        raise _invalid('expected a list of texts such as "X-Event: {event.type}"')
+    if len(lines) > MAX_HEADERS:
+        raise _invalid(f"more than {MAX_HEADERS} headers")
+    lowered = [name.lower() for name in names(lines)]
+    if twice := [name for name in names(lines) if lowered.count(name.lower()) > 1]:
+        raise _invalid(f"{twice[0]} appears twice")
+    return tuple(line.strip() for line in lines)
+
+
+def check_fit(lines: Sequence[str], *, scheme: str, taken: Iterable[str]) -> None:
+    """Raise InvalidInputError unless templates fit a scheme, which sets the headers ``taken``."""
+    if scheme == "ed25519" and use_secret(lines):
+        raise _invalid("a signature or the secret needs a shared secret, which ed25519 lacks")
+    used = {name.lower() for name in taken}
+    if clashing := [name for name in names(lines) if name.lower() in used]:
+        raise _invalid(f"the header {clashing[0]} is used for something else")
+
+
+def check_secret(lines: Sequence[str], secret: str) -> None:
+    """Raise InvalidInputError if templates would send a secret that no header can hold."""
+    if send_secret(lines) and not is_value(secret):
+        why = "a secret that is sent in a header must be ASCII, with no space at either end"
+        raise InvalidInputError("secret", why)
+
+
+def names(lines: Iterable[str]) -> list[str]:
+    """Return the headers that templates set."""
+    return [parse(line).name for line in lines]
+
+
+def use_secret(lines: Iterable[str]) -> bool:
+    """Return whether any template proves who has sent the request."""
+    return any(isinstance(piece, Secret | Hmac) for piece in _pieces(lines))
+
+
+def send_secret(lines: Iterable[str]) -> bool:
+    """Return whether any template has the secret itself."""
+    return any(isinstance(piece, Secret) for piece in _pieces(lines))
+
+
+def use_one_secret(lines: Iterable[str]) -> bool:
+    """Return whether any template has room for only one of several valid secrets."""
+    return any(
+        isinstance(piece, Secret) or (isinstance(piece, Hmac) and not piece.of_each_secret)
+        for piece in _pieces(lines)
+    )
+
+
+def use_label(lines: Iterable[str]) -> bool:
+    """Return whether any template needs the catalogue."""
+    return "event.label" in _value_names(lines)
+
+
+def use_refs(lines: Iterable[str]) -> bool:
+    """Return whether any template needs an event's references."""
+    return any(name.startswith(_REF) for name in _value_names(lines))
+
+
+def list_parts(lines: Iterable[str]) -> dict[str, str]:
+    """Return the entries of ``PARTS`` that templates use."""
+    used = {_entry_of(piece) for piece in _pieces(lines) if not isinstance(piece, str)}
+    return {name: words for name, words in PARTS.items() if name in used}
+
+
+def values_of(
+    lines: Iterable[str],
+    *,
+    event_id: UUID,
+    event_type: str,
+    label: str | None,
+    tenant: str | None,
+    refs: Mapping[str, str],
+    delivery_id: UUID,
+) -> dict[str, str]:
+    """Return the values of the parts that templates need of an event and its delivery."""
+    known = {
+        "event.type": event_type,
+        "event.label": label or event_type,
+        "event.tenant": tenant or "",
+        "delivery.id": str(delivery_id),
+        "delivery.hex": delivery_id.hex,
+        **{_REF + name: value for name, value in refs.items()},
+    }
+    needed = {name: known[name] for name in _value_names(lines) if name in known}
+    return needed | {"event.id": str(event_id)}
+
+
+def render(
+    lines: Iterable[str], values: Mapping[str, str], *, timestamp: int, signer: Signer | str
+) -> list[Header]:
+    """Return the headers, but none that comes out empty.
+
+    Args:
+        lines: the templates.
+        values: from ``values_of``. A missing one is empty.
+        timestamp: the request's, in seconds.
+        signer: or the text that stands for each secret part, where the request is only shown.
+    """
+    known = {**values, "timestamp": str(timestamp), "timestamp_ms": str(timestamp * 1000)}
+
+    def text_of(piece: str | Value | Secret | Hmac) -> str:
+        if isinstance(piece, str):
+            return piece
+        if isinstance(piece, Value):
+            return quote(known.get(piece.name, ""), safe=_SAFE)
+        if isinstance(signer, str):
+            return signer
+        if isinstance(piece, Secret):
+            return quote(signer.secrets[-1], safe=f"{_SAFE}%")
+        return _sign(piece, known, signer)
+
+    templates = map(parse, lines)
+    headers = ((each.name, "".join(map(text_of, each.pieces)).strip()) for each in templates)
+    return [(name, value) for name, value in headers if value]
+
+
+def _sign(part: Hmac, values: Mapping[str, str], signer: Signer) -> str:
+    """Where only one secret signs, that is the oldest, as in ``Signature.sign``."""
+    signed = {
+        "body": signer.body,
+        "id": values["event.id"].encode(),
+        "timestamp": values["timestamp"].encode(),
+        "timestamp_ms": values["timestamp_ms"].encode(),
+    }
+    content = b"".join(signed.get(word, word.encode()) for word in part.content)
+    secrets = signer.secrets if part.of_each_secret else signer.secrets[-1:]
+    macs = [hmac.digest(secret.encode(), content, part.algorithm) for secret in secrets]
+    if part.encoding == "hex":
+        return ",".join(mac.hex() for mac in macs)
+    return ",".join(base64.b64encode(mac).decode() for mac in macs)
+
+
+def _piece(header: str, token: re.Match[str]) -> str | Value | Secret | Hmac:
+    if token[0] in {"{", "}"}:
+        raise _invalid(f"{header} has a lone {token[0]}; write it twice to send it")
+    if token[1] is None:
+        return token[0][0] if token[0] in {"{{", "}}"} else token[0]
+    name, *arguments = token[1].split() or [""]
+    if name in {"signature", "signatures"}:
+        return _hmac(header, arguments, of_each_secret=name == "signatures")
+    is_ref = re.fullmatch(rf"{re.escape(_REF)}[\w.-]{{1,64}}", name)
+    if arguments or not (is_ref or name in PARTS):
+        raise _invalid(f"{header} has the unknown part {token[0]}; use {', '.join(PARTS)}")
+    return Secret() if name == "secret" else Value(name)
+
+
+def _hmac(header: str, arguments: Sequence[str], *, of_each_secret: bool) -> Hmac:
+    match arguments:
+        case [algorithm, encoding, *rest] if (
+            algorithm in ALGORITHMS and encoding in ENCODINGS and len(rest) <= 1
+        ):
+            content = _SIGNED_WORDS.split(rest[0] if rest else "body")
+            if "body" in content and all(map(_BETWEEN.fullmatch, content[::2])):
+                words = tuple("" if word == "+" else word for word in content)
+                return Hmac(algorithm, encoding, words, of_each_secret)
+    raise _invalid(
+        f"{header}: write a signature as {{signature sha256 hex timestamp.body}}, with"
+        f" {' or '.join(ALGORITHMS)}, {' or '.join(ENCODINGS)}, and content that has the body"
+    )
+
+
+def _pieces(lines: Iterable[str]) -> Iterator[str | Value | Secret | Hmac]:
+    return (piece for line in lines for piece in parse(line).pieces)
+
+
+def _value_names(lines: Iterable[str]) -> set[str]:
+    return {piece.name for piece in _pieces(lines) if isinstance(piece, Value)}
+
+
+def _entry_of(piece: Value | Secret | Hmac) -> str:
+    if isinstance(piece, Hmac):
+        return f"{'signatures' if piece.of_each_secret else 'signature'} HASH ENCODING CONTENT"
+    if isinstance(piece, Secret):
+        return "secret"
+    return f"{_REF}NAME" if piece.name.startswith(_REF) else piece.name
+
+
+def _invalid(message: str) -> InvalidInputError:
+    return InvalidInputError(FIELD, f"{FIELD}: {message}")

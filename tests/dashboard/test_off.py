@@ -1,0 +1,209 @@
+"""An endpoint that is off gets nothing, and who ends a pause may discard its backlog."""
+
+from functools import partial
+
+import pytest
+
+from fencepost import operations
+from fencepost.events import to_like
+from fencepost.operations import pauses
+from fencepost.store import alerts, bulk, diagnoses, fanout, notices
+from fencepost.worker.worker import Worker
+from support.commands import Commands
+from support.dashboard import Api, portal_client
+from support.moves import make_failing, track
+from support.receiver import Receiver, in_turn
+from support.waiting import eventually
+from support.workers import WorkerThread
+
+STATES = "SELECT current_state, count(*) FROM webhook_deliveries GROUP BY 1"
+
+
+@pytest.fixture
+def api(app, records):
+    return Api(app.test_client(), {"admin": records.token("admin")})
+
+
+@pytest.fixture
+def fencepost(environ, db_url):
+    return Commands(environ, db_url)
+
+
+def publish(records, tenant="acme", *, fans_out=True, to=None):
+    query = "SELECT webhook_publish('a_b.c', '{}', tenant => %s, subscription => %s)"
+    id_ = records.value(query, tenant, to)
+    with records.conn.transaction():
+        rows = fanout.read_outbox(records.conn, 100) if fans_out else []
+        sealed = fanout.Sealed("k", b"sealed", None)
+        fanout.fan_out(records.conn, [(row, sealed) for row in rows], worker_id="w")
+    return id_
+
+
+def states(records):
+    return dict(records.conn.execute(STATES))
+
+
+@pytest.mark.parametrize("tenant", ["acme", "*", None])
+def test_it_gets_no_event_and_the_log_says_so(api, records, fencepost, tenant):
+    of = None if tenant is None else "acme"
+    sub = api.subscribe(tenant=tenant, event_types=["a_b.*"])["id"]
+    path = f"/subscriptions/{sub}"
+    before = publish(records, of, fans_out=False)
+    assert api.post(f"{path}/pause", json={"off": True})["state"] == "off"
+    api.patch(path, json={"name": "an edit keeps it off"})
+    missed = [publish(records, of), publish(records, of, to=sub)]
+    api.post(f"{path}/test", status=409)
+    assert api.post(f"{path}/resume")["state"] == "active"
+    after = publish(records, of)
+    events = records.conn.execute("SELECT event_id FROM webhook_deliveries ORDER BY created_at")
+    assert [id_ for (id_,) in events] == [before, after]
+    routings = {event["id"]: event["routing"] for event in api.get("/events")["data"]}
+    assert [routings[str(id_)] for id_ in missed] == ["turned_off"] * 2
+    assert api.post(f"{path}/backfill", json={"since": "-1h"}, status=201)["eligible"] >= 1
+    fencepost.run("verify")
+
+
+def test_who_turns_it_on_is_told_how_to_send_what_it_missed(api, records, fencepost, admin):
+    sub = api.subscribe(tenant="acme")["id"]
+    publish(records)
+    api.post(f"/subscriptions/{sub}/pause", json={"off": True})
+    publish(records)
+    assert "It has been off since" in admin.get(f"/subscriptions/{sub}/confirm/resume").text
+    command = fencepost.run("subscription", "resume", sub).stderr.partition(": fencepost ")[2]
+    assert fencepost.json(*command.split(), "--dry-run")["eligible"] == 1
+
+
+def test_turning_it_off_again_changes_nothing_and_counts_as_no_pause(api, records):
+    pause = f"/subscriptions/{api.subscribe()['id']}/pause"
+    first = api.post(pause, json={"off": True, "reason": "first"})
+    assert api.post(pause, json={"off": True, "reason": "second"}) == first
+    assert diagnoses.count_subscriptions(records.conn).paused == 0
+
+
+def test_a_resume_by_the_release_before_turns_it_on(api, records):
+    sub = api.subscribe(tenant="acme", event_types=["a_b.*"])["id"]
+    api.post(f"/subscriptions/{sub}/pause", json={"off": True})
+    records.conn.execute("UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL")
+    publish(records)
+    assert states(records) == {"ENCRYPTED": 1}
+
+
+def test_the_database_makes_the_same_patterns(records):
+    globs = ["*", "a_b.*", "a**b", "x:y/z-*"]
+    assert records.value("SELECT fencepost_patterns(%s)", globs) == list(map(to_like, globs))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_chosen", "state"), [(True, "off"), (False, "paused")])
+def test_a_410_turns_it_off_only_if_that_was_chosen(
+    fencepost, records, settings, db_url, is_chosen, state
+):
+    with Receiver(in_turn(410)) as receiver, WorkerThread(Worker(settings(db_url))):
+        fencepost.run("subscription", "add", "a", receiver.url, off_when_gone=int(is_chosen))
+        fencepost.run("publish", "a.b", "--data", "{}")
+        eventually(lambda: fencepost.json("subscription", "show", "a")["state"] == state)
+        fencepost.run("publish", "a.b", "--data", "{}")
+        eventually(lambda: not records.value("SELECT count(*) FROM webhook_outboxes"))
+    assert states(records) == {"DLQ": 1} | ({} if is_chosen else {"ENCRYPTED": 1})
+
+
+def test_it_ends_its_incident_raises_no_alert_and_tells_its_customer(
+    api, records, viewer, fencepost
+):
+    sub = records.subscription(tenant="acme").id
+    incident = make_failing(records, sub)
+    api.post(f"/subscriptions/{sub}/pause", json={"off": True})
+    track(records.conn)
+    assert api.get(f"/incidents/{incident}")["stage"] == "settled"
+    assert [one.kind for one in alerts.read_wrong(records.conn) if one.subscription_id] == []
+    with records.conn.transaction():
+        assert [(one.kind, one.reason) for one in notices.claim_notices(records.conn)] == [
+            ("paused", "off")
+        ]
+    assert "off" in fencepost.run("subscription", "list").stdout.split()
+    assert 'data-testid="off"' in viewer.get(f"/subscriptions/{sub}").text
+
+
+def test_an_import_brings_it_in_without_a_word_to_the_customer(fencepost, records):
+    def imported(active):
+        table = f"tenant,url,secret,events,active\nacme,https://a.example/,aHVzaA==,*,{active}\n"
+        file = fencepost.run("import", "csv", "-", "-o-", "--disabled-as-off", stdin=table).stdout
+        fencepost.run("apply", "-f", "-", stdin=file)
+        fencepost.run("apply", "-f", "-", "--exit-code", stdin=file)
+        with records.conn.transaction():
+            reasons = {one.reason for one in notices.claim_notices(records.conn)}
+        assert reasons <= {"withdrawn"}  # which only takes back mail that has not left
+        return fencepost.json("subscription", "list")["data"][0]["state"]
+
+    assert [imported(each) for each in "ftf"] == ["off", "active", "off"]
+
+
+@pytest.fixture
+def paused(api, records):
+    """A paused subscription of acme with three deliveries, one of them a retry."""
+    sub = records.subscription(tenant="acme").id
+    records.send(records.deliveries(sub, 3)[0], 503)
+    records.deliveries(records.subscription(tenant="globex").id)
+    api.post(f"/subscriptions/{sub}/pause")
+    return sub
+
+
+@pytest.fixture
+def _worker_discards(records, monkeypatch):
+    """Run a worker's batch whenever a request looks how far a discard has come."""
+    find = operations.bulk.find
+
+    def work_and_find(*args):
+        with records.conn.transaction():
+            if running := bulk.take_running(records.conn):
+                bulk.discard_batch(records.conn, running)
+        return find(*args)
+
+    monkeypatch.setattr(operations.bulk, "find", work_and_find)
+
+
+@pytest.mark.usefixtures("_worker_discards")
+@pytest.mark.parametrize(
+    ("choice", "left"),
+    [("send", {"ENCRYPTED": 3, "RETRIED": 1}), ("discard", {"ENCRYPTED": 1, "DLQ": 3})],
+)
+@pytest.mark.parametrize("by", ["api", "customer's token", "portal", "command"])
+def test_whoever_resumes_sees_what_waits_and_chooses(
+    app, api, records, fencepost, paused, by, choice, left
+):
+    path = f"/subscriptions/{paused}"
+    if by == "portal":
+        portal = portal_client(app, records)
+        assert "3 events wait, the oldest for" in portal.get(f"/portal{path}/confirm/resume").text
+        assert portal.post(f"/portal{path}/resume", data={"waiting": choice}).status_code == 303
+    elif by == "command":
+        said = fencepost.run("subscription", "resume", paused, "--waiting", choice).stderr
+        assert "3 events wait, the oldest for" in said
+    else:
+        theirs = Api(app.test_client(), {"admin": records.token("customer", tenant="acme")})
+        caller = api if by == "api" else theirs
+        assert caller.get(path)["waiting"]["count"] == 3
+        caller.post(f"{path}/resume", json={"waiting": choice})
+    assert (api.get(path)["state"], states(records)) == ("active", left)
+
+
+@pytest.mark.usefixtures("paused")
+def test_a_tenants_backlog_can_be_discarded_too(api, records):
+    assert api.post("/tenants/acme/pause")["waiting"]["count"] == 3
+    assert api.post("/tenants/acme/resume", json={"waiting": "discard"})["state"] == "active"
+    assert states(records) == {"ENCRYPTED": 1, "DLQ": 3}
+
+
+def test_a_repeated_resume_discards_nothing_that_came_since(api, records, paused):
+    resume = partial(api.post, f"/subscriptions/{paused}/resume", json={"waiting": "discard"})
+    resume()
+    records.deliveries(paused)
+    resume()
+    assert states(records) == {"ENCRYPTED": 2, "DLQ": 3}
+
+
+def test_the_pause_stays_until_all_is_discarded(api, paused, monkeypatch):
+    hasty = partial(pauses.resume_subscription, patience=0)
+    monkeypatch.setattr(pauses, "resume_subscription", hasty)
+    api.post(f"/subscriptions/{paused}/resume", json={"waiting": "discard"}, status=409)
+    assert api.get(f"/subscriptions/{paused}")["state"] == "paused"

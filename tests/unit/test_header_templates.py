@@ -1,0 +1,133 @@
+"""Header templates: what they accept, and that no part leaves its header."""
+
+import hmac
+from uuid import UUID
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fencepost.errors import InvalidInputError
+from fencepost.settings import values
+from fencepost.subscriptions import templates
+from fencepost.subscriptions.conventions import Conventions
+from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.headers import is_value
+from fencepost.subscriptions.options import needed_revision
+from fencepost.subscriptions.spec import read_spec
+
+ID = UUID(int=1)
+SIGNER = templates.Signer(["new", "old"], b"BODY")
+
+
+def value_of(text, *, signer=SIGNER, label=None, tenant=None, refs=None):
+    lines = templates.check([f"X-A: {text}"])
+    known = templates.values_of(
+        lines, event_id=ID, event_type="a.b", label=label, tenant=tenant, refs=refs or {},
+        delivery_id=ID,
+    )  # fmt: skip
+    return dict(templates.render(lines, known, timestamp=7, signer=signer)).get("X-A")
+
+
+def mac(secret, content):
+    return hmac.digest(secret, content, "sha256").hex()
+
+
+def spec_of(conventions=None, **fields):
+    given = {"name": "a", "url": "https://a.example/", **fields}
+    return read_spec(given, EndpointRules(), conventions or Conventions())
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("{{{event.type}}}", "{a.b}"),
+        ("{event.label}", "a.b"),
+        ("{event.tenant} {event.refs.order}", None),
+        ("t={timestamp_ms}", "t=7000"),
+        ("{secret}", "old"),
+        ("{signature sha256 hex}", mac(b"old", b"BODY")),
+        ("{signature sha256 hex v0:timestamp:body}", mac(b"old", b"v0:7:BODY")),
+        ("{signature sha256 hex id.body+timestamp}", mac(b"old", f"{ID}.BODY7".encode())),
+        ("{signatures sha256 hex}", f"{mac(b'new', b'BODY')},{mac(b'old', b'BODY')}"),
+    ],
+)
+def test_parts_are_filled_in(text, expected):
+    assert value_of(text) == expected
+
+
+def test_a_request_that_is_shown_has_nothing_made_from_the_secret():
+    assert value_of("{secret} {signature sha1 base64} {timestamp}", signer="*") == "* * 7"
+
+
+@given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1))
+def test_no_part_leaves_its_header(text):
+    parts = "{event.label}{event.tenant}{event.refs.a}{secret}"
+    signer = templates.Signer([text], b"")
+    assert is_value(value_of(parts, signer=signer, label=text, tenant=text, refs={"a": text}) or "")
+
+
+def test_a_part_is_never_read_as_a_template():
+    assert value_of("{event.tenant}", tenant="{secret}\r\nX-B: é") == "{secret}%0D%0AX-B: %C3%A9"
+
+
+@pytest.mark.parametrize(
+    ("lines", "said"),
+    [
+        ("X-A: b", "expected a list"),
+        (["X-A"], "NAME: VALUE"),
+        (["X-A: a\nX-B: b"], "NAME: VALUE"),
+        (["Host: a"], "reserved"),
+        (["Content-Length: 1"], "reserved"),
+        (["webhook-id: {event.id}"], "reserved"),
+        (["X-A: a", "x-a: b"], "twice"),
+        (["X-A: {payload.a}"], "unknown part {payload.a}"),
+        (["X-A: {event.id"], "lone {"),
+        (["X-A: {signature md5 hex}"], "write a signature as"),
+        (["X-A: {signature sha256 hex timestamp}"], "content that has the body"),
+        (["X-A: {signature sha256 hex time.body}"], "write a signature as"),
+        ([f"X-{n}: a" for n in range(21)], "more than 20"),
+    ],
+)
+def test_a_template_that_is_wrong_says_why(lines, said):
+    with pytest.raises(InvalidInputError) as raised:
+        templates.check(lines)
+    assert said in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"signature_scheme": "ed25519"}, "needs a shared secret"),
+        ({"headers": {"x-token": "a"}}, "reserved"),
+        ({"signature_scheme": "github", "signature_header": "X-Token"}, "something else"),
+        ({"signature_scheme": "custom", "secret": "é"}, "must be ASCII"),
+        ({"signature_scheme": "custom", "header_templates": ["X-A: b"]}, "'custom' needs it"),
+    ],
+)
+def test_a_subscription_must_fit_its_templates(fields, said):
+    with pytest.raises(InvalidInputError, match=said):
+        spec_of(**{"header_templates": ["X-Token: {secret}"], **fields})
+
+
+def test_a_new_subscription_gets_the_installations_unless_it_names_its_own():
+    ours = Conventions(header_templates=("X-A: {event.id}",))
+    assert spec_of(ours).terms.header_templates == ours.header_templates
+    assert spec_of(ours, header_templates=[]).terms.header_templates == ()
+
+
+def test_a_custom_header_stays_literal():
+    assert spec_of(headers={"X-A": "{event.id}"}).headers == {"X-A": "{event.id}"}
+
+
+@pytest.mark.parametrize(
+    "option", [{"header_templates": ["X-A: b"]}, {"http_method": "PUT"}, {"off_when_gone": True}]
+)
+def test_only_a_subscription_with_a_new_option_needs_a_new_worker(option):
+    assert needed_revision(spec_of().terms) is None
+    assert needed_revision(spec_of(**option).terms) > "0085"
+
+
+def test_the_setting_is_split_only_in_front_of_a_name():
+    text = "X-A: t=1;v=2; X-B: b\r\n\nX-C: c;"
+    assert values.header_templates(text) == ("X-A: t=1;v=2", "X-B: b", "X-C: c")
