@@ -216,6 +216,7 @@ def _play(run, writers, operator, count, arrivals):
     with ThreadPoolExecutor(len(writers) + 1) as threads:
         moving = threads.submit(move_tenants)
         moving.add_done_callback(lambda _: run.has_moved.set())
+        moving.add_done_callback(lambda moves: moves.exception() and run.is_over.set())
         shares = [len(range(n, count, len(writers))) for n in range(len(writers))]
         writing = [
             threads.submit(writer.write, share, has_room)

@@ -27,10 +27,12 @@ from fencepost.files import TooLargeError, read_at_most
 from fencepost.operations.configuration.reading import LEFT_OUT
 from fencepost.operations.switching import table
 from fencepost.operations.switching.draft import Draft
-from fencepost.operations.switching.svix import read_svix
+from fencepost.operations.switching.svix import Choices, read_svix
 from fencepost.settings import Settings
+from fencepost.subscriptions import templates
+from fencepost.subscriptions.conventions import check_signing
 from fencepost.subscriptions.options import OPTIONS
-from fencepost.subscriptions.signing import FIELDS, check_signature
+from fencepost.subscriptions.signing import FIELDS
 from fencepost.text import one_line
 
 INCOMPLETE: Final = 3
@@ -38,6 +40,11 @@ _MOST_SHOWN: Final = 20
 _PROGRESS_EVERY: Final = 1000
 
 _output_options = combine(
+    click.option(
+        "--disabled-as-off",
+        is_flag=True,
+        help="Turn disabled endpoints off instead of pausing them, so that no events wait.",
+    ),
     click.option(
         "-o",
         "--output",
@@ -83,19 +90,28 @@ def import_command() -> None:
     is_flag=True,
     help="Move endpoints with channels. Publish an event's as the references channel, channel2, …",
 )
+@click.option(
+    "--ignore-field",
+    "ignored",
+    metavar="NAME",
+    multiple=True,
+    help="A field of applications or endpoints that does not affect what they get. Repeatable.",
+)
 @_output_options
 def svix(
     url: str,
     token: str,
+    ignored: tuple[str, ...],
     output: str,
     recipient: Recipient | None,
     *,
     channels_as_refs: bool,
+    disabled_as_off: bool,
     force: bool,
 ) -> None:
     """Read the event types, applications and endpoints of a running Svix."""
     _check_output(output, force=force)
-    draft = Draft(Settings.load(program="command"))
+    draft = Draft(Settings.load(program="command"), disabled_as_off=disabled_as_off)
 
     def on_progress(count: int) -> None:
         if count % _PROGRESS_EVERY == 0:
@@ -103,7 +119,7 @@ def svix(
 
     try:
         with closing(Svix(url, token)) as server:
-            read_svix(server, draft, channels_as_refs=channels_as_refs, on_progress=on_progress)
+            read_svix(server, draft, Choices(channels_as_refs, ignored), on_progress=on_progress)
     except SvixError as error:
         raise click.ClickException(f"{error}. Nothing was written.") from None
     _finish(draft, output, recipient)
@@ -132,6 +148,13 @@ def _read_columns(_ctx: click.Context, _option: click.Parameter, given: Iterable
     callback=_read_columns,
     help="The column that holds a field, or with no heading, that none does. Repeatable.",
 )
+@click.option(
+    "--ignore-column",
+    "ignored",
+    metavar="HEADING",
+    multiple=True,
+    help="A column that does not affect what an endpoint gets. Repeatable.",
+)
 @click.option("--blank-means-all", is_flag=True, help="A row without event types gets all.")
 @signature_options
 @secret_options
@@ -139,29 +162,33 @@ def _read_columns(_ctx: click.Context, _option: click.Parameter, given: Iterable
 def csv(
     file: BinaryIO,
     columns: dict[str, str],
+    ignored: tuple[str, ...],
     output: str,
     recipient: Recipient | None,
     *,
     blank_means_all: bool,
+    disabled_as_off: bool,
     force: bool,
     **options: Any,  # noqa: ANN401 - click's
 ) -> None:
     """Read a table with the columns tenant, url, secret and event_types.
 
-    It may also have name, signature_scheme, and active or disabled. The signature is the
-    installation's, unless options or the row name another. A secret given as an option is for the
-    rows that have none.
+    It may also have name, headers, http_method, signature_scheme, and active or disabled. A value
+    in another column leaves its row out. The signature is the installation's, unless options or the
+    row name another. A secret given as an option is for the rows that have none.
     """
     _check_output(output, force=force)
     settings, given = Settings.load(program="command"), read_fields(options)
     asked = {name: OPTIONS[name].read(given[name]) for name in FIELDS if name in given}
     signature = settings.conventions.inherit_signature(asked)
-    check_signature(signature, taken=settings.conventions.headers)
+    lines = templates.check(given.get("header_templates", settings.conventions.header_templates))
+    check_signing(signature, lines)
     fields = {"retry_preset": settings.conventions.retry_preset, **given, **signature}
-    draft = Draft(settings)
+    fields["header_templates"] = list(lines) or None
+    draft = Draft(settings, disabled_as_off=disabled_as_off)
     try:
         data = read_at_most(file, table.MAX_BYTES)
-        table.read_table(data, draft, table.Choices(columns, fields, blank_means_all))
+        table.read_table(data, draft, table.Choices(columns, fields, blank_means_all, ignored))
     except (SettingsError, TooLargeError) as error:
         raise SettingsError(one_line(f"{file.name}: {error}. Nothing was written.")) from None
     _finish(draft, output, recipient)
@@ -189,7 +216,7 @@ def _finish(draft: Draft, output: str, recipient: Recipient | None) -> None:
     for entry in left_out[:_MOST_SHOWN]:
         whose = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
         say(one_line(f"Left out {entry['from']}{whose}: {entry['why']}"))
-    kinds = {"subscriptions": "endpoints", "event_types": "event types", "tenants": "tenant limits"}
+    kinds = {"subscriptions": "endpoints", "event_types": "event types"}
     counts = ", ".join(f"{word}: {len(draft.sections[name]):,}" for name, word in kinds.items())
     say(f"Wrote {'the file' if output == '-' else output} with {counts}.")
     if left_out:

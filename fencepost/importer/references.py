@@ -53,6 +53,11 @@ class Node:
 
     def text(self) -> str:
         """Return the value, which must be text or missing."""
+        if isinstance(self.value, dict) and "$ref" in self.value:
+            raise self.error(
+                "is a $ref, which OpenAPI does not allow for text; put the text there, or bundle"
+                " the document first, as `redocly bundle` does"
+            )
         if self and not isinstance(self.value, str):
             raise self.error("must be text; put it in quotes")
         return (self.value or "").strip()

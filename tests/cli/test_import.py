@@ -79,7 +79,10 @@ def test_svix_moves_over_pages_and_429s(
         svix.endpoint(acme, URL, disabled=True)
         svix.endpoint(acme, "https://me:p%40ss@a.example/in#top")
         svix.endpoint(nameless, URL, secret="whsec_" + "QUJD" * 25)
-        assert "sends them on resuming): 1." in from_svix(svix)
+        said = from_svix(svix)
+    assert "pass --disabled-as-off): 1." in said
+    assert ("hides any OAuth, mTLS or CA: 4." in said) == is_open_source
+    assert ("hides any FIFO or polling endpoint: 3." in said) == is_open_source
     assert stat.S_IMODE((tmp_path / "imported.yaml").stat().st_mode) == 0o600
     fencepost.run("apply", "-f", "imported.yaml")
     fencepost.run("apply", "-f", "imported.yaml", "--exit-code")
@@ -108,7 +111,7 @@ def test_svix_moves_over_pages_and_429s(
     paid, old, _ = configuration.all_event_types(records.conn)
     assert (paid.description, paid.group, paid.schema) == ("Costs ${X}", "Billing", schemas["10"])
     assert old.deprecated
-    assert configuration.all_limits(records.conn)["007"]["rate_limit_per_second"] == 50
+    assert (basic.rate_limit_per_second, configuration.all_limits(records.conn)) == (50, {})
 
 
 def test_what_would_behave_differently_is_left_out_and_listed(from_svix, written, fencepost):
@@ -119,6 +122,9 @@ def test_what_would_behave_differently_is_left_out_and_listed(from_svix, written
         "private key": {"secret": "whpk_" + "A" * 43 + "="},
         "Cookie is a reserved": {"headers": {"Cookie": "a=b"}},
         "event_types": {"types": []},
+        "it has OAuth": {"oauth": {"clientId": "a", "tokenUrl": URL}},
+        "it has mTLS": {"mtls": {"serverCaCert": None}},
+        "the field 'payloadFormat' may affect": {"payloadFormat": "xml"},
     }
     with FakeSvix() as svix:
         svix.event_type("beta", featureFlags=["beta"])
@@ -127,8 +133,12 @@ def test_what_would_behave_differently_is_left_out_and_listed(from_svix, written
             svix.endpoint(app, URL, **fields)
         svix.endpoint(svix.app("x" * 129), URL)
         svix.endpoint(svix.app("fast", rate=60_000), URL)
-        said = from_svix(svix, status=3)
-    whys = ["feature flag", "rate_limit_per_second", *reasons, "1 to 128", "application was left"]
+        for kind in ("fifoEndpoint", "pollingEndpoint", "sqs"):
+            svix.destination(app, kind)
+        assert "payloadFormat" not in from_svix(svix, "--ignore-field=payloadFormat", status=3)
+        said = from_svix(svix, "--force", status=3)
+    sinks = ["FIFO", "polling", "type sqs"]
+    whys = ["feature flag", *reasons, "1 to 128", "rate_limit_per_second", *sinks]
     for why, entry in zip(whys, written()["x-left-out"], strict=True):
         assert why in entry["why"]
         assert entry["why"] in said
@@ -232,10 +242,9 @@ def test_a_table_means_the_same_however_it_was_saved(from_csv, written, how):
         (PLAIN.replace("tenant", "shop"), (), "--column tenant=HEADING"),
         (PLAIN.replace("event_types", "wants"), (), "--column event_types=HEADING"),
         (PLAIN.replace("secret", "account"), (), "'tenant' and 'account' could be tenant"),
-        (PLAIN.replace("types", "types,deleted_at"), (), "may say that an endpoint is off"),
-        (PLAIN.replace("types", "types,enabled,deleted_at"), (), "--column active=enabled to"),
+        (PLAIN, ("--ignore-column", "notes"), "no column 'notes' to ignore"),
         (PLAIN.replace('"', ""), (), "line 2 has 5 values"),
-        (PLAIN.replace('*"', "*"), (), "is a quote not closed?"),
+        (PLAIN.replace('*"', "*"), (), "a quote may not be closed"),
         (PLAIN.encode("cp1252"), (), "line 2: this is not UTF-8"),
         (b"PK\x03\x04\xff\xff", (), "this is a workbook"),
         (PLAIN, ("--signature-header", "Host"), "Host is a reserved header"),
@@ -253,6 +262,18 @@ def test_a_table_that_is_unclear_is_refused_with_the_cause(from_csv, data, flags
         (f",{URL},hush,a,t", "tenant must be 1 to"),
         (f"*,{URL},hush,a,t", "tenant must name one tenant"),
         (f"1.23457E+15,{URL},hush,a,t", "a spreadsheet has rounded it"),
+        (f"1001.0,{URL},hush,a,t", "saved as a fraction"),
+        (f"b,{URL},hu\\\\sh,a,t", "may be an escape"),
+        (f"b,{URL},hush,Push Hook,t", "one event type or several"),
+        (f'b,{URL},hush,"{{""Push Hook""}}",t', "event_types"),
+        (f"b,{URL},hush,{{NULL}},t", "it has no event types"),
+        (f'b,{URL},hush,"{{a,NULL}}",t', "are no list"),
+        (f'b,{URL},hush,"{{""a"": false}}",t', "all of its event types are turned off"),
+        (f'b,{URL},hush,"{{""a"": [""x""]}}",t', "not each of its event types"),
+        (f'b,{URL},hush,"a:1:{{i:0;s:1:""a"";}}",t', "are no list"),
+        (f'b,{URL},hush,"[""a.b"", nil]",t', "are no list"),
+        (f'b,{URL},hush,"---\n- a\n-\n",t', "are no list"),
+        (f'b,{URL}, hush,"---\n- a\n",t', "begins or ends with a space"),
         (f"b,{URL},#NAME?,a,t", "took it for a formula"),
         (f"b,{URL},\\x68757368,a,t", "bytea"),
         (f"b,{URL},,a,t", "it has no secret"),
@@ -267,6 +288,75 @@ def test_a_row_that_is_unclear_is_left_out_with_its_line(from_csv, written, row,
     assert (left_out["from"], moved["paused"]) == ("line 3", True)
     assert cause in left_out["why"]
     assert cause in said
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        '["a_b", "orders\\/create"]',
+        '{"a_b": true, "c": false, "orders/create": 1}',
+        "---\n- :a_b\n- orders/create\n",
+        "--- !ruby/hash:ActiveSupport::Hash\na_b: true\nc: false\norders/create: '1'\n",
+        '[:a_b, "orders/create"]',
+        '[:a_b, :"orders/create"]',
+        "['a_b', 'orders/create']",
+        '"a_b"=>"true", "c"=>"false", "orders/create"=>"true"',
+        "a_b orders/create",
+        "a_b\norders/create",
+    ],
+)
+def test_a_structured_cell_is_read_as_it_was_meant(from_csv, written, cell):
+    quoted = cell.replace('"', '""')
+    from_csv(f'tenant,url,secret,events\na,{URL},hush,"{quoted}"\n')
+    assert written()["subscriptions"][0]["event_types"] == ["a_b", "orders/create"]
+
+
+def test_a_column_that_is_not_understood_leaves_out_its_rows_until_it_is_ignored(from_csv, written):
+    table = f"""id,team_id,url,secret,events,deactivated_at,headers,created_at
+1,7,{URL},hush,a,2026-01-05 10:00:00,,2025-01-01
+2,8,{URL},hush,a,,"{{""X-Api-Key"": ""k1""}}",2025-01-01
+"""
+    assert "line 2 (tenant 7): the column 'deactivated_at'" in from_csv(table, status=3)
+    assert [one["headers"] for one in written()["subscriptions"]] == [{"X-Api-Key": "k1"}]
+    from_csv(table, "--force", "--ignore-column", "Deactivated at")
+    assert len(written()["subscriptions"]) == 2
+
+
+def test_a_header_that_is_null_leaves_its_row_out(from_csv):
+    table = f'tenant,url,secret,events,headers\na,{URL},hush,a,"---\n:X-A:\n"\n'
+    assert "its headers are not names with text" in from_csv(table, status=3)
+
+
+def test_what_psql_may_have_changed_to_align_it_is_left_out(from_csv, written):
+    table = f""" tenant | url   | secret    | events
+--------+-------+-----------+--------
+ quoted | {URL} | "q" s+    | ---   +
+        |       |           | - a
+ lead   | {URL} |  lead     | a
+ tab    | {URL} | tab   s   | a
+ return | {URL} | cr\\rs     | a
+ lines  | {URL} | one      +| a
+        |       | two       |
+"""
+    assert "--csv is safer" in from_csv(table, status=3)
+    assert [(one["secret"], one["event_types"]) for one in written()["subscriptions"]] == [
+        ('"q" s+', ["a"])
+    ]
+    assert [one["tenant"] for one in written()["x-left-out"]] == ["lead", "tab", "return", "lines"]
+
+
+def test_a_blank_can_be_what_keeps_an_endpoint_from_events(from_csv, written):
+    from_csv(f"tenant,url,secret,events,verified_at\na,{URL},hush,a,\n", status=3)
+    assert "subscriptions" not in written()
+
+
+def test_a_file_of_into_outfile_is_read_with_its_escapes(from_csv, written):
+    from_csv(
+        '"tenant","url","secret","events","headers"\n'
+        rf'"1001","{URL}","hush\\\"","[\"orders\\/create\"]",\N'
+    )
+    (entry,) = written()["subscriptions"]
+    assert (entry["secret"], entry["event_types"]) == ('hush\\"', ["orders/create"])
 
 
 def test_a_secret_that_does_not_fit_its_scheme_is_named(from_csv):

@@ -13,7 +13,7 @@ _SENSITIVE = {"authorization", "x-api-key", "x-auth-token"}
 
 
 class FakeSvix(ThreadingHTTPServer):
-    """``generation`` is the SDK's. The open source server has no transformations.
+    """``generation`` is the SDK's. The open source server has no transformations or destinations.
 
     ``interfere`` gets each request's number and path, and may return a status, or 0 to hang up.
     """
@@ -48,10 +48,12 @@ class FakeSvix(ThreadingHTTPServer):
         app = {"id": id_, "uid": uid, "name": "A shop", "metadata": {}}
         self.lists["app"].append(app | self._rate(rate) | _TIMES)
         self.lists[f"app/{id_}/endpoint"] = []
+        self.lists[f"app/{id_}/destination"] = []
         return id_
 
     def endpoint(self, app, url, *, types=None, rate=None, secret=SECRET, **fields):
         headers, code = fields.pop("headers", {}), fields.pop("code", None)
+        credentials = {kind: fields.pop(kind) for kind in ("oauth", "mtls") if kind in fields}
         listed = self.lists[f"app/{app}/endpoint"]
         id_ = f"ep_{len(listed):06}"
         own = (
@@ -65,9 +67,17 @@ class FakeSvix(ThreadingHTTPServer):
         self.objects[f"{path}/secret"] = {"key": secret}
         self.objects[f"{path}/headers"] = {"headers": shown, "sensitive": hidden}
         self.objects[f"{path}/transformation"] = {"code": code, "enabled": bool(code)}
+        self.objects |= {f"{path}/{kind}": value for kind, value in credentials.items()}
+
+    def destination(self, app, kind):
+        listed = self.lists[f"app/{app}/destination"]
+        listed.append({"id": f"sink_{len(listed):06}", "type": kind, "config": {}} | _TIMES)
 
     def answer(self, path, query):
-        if path.endswith("/transformation") and self.is_open_source:
+        if (
+            path.endswith(("/transformation", "/oauth", "/mtls", "/destination"))
+            and self.is_open_source
+        ):
             return 404, None
         if path in self.objects:
             return 200, self.objects[path]

@@ -44,6 +44,11 @@ def read_files(tmp_path):
     return write_and_read
 
 
+def test_a_description_in_another_file_is_refused_with_its_cause():
+    with pytest.raises(InvalidInputError, match=r"description is a \$ref.*redocly bundle"):
+        read({"webhooks": {"paid": sends({}, description={"$ref": "./paid.md"})}})
+
+
 def test_references_count_from_the_file_that_has_them(read_files):
     order = {"properties": {"id": {"$ref": "#/$defs/id"}, "by": {"$ref": "../main.json#/user"}}}
     contents = read_files(

@@ -21,13 +21,18 @@ from fencepost.settings import Settings
 from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.options import LONGEST_NAME
 from fencepost.subscriptions.signing import Signature
-from fencepost.subscriptions.spec import read_limits, read_spec
+from fencepost.subscriptions.spec import read_spec
 
 _HEAD: Final = """\
 # Made by `fencepost import`, for `fencepost apply`. Keep it like a password: it has secrets.
 # `apply` neither adds nor prunes what is under x-left-out. To move such an entry, correct it,
 # delete `from` and `why`, and put it in its section.
 """
+_STATES: Final = ("paused", "turned_off")
+_NOW_PAUSED: Final = (
+    "disabled endpoints, now paused (a pause keeps events, and sends them on resuming; to keep"
+    " none, pass --disabled-as-off)"
+)
 _AT_ONCE: Final = 200  # entries, since the YAML library keeps a tree of all that it writes
 
 Entry = dict[str, Any]
@@ -42,8 +47,9 @@ class Draft:
         signatures: how many endpoints have each.
     """
 
-    def __init__(self, settings: Settings) -> None:
-        names = (LEFT_OUT, "event_types", "tenants", "subscriptions")
+    def __init__(self, settings: Settings, *, disabled_as_off: bool = False) -> None:
+        self._disabled_as_off = disabled_as_off
+        names = (LEFT_OUT, "event_types", "subscriptions")
         self.sections: dict[str, list[Entry]] = {name: [] for name in names}
         self.notes: Counter[str] = Counter()
         self.signatures: Counter[Signature] = Counter()
@@ -58,31 +64,24 @@ class Draft:
         """Add an event type's description."""
         self._add("event_types", source, fields, lambda: check_fields(fields))
 
-    def limit_tenant(self, source: str, tenant: str, rate: object) -> str | None:
-        """Add a tenant's rate limit. Return why that cannot be, if so."""
-        limits = {"rate_limit_per_second": rate}
-        fields = {"id": tenant, **limits}
-        return self._add(
-            "tenants", source, fields, lambda: (check_tenant(tenant), read_limits(limits))
-        )
-
     def add_endpoint(self, source: str, fields: Entry, *, obstacle: str | None = None) -> None:
         """Add a subscription, unless it has an ``obstacle`` or is invalid."""
         given = _as_sent({name: value for name, value in fields.items() if value is not None})
+        if self._disabled_as_off and "paused" in given:
+            given |= {"turned_off": given["paused"], "paused": False}
         entry = {"name": self._name(given), **{k: v for k, v in given.items() if k != "name"}}
 
         def check() -> None:
             if "tenant" in entry:
                 check_tenant(entry["tenant"])  # "*" would get every tenant's events
-            plain = {name: value for name, value in entry.items() if name != "paused"}
+            plain = {name: value for name, value in entry.items() if name not in _STATES}
             self.signatures[read_spec(plain, self._rules, self._conventions).terms.signature] += 1
 
         if obstacle:
             self.leave_out(source, obstacle, entry)
-        elif not self._add("subscriptions", source, entry, check) and entry.get("paused"):
-            self.notes[
-                "disabled endpoints, now paused (a pause keeps events, and sends them on resuming)"
-            ] += 1
+        elif not self._add("subscriptions", source, entry, check):
+            self.notes["disabled endpoints, now turned off"] += bool(entry.get("turned_off"))
+            self.notes[_NOW_PAUSED] += bool(entry.get("paused"))
 
     def _add(
         self, section: str, source: str, fields: Entry, check: Callable[[], object]

@@ -1,10 +1,11 @@
-"""Turns Svix's event types, applications and endpoints into event types, tenants and endpoints."""
+"""Turns Svix's event types, applications and endpoints into event types and subscriptions."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from http import HTTPStatus
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -25,20 +26,59 @@ _METADATA: Final = "applications and endpoints whose metadata has no place here"
 _NO_SUCH_ROUTE: Final = (
     HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED,
 )  # fmt: skip
+_NOT_ALLOWED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+_UNTOLD: Final = (
+    "warning: unless this is Svix's open source server, which has none, check in Svix the {}"
+)
+_UNTOLD_CREDENTIALS: Final = _UNTOLD.format("endpoints of which it hides any OAuth, mTLS or CA")
+_UNTOLD_SINKS: Final = _UNTOLD.format("applications of which it hides any FIFO or polling endpoint")
+_SINKS: Final = {
+    "fifoEndpoint": "it is a FIFO endpoint, which gets batches; an ordered subscription gets one"
+    " event in each request",
+    "pollingEndpoint": "it is a polling endpoint; its customer needs a URL to send to",
+}
+_HARMLESS: Final = frozenset(
+    {"id", "uid", "metadata", "createdAt", "updatedAt", "throttleRate", "rateLimit"}
+)
+_OF_APPS: Final = _HARMLESS | {"name"}
+_OF_ENDPOINTS: Final = _HARMLESS | {
+    "url", "description", "disabled", "eventTypes", "filterTypes", "channels", "version",
+}  # fmt: skip
+"""The fields that are understood. A value in another leaves its endpoints out."""
+_CREDENTIALS: Final = {
+    "oauth": "it has OAuth, whose secret Svix hides; give it oauth2",
+    "mtls": "it has mTLS or its own authority; give it client_certificate or certificate_authority",
+}
+
+
+class Choices(NamedTuple):
+    """What the user has said.
+
+    Attributes:
+        ignored: fields of applications and endpoints that do not matter.
+    """
+
+    channels_as_refs: bool = False
+    ignored: Collection[str] = ()
 
 
 class _Endpoint(NamedTuple):
-    """An endpoint with all that takes a request of its own."""
+    """An endpoint with all that takes a request of its own.
+
+    Attributes:
+        credentials: whether it has each of ``_CREDENTIALS``, or None if Svix does not say.
+    """
 
     app: _Object
     listed: _Object
     secret: str
     headers: _Object
     has_code: bool
+    credentials: Mapping[str, bool | None]
 
 
 def read_svix(
-    svix: Svix, draft: Draft, *, channels_as_refs: bool, on_progress: Callable[[int], None]
+    svix: Svix, draft: Draft, choices: Choices, *, on_progress: Callable[[int], None]
 ) -> None:
     """Add everything to the draft, or raise SvixError. ``on_progress`` gets endpoints so far."""
     pool, count = ThreadPoolExecutor(CONNECTIONS), 0
@@ -47,10 +87,12 @@ def read_svix(
         for each in chain.from_iterable(types):
             _add_type(draft, each)
         for apps in svix.pages("app"):
-            faults = {app["id"]: _add_tenant(draft, app) for app in apps}
             for one in _read_endpoints(svix, pool, apps):
-                _add_endpoint(draft, one, faults[one.app["id"]], channels_as_refs=channels_as_refs)
+                _add_endpoint(draft, one, choices)
                 on_progress(count := count + 1)
+            for app, sinks in zip(apps, pool.map(partial(_read_sinks, svix), apps), strict=True):
+                draft.notes[_METADATA] += bool(app.get("metadata"))
+                _list_sinks(draft, app, sinks)
     except (KeyError, TypeError, AttributeError) as error:
         why = f"lacks the field {error}" if isinstance(error, KeyError) else "has another shape"
         raise SvixError(f"an answer {why}; is --url the API of Svix?") from None
@@ -72,13 +114,47 @@ def _read_endpoints(
         path = ("app", pair[0]["id"], "endpoint", pair[1]["id"])
         try:
             has_code = _has_code(svix, path)  # first, since a deletion would look like "no"
+            credentials = {kind: _has_credentials(svix, (*path, kind)) for kind in _CREDENTIALS}
             secret, headers = svix.get(*path, "secret")["key"], svix.get(*path, "headers")
         except SvixError as error:
             _raise_unless_deleted(error)
             return None
-        return _Endpoint(*pair, secret, headers, has_code)
+        return _Endpoint(*pair, secret, headers, has_code, credentials)
 
     return filter(None, pool.map(details_of, chain.from_iterable(pool.map(list_of, apps))))
+
+
+def _has_credentials(svix: Svix, path: tuple[str, ...]) -> bool | None:
+    """Return None if Svix does not say. These routes are not in its public documentation."""
+    try:
+        found = svix.get(*path)
+    except SvixError as error:
+        if error.code == "not_found" or "feature" in error.code:
+            return False
+        if error.status in (*_NO_SUCH_ROUTE, *_NOT_ALLOWED):
+            return None
+        raise
+    # For mTLS it shows only the authority, so any answer means that something is set.
+    return bool(found)
+
+
+def _read_sinks(svix: Svix, app: _Object) -> list[_Object] | None:
+    """Return an application's FIFO, polling and other destinations. None is for no answer."""
+    try:
+        return list(chain.from_iterable(svix.pages("app", app["id"], "destination")))
+    except SvixError as error:
+        if error.code == "not_found" or "feature" in error.code:
+            return []
+        if error.status in (*_NO_SUCH_ROUTE, *_NOT_ALLOWED):
+            return None
+        raise
+
+
+def _list_sinks(draft: Draft, app: _Object, sinks: list[_Object] | None) -> None:
+    draft.notes[_UNTOLD_SINKS] += sinks is None
+    for sink in sinks or ():
+        why = _SINKS.get(sink["type"], f"it is a destination of the type {sink['type']}")
+        draft.leave_out(f"destination {sink['id']}", why, {"tenant": _tenant_of(app)})
 
 
 def _raise_unless_deleted(error: SvixError) -> None:
@@ -131,18 +207,16 @@ def _rate_of(given: _Object) -> object:
     return given.get("throttleRate") or given.get("rateLimit")
 
 
-def _add_tenant(draft: Draft, app: _Object) -> str | None:
-    """Return why the application's endpoints cannot move, if that is so."""
-    draft.notes[_METADATA] += bool(app.get("metadata"))
-    if rate := _rate_of(app):
-        fault = draft.limit_tenant(f"application {app['id']}", _tenant_of(app), rate)
-        return fault and f"its application was left out: {fault}"
-    return None
+def _unknown_fields(one: _Endpoint, ignored: Collection[str]) -> list[str]:
+    return [
+        name
+        for given, known in ((one.app, _OF_APPS), (one.listed, _OF_ENDPOINTS))
+        for name, value in given.items()
+        if name not in known and name not in ignored and value not in (None, "", [], {})
+    ]
 
 
-def _add_endpoint(
-    draft: Draft, one: _Endpoint, fault: str | None, *, channels_as_refs: bool
-) -> None:
+def _add_endpoint(draft: Draft, one: _Endpoint, choices: Choices) -> None:
     listed, hidden = one.listed, one.headers["sensitive"]
     types = listed.get("eventTypes", listed.get("filterTypes"))  # as in SDK 2.x, or 1.x
     channels = listed.get("channels")
@@ -154,19 +228,24 @@ def _add_endpoint(
         "event_types": types if types is None else sorted(types),
         "filter": None if channels is None else _IN_CHANNELS.format(json.dumps(sorted(channels))),
         "headers": one.headers["headers"] | dict.fromkeys(hidden, MASK),
-        "rate_limit_per_second": _rate_of(listed) or None,
+        "rate_limit_per_second": _rate_of(listed) or _rate_of(one.app) or None,
         "paused": bool(listed.get("disabled")),
         **_LIKE_SVIX,
     }
     obstacles = {
         "it has channels; publish them as references, and pass --channels-as-refs": (
-            channels is not None and not channels_as_refs
+            channels is not None and not choices.channels_as_refs
         ),
         f"Svix hides the values of its headers {', '.join(sorted(hidden))}": hidden,
         "it has a transformation in JavaScript; write it again in CEL": one.has_code,
         "Svix hides its private key": one.secret.startswith("whpk_"),
-        fault or "": fault,
+        **{why: one.credentials[kind] for kind, why in _CREDENTIALS.items()},
+        **{
+            f"the field {name[:60]!r} may affect what it gets; if not, pass --ignore-field": True
+            for name in _unknown_fields(one, choices.ignored)
+        },
     }
     why = "; and ".join(text for text, applies in obstacles.items() if applies)
     draft.notes[_METADATA] += bool(listed.get("metadata"))
+    draft.notes[_UNTOLD_CREDENTIALS] += None in one.credentials.values()
     draft.add_endpoint(f"endpoint {listed['id']}", fields, obstacle=why or None)

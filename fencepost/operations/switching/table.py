@@ -1,17 +1,25 @@
-"""Reads a table of endpoints, as a spreadsheet or ``psql`` saves it."""
+"""Reads a table of endpoints. A row with anything that is not understood is left out."""
 
 from __future__ import annotations
 
-import csv
-import io
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from fencepost.errors import SettingsError
-from fencepost.importer.parsing import ParseError, decode
+from fencepost.operations.switching import cells as structured
 from fencepost.operations.switching.draft import Draft
+from fencepost.operations.switching.rows import (
+    clean,
+    is_aligned,
+    read_aligned,
+    read_rows,
+    read_text,
+    split_lines,
+    without_escapes,
+)
 from fencepost.subscriptions.signing import applies
 
 MAX_BYTES: Final = 32_000_000
@@ -24,24 +32,34 @@ COLUMNS: Final = {
     "name": r"name|description",
     "active": r"(is)?(active|enabled)",
     "disabled": r"(is)?(disabled|paused|inactive)",
+    "headers": r"(custom|extra|additional|http|request)?headers",
+    "http_method": r"(http|request)?method",
 }
 """The fields, each with the headings that mean it, in lower case and without punctuation."""
 
+_HARMLESS: Final = re.compile(
+    r"(uu)?id|name|description|lockversion|(created|inserted|updated|modified)(at|on|by|byid)?"
+    r"|last[a-z]+(at|on)"
+)
+"""Columns that cannot affect what an endpoint gets."""
+_OF_STATE: Final = re.compile(
+    r"status|state|(is)?(deleted|removed|discarded|archived|revoked|disabled|paused|suspended)(at|on)?"
+)
+"""Columns that are ignored once the user has said which one has the state."""
+_TELLS_WHEN_BLANK: Final = re.compile(r"(verified|confirmed|activated|approved|enabled)(at|on)")
+
 _DELIMITERS: Final = ",;\t|"
 _MOST_TITLE_ROWS: Final = 20
-_FLAGS: Final = dict.fromkeys(("1", "t", "true", "y", "yes"), True) | dict.fromkeys(
-    ("0", "f", "false", "n", "no"), False
-)
 _NO_DATA: Final = re.compile(r"[-+]*|\(\d+ rows?\)")  # psql's rule and footer
-_NULLS: Final = frozenset({"\\N", "NULL"})
+_ALIGNED_SECRETS: Final = (
+    "warning: aligned output hides a space at the end of a secret, so --csv is safer for these rows"
+)
 _DAMAGED: Final = {
     r"\d([.,]\d+)?E\+\d+": "a spreadsheet has rounded it; save that column as text",
+    r"\d+[.,]0+": "it was saved as a fraction, as pandas does beside a blank; export it as text",
     r"#(NAME\?|VALUE!|REF!|N/A)": "a spreadsheet took it for a formula; save that column as text",
     r"\\\\?x([0-9a-f]{2})+": "it is of the type bytea; export it with convert_from(…, 'UTF8')",
 }
-_UNCLEAR_STATE: Final = re.compile(
-    r"status|state|(is)?(deleted|removed|discarded|archived|revoked|disabled|paused|suspended)(at|on)?"
-)
 
 
 class Choices(NamedTuple):
@@ -51,68 +69,101 @@ class Choices(NamedTuple):
         columns: headings by field, where they are not the usual ones. An empty one means none.
         fields: for every subscription, such as its signature. A ``secret`` is for rows without.
         blank_means_all: a row without event types gets all of them.
+        ignored: the headings of columns that do not matter.
     """
 
     columns: Mapping[str, str]
     fields: Mapping[str, Any]
     blank_means_all: bool = False
+    ignored: Collection[str] = ()
+
+
+class _Escapes(NamedTuple):
+    """What a program that writes such a file may have put in place of other characters."""
+
+    pattern: str
+    why: str
+
+
+@dataclass
+class _Endpoint:
+    """One row, or all rows that differ only in their event types."""
+
+    line: int
+    cells: dict[str, str]  # by field
+    type_cells: list[str] = field(default_factory=list)
+    unread: dict[str, None] = field(default_factory=dict)  # the headings that may matter to it
 
 
 def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
     """Add each row to the draft, or raise SettingsError if the file cannot be understood."""
-    try:
-        text = decode(data)
-    except ParseError as error:
-        if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
-            raise SettingsError("this is a workbook; save it as CSV UTF-8") from None
-        raise SettingsError(str(error)) from None
+    text = read_text(data)
     delimiter, start, headings = _find_headings(text, choices)
+    plain = without_escapes(text, delimiter)
     places = _find_columns(headings, choices)
-    unread = [each[:60] for at, each in enumerate(headings) if each and at not in places.values()]
-    draft.notes[f"columns that were not read ({', '.join(unread)})"] = len(unread)
-    merged: dict[tuple[str | None, ...], tuple[int, dict[str, str]]] = {}
-    lines = re.split(r"\r\n?|\n", text)
+    others = {at: each for at, each in enumerate(headings) if at not in places.values()}
+    unknown = _find_unknown(others, choices)
+    skipped = [each[:60] for at, each in others.items() if each and at not in unknown]
+    draft.notes[f"columns that were not read ({', '.join(skipped)})"] = len(skipped)
+    endpoints: dict[tuple[str, ...], _Endpoint] = {}
+    for line, cells in _read_data(plain or text, delimiter, start, headings, places):
+        row = {name: cells[place] for name, place in places.items()}
+        types = row.pop("event_types", "*")
+        key = (*row.values(), types and "some")
+        endpoint = endpoints.setdefault(key, _Endpoint(line, row))
+        endpoint.type_cells.append(types)
+        endpoint.unread |= {
+            heading or f"number {place + 1}": None
+            for place, heading in unknown.items()
+            if cells[place] not in {"", "{}", "[]"} or _TELLS_WHEN_BLANK.fullmatch(_plain(heading))
+        }
+    draft.notes[_ALIGNED_SECRETS] = len(endpoints) if is_aligned(text) and "secret" in places else 0
+    escapes = None if plain else _find_escapes(text, delimiter)
+    for endpoint in endpoints.values():
+        _add(draft, endpoint, choices, escapes=escapes)
+
+
+def _find_escapes(text: str, delimiter: str) -> _Escapes:
+    if is_aligned(text):
+        return _Escapes(
+            r"\\[rx]|\S {2,}\S", "psql may have rewritten it to align it; export with --csv"
+        )
+    why = "its backslash may be an escape of COPY or INTO OUTFILE; if the file is CSV, it is right"
+    return _Escapes(r"\\" if delimiter == "\t" else r"\\\\", why)
+
+
+def _read_data(
+    text: str, delimiter: str, start: int, headings: list[str], places: Mapping[str, int]
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield the rows below the headings, each with a cell for every heading."""
+    lines, aligned = split_lines(text), is_aligned(text)
     is_padded = any(each != each.strip() for each in lines[start - 1].split(delimiter))
-    for line, raw in _rows(text, delimiter, is_strict=True):
-        cells = list(map(_cell, raw))
+    for line, raw in read_aligned(text) if aligned else read_rows(text, delimiter, is_strict=True):
+        cells = list(map(clean, raw))
         if line <= start or cells == headings or _NO_DATA.fullmatch("".join(cells)):
             continue
         if any(cells[len(headings) :]) or len(cells) <= max(places.values()):
+            advice = f"put quotes around a value that contains {delimiter!r}"
+            if "\\" in lines[line - 1]:
+                advice += "; for INTO OUTFILE, add FIELDS TERMINATED BY ',' ENCLOSED BY '\"'"
             raise SettingsError(
                 f"line {line} has {len(cells)} values, but there are {len(headings)} headings;"
-                f" put quotes around a value that contains {delimiter!r}"
+                f" {advice}"
             )
-        row = {name: cells[place] for name, place in places.items()}
-        exact = {each.strip(): each for each in (*raw, *lines[line - 1].split(delimiter))}
-        if row.get("secret") and not is_padded and exact.get(row["url"]) == row["url"]:
-            row["secret"] = exact.get(row["secret"], row["secret"])  # a space may belong to it
-        # Some tables have a row for each event type.
-        key = tuple(
-            value if name != "event_types" else value and "some" for name, value in row.items()
-        )
-        if (first := merged.setdefault(key, (line, row))[1]) is not row and "event_types" in row:
-            first["event_types"] += f" {row['event_types']}"
-    for line, row in merged.values():
-        _add_row(draft, f"line {line}", row, choices, has_escapes=delimiter == "\t")
+        at = places.get("secret")
+        if at is not None and cells[at] and aligned:
+            cells[at] = raw[at]
+        elif at is not None and cells[at] and not is_padded:
+            own_lines = lines[line - 1 : line + sum(cell.count("\n") for cell in raw)]
+            written = (*raw, *delimiter.join(own_lines).split(delimiter))
+            cells[at] = _with_spaces(cells[at], written, url=cells[places["url"]])
+        yield line, cells + [""] * (len(headings) - len(cells))
 
 
-def _rows(text: str, delimiter: str, *, is_strict: bool = False) -> Iterator[tuple[int, list[str]]]:
-    """Yield the cells of each row, with the line on which it ends."""
-    reader = csv.reader(
-        io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=is_strict
-    )
-    try:
-        for cells in reader:
-            yield reader.line_num, cells
-    except csv.Error as error:
-        raise SettingsError(f"line {reader.line_num}: {error}; is a quote not closed?") from None
-
-
-def _cell(text: str) -> str:
-    text = text.strip()
-    if text.startswith('="') and text.endswith('"'):  # how to keep a spreadsheet's zeros
-        return text[2:-1]
-    return "" if text in _NULLS else text
+def _with_spaces(secret: str, written: Sequence[str], *, url: str) -> str:
+    """Return a secret with the spaces around it, unless the URL shows that all cells have some."""
+    exact = {each.strip(): each for each in written}
+    return exact.get(secret, secret) if exact.get(url) == url else secret
 
 
 def _plain(heading: str) -> str:
@@ -124,7 +175,12 @@ def _matching(field: str, headings: list[str], choices: Choices) -> list[int]:
     if named == "":
         return []
     pattern = COLUMNS[field] if named is None else re.escape(_plain(named))
-    return [place for place, each in enumerate(headings) if re.fullmatch(pattern, _plain(each))]
+    ignored = set(map(_plain, choices.ignored))
+    return [
+        place
+        for place, each in enumerate(map(_plain, headings))
+        if re.fullmatch(pattern, each) and each not in ignored
+    ]
 
 
 def _find_headings(text: str, choices: Choices) -> tuple[str, int, list[str]]:
@@ -132,49 +188,56 @@ def _find_headings(text: str, choices: Choices) -> tuple[str, int, list[str]]:
     candidates = [
         (sum(bool(_matching(field, cells, choices)) for field in COLUMNS), -line, delimiter, cells)
         for delimiter in _DELIMITERS
-        for line, cells in islice(_rows(text[:100_000], delimiter), _MOST_TITLE_ROWS)
+        for line, cells in islice(read_rows(text[:100_000], delimiter), _MOST_TITLE_ROWS)
         if _matching("url", cells, choices)
     ]
     if not candidates:
         raise SettingsError(
             "no row names a column of URLs; begin with the row tenant,url,secret,event_types"
-            " (psql writes one with CSV HEADER), or pass --column url=HEADING"
+            " (psql writes one with CSV HEADER, and INTO OUTFILE none), or pass"
+            " --column url=HEADING"
         )
     _, line, delimiter, cells = max(candidates, key=lambda each: each[:2])
-    return delimiter, -line, list(map(_cell, cells))
+    return delimiter, -line, list(map(clean, cells))
 
 
 def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
     """Return each field's place. Nothing is guessed that decides who gets which events."""
     places = {}
-    for field in COLUMNS:
-        found, named = _matching(field, headings, choices), choices.columns.get(field)
-        if len(found) > 1 and field != "name":
+    for name in COLUMNS:
+        found, named = _matching(name, headings, choices), choices.columns.get(name)
+        if len(found) > 1 and name != "name":
             both = " and ".join(repr(headings[place]) for place in found)
-            raise SettingsError(f"{both} could be {field}; choose with --column {field}=HEADING")
-        is_needed = field in {"tenant", "event_types"} or (
-            field == "secret" and field not in choices.fields
+            raise SettingsError(f"{both} could be {name}; choose with --column {name}=HEADING")
+        is_needed = name in {"tenant", "event_types"} or (
+            name == "secret" and name not in choices.fields
         )
         if found:
-            places[field] = found[0]
+            places[name] = found[0]
         elif named or (is_needed and named is None):
             raise SettingsError(
-                f"no column is {field}, among {', '.join(each[:40] for each in headings)}; pass"
-                f" --column {field}=HEADING, or --column {field}= if there is none"
-            )
-    is_state_chosen = bool({"active", "disabled"} & {*choices.columns})
-    for place, heading in enumerate(headings):
-        if (
-            place not in places.values()
-            and _UNCLEAR_STATE.fullmatch(_plain(heading))
-            and not is_state_chosen
-        ):
-            state = f"active={headings[places['active']] if 'active' in places else ''}"
-            raise SettingsError(
-                f"the column {heading!r} may say that an endpoint is off; export a column active"
-                f" of true or false in its place, or pass --column {state} to ignore it"
+                f"no column is {name}, among {', '.join(each[:40] for each in headings)}; pass"
+                f" --column {name}=HEADING, or --column {name}= if there is none"
             )
     return places
+
+
+def _find_unknown(others: Mapping[int, str], choices: Choices) -> dict[int, str]:
+    """Return the columns that may matter, among those that hold no field."""
+    present = set(map(_plain, others.values()))
+    for heading in choices.ignored:
+        if _plain(heading) not in present:
+            raise SettingsError(f"there is no column {heading!r} to ignore")
+    # Who names a field's column has said that its usual headings mean nothing.
+    ignored = [_HARMLESS.pattern, *(COLUMNS[name] for name in choices.columns)]
+    ignored += [re.escape(_plain(heading)) for heading in choices.ignored]
+    if {"active", "disabled"} & choices.columns.keys():
+        ignored.append(_OF_STATE.pattern)
+    return {
+        place: heading
+        for place, heading in others.items()
+        if not any(re.fullmatch(pattern, _plain(heading)) for pattern in ignored)
+    }
 
 
 def _with_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[str, Any]:
@@ -185,32 +248,67 @@ def _with_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[str, Any]:
     return kept | {"signature_scheme": scheme}
 
 
-def _add_row(
-    draft: Draft, source: str, row: Mapping[str, str], choices: Choices, *, has_escapes: bool
-) -> None:
-    types = list(dict.fromkeys(re.findall(r"""[^][{}"',;|\s]+""", row.get("event_types", "*"))))
-    states = {name: _FLAGS.get(row[name].lower()) for name in ("active", "disabled") if name in row}
-    is_off = states.get("active") is False or bool(states.get("disabled"))
+def _add(draft: Draft, endpoint: _Endpoint, choices: Choices, *, escapes: _Escapes | None) -> None:
+    row = endpoint.cells
     fields = {
         "name": row.get("name"),
         "tenant": row.get("tenant"),
         "url": row["url"],
-        "event_types": types if types not in ([], ["*"]) else None,
+        "event_types": None,
         **_with_scheme(choices.fields, row.get("signature_scheme", "").lower()),
         "secret": row.get("secret") or choices.fields.get("secret"),
-        "paused": is_off if states else None,
+        "http_method": row.get("http_method", "").upper() or choices.fields.get("http_method"),
     }
-    obstacles = [f"{name} is neither true nor false" for name in states if states[name] is None]
-    if not (types or choices.blank_means_all):
-        obstacles.append("it has no event types; write * for all, or pass --blank-means-all")
+    obstacles = [*_doubts(endpoint, escapes)]
+    readers: Mapping[str, Callable[[], object]] = {
+        "event_types": lambda: _read_types(endpoint.type_cells, choices),
+        "headers": lambda: structured.read_headers(row.get("headers", "")),
+        "paused": lambda: _read_is_off(row),
+    }
+    for name, read in readers.items():
+        try:
+            fields[name] = read()
+        except structured.UnclearError as error:
+            obstacles.append(str(error))
     if "secret" in row and not fields["secret"]:
         obstacles.append("it has no secret; give it one, or pass --secret-file for all such rows")
-    if (secret := row.get("secret", "")) != secret.strip():
-        obstacles.append("its secret begins or ends with a space; keep that if the receiver has it")
-    for name in ("tenant", "secret"):
-        value = row.get(name, "")
-        whys = [why for pattern, why in _DAMAGED.items() if re.fullmatch(pattern, value)]
-        if has_escapes and "\\" in value:
-            whys.append("its backslash may be an escape of COPY; export as CSV")
-        obstacles += [f"{name}: {why}" for why in whys[:1]]
-    draft.add_endpoint(source, fields, obstacle="; and ".join(obstacles) or None)
+    draft.add_endpoint(f"line {endpoint.line}", fields, obstacle="; and ".join(obstacles) or None)
+
+
+def _read_types(cells: Sequence[str], choices: Choices) -> list[str] | None:
+    """Return None for all types."""
+    types = list(dict.fromkeys(name for cell in cells for name in structured.read_types(cell)))
+    if not (types or choices.blank_means_all):
+        raise structured.UnclearError(
+            "it has no event types; write * for all, or pass --blank-means-all"
+        )
+    return None if types in ([], ["*"]) else types
+
+
+def _read_is_off(row: Mapping[str, str]) -> bool | None:
+    """Return None if the table does not say."""
+    flags = {
+        name: structured.read_flag(row[name]) for name in ("active", "disabled") if name in row
+    }
+    for name, flag in flags.items():
+        if flag is None:
+            raise structured.UnclearError(f"{name} is neither true nor false")
+    return (flags.get("active") is False or flags.get("disabled", False)) if flags else None
+
+
+def _doubts(endpoint: _Endpoint, escapes: _Escapes | None) -> Iterator[str]:
+    """Yield why a row's cells may not be what its sender uses."""
+    for heading in endpoint.unread:
+        yield (
+            f"the column {heading[:60]!r} may affect what it gets; if it does not, pass"
+            " --ignore-column with that heading"
+        )
+    if (secret := endpoint.cells.get("secret", "")) != secret.strip():
+        yield "its secret begins or ends with a space; keep that if the receiver has it"
+    for name, value in (endpoint.cells | {"event_types": "".join(endpoint.type_cells)}).items():
+        damaged = _DAMAGED.items() if name in {"tenant", "secret"} else ()
+        whys = [why for pattern, why in damaged if re.fullmatch(pattern, value)]
+        if escapes and name != "name" and re.search(escapes.pattern, value):
+            whys.append(escapes.why)
+        if whys:
+            yield f"{name}: {whys[0]}"

@@ -1,0 +1,104 @@
+"""Reads the cells that hold several values, as databases and their ORMs write them."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from typing import Any, Final
+
+import yaml
+
+_FLAGS: Final = {
+    **dict.fromkeys(("1", "t", "true", "y", "yes"), True),
+    **dict.fromkeys(("0", "f", "false", "n", "no"), False),
+}
+_ITEM: Final = r""" *(:?"[^"\\]*"|'[^'\\]*'|[^][{}"',\s]+) *"""
+_LIST: Final = re.compile(rf"\[(?:{_ITEM},)*{_ITEM}\]|\{{(?:{_ITEM},)*{_ITEM}\}}")
+_PAIR: Final = r' *"([^"\\]*)" *=> *("[^"\\]*"|true|false) *'
+_PAIRS: Final = re.compile(rf"\{{?(?:{_PAIR},)*{_PAIR}\}}?")  # hstore, or a hash of Ruby's
+_STRUCTURE: Final = re.compile(r"""[][{}"'=]|^---""")
+_NULLS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
+_LONGEST: Final = 100_000
+
+
+class UnclearError(ValueError):
+    """A cell may not mean what it seems to. The message quotes no secret."""
+
+
+class _TextLoader(yaml.BaseLoader):
+    """Reads each scalar as text, except null."""
+
+    def construct_scalar(self, node: yaml.ScalarNode) -> Any:  # noqa: ANN401
+        is_null = not node.style and node.value in _NULLS
+        return None if is_null else super().construct_scalar(node)
+
+
+def read_flag(text: str) -> bool | None:
+    """Return what a cell of true or false says, or None if it is neither."""
+    return _FLAGS.get(text.lower())
+
+
+def read_types(text: str) -> list[str]:
+    """Return the event types in a list, an array, or a mapping of types to true or false."""
+    if not _STRUCTURE.search(text):
+        return _split(text)
+    match _parse(text):
+        case list(items) if all(item is None for item in items):
+            return []  # what an outer join aggregates from no row
+        case list(items) if all(isinstance(item, str) for item in items):
+            return [item.removeprefix(":") for item in items]
+        case dict(switches) if None not in switches:
+            return _switched_on(switches)
+        case _:
+            raise UnclearError("its event types are no list, nor names with true or false")
+
+
+def read_headers(text: str) -> dict[str, str]:
+    """Return the headers in a mapping of names to values."""
+    match _parse(text) if text else {}:
+        case [] | None:
+            return {}
+        case dict(headers) if None not in headers and all(
+            isinstance(value, str) for value in headers.values()
+        ):
+            return {name.removeprefix(":"): value for name, value in headers.items()}
+        case _:
+            raise UnclearError('its headers are not names with text, such as {"X-Api-Key": "…"}')
+
+
+def _split(text: str) -> list[str]:
+    items = [item.strip() for item in re.split(r"[,;|\r\n]", text) if item.strip()]
+    words = text.split()
+    if len(items) > 1 or len(words) <= 1:
+        return items
+    if not all(re.search(r"[._/:*]", word) for word in words):
+        raise UnclearError(f"{text[:60]!r} may be one event type or several; put commas between")
+    return words
+
+
+def _switched_on(switches: dict[str, object]) -> list[str]:
+    flags = {name.removeprefix(":"): read_flag(str(value)) for name, value in switches.items()}
+    if None in flags.values():
+        raise UnclearError("not each of its event types has true or false")
+    if flags and not any(flags.values()):
+        raise UnclearError("all of its event types are turned off")
+    return [name for name, is_on in flags.items() if is_on]
+
+
+def _read_item(text: str) -> str | None:
+    return None if text in _NULLS else text.removeprefix(":").strip("\"'")
+
+
+def _parse(text: str) -> object:
+    """Return the lists, mappings and text in a cell, or the cell itself if it has none."""
+    with suppress(ValueError, RecursionError):
+        return json.loads(text)
+    if _PAIRS.fullmatch(text):
+        return {name: value.strip('"') for name, value in re.findall(_PAIR, text)}
+    if _LIST.fullmatch(text) and not re.search(r": |=>|[\"']:", text):
+        return list(map(_read_item, re.findall(_ITEM, text[1:-1])))
+    if text.startswith(("---", "{")) and len(text) <= _LONGEST:
+        with suppress(yaml.YAMLError, RecursionError):
+            return yaml.load(text, _TextLoader)  # noqa: S506 - it makes only text
+    return text

@@ -1,0 +1,100 @@
+"""Splits a table's text into rows, as a spreadsheet, ``psql`` or MariaDB saves it."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterator
+from itertools import zip_longest
+from typing import Final
+
+from fencepost.errors import SettingsError
+from fencepost.importer.parsing import ParseError, decode
+
+_NULLS: Final = frozenset({"\\N", "NULL"})
+_RULE: Final = re.compile(r"^-+(\+-+)+\r?$", re.MULTILINE)
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
+_ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
+
+
+def read_text(data: bytes) -> str:
+    """Return a file's text, or raise SettingsError."""
+    try:
+        return decode(data)
+    except ParseError as error:
+        if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
+            raise SettingsError("this is a workbook; save it as CSV UTF-8") from None
+        raise SettingsError(str(error)) from None
+
+
+def read_rows(
+    text: str, delimiter: str, *, is_strict: bool = False
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield the cells of each row as they are written, with the line on which it begins."""
+    reader = csv.reader(
+        io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=is_strict
+    )
+    line = 1
+    try:
+        for cells in reader:
+            yield line, cells
+            line = reader.line_num + 1
+    except csv.Error as error:
+        raise SettingsError(f"line {line}: {error}; a quote may not be closed") from None
+
+
+def is_aligned(text: str) -> bool:
+    """Return whether it is the output of ``psql`` for people, with a rule under the headings."""
+    return bool(_RULE.search(text))
+
+
+def read_aligned(text: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield rows like ``read_rows``. Such output has no quotes, and a + continues a cell below."""
+    lines = split_lines(text)
+    rows: list[list[str]] = []
+    for number, (line, following) in enumerate(zip(lines, [*lines[1:], ""], strict=True), 1):
+        cells = line.split("|")
+        goes_on = [cell.endswith("+") for cell in cells]
+        goes_on[-1] &= following.lstrip().startswith("|")  # the last cell is not padded
+        rows.append([_without_padding(*each) for each in zip(cells, goes_on, strict=True)])
+        if not any(goes_on):
+            columns = zip_longest(*rows, fillvalue="")
+            yield number - len(rows) + 1, ["".join(parts) for parts in columns]
+            rows = []
+
+
+def _without_padding(cell: str, goes_on: bool) -> str:  # noqa: FBT001
+    text = cell.removeprefix(" ")
+    return text[:-1].rstrip() + "\n" if goes_on else text.rstrip()
+
+
+def split_lines(text: str) -> list[str]:
+    """Return the lines, counted as ``read_rows`` counts them."""
+    return re.split(r"\r\n?|\n", text)
+
+
+def clean(cell: str) -> str:
+    """Return a cell's value. That of NULL is empty."""
+    cell = cell.strip()
+    if cell.startswith('="') and cell.endswith('"'):  # how to keep a spreadsheet's zeros
+        return cell[2:-1]
+    return "" if cell in _NULLS else cell
+
+
+def without_escapes(text: str, delimiter: str) -> str | None:
+    r"""Return as CSV what MariaDB has written with ``\"`` for a quote, or None if it is not that.
+
+    Each cell must then be in quotes, a number or ``\N``.
+    """
+    rest = _QUOTED.sub("", text)
+    if not re.fullmatch(rf"(?:\\N|[-.\d\r\n{re.escape(delimiter)}])*", rest):
+        return None
+    if "\\N" not in rest and '\\"' not in text:
+        return None  # it may be CSV, in which a backslash is itself
+
+    def as_csv(cell: re.Match[str]) -> str:
+        return '"' + _ESCAPE.sub(r"\1", cell[1]).replace('"', '""') + '"'
+
+    has_doubled_quotes = any(text.startswith('"', cell.end()) for cell in _QUOTED.finditer(text))
+    return None if has_doubled_quotes else _QUOTED.sub(as_csv, text)
