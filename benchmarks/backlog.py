@@ -18,7 +18,8 @@ from fencepost.bench.database import Database, Processes, own_database, workers
 from fencepost.bench.figures import HANGING, WELL, Plan
 from fencepost.bench.receivers import receivers
 from fencepost.publish import Producer, publish
-from fencepost.store import fanout, rollups
+from fencepost.store.sending import fanout
+from fencepost.store.statistics import rollups
 
 PAYLOAD = {"text": "x" * 500}
 WARM_UP_SECONDS = 3.0

@@ -21,8 +21,8 @@ from fencepost.bench.database import Database, Processes
 from fencepost.bench.figures import WELL
 from fencepost.bench.receivers import Arrivals, Receivers
 from fencepost.publish import Producer, publish
-from fencepost.store.people import create_token, make_portal_link
-from fencepost.store.subscriptions import add_subscription, pause_subscription
+from fencepost.store.access.accounts import create_token, make_portal_link
+from fencepost.store.configuration.subscriptions import add_subscription, pause_subscription
 from fencepost.subscriptions.spec import read_spec
 from wire import Client, request
 

@@ -22,9 +22,9 @@ from fencepost.bench.database import Database, Processes, workers
 from fencepost.bench.figures import Plan, cpu_seconds, cpu_seconds_of_all, postmaster
 from fencepost.bench.receivers import Arrivals, Receivers, receivers
 from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
-from fencepost.store.subscriptions import add_subscription
-from fencepost.store.tenants import create_tenant
-from fencepost.store.verify import verify
+from fencepost.store.configuration.subscriptions import add_subscription
+from fencepost.store.configuration.tenants import create_tenant
+from fencepost.store.history.verify import verify
 from fencepost.subscriptions.spec import read_spec
 
 _TENANTS: Final = 102  # divisible among one, two and three nodes

@@ -46,12 +46,12 @@ from fencepost.errors import FencepostError
 from fencepost.events import to_like
 from fencepost.publish import uuid7
 from fencepost.settings import Settings
-from fencepost.store import rollups
-from fencepost.store.backlog import recount
 from fencepost.store.connections import Role, connect
 from fencepost.store.fleet import mark_copies, read_fleet, wait_for_mark
-from fencepost.store.rollups import MINUTES_KEPT
 from fencepost.store.schema import head
+from fencepost.store.statistics import rollups
+from fencepost.store.statistics.backlog import recount
+from fencepost.store.statistics.rollups import MINUTES_KEPT
 from fencepost.subscriptions.signing import generate_secret
 
 _NODE: Final = "producer-1"

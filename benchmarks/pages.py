@@ -62,9 +62,9 @@ from fencepost.dashboard.ui.window import LAST_SUCCESS
 from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
 from fencepost.settings import Settings
 from fencepost.shapes import NODES_AWAY
-from fencepost.store import logins, people
-from fencepost.store.keys import DatabaseKeyStore
-from fencepost.store.subscriptions import add_subscription
+from fencepost.store.access import accounts, logins
+from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.subscriptions.spec import read_spec
 
 _EACH: Final = {"each": 8}
@@ -504,9 +504,9 @@ def log_in(owner: Connection[Any]) -> Headers:
     """Create an admin session and an API token, and return their headers."""
     name = f"bench-{time.time_ns()}"
     with owner.transaction():
-        user = people.add_user(owner, name, password_hash="", role="admin", actor="bench")
+        user = accounts.add_user(owner, name, password_hash="", role="admin", actor="bench")
         session = logins.open_session(owner, user.id)
-        token = people.create_token(owner, name, role="admin", actor="bench")[1]
+        token = accounts.create_token(owner, name, role="admin", actor="bench")[1]
     return {
         "": {"Cookie": f"fencepost_session={session}"},
         "/api": {"Authorization": f"Bearer {token}"},
@@ -645,8 +645,8 @@ def _as_tenant(site: Site, conns: Nodes, tenant: str, kind: str) -> Iterator[Add
     owner, base_url = conns[0], f"http://127.0.0.1:{site.port}"
     with owner.transaction():
         name = f"bench-{time.time_ns()}"
-        _, token = people.create_token(owner, name, role="viewer", tenant=tenant, actor="bench")
-        link = people.make_portal_link(owner, tenant, base_url=base_url, actor="bench")
+        _, token = accounts.create_token(owner, name, role="viewer", tenant=tenant, actor="bench")
+        link = accounts.make_portal_link(owner, tenant, base_url=base_url, actor="bench")
     wait_for_copies(conns)
     dead = next(row for c in conns for row in c.execute(_DEAD_OF_TENANT, (tenant,)))
     ids = dict(zip(("delivery", "event", "sub"), dead, strict=True))

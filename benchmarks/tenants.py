@@ -25,10 +25,10 @@ from fencepost.bench.figures import Plan
 from fencepost.demo.customers import DOWN
 from fencepost.demo.receivers import receivers
 from fencepost.publish import Producer, publish
-from fencepost.store import fanout
-from fencepost.store.events import index_refs
-from fencepost.store.leases import Room, claim_due
-from fencepost.store.people import create_token, make_portal_link
+from fencepost.store.access.accounts import create_token, make_portal_link
+from fencepost.store.history.events import index_refs
+from fencepost.store.sending import fanout
+from fencepost.store.sending.leases import Room, claim_due
 
 FEW, ROUNDS = 100, 25
 SUBSCRIPTIONS = """

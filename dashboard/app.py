@@ -24,7 +24,7 @@ from fencepost.dashboard.ui import branding, errors, layout, window
 from fencepost.encryption.kms import Purpose, WrappedKey
 from fencepost.resources import resource
 from fencepost.settings import Settings
-from fencepost.store.keys import DatabaseKeyStore
+from fencepost.store.configuration.keys import DatabaseKeyStore
 
 FORM_BYTES = 2 * 1024 * 1024  # the API sets its own limits
 _DELAY_PER_STREAM: Final = 0.01

@@ -38,10 +38,10 @@ from fencepost.events import check_tenant
 from fencepost.models import ApiToken
 from fencepost.operations.context import NOT_YOUR_TENANT, Caller
 from fencepost.settings.values import is_on
-from fencepost.store import logins, people
-from fencepost.store.audit import ORIGIN, Origin, log_action
+from fencepost.store.access import accounts, logins
+from fencepost.store.access.logins import Client, Device
+from fencepost.store.history.audit import ORIGIN, Origin, log_action
 from fencepost.store.lists import read_clock
-from fencepost.store.logins import Client, Device
 from fencepost.text import path_segment
 
 _COOKIE: Final = "session"
@@ -363,7 +363,7 @@ def session_key() -> bytes | None:
 def access_key() -> bytes | None:
     """Return the database key of this request's session or bound token."""
     if g.actor.token and g.actor.tenant is not None:
-        return people.token_key(request.headers["Authorization"].strip(), g.actor.token.role)
+        return accounts.token_key(request.headers["Authorization"].strip(), g.actor.token.role)
     return session_key()
 
 
@@ -438,7 +438,7 @@ def _by_token(header: str) -> Actor | None:
     if header[: len(_BEARER)].lower() != _BEARER:
         return None
     with transaction() as conn:  # also updates the token's last use
-        token = people.read_token(conn, header[len(_BEARER) :].strip())
+        token = accounts.read_token(conn, header[len(_BEARER) :].strip())
     if token is None:
         return None
     scopes = None if token.scopes is None else tuple(token.scopes)

@@ -26,11 +26,11 @@ from fencepost.dashboard.db.database import driver, errors_as_ours
 from fencepost.dashboard.db.models import Delivery, FencedWrite, Replay
 from fencepost.dashboard.db.pools import OutageError, Pools
 from fencepost.errors import FencepostError
-from fencepost.store import changes
-from fencepost.store.changes import Changes
-from fencepost.store.each import merge_by_key
+from fencepost.store.access.logins import list_open
+from fencepost.store.each_node import merge_by_key
 from fencepost.store.fleet import Node
-from fencepost.store.logins import list_open
+from fencepost.store.history import changes
+from fencepost.store.history.changes import Changes
 
 log = logging.getLogger(__name__)
 

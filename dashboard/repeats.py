@@ -33,7 +33,7 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.events import check_idempotency_key
-from fencepost.store import answers
+from fencepost.store.access import idempotency
 from fencepost.store.fleet import Node
 
 log = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ _LOST_AFTER: Final = timedelta(minutes=1)
 
 
 class _Claim(NamedTuple):
-    key: answers.Key
+    key: idempotency.Key
     node: Node | None
 
 
@@ -103,14 +103,14 @@ def claim(conn: Connection[Any]) -> None:
     """Take the request's key, if it has one. Raise RepeatError, or for a form ConflictError."""
     if request.endpoint in CREATING and (text := _read_creating_key()):
         # A customer must not use up the keys of the backend that acts for the same tenant.
-        key = answers.Key(g.actor.tenant, f"customer {text}" if g.actor.is_customer else text)
+        key = idempotency.Key(g.actor.tenant, f"customer {text}" if g.actor.is_customer else text)
         request.environ[_CLAIM] = _Claim(key, current_node())
-        if not answers.claim(conn, key):
+        if not idempotency.claim(conn, key):
             raise RepeatError
     elif request.blueprint != "api" and "once" in request.form:
         # With a space, it is no key that a call can have.
-        key = answers.Key(g.actor.tenant, f"{request.path} {request.form['once']}")
-        if not answers.claim(conn, key):
+        key = idempotency.Key(g.actor.tenant, f"{request.path} {request.form['once']}")
+        if not idempotency.claim(conn, key):
             raise ConflictError("This form was already sent, so nothing was done a second time.")
 
 
@@ -127,7 +127,9 @@ def keep_answer(response: Response) -> Response:
     }
     try:
         with fleet.on(claimed.node), transaction() as conn:
-            answers.save(conn, runtime().endpoint_keyring, claimed.key, json.dumps(answer).encode())
+            idempotency.save(
+                conn, runtime().endpoint_keyring, claimed.key, json.dumps(answer).encode()
+            )
     except FAILURES as error:  # the caller still gets it this time
         log.warning("api.answer_not_kept error=%r", " ".join(str(error).split()))
     return response
@@ -150,7 +152,7 @@ def _wait_for_answer(claimed: _Claim) -> bytes:
     with suppress(KeyUnavailableError, UndecryptableError):
         while True:
             with fleet.on(claimed.node), transaction() as conn:
-                answer, age = answers.read(conn, runtime().endpoint_keyring, claimed.key)
+                answer, age = idempotency.read(conn, runtime().endpoint_keyring, claimed.key)
             if answer is not None:
                 return answer
             if age > _LOST_AFTER:

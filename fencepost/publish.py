@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
-_SQL: Final = load("publishing.sql")
+_SQL: Final = load("publishing/publish.sql")
 _OUTBOX_SQL: Final = load("relay/outbox.sql")
 _LARGEST_BATCH: Final = 1000
 _KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # the workers' keys may change

@@ -22,13 +22,13 @@ from fencepost.events import JSON, Id, check_refs, check_tenant, is_json
 from fencepost.publish import Producer, _in_schema, _producer_of_this_process
 from fencepost.relay.rows import Row, decrypt
 from fencepost.settings.producing import load_for_producer
-from fencepost.store import testing as store
+from fencepost.store.publishing import testing as store
 from fencepost.store.queries import load
 
 KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
 """The value that ``install`` sets ``FENCEPOST_KEYS`` to. This key is public."""
 
-_SQL: Final = load("publishing.sql")
+_SQL: Final = load("publishing/publish.sql")
 _OUTBOX_SQL: Final = load("relay/outbox.sql")
 
 

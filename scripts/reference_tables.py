@@ -29,7 +29,7 @@ from fencepost.operations import subscriptions
 from fencepost.operations.configuration import reading
 from fencepost.operations.switching import table as csv
 from fencepost.settings import Settings
-from fencepost.store import deliveries, event_log
+from fencepost.store.history import deliveries, event_log
 from fencepost.subscriptions import credentials, headers, options, signing, spec, templates, urls
 from fencepost.worker.transport import call, head
 

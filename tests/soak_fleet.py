@@ -29,9 +29,10 @@ from fencepost.health.alerts import AlertKind
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.settings import Settings
 from fencepost.shapes import NOT_IN_FORCE
-from fencepost.store import fleet, people
+from fencepost.store import fleet
+from fencepost.store.access import accounts
+from fencepost.store.configuration.tenants import create_tenant
 from fencepost.store.connections import connect
-from fencepost.store.tenants import create_tenant
 from soak import BATCH, Account, flaky_receiver, main, wait_for_room, wait_until_done
 from support.dashboard import Api
 from support.factories import subscribe
@@ -416,7 +417,7 @@ class Operator:
 def _dashboard(run):
     """Yield a client of the API, which runs in this process."""
     with _connect(run.servers.a, "dashboard") as conn, conn.transaction():
-        _, token = people.create_token(conn, "soak", role="admin", actor="soak")
+        _, token = accounts.create_token(conn, "soak", role="admin", actor="soak")
     app = create_app(Settings.load(run.environs["a"] | {"FENCEPOST_SECRET_KEY": "soak" * 16}))
     try:
         yield Api(app.test_client(), {"admin": token})

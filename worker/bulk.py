@@ -17,8 +17,8 @@ from psycopg import Connection
 
 from fencepost.errors import FencepostError
 from fencepost.models import BulkAction
-from fencepost.store import bulk
 from fencepost.store.connections import begin_batch, limit_statements
+from fencepost.store.sending import bulk
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 

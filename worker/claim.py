@@ -15,8 +15,8 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.store.fanout import FannedOut, Leasing
-from fencepost.store.leases import (
+from fencepost.store.sending.fanout import FannedOut, Leasing
+from fencepost.store.sending.leases import (
     FIRST,
     Claimed,
     Claims,

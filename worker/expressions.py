@@ -18,10 +18,10 @@ from fencepost.errors import DatabaseUnavailableError
 from fencepost.expressions.lanes import Lanes, Task
 from fencepost.expressions.sandbox import Body, Failed, Postponed, Rejected
 from fencepost.models import ErrorClass
-from fencepost.store import bodies
-from fencepost.store.leases import read_endpoints
-from fencepost.store.refused import is_transient
-from fencepost.store.settlements import Settlement
+from fencepost.store.sending import bodies
+from fencepost.store.sending.leases import read_endpoints
+from fencepost.store.sending.refused_rows import is_transient
+from fencepost.store.sending.settlements import Settlement
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 from fencepost.worker.prepare import POSTPONED, Prepared, filtered, refusal, release, timed_out

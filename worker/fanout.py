@@ -18,10 +18,10 @@ from fencepost.events import fingerprint
 from fencepost.expressions.lanes import Lanes
 from fencepost.expressions.sandbox import Job, Rejected, Subject
 from fencepost.expressions.source import read_source, reads_refs
-from fencepost.store import fanout, refused
 from fencepost.store.connections import is_lent
-from fencepost.store.events import HashKey, RefsIndex, get_hash_key
-from fencepost.store.fanout import FannedOut, Filtered, Leasing, Look, OutboxRow, Sealed
+from fencepost.store.history.events import HashKey, RefsIndex, get_hash_key
+from fencepost.store.sending import fanout, refused_rows
+from fencepost.store.sending.fanout import FannedOut, Filtered, Leasing, Look, OutboxRow, Sealed
 from fencepost.worker import hooks
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
@@ -120,9 +120,9 @@ class FanOut:
                     return wait
             except psycopg.Error as error:
                 self._on_new()  # the claim step finishes whatever was leased
-                if refused.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
+                if refused_rows.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
                     raise
-                log.warning("outbox.batch_failed error=%r", refused.reason_of(error))
+                log.warning("outbox.batch_failed error=%r", refused_rows.reason_of(error))
             return self._fan_out_in_parts(conn)
 
     def _fan_out_whole(self, conn: Connection[Any], seen: Look) -> float | None:
@@ -155,7 +155,7 @@ class FanOut:
         def write(part: Sequence[OutboxRow]) -> list[FannedOut]:
             self._hash_key = None  # it may be the cause, or be rolled back with a part
             retried = [row.event_id for row in part if row.was_refused]
-            refused.clear_refused(conn, "fan-out", retried)
+            refused_rows.clear_refused(conn, "fan-out", retried)
             return [self._prepare(conn, part)(fanout.NO_LEASING)]
 
         seen = self._seen = fanout.look(conn)  # a producer may have stayed silent since the last
@@ -163,9 +163,11 @@ class FanOut:
             if not fanout.take_fan_out(conn):
                 return self._idle_wait.stand_by()
             rows, is_all = self._read(conn, lock=True)
-            refused.limit_lock_waits(conn)
-            parts, errors = refused.write_batch(conn, rows, write)
-            refused.note_refused(conn, "fan-out", {row.event_id: error for row, error in errors})
+            refused_rows.limit_lock_waits(conn)
+            parts, errors = refused_rows.write_batch(conn, rows, write)
+            refused_rows.note_refused(
+                conn, "fan-out", {row.event_id: error for row, error in errors}
+            )
         if any(part.deliveries for part in parts):
             self._on_new()
         return self._after_batch(conn, seen, rows, is_all=is_all)

@@ -16,10 +16,10 @@ from fencepost.health.incidents import PauseCause
 from fencepost.health.messages import describe_alert
 from fencepost.health.notices import Notice
 from fencepost.publish import Producer, publish_own
-from fencepost.store import alerts, mail, notices, tracking
 from fencepost.store.connections import connect, errors_as_ours, give_way
 from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import reach
+from fencepost.store.health import alerts, mail, notices, tracking
 from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.worker.loop import StepConnection
 

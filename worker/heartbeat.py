@@ -15,9 +15,9 @@ from psycopg import Connection
 
 from fencepost.models import SILENT_AFTER, Lease
 from fencepost.store.connections import is_outage
-from fencepost.store.leases import read_server_start, reap_expired, renew_many
-from fencepost.store.refused import note_refused, write_batch
-from fencepost.store.workers import Beat, Slowed, beat, write_slowdowns
+from fencepost.store.sending.leases import read_server_start, reap_expired, renew_many
+from fencepost.store.sending.refused_rows import note_refused, write_batch
+from fencepost.store.sending.workers import Beat, Slowed, beat, write_slowdowns
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection

@@ -16,8 +16,8 @@ from fencepost.deliveries.crashes import ALONE_FROM
 from fencepost.events import tested_type
 from fencepost.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
-from fencepost.store.leases import Claimed, Claims, Party, Room
-from fencepost.store.workers import Failure, Slowed
+from fencepost.store.sending.leases import Claimed, Claims, Party, Room
+from fencepost.store.sending.workers import Failure, Slowed
 
 WAIT_MEMORY = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these as parameters."""

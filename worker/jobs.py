@@ -9,8 +9,8 @@ from typing import Final
 import psycopg
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.environment import ADVICE, explain_mismatch
-from fencepost.store.refused import reason_of
+from fencepost.store.installation.environment import ADVICE, explain_mismatch
+from fencepost.store.sending.refused_rows import reason_of
 from fencepost.worker.loop import Step
 
 log = logging.getLogger(__name__)

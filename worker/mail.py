@@ -14,8 +14,8 @@ from jinja2 import Environment, FileSystemLoader, select_autoescape
 
 from fencepost.resources import resource
 from fencepost.settings import Settings
-from fencepost.store import mail
-from fencepost.store.mail import Mail
+from fencepost.store.health import mail
+from fencepost.store.health.mail import Mail
 from fencepost.text import one_line
 from fencepost.worker import smtp
 from fencepost.worker.loop import StepConnection

@@ -24,7 +24,7 @@ from fencepost.caches import remember
 from fencepost.deliveries.retry import SUCCESSES, clean_text, header, parse_retry_after
 from fencepost.events import tested_type
 from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
-from fencepost.store.settlements import Settlement
+from fencepost.store.sending.settlements import Settlement
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.subscriptions.request import user_agent
 from fencepost.worker.in_flight import InFlight

@@ -11,7 +11,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.models import Lease
-from fencepost.store.leases import Claimed, SealedEndpoint, SealedPayload, read_payloads
+from fencepost.store.sending.leases import Claimed, SealedEndpoint, SealedPayload, read_payloads
 from fencepost.worker.in_flight import InFlight
 
 SMALL_BYTES: Final = 16 * 1024

@@ -20,20 +20,20 @@ from fencepost.expressions.sandbox import Job, Subject
 from fencepost.expressions.source import reads_refs
 from fencepost.models import ErrorClass, Lease, Reply
 from fencepost.settings import Settings
-from fencepost.store import bodies
-from fencepost.store.event_types import read_type_labels
-from fencepost.store.events import read_stored_refs
-from fencepost.store.leases import (
+from fencepost.store.configuration.event_types import read_type_labels
+from fencepost.store.configuration.subscriptions import open_certificate, open_headers, open_oauth2
+from fencepost.store.history.events import read_stored_refs
+from fencepost.store.schema import head
+from fencepost.store.sending import bodies
+from fencepost.store.sending.leases import (
     Claimed,
     SealedEndpoint,
     SealedPayload,
     read_endpoints,
     read_payloads,
 )
-from fencepost.store.refused import wait_after_timeouts
-from fencepost.store.schema import head
-from fencepost.store.settlements import Settlement
-from fencepost.store.subscriptions import open_certificate, open_headers, open_oauth2
+from fencepost.store.sending.refused_rows import wait_after_timeouts
+from fencepost.store.sending.settlements import Settlement
 from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client

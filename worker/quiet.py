@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from fencepost.store.workers import has_work
+from fencepost.store.sending.workers import has_work
 from fencepost.worker.loop import Step, StepConnection
 
 AFTER_SECONDS: Final = 5.0

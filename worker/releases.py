@@ -11,8 +11,8 @@ from psycopg import Connection
 from fencepost.deliveries.reasons import Source, reason_of
 from fencepost.deliveries.states import Cause
 from fencepost.models import ErrorClass
-from fencepost.store.diagnoses import NOTE_EVERY, Released, note_releases
-from fencepost.store.settlements import Settlement
+from fencepost.store.health.diagnoses import NOTE_EVERY, Released, note_releases
+from fencepost.store.sending.settlements import Settlement
 
 
 class ReleaseNotes:

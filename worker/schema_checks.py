@@ -20,8 +20,8 @@ from fencepost.expressions.sandbox import (
     Sandbox,
     Subject,
 )
-from fencepost.store import schema_checks
-from fencepost.store.schema_checks import Unchecked
+from fencepost.store.publishing import payload_checks
+from fencepost.store.publishing.payload_checks import Unchecked
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
@@ -77,16 +77,16 @@ class SchemaChecks:
         self._finish(checked)
         if slow:
             with self._db.use() as conn:
-                schema_checks.put_off_checks(conn, slow)
+                payload_checks.put_off_checks(conn, slow)
 
     def _take(self) -> bool:
         """Make jobs of the next events. Return whether there were any."""
         with self._db.use() as conn:
-            events = schema_checks.take_checks(conn, BATCH, is_slow=False)
+            events = payload_checks.take_checks(conn, BATCH, is_slow=False)
             self._is_slow = not events
-            if not (events := events or schema_checks.take_checks(conn, 1, is_slow=True)):
+            if not (events := events or payload_checks.take_checks(conn, 1, is_slow=True)):
                 return False
-            schemas = schema_checks.read_schemas(conn, {event.event_type for event in events})
+            schemas = payload_checks.read_schemas(conn, {event.event_type for event in events})
         skipped: list[tuple[Unchecked, str | None]] = []
         for event in events:
             if event.sealed is None or event.event_type not in schemas:
@@ -112,7 +112,7 @@ class SchemaChecks:
     def _finish(self, checked: list[tuple[Unchecked, str | None]]) -> None:
         if checked:
             with self._db.use() as conn:
-                schema_checks.finish_checks(conn, checked)
+                payload_checks.finish_checks(conn, checked)
         if findings := [(event.id, found) for event, found in checked if found]:
             log.warning("schema.findings count=%d event=%s first=%r", len(findings), *findings[0])
 

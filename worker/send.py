@@ -27,10 +27,10 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.events import tested_type, trace_id
 from fencepost.logs import Lines
 from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
-from fencepost.store.deliveries import seal_response
-from fencepost.store.leases import Attempted, SealedEndpoint
-from fencepost.store.settlements import Settlement
-from fencepost.store.workers import Failure
+from fencepost.store.history.deliveries import seal_response
+from fencepost.store.sending.leases import Attempted, SealedEndpoint
+from fencepost.store.sending.settlements import Settlement
+from fencepost.store.sending.workers import Failure
 from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.request import request_headers
 from fencepost.worker import hooks

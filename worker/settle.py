@@ -16,8 +16,13 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause
 from fencepost.models import Lease
-from fencepost.store.refused import is_transient, note_refused, wait_after_timeouts, write_batch
-from fencepost.store.settlements import (
+from fencepost.store.sending.refused_rows import (
+    is_transient,
+    note_refused,
+    wait_after_timeouts,
+    write_batch,
+)
+from fencepost.store.sending.settlements import (
     Settled,
     Settlement,
     note_keyless,

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Final
 
 from fencepost.deliveries.states import Cause
-from fencepost.store.settlements import Settlement
+from fencepost.store.sending.settlements import Settlement
 
 TICK_SECONDS: Final = 0.5
 STALL_SECONDS: Final = 3.0

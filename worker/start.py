@@ -13,15 +13,15 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from fencepost.store.fanout import FannedOut
-from fencepost.store.leases import (
+from fencepost.store.sending.fanout import FannedOut
+from fencepost.store.sending.leases import (
     Claimed,
     SealedEndpoint,
     attempt_many,
     read_endpoints,
     read_payloads,
 )
-from fencepost.store.settlements import Settlement
+from fencepost.store.sending.settlements import Settlement
 from fencepost.worker import hooks, metrics
 from fencepost.worker.expressions import Expressions
 from fencepost.worker.in_flight import InFlight

@@ -11,21 +11,24 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store import backlog, mail, rollups, tenants, workers
-from fencepost.store.answers import forget_answers
+from fencepost.store.access.idempotency import forget_answers
+from fencepost.store.configuration import tenants
 from fencepost.store.connections import (
     begin_batch,
     give_way,
     limit_statements,
 )
-from fencepost.store.diagnoses import forget_releases
-from fencepost.store.events import index_refs
-from fencepost.store.refused import forget_refused
+from fencepost.store.health import mail
+from fencepost.store.health.diagnoses import forget_releases
+from fencepost.store.health.tracking import forget_incidents
+from fencepost.store.history.events import index_refs
+from fencepost.store.history.retention import expire_events, expire_trail
 from fencepost.store.relay import refusals
-from fencepost.store.retention import expire_events, expire_trail
-from fencepost.store.rollups import Progress
-from fencepost.store.settlements import forget_keyless
-from fencepost.store.tracking import forget_incidents
+from fencepost.store.sending import workers
+from fencepost.store.sending.refused_rows import forget_refused
+from fencepost.store.sending.settlements import forget_keyless
+from fencepost.store.statistics import backlog, rollups
+from fencepost.store.statistics.rollups import Progress
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)

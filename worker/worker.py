@@ -22,11 +22,11 @@ from fencepost.expressions.lanes import Lanes
 from fencepost.publish import Producer
 from fencepost.service import Service
 from fencepost.settings import Settings
-from fencepost.store import environment
+from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import STATEMENT_LIMIT
-from fencepost.store.keys import DatabaseKeyStore
+from fencepost.store.installation import environment
 from fencepost.store.schema import check_revision
-from fencepost.store.workers import Beat, beat
+from fencepost.store.sending.workers import Beat, beat
 from fencepost.worker import health, metrics, upkeep
 from fencepost.worker.bulk import DiscardStep, ReplayStep
 from fencepost.worker.claim import Claim, ReplayThrottle

@@ -17,7 +17,7 @@ from fencepost.dashboard.ui.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard, Replay
 from fencepost.shapes import convert
-from fencepost.store import bulk
+from fencepost.store.sending import bulk
 
 
 @blueprint.get("/replays")

@@ -22,8 +22,8 @@ from fencepost.dashboard.ui.revealing import read_answer
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
-from fencepost.store import deliveries, timelines
-from fencepost.store.events import get_event
+from fencepost.store.history import deliveries, timelines
+from fencepost.store.history.events import get_event
 
 _HEADERS_NOTE: Final = (
     "Headers are not recorded. The User-Agent, the signature's header and the names of custom"

@@ -21,7 +21,7 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import entry_json, to_shape
-from fencepost.store import event_types
+from fencepost.store.configuration import event_types
 
 
 @blueprint.get("/event-types")

@@ -35,7 +35,8 @@ from fencepost.errors import (
 from fencepost.ndjson import Address, read_address, read_entries
 from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.shapes import convert
-from fencepost.store import bodies, deliveries, events
+from fencepost.store.history import deliveries, events
+from fencepost.store.sending import bodies
 from fencepost.subscriptions.conventions import USUAL
 
 NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})

@@ -41,11 +41,11 @@ from fencepost.expressions.sandbox import Body, Subject
 from fencepost.expressions.source import reads_refs
 from fencepost.models import Subscription
 from fencepost.shapes import convert
-from fencepost.store import listen
-from fencepost.store.audit import log_action
-from fencepost.store.bodies import Trial, try_event
-from fencepost.store.events import read_payload, read_refs
-from fencepost.store.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import find_subscription
+from fencepost.store.history import listen
+from fencepost.store.history.audit import log_action
+from fencepost.store.history.events import read_payload, read_refs
+from fencepost.store.sending.bodies import Trial, try_event
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.options import Sending
 from fencepost.subscriptions.request import request_headers

@@ -24,10 +24,11 @@ from fencepost.deliveries.filters import ActionFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
 from fencepost.stats.figures import TimeSeries
-from fencepost.store import alerts, figures
-from fencepost.store.each import Each, each_of
+from fencepost.store.each_node import Each, each_of
+from fencepost.store.health import alerts
 from fencepost.store.lists import read_clock
-from fencepost.store.settlements import read_keyless
+from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.statistics import figures
 
 
 @blueprint.get("/stats")

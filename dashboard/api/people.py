@@ -23,7 +23,7 @@ from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import User
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
-from fencepost.store import logins, people
+from fencepost.store.access import accounts, logins
 
 
 @blueprint.get("/users")
@@ -31,7 +31,7 @@ from fencepost.store import logins, people
 def list_users() -> shapes.Listing[shapes.User]:
     """List users by name, including disabled ones. Not paginated."""
     with transaction() as conn:
-        users = people.list_users(conn)
+        users = accounts.list_users(conn)
     return {"data": [user_json(user) for user in users], "next": None, "prev": None}
 
 
@@ -42,10 +42,10 @@ def add_user(body: dict[str, Any]) -> Created[shapes.UserWithLogin]:
     """Add a user. They set their password through the one-time ``login_url``."""
     unusable_hash = hash_nothing()
     with ctx.acting("user.add", asked=body) as (conn, actor):
-        added = people.add_user(
+        added = accounts.add_user(
             conn, body["name"], password_hash=unusable_hash, role=body["role"], actor=actor
         )
-        link = people.make_link(conn, added.id, actor=actor)
+        link = accounts.make_link(conn, added.id, actor=actor)
     return _with_login(added, link), 201, location(f"/api/v1/users/{added.id}")
 
 
@@ -55,7 +55,7 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
     """Get a user and their open sessions."""
     id_ = read_id(user_id, "user")
     with transaction() as conn:
-        user = people.get_user(conn, id_)
+        user = accounts.get_user(conn, id_)
         sessions = logins.list_sessions(conn, id_)
     return user_with_sessions_json(user, sessions)
 
@@ -65,7 +65,7 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
 @accepts(shapes.RoleChange)
 def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Change a user's role and end their sessions."""
-    change = partial(people.set_role, role=body["role"])
+    change = partial(accounts.set_role, role=body["role"])
     return _change("user.set_role", user_id, change, asked=body)
 
 
@@ -74,7 +74,7 @@ def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts()
 def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Disable a user immediately. Their name and audit history are kept."""
-    return _change("user.disable", user_id, people.disable_user, asked=body)
+    return _change("user.disable", user_id, accounts.disable_user, asked=body)
 
 
 @blueprint.post("/users/<user_id>/enable")
@@ -82,7 +82,7 @@ def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts()
 def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Enable a disabled user."""
-    return _change("user.enable", user_id, people.enable_user, asked=body)
+    return _change("user.enable", user_id, accounts.enable_user, asked=body)
 
 
 @blueprint.post("/users/<user_id>/reset-password")
@@ -92,7 +92,7 @@ def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
     """Clear a user's password and end their sessions. They set a new one at ``login_url``."""
     id_, unusable_hash = read_id(user_id, "user"), hash_nothing()
     with ctx.acting("user.reset_password", id_, asked=body) as (conn, actor):
-        user, link = people.reset_password(conn, id_, unusable_hash, actor=actor)
+        user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _with_login(user, link)
 
 
@@ -103,7 +103,7 @@ def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
     """End one or all of a user's sessions."""
 
     def change(conn: Connection[Any], id_: UUID, *, actor: str) -> User:
-        user = people.get_user(conn, id_)
+        user = accounts.get_user(conn, id_)
         if "session_id" in body:
             chosen = read_id(body["session_id"], "session")
             logins.end_session(conn, id_, chosen, actor=actor)
@@ -133,7 +133,7 @@ def _with_login(user: User, link: str) -> shapes.UserWithLogin:
 def list_tokens() -> shapes.Listing[shapes.Token]:
     """List tokens, newest first, including revoked and expired ones. Not paginated."""
     with transaction() as conn:
-        tokens = people.list_tokens(conn, tenant=request.args.get("tenant"))
+        tokens = accounts.list_tokens(conn, tenant=request.args.get("tenant"))
     return {"data": [token_json(token) for token in tokens], "next": None, "prev": None}
 
 
@@ -148,7 +148,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
     days = body.get("days")
     try:
         with ctx.acting("token.create", asked=body) as (conn, actor):
-            token, text = people.create_token(
+            token, text = accounts.create_token(
                 conn,
                 body["name"],
                 role=body["role"],
@@ -172,6 +172,6 @@ def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.RevokedToken:
     """Revoke a token immediately. The tokens that it has made stay valid, and are listed."""
     id_ = read_id(token_id, "token")
     with ctx.acting("token.revoke", id_, asked=body) as (conn, actor):
-        token = people.revoke_token(conn, id_, actor=actor)
-        children = people.list_children(conn, id_)
+        token = accounts.revoke_token(conn, id_, actor=actor)
+        children = accounts.list_children(conn, id_)
     return {**token_json(token), "children": [token_json(child) for child in children]}

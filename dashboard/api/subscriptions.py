@@ -32,7 +32,7 @@ from fencepost.deliveries.filters import parse_id
 from fencepost.errors import NotFoundError
 from fencepost.models import Subscription
 from fencepost.shapes import convert
-from fencepost.store import subscriptions
+from fencepost.store.configuration import subscriptions
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.spec import FIELDS
 

@@ -27,7 +27,8 @@ from fencepost.dashboard.runtime import base_url
 from fencepost.deliveries.filters import Page
 from fencepost.models import Tenant
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape, waiting_json
-from fencepost.store import people, tenants
+from fencepost.store.access import accounts
+from fencepost.store.configuration import tenants
 from fencepost.text import path_segment
 
 
@@ -128,7 +129,7 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     page uses it up. The narrowest token for this is an admin's with the scope `portal-links`.
     """
     with ctx.acting("tenant.portal_link", tenant, asked=body) as (conn, actor):
-        link = people.make_portal_link(
+        link = accounts.make_portal_link(
             conn,
             tenant,
             base_url=base_url(),
@@ -147,7 +148,7 @@ def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
     with ctx.acting("tenant.end_sessions", tenant, asked=body) as (conn, actor):
         found = tenants.get_tenant(conn, tenant)
-        people.end_portal_sessions(conn, tenant, user=body.get("user"), actor=actor)
+        accounts.end_portal_sessions(conn, tenant, user=body.get("user"), actor=actor)
     return _as_json(found)
 
 

@@ -43,11 +43,11 @@ from fencepost.stats.figures import (
 )
 from fencepost.stats.histograms import RELATIVE_ERROR
 from fencepost.stats.trends import MOST_COUNTED, TREND_WINDOW, Trend, sizes_before
-from fencepost.store import backlog
-from fencepost.store.figures import read_figures, read_series
-from fencepost.store.incidents import IncidentFilter
-from fencepost.store.trends import read_trend
-from fencepost.store.workers import LATE_AFTER
+from fencepost.store.health.incidents import IncidentFilter
+from fencepost.store.sending.workers import LATE_AFTER
+from fencepost.store.statistics import backlog
+from fencepost.store.statistics.figures import read_figures, read_series
+from fencepost.store.statistics.trends import read_trend
 
 ENOUGH: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 

@@ -15,7 +15,7 @@ from fencepost.dashboard.db.models import Subscription, db, is_among
 from fencepost.dashboard.ui.names import subscriptions_of
 from fencepost.dashboard.ui.periods import Period
 from fencepost.stats.figures import Figures
-from fencepost.store.figures import COUNTERS, read_figures, read_figures_of_each
+from fencepost.store.statistics.figures import COUNTERS, read_figures, read_figures_of_each
 
 _SHOWN: Final = 3
 _EXAMINED: Final = 50  # of the unhealthy subscriptions, and as many of the oldest

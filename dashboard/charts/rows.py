@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from fencepost.deliveries.states import FINISHED, HELD, Fact, State
 from fencepost.models import Delivery
-from fencepost.store.marks import FENCED, Mark
+from fencepost.store.history.row_timelines import FENCED, Mark
 
 UNIT: Final = 0.25
 """Seconds. A time is drawn at ``ln(1 + seconds / UNIT)``, as in ``rows.js``."""

@@ -13,7 +13,7 @@ from flask import g
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.stats.figures import HALF_HOUR, Figures, Window, floor
-from fencepost.store.figures import read_steps_of_each
+from fencepost.store.statistics.figures import read_steps_of_each
 
 STEPS: Final = 48
 

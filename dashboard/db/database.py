@@ -33,9 +33,10 @@ from fencepost.dashboard.db.pools import (
 )
 from fencepost.errors import DatabaseUnavailableError, FencepostError, NodeAwayError, NotFoundError
 from fencepost.settings import Settings
-from fencepost.store import connections, health
+from fencepost.store import connections
 from fencepost.store.encodings import unstorable
 from fencepost.store.fleet import Node, nodes_of
+from fencepost.store.installation import checks
 from fencepost.store.schema import check_revision
 
 log = logging.getLogger(__name__)
@@ -265,7 +266,7 @@ class Replica:
             return connection()
         try:
             with errors_as_ours():
-                position = health.read_position(connection())
+                position = checks.read_position(connection())
                 engine = db.engines[REPLICA]
                 standby = driver(db.session.connection(bind_arguments={"bind": engine}))
                 if _catches_up(standby, position):
@@ -281,7 +282,7 @@ class Replica:
 
 def _catches_up(conn: Connection[Any], position: str) -> bool:
     until = time.monotonic() + _CATCH_UP_SECONDS
-    while not health.has_reached(conn, position):
+    while not checks.has_reached(conn, position):
         if time.monotonic() > until:
             return False
         threading.Event().wait(_POLL_SECONDS)

@@ -15,7 +15,7 @@ from fencepost.encryption.kms import Purpose
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load
 
-_SQL: Final = load("keys.sql")
+_SQL: Final = load("configuration/keys.sql")
 
 
 def fetch() -> None:

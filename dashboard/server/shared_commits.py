@@ -18,7 +18,7 @@ from fencepost.dashboard.db.pools import Open
 from fencepost.dashboard.runtime import Runtime
 from fencepost.publish import seal_each
 from fencepost.store.connections import is_outage
-from fencepost.store.publishing import Call, publish_calls
+from fencepost.store.publishing.publish import Call, publish_calls
 
 log = logging.getLogger(__name__)
 

@@ -54,7 +54,7 @@ from fencepost.dashboard.server.waiting_room import WaitingRoom
 from fencepost.errors import ForbiddenError, InvalidInputError
 from fencepost.publish import NewEvent
 from fencepost.store.fleet import Node
-from fencepost.store.publishing import Call
+from fencepost.store.publishing.publish import Call
 
 log = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ from fencepost.dashboard.ui.names import names_of, read_id
 from fencepost.deliveries.filters import DeliveryFilter, ids
 from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.models import BulkAction
-from fencepost.store import bulk
 from fencepost.store.lists import read_clock
+from fencepost.store.sending import bulk
 
 B = TypeVar("B", bound=BulkAction)
 

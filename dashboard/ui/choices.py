@@ -16,7 +16,7 @@ from fencepost.dashboard.runtime import word
 from fencepost.dashboard.ui.names import names_of, subscriptions_of
 from fencepost.deliveries import filters
 from fencepost.health.diagnosis import full_name
-from fencepost.store.tenants import find_tenants
+from fencepost.store.configuration.tenants import find_tenants
 
 blueprint = Blueprint("choices", __name__)
 

@@ -24,8 +24,8 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, Routing
 from fencepost.publish import time_of
-from fencepost.store.event_log import MOST_OF_EACH, EventFilter, LoggedEvent
-from fencepost.store.events import Label
+from fencepost.store.history.event_log import MOST_OF_EACH, EventFilter, LoggedEvent
+from fencepost.store.history.events import Label
 from fencepost.store.lists import pin
 
 _PARAMETERS: Final = ("tenant", "type", "q", "from", "to")

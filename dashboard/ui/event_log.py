@@ -22,8 +22,8 @@ from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter, Page, Position
 from fencepost.deliveries.states import HELD, State
 from fencepost.models import Delivery, Routing
-from fencepost.store.event_log import EventFilter, LoggedEvent
-from fencepost.store.events import Label
+from fencepost.store.history.event_log import EventFilter, LoggedEvent
+from fencepost.store.history.events import Label
 
 SHOWS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
 ROWS: Final = 25

@@ -21,8 +21,8 @@ from fencepost.dashboard.ui.header_parts import masked_headers
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
-from fencepost.store.bodies import read_body
-from fencepost.store.timelines import Response
+from fencepost.store.history.timelines import Response
+from fencepost.store.sending.bodies import read_body
 from fencepost.subscriptions.request import request_headers
 from fencepost.subscriptions.spec import MASK
 from fencepost.text import keep_lines, one_line

@@ -14,8 +14,8 @@ from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.events import EVERY_TENANT
 from fencepost.local import practice
 from fencepost.models import Subscription
-from fencepost.store.event_types import list_event_types
-from fencepost.store.subscriptions import get_subscription
+from fencepost.store.configuration.event_types import list_event_types
+from fencepost.store.configuration.subscriptions import get_subscription
 
 _USUAL_TYPE: Final = "invoice.paid"
 

@@ -10,8 +10,8 @@ from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Subscription
-from fencepost.store.event_types import read_type_labels
-from fencepost.store.events import read_refs
+from fencepost.store.configuration.event_types import read_type_labels
+from fencepost.store.history.events import read_refs
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.headers import Header
 

@@ -30,7 +30,7 @@ from fencepost.health.story import (
     parts_of,
     timeline,
 )
-from fencepost.store.incidents import IncidentFilter
+from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import pin
 
 _STAGES: Final[Mapping[Stage, Look]] = {

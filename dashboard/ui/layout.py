@@ -59,8 +59,8 @@ from fencepost.local import practice
 from fencepost.models import Replay
 from fencepost.resources import resource
 from fencepost.settings.values import IMAGE_TYPES
-from fencepost.store import environment
-from fencepost.store.environment import Environment
+from fencepost.store.installation import environment
+from fencepost.store.installation.environment import Environment
 from fencepost.text import keep_lines
 
 YEAR_SECONDS: Final = 365 * 86400

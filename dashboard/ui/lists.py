@@ -37,10 +37,10 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import COUNT_CAP, Delivery
 from fencepost.publish import time_of
 from fencepost.stats.figures import Window
-from fencepost.store import deliveries
-from fencepost.store.deliveries import count_in_reach, merge_matches
-from fencepost.store.figures import COUNTERS, read_figures
+from fencepost.store.history import deliveries
+from fencepost.store.history.deliveries import count_in_reach, merge_matches
 from fencepost.store.lists import pin
+from fencepost.store.statistics.figures import COUNTERS, read_figures
 from fencepost.text import format_moment, keep_lines
 
 LIMITS: Final = sorted(map(int, PREFERENCES["rows"].values))

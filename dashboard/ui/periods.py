@@ -21,7 +21,7 @@ from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.publish import time_of
 from fencepost.stats.figures import HOUR, MEASURES, MINUTE, TOTAL, Window, ceil, floor
 from fencepost.stats.histograms import RELATIVE_ERROR
-from fencepost.store.rollups import MINUTES_KEPT
+from fencepost.store.statistics.rollups import MINUTES_KEPT
 
 DEFAULT: Final = timedelta(hours=1)
 COMPARISONS: Final = {

@@ -13,8 +13,8 @@ from fencepost.catalogue import EventType
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.errors import InvalidInputError
-from fencepost.store.event_types import list_event_types
-from fencepost.store.patterns import warn_unknown
+from fencepost.store.configuration.event_types import list_event_types
+from fencepost.store.configuration.typos import warn_unknown
 
 _MOST_UNFOLDED: Final = 30
 

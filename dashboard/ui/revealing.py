@@ -23,14 +23,9 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Delivery, ErrorClass, Event
 from fencepost.shapes import Key
-from fencepost.store.backlog import read_last_failures
-from fencepost.store.subscriptions import open_urls
-from fencepost.store.timelines import (
-    Response,
-    open_response,
-    read_address,
-    read_attempt,
-)
+from fencepost.store.configuration.subscriptions import open_urls
+from fencepost.store.history.timelines import Response, open_response, read_address, read_attempt
+from fencepost.store.statistics.backlog import read_last_failures
 from fencepost.subscriptions.egress import refusal
 from fencepost.text import mask_url
 

@@ -16,9 +16,9 @@ from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.names import one_of
 from fencepost.deliveries.states import Fact, State
 from fencepost.models import Delivery
-from fencepost.store import events
 from fencepost.store.fleet import Node
-from fencepost.store.marks import FENCED, Mark, count_fenced, read_marks
+from fencepost.store.history import events
+from fencepost.store.history.row_timelines import FENCED, Mark, count_fenced, read_marks
 
 
 class Row(NamedTuple):

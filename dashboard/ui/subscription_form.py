@@ -17,7 +17,7 @@ from fencepost.dashboard.ui import picker, stale_forms
 from fencepost.dashboard.ui.revealing import whole_url
 from fencepost.errors import InvalidInputError
 from fencepost.models import Subscription
-from fencepost.store.subscriptions import read_secret_marks
+from fencepost.store.configuration.subscriptions import read_secret_marks
 from fencepost.subscriptions.chat import TEMPLATES
 from fencepost.subscriptions.options import OPTIONS, Option
 from fencepost.subscriptions.spec import BACKOFF, MASK

@@ -20,7 +20,7 @@ from fencepost.dashboard.ui import presentation, zones
 from fencepost.deliveries.filters import ids, moment, moment_texts
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_tenant
-from fencepost.store.outages import find_start, find_start_of_tenant
+from fencepost.store.history.outages import find_start, find_start_of_tenant
 
 CUSTOM: Final = "custom"
 LAST_SUCCESS: Final = "last-success"

@@ -48,12 +48,12 @@ from fencepost.errors import (
 from fencepost.expressions.sandbox import Body
 from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes import convert
-from fencepost.store import timelines
-from fencepost.store.bodies import read_contexts
-from fencepost.store.deliveries import get_delivery, read_trail
-from fencepost.store.events import Label, get_event, read_labels
-from fencepost.store.refused import read_refusals
-from fencepost.store.timelines import ROWS_AT_ONCE, Story, read_story
+from fencepost.store.history import timelines
+from fencepost.store.history.deliveries import get_delivery, read_trail
+from fencepost.store.history.events import Label, get_event, read_labels
+from fencepost.store.history.timelines import ROWS_AT_ONCE, Story, read_story
+from fencepost.store.sending.bodies import read_contexts
+from fencepost.store.sending.refused_rows import read_refusals
 from fencepost.subscriptions import signing
 
 TABS: Final = {

@@ -14,7 +14,7 @@ from fencepost.dashboard.auth import requires
 from fencepost.dashboard.ui import bulk_pages
 from fencepost.dashboard.ui.htmx import render, render_region
 from fencepost.models import Discard
-from fencepost.store import bulk
+from fencepost.store.sending import bulk
 
 blueprint = Blueprint("discards", __name__)
 

@@ -29,10 +29,10 @@ from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.models import COUNT_CAP, Delivery, Discard
 from fencepost.stats.figures import Window
-from fencepost.store.backlog import read_last_entry
-from fencepost.store.each import latest
-from fencepost.store.figures import COUNTERS, read_figures
+from fencepost.store.each_node import latest
 from fencepost.store.lists import read_clock
+from fencepost.store.statistics.backlog import read_last_entry
+from fencepost.store.statistics.figures import COUNTERS, read_figures
 
 blueprint = Blueprint("dlq", __name__)
 

@@ -31,8 +31,8 @@ from fencepost.errors import NotFoundError
 from fencepost.health.notices import MOST_TOLD, Notice
 from fencepost.resources import resource
 from fencepost.schema_examples import resolve
-from fencepost.store.event_types import get_event_type, get_event_types
-from fencepost.store.subscriptions import list_subscriptions
+from fencepost.store.configuration.event_types import get_event_type, get_event_types
+from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.subscriptions import signing, templates
 
 blueprint = Blueprint("docs", __name__)

@@ -22,7 +22,7 @@ from fencepost.dashboard.ui.htmx import go, render
 from fencepost.dashboard.ui.stale_forms import refuse_stale, stamp
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.importer.parsing import parse
-from fencepost.store import event_types
+from fencepost.store.configuration import event_types
 
 blueprint = Blueprint("event_types", __name__)
 

@@ -33,11 +33,11 @@ from fencepost.errors import (
 from fencepost.events import trace_id
 from fencepost.local import practice
 from fencepost.models import source_of
-from fencepost.store import deliveries, events
-from fencepost.store.bodies import list_filtered
-from fencepost.store.event_log import complete, explain_unsent
-from fencepost.store.refused import read_refusals
-from fencepost.store.timelines import read_timelines
+from fencepost.store.history import deliveries, events
+from fencepost.store.history.event_log import complete, explain_unsent
+from fencepost.store.history.timelines import read_timelines
+from fencepost.store.sending.bodies import list_filtered
+from fencepost.store.sending.refused_rows import read_refusals
 
 blueprint = Blueprint("events", __name__)
 

@@ -30,12 +30,14 @@ from fencepost.health import incidents
 from fencepost.models import SILENT_AFTER
 from fencepost.relay.sources import EXACT_BACKLOG, SourceState
 from fencepost.stats.figures import Figures, Window
-from fencepost.store import backlog, diagnoses, health, notices
-from fencepost.store.figures import read_as_of, read_figures, read_totals
 from fencepost.store.fleet import Node, nodes
+from fencepost.store.health import diagnoses, notices
+from fencepost.store.installation import checks
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.schema import check_revision
-from fencepost.store.settlements import read_keyless
+from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.statistics import backlog
+from fencepost.store.statistics.figures import read_as_of, read_figures, read_totals
 
 blueprint = Blueprint("health", __name__)
 
@@ -230,14 +232,14 @@ def _standing() -> Iterator[Metric]:
     )  # fmt: skip
     yield _gauge(
         "outbox_oldest_seconds", "How long the oldest event has waited for fan-out.",
-        health.oldest_in_outbox(conn) or 0.0,
+        checks.oldest_in_outbox(conn) or 0.0,
     )  # fmt: skip
     yield _gauge(
         "deliveries_without_key", "Deliveries waiting for a key that no worker has.",
         sum(each.count for each in read_keyless(conn)),
     )  # fmt: skip
     silence = SILENT_AFTER.total_seconds()
-    alive = [each for each in health.read_workers(conn) if each.silent_seconds < silence]
+    alive = [each for each in checks.read_workers(conn) if each.silent_seconds < silence]
     yield _gauge("workers", "Workers with a recent heartbeat.", len(alive))
     yield _gauge(
         "clock_skew_seconds", "The largest difference between a worker's clock and the database's.",
@@ -246,7 +248,7 @@ def _standing() -> Iterator[Metric]:
     yield _gauge(
         "oldest_transaction_seconds",
         "Age of the oldest open transaction, which keeps dead rows from being vacuumed.",
-        health.oldest_transaction(conn),
+        checks.oldest_transaction(conn),
     )
     age = now - read_as_of(conn)
     yield _gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())

@@ -38,20 +38,20 @@ from fencepost.health.diagnosis import Diagnosis, Survey
 from fencepost.health.incidents import Health, Incident
 from fencepost.models import Keyless, Worker
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Window
-from fencepost.store.alerts import read_open
-from fencepost.store.backlog import (
+from fencepost.store.health.alerts import read_open
+from fencepost.store.health.diagnoses import read_survey
+from fencepost.store.health.incidents import IncidentFilter
+from fencepost.store.sending.refused_rows import Refused, read_refused
+from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.statistics.backlog import (
     Backlog,
     Fenced,
     count_fenced,
     list_affected,
     read_backlog,
 )
-from fencepost.store.diagnoses import read_survey
-from fencepost.store.figures import COUNTERS, read_figures, read_pulse
-from fencepost.store.incidents import IncidentFilter
-from fencepost.store.refused import Refused, read_refused
-from fencepost.store.settlements import read_keyless
-from fencepost.store.trends import list_overdue, read_outbox_head
+from fencepost.store.statistics.figures import COUNTERS, read_figures, read_pulse
+from fencepost.store.statistics.trends import list_overdue, read_outbox_head
 
 blueprint = Blueprint("overview", __name__)
 

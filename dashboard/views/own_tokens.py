@@ -18,8 +18,8 @@ from fencepost.dashboard.ui.htmx import go, render
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.models import ApiToken
-from fencepost.store import people
-from fencepost.store.twins import refuse_twin_token
+from fencepost.store.access import accounts
+from fencepost.store.access.duplicate_tokens import refuse_twin_token
 
 blueprint = Blueprint("own_tokens", __name__, url_prefix="/tokens")
 
@@ -47,7 +47,7 @@ def create() -> Response:
     try:
         with ctx.acting("token.create") as (conn, actor):
             _check_room(conn)
-            made, text = people.create_token(
+            made, text = accounts.create_token(
                 conn, name, role=CUSTOMER, life=life, tenant=g.actor.tenant, actor=actor
             )
             refuse_twin_token(conn, made)
@@ -65,7 +65,7 @@ def revoke(token_id: str) -> BaseResponse:
     with ctx.acting("token.revoke", wanted) as (conn, actor):
         if all(token.id != wanted for token in _valid(conn)):
             raise NotFoundError(f"There is no token {wanted} to revoke.")
-        people.revoke_token(conn, wanted, actor=actor)
+        accounts.revoke_token(conn, wanted, actor=actor)
     return go(url_for(".index"))
 
 
@@ -78,7 +78,7 @@ def _valid(conn: Connection[Any]) -> list[ApiToken]:
     """The operator's other tokens for this tenant are not the customer's to see."""
     return [
         token
-        for token in people.list_tokens(conn, tenant=g.actor.tenant)
+        for token in accounts.list_tokens(conn, tenant=g.actor.tenant)
         if token.role == CUSTOMER and not token.revoked_at
         if token.expires_at is None or token.expires_at > g.now
     ]

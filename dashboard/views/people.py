@@ -15,7 +15,7 @@ from fencepost.dashboard.ui.htmx import go, render
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import User
-from fencepost.store import logins, people
+from fencepost.store.access import accounts, logins
 
 blueprint = Blueprint("people", __name__, url_prefix="/settings/users")
 
@@ -35,8 +35,8 @@ def add() -> Response:
     no_password = hash_nothing()
     try:
         with ctx.acting("user.add") as (conn, actor):
-            added = people.add_user(conn, name, password_hash=no_password, role=role, actor=actor)
-            link = people.make_link(conn, added.id, actor=actor)
+            added = accounts.add_user(conn, name, password_hash=no_password, role=role, actor=actor)
+            link = accounts.make_link(conn, added.id, actor=actor)
     except InvalidInputError as error:
         return _list(faults={error.field: str(error)}, status=422)
     return _show_link(added, link, is_new=True)
@@ -49,7 +49,7 @@ def show(user_id: str) -> Response:
     id_ = read_id(user_id, "user")
     return render(
         "settings/user.html",
-        user=people.get_user(connection(), id_),
+        user=accounts.get_user(connection(), id_),
         sessions=logins.list_sessions(connection(), id_),
         roles=ROLES,
     )
@@ -61,7 +61,7 @@ def reset_password(user_id: str) -> Response:
     """Invalidate a user's password and show a one-time login link."""
     id_, unusable_hash = read_id(user_id, "user"), hash_nothing()
     with ctx.acting("user.reset_password", id_) as (conn, actor):
-        user, link = people.reset_password(conn, id_, unusable_hash, actor=actor)
+        user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _show_link(user, link, is_new=False)
 
 
@@ -72,11 +72,11 @@ def change(user_id: str, name: str) -> BaseResponse:
     id_ = read_id(user_id, "user")
     with ctx.acting(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
         if name == "set-role":
-            people.set_role(conn, id_, request.form.get("role", ""), actor=actor)
+            accounts.set_role(conn, id_, request.form.get("role", ""), actor=actor)
         elif name == "disable":
-            people.disable_user(conn, id_, actor=actor)
+            accounts.disable_user(conn, id_, actor=actor)
         elif name == "enable":
-            people.enable_user(conn, id_, actor=actor)
+            accounts.enable_user(conn, id_, actor=actor)
         elif session_id := request.form.get("session_id"):
             logins.end_session(conn, id_, read_id(session_id, "session"), actor=actor)
         else:
@@ -90,7 +90,7 @@ def _list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Resp
     return render(
         "settings/users.html",
         status=status,
-        users=people.list_users(connection()),
+        users=accounts.list_users(connection()),
         roles=ROLES,
         given=request.form,
         faults=faults or {},

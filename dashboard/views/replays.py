@@ -31,9 +31,9 @@ from fencepost.deliveries.filters import DeliveryFilter, moment
 from fencepost.errors import InvalidInputError
 from fencepost.health.incidents import Health
 from fencepost.models import Replay
-from fencepost.store import bulk
+from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.lists import read_clock
-from fencepost.store.subscriptions import get_subscription
+from fencepost.store.sending import bulk
 
 blueprint = Blueprint("replays", __name__)
 

@@ -19,7 +19,7 @@ from fencepost.dashboard.ui.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.publish import time_of
-from fencepost.store.deliveries import MOST, NAMES_SEARCHED, Found, merge_results, search
+from fencepost.store.history.deliveries import MOST, NAMES_SEARCHED, Found, merge_results, search
 
 blueprint = Blueprint("search", __name__)
 

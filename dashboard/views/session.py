@@ -35,8 +35,8 @@ from fencepost.deliveries.retry import clean_text
 from fencepost.errors import NodeAwayError
 from fencepost.models import User
 from fencepost.settings import Settings
-from fencepost.store import logins, people
-from fencepost.store.audit import log_action
+from fencepost.store.access import accounts, logins
+from fencepost.store.history.audit import log_action
 
 if TYPE_CHECKING:
     from fencepost.oidc import Identity
@@ -242,7 +242,7 @@ def _redeem(settings: Settings, state: str, nonce: str, verifier: str, wanted: s
 
 def _admit(identity: Identity, wanted: str) -> Response:
     with transaction() as conn:
-        user = people.sync_user(
+        user = accounts.sync_user(
             conn,
             issuer=identity.issuer,
             subject=identity.subject,

@@ -18,8 +18,8 @@ from fencepost.dashboard.ui.htmx import go, render
 from fencepost.dashboard.ui.names import read_id
 from fencepost.dashboard.ui.revealing import list_keys, list_troubles
 from fencepost.errors import InvalidInputError
-from fencepost.store import logins, people
-from fencepost.store.logins import list_sessions
+from fencepost.store.access import accounts, logins
+from fencepost.store.access.logins import list_sessions
 
 blueprint = Blueprint("settings", __name__)
 
@@ -86,7 +86,7 @@ def change_password() -> BaseResponse:
     except InvalidInputError as error:
         return show(faults={error.field: str(error)}, status=422)
     with transaction() as conn:
-        people.set_password(conn, g.actor.id, password_hash, actor=str(g.actor))
+        accounts.set_password(conn, g.actor.id, password_hash, actor=str(g.actor))
         session = logins.open_session(conn, g.actor.id, client=auth.client())
     response = go(url_for("settings.index", saved=1))
     auth.begin_session(response, session)

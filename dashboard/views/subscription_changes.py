@@ -26,9 +26,10 @@ from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries.retry import PRESETS
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, Subscription
-from fencepost.store import backlog, subscriptions
-from fencepost.store.bodies import Trial
-from fencepost.store.event_log import EventFilter
+from fencepost.store.configuration import subscriptions
+from fencepost.store.history.event_log import EventFilter
+from fencepost.store.sending.bodies import Trial
+from fencepost.store.statistics import backlog
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.options import Terms
 

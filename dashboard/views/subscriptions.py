@@ -47,15 +47,17 @@ from fencepost.health.diagnosis import Diagnosis, Survey
 from fencepost.health.incidents import Health
 from fencepost.models import COUNT_CAP, Delivery, Subscription
 from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
-from fencepost.store import backlog, deliveries, subscriptions
-from fencepost.store.events import get_event
-from fencepost.store.figures import COUNTERS, read_figures_of_each, read_pulse
-from fencepost.store.incidents import IncidentFilter
-from fencepost.store.subscriptions import has_old_secrets
-from fencepost.store.tenants import get_tenant
-from fencepost.store.timelines import read_story
-from fencepost.store.trends import read_trend
-from fencepost.store.workers import read_slowdowns
+from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration.subscriptions import has_old_secrets
+from fencepost.store.configuration.tenants import get_tenant
+from fencepost.store.health.incidents import IncidentFilter
+from fencepost.store.history import deliveries
+from fencepost.store.history.events import get_event
+from fencepost.store.history.timelines import read_story
+from fencepost.store.sending.workers import read_slowdowns
+from fencepost.store.statistics import backlog
+from fencepost.store.statistics.figures import COUNTERS, read_figures_of_each, read_pulse
+from fencepost.store.statistics.trends import read_trend
 
 blueprint = Blueprint("subscriptions", __name__)
 

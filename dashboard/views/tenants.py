@@ -36,8 +36,10 @@ from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter, Page
 from fencepost.errors import InvalidInputError, NodeAwayError, NotFoundError
 from fencepost.models import COUNT_CAP, Tenant
-from fencepost.store import backlog, people, tenants
+from fencepost.store.access import accounts
+from fencepost.store.configuration import tenants
 from fencepost.store.fleet.moves import list_moves
+from fencepost.store.statistics import backlog
 
 blueprint = Blueprint("tenants", __name__)
 
@@ -213,7 +215,7 @@ def portal(tenant: str) -> Response:
 def create_link(tenant: str) -> Response:
     """Create a portal link and show it once."""
     with ctx.acting("tenant.portal_link", tenant) as (conn, actor):
-        link = people.make_portal_link(
+        link = accounts.make_portal_link(
             conn,
             tenant,
             base_url=base_url(),
@@ -230,7 +232,7 @@ def end_sessions(tenant: str) -> Response:
     """End the tenant's portal sessions and unused links."""
     with ctx.acting("tenant.end_sessions", tenant) as (conn, actor):
         tenants.get_tenant(conn, tenant)
-        ended = people.end_portal_sessions(conn, tenant, actor=actor)
+        ended = accounts.end_portal_sessions(conn, tenant, actor=actor)
     return render("tenants/portal.html", tenant=tenant, ended=ended)
 
 

@@ -17,8 +17,8 @@ from fencepost.dashboard.ui.htmx import go, render
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
-from fencepost.store import people
-from fencepost.store.twins import refuse_twin_token
+from fencepost.store.access import accounts
+from fencepost.store.access.duplicate_tokens import refuse_twin_token
 
 blueprint = Blueprint("tokens", __name__, url_prefix="/settings/tokens")
 
@@ -39,7 +39,7 @@ def create() -> Response:
     form = request.form
     try:
         with ctx.acting("token.create") as (conn, actor):
-            made, text = people.create_token(
+            made, text = accounts.create_token(
                 conn,
                 form.get("name", ""),
                 role=form.get("role", ""),
@@ -61,8 +61,8 @@ def revoke(token_id: str) -> BaseResponse:
     """Revoke a token immediately, and name the tokens that it has made."""
     wanted = read_id(token_id, "token")
     with ctx.acting("token.revoke", wanted) as (conn, actor):
-        people.revoke_token(conn, wanted, actor=actor)
-        children = people.list_children(conn, wanted)
+        accounts.revoke_token(conn, wanted, actor=actor)
+        children = accounts.list_children(conn, wanted)
     return _list(children=children) if children else go(url_for(".index"))
 
 
@@ -82,7 +82,7 @@ def _list(
     return render(
         "settings/tokens.html",
         status=status,
-        tokens=people.list_tokens(connection(), tenant=tenant, most_bound=most),
+        tokens=accounts.list_tokens(connection(), tenant=tenant, most_bound=most),
         most_bound=most,
         children=children,
         roles=TOKEN_ROLES,

@@ -14,7 +14,7 @@ from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.ui.htmx import render, render_region, shared
-from fencepost.store.workers import find_unlike_workers
+from fencepost.store.sending.workers import find_unlike_workers
 
 blueprint = Blueprint("workers", __name__)
 

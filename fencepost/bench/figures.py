@@ -21,7 +21,7 @@ from psycopg.rows import dict_row
 from fencepost import __version__
 from fencepost.deliveries.explanation import as_text
 from fencepost.deliveries.timeline import build
-from fencepost.store.deliveries import get_delivery, read_fenced, read_trail
+from fencepost.store.history.deliveries import get_delivery, read_fenced, read_trail
 from fencepost.store.lists import read_clock
 from fencepost.store.queries import load
 

@@ -20,9 +20,9 @@ from fencepost.bench.figures import Plan
 from fencepost.bench.receivers import Receivers
 from fencepost.errors import FencepostError
 from fencepost.local.processes import bound_to_parent, module_argv
-from fencepost.store import fanout
+from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.queries import load
-from fencepost.store.subscriptions import add_subscription
+from fencepost.store.sending import fanout
 from fencepost.subscriptions.spec import read_spec
 
 _SQL: Final = load("bench.sql")

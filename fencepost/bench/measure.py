@@ -35,8 +35,8 @@ from fencepost.bench.relay import measure_relay
 from fencepost.bench.traffic import measure_traffic
 from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError
+from fencepost.store.history.verify import verify
 from fencepost.store.queries import load as load_sql
-from fencepost.store.verify import verify
 
 _SQL: Final = load_sql("bench.sql")
 _TICK: Final = 0.1

@@ -36,8 +36,8 @@ from fencepost.errors import ConflictError
 from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.shapes.convert import delivery_json, timeline_json, to_shape
-from fencepost.store.deliveries import get_delivery, list_of_event
-from fencepost.store.timelines import read_story
+from fencepost.store.history.deliveries import get_delivery, list_of_event
+from fencepost.store.history.timelines import read_story
 
 _REASON = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
 _ID = click.argument("delivery_id", metavar="ID", type=click.UUID)

@@ -42,13 +42,13 @@ from fencepost.local.processes import Program, module_argv
 from fencepost.models import Delivery
 from fencepost.publish import Producer, publish
 from fencepost.settings import Settings
+from fencepost.store.access.accounts import make_portal_link
+from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import Role, errors_as_ours
-from fencepost.store.deliveries import count_by_state, list_deliveries
 from fencepost.store.fleet import read_fleet
-from fencepost.store.health import read_workers
-from fencepost.store.keys import DatabaseKeyStore
+from fencepost.store.history.deliveries import count_by_state, list_deliveries
+from fencepost.store.installation.checks import read_workers
 from fencepost.store.lists import read_clock
-from fencepost.store.people import make_portal_link
 
 _TICK: Final = 0.2  # seconds
 _SECOND_WORKER: Final = "second"

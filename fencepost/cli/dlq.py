@@ -33,8 +33,8 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, NodeAwayError
 from fencepost.models import BulkAction, Discard, Replay
 from fencepost.shapes.convert import discard_json, replay_json
-from fencepost.store import bulk
-from fencepost.store.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import find_subscription
+from fencepost.store.sending import bulk
 
 B = TypeVar("B", bound=BulkAction)
 _DEFAULT_REASON: Final = "from the command line"

@@ -39,17 +39,21 @@ from fencepost.local.postgres import database
 from fencepost.models import COUNT_CAP, SILENT_AFTER, ErrorClass
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
-from fencepost.store import diagnoses, environment, health, mail, people, publishing
+from fencepost.store.access import accounts
+from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads
 from fencepost.store.connections import is_lent
 from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, nodes, read_fleet
 from fencepost.store.fleet.membership import slot_of
 from fencepost.store.fleet.moves import list_moves
 from fencepost.store.fleet.nodes import Health, Problem, Reached
-from fencepost.store.keys import DatabaseKeyStore, count_newest_payloads
-from fencepost.store.refused import read_refused
+from fencepost.store.health import diagnoses, mail
+from fencepost.store.installation import checks as database_checks
+from fencepost.store.installation import environment
+from fencepost.store.publishing import publish
 from fencepost.store.schema import check_revision, head, revision
-from fencepost.store.settlements import read_keyless
-from fencepost.store.workers import (
+from fencepost.store.sending.refused_rows import read_refused
+from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.sending.workers import (
     find_unlike_workers,
     find_workers_without_key,
     keyring_for_workers,
@@ -259,7 +263,7 @@ def check_home(home: Path) -> Iterator[Finding]:
 def check_server(conn: Connection[Any]) -> Iterator[Finding]:
     """Check the server's version, durability settings, clock and long transactions."""
     before = time.time()
-    server = health.read_server(conn)
+    server = database_checks.read_server(conn)
     after = time.time()
     if server.version < _OLDEST_SERVER:
         yield Finding("problem", "database", "it is older than PostgreSQL 15", "upgrade it")
@@ -282,7 +286,7 @@ def check_server(conn: Connection[Any]) -> Iterator[Finding]:
         )
     else:
         yield Finding("ok", "clock", "this machine and the database agree")
-    age = health.oldest_transaction(conn)
+    age = database_checks.oldest_transaction(conn)
     if age > _LONG:
         yield Finding(
             "warning",
@@ -291,7 +295,7 @@ def check_server(conn: Connection[Any]) -> Iterator[Finding]:
             " which slows down queries",
             "find it in pg_stat_activity by its xact_start, and end it",
         )
-    if not health.sees_transactions(conn):
+    if not database_checks.sees_transactions(conn):
         yield Finding(
             "warning",
             "database",
@@ -315,7 +319,7 @@ def check_bell(conn: Connection[Any]) -> Iterator[Finding]:
 
 def check_publishing(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
     """Compare the publishing limits stored in the database with the local settings."""
-    stored = publishing.read(conn)
+    stored = publish.read(conn)
     for name, value in stored._asdict().items():
         if getattr(settings, name) != value:
             yield Finding(
@@ -337,7 +341,7 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
             f"it is at {current}, newer than this version needs ({needed}) but compatible",
             "upgrade this installation, too",
         )
-    disabled = health.sleeping_guards(conn)
+    disabled = database_checks.sleeping_guards(conn)
     for trigger in disabled:
         table, _, name = trigger.partition(".")
         yield Finding(
@@ -421,7 +425,7 @@ def check_conventions(conn: Connection[Any], settings: Settings) -> Iterator[Fin
 
 def check_work(conn: Connection[Any]) -> Iterator[Finding]:
     """Check that workers are alive and that the outbox and leases are not stuck."""
-    workers = health.read_workers(conn)
+    workers = database_checks.read_workers(conn)
     alive = [worker for worker in workers if worker.silent_seconds < SILENT_AFTER.total_seconds()]
     if alive:
         yield Finding("ok", "workers", f"{len(alive)} alive")
@@ -446,7 +450,7 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
                 f" {format_duration(abs(worker.clock_ahead or 0) * 1000)}",
                 "sync both with NTP",
             )
-    waited = health.oldest_in_outbox(conn)
+    waited = database_checks.oldest_in_outbox(conn)
     if waited is not None and waited > _STUCK:
         yield Finding(
             "problem",
@@ -458,7 +462,7 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
         )
     else:
         yield Finding("ok", "outbox", "no event is stuck")
-    expired = health.oldest_expired_lease(conn)
+    expired = database_checks.oldest_expired_lease(conn)
     if expired is not None and expired > _STUCK:
         yield Finding(
             "problem",
@@ -539,7 +543,7 @@ def _unknown_to_workers(
 
 
 def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[Finding]:
-    missing = [key for key in health.waiting_key_ids(conn) if not keyring.has(key)]
+    missing = [key for key in database_checks.waiting_key_ids(conn) if not keyring.has(key)]
     if missing:
         yield Finding(
             "problem",
@@ -559,7 +563,7 @@ def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[F
 
 def _missing_endpoint_keys(conn: Connection[Any], endpoint_keyring: Keyring) -> Iterator[Finding]:
     unreadable = []
-    for endpoint in (endpoints := health.read_sealed_endpoints(conn, most=_SAMPLE)):
+    for endpoint in (endpoints := database_checks.read_sealed_endpoints(conn, most=_SAMPLE)):
         try:
             endpoint_keyring.open(endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id)))
         except (KeyUnavailableError, UndecryptableError):
@@ -604,7 +608,7 @@ def check_fallback(conn: Connection[Any], settings: Settings) -> Iterator[Findin
     """Check that an admin can log in while the OpenID provider is down."""
     if settings.oidc_issuer and not any(
         user.role == "admin" and user.issuer is None and user.disabled_at is None
-        for user in people.list_users(conn)
+        for user in accounts.list_users(conn)
     ):
         yield Finding(
             "warning",
@@ -634,7 +638,7 @@ def check_encryption(conn: Connection[Any]) -> Iterator[Finding]:
 
 def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
     """Check how the tables are stored: their schema, their encoding and their bloat."""
-    if others := health.other_tables(conn):
+    if others := database_checks.other_tables(conn):
         yield Finding(
             "warning",
             "schema",
@@ -656,7 +660,7 @@ def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
 
 def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
     """Check for dead rows and oversized indexes."""
-    crowded = health.crowded_tables(conn)
+    crowded = database_checks.crowded_tables(conn)
     for table in crowded:
         yield Finding(
             "warning",
@@ -666,7 +670,7 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
             f" pg_replication_slots), then: VACUUM {table.name}",
         )
     # Index sizes are misleading until dead rows have been vacuumed.
-    swollen = [] if crowded else health.swollen_indexes(conn)
+    swollen = [] if crowded else database_checks.swollen_indexes(conn)
     for index in swollen:
         yield Finding(
             "warning",
@@ -681,7 +685,7 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
 
 def check_replication(conn: Connection[Any], our_slots: Collection[str] = ()) -> Iterator[Finding]:
     """Check that this is the primary and that no missing standby holds it up."""
-    replication = health.read_replication(conn)
+    replication = database_checks.read_replication(conn)
     if replication.is_standby:
         yield Finding(
             "problem",
@@ -696,7 +700,7 @@ def check_replication(conn: Connection[Any], our_slots: Collection[str] = ()) ->
             f"every commit waits for a standby ({replication.waits_for}), and none is connected",
             "start it, or set synchronous_standby_names to '' and reload",
         )
-    for slot in health.greedy_slots(conn):
+    for slot in database_checks.greedy_slots(conn):
         if slot.name in our_slots:  # check_fleet has the right fix for these
             continue
         yield Finding(
@@ -714,7 +718,7 @@ def check_replica(settings: Settings) -> Iterator[Finding]:
         return
     try:
         with open_connection(settings.connected_to(settings.replica_url), "dashboard") as conn:
-            is_standby = health.read_replication(conn).is_standby
+            is_standby = database_checks.read_replication(conn).is_standby
         fault = None if is_standby else "it is not a standby"
     except FencepostError as error:
         fault = " ".join(str(error).split())
@@ -732,7 +736,7 @@ def check_replica(settings: Settings) -> Iterator[Finding]:
 def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
     """Check the endpoints of tenants that can be judged without a DNS lookup."""
     rules, refusals = settings.endpoint_rules.of_tenants(), []
-    for origin in health.list_tenant_addresses(conn):
+    for origin in database_checks.list_tenant_addresses(conn):
         try:
             check_url(origin, rules)
         except InvalidInputError as error:
@@ -748,7 +752,7 @@ def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterato
 
 def check_certificates(conn: Connection[Any]) -> Iterator[Finding]:
     """Warn of client certificates that have expired, or will within 30 days."""
-    for name, tenant, expires_at, is_past in health.expiring_certificates(conn):
+    for name, tenant, expires_at, is_past in database_checks.expiring_certificates(conn):
         owner = name if tenant is None else f"{name} (tenant {tenant})"
         yield Finding(
             "warning",
@@ -785,7 +789,7 @@ def check_mail_tried(conn: Connection[Any], settings: Settings) -> Iterator[Find
 
 def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
     """Check outbound connectivity, based on the last hour's requests."""
-    ways = health.read_ways_out(conn)
+    ways = database_checks.read_ways_out(conn)
     if any(way.error is None for way in ways):
         yield Finding("ok", "egress", "receivers answer")
     for way in ways:
@@ -820,7 +824,7 @@ def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Find
             f"triggers are missing or off, so it may accept what it must not: {', '.join(missing)}",
             _rejoin(fleet.nodes[-1].name if node.is_owner else node.name),
         )
-    if node.is_owner and health.keeps_all_wal(conn):
+    if node.is_owner and database_checks.keeps_all_wal(conn):
         yield Finding(
             "warning",
             "replication",
@@ -882,14 +886,16 @@ def _compare(
             f"it is at {ours}, and node {name} at {theirs}{': copies may stall' * is_stalling}",
             "fencepost migrate --all-nodes",
         )
-    if publishing.read(conn) != publishing.read(other):
+    if publish.read(conn) != publish.read(other):
         yield Finding(
             "warning",
             "publishing",
             f"its limits differ from those of node {name}, so they accept different events",
             "run: fencepost migrate --all-nodes, with the intended settings",
         )
-    before, clock, after = (health.read_server(each).clock for each in (other, conn, other))
+    before, clock, after = (
+        database_checks.read_server(each).clock for each in (other, conn, other)
+    )
     if (skew := max(before - clock, clock - after)) > _NODE_SKEW:
         yield Finding(
             "warning",
@@ -912,10 +918,10 @@ def _check_shared_keys(
     except (SettingsError, KeyUnavailableError):  # check_keys has reported it
         return
     needed = {sealing_id}
-    for endpoint in health.read_sealed_endpoints(owner):
+    for endpoint in database_checks.read_sealed_endpoints(owner):
         with suppress(KeyUnavailableError, UndecryptableError):
             needed.add(ring.key_id_of(endpoint.endpoint_sealed))
-    workers = health.read_worker_keys(conn)
+    workers = database_checks.read_worker_keys(conn)
     for check in ring.checks("endpoints"):
         key_id = check.split(":")[1]
         if key_id in needed and any(check not in checks for checks in workers):

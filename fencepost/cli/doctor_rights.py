@@ -9,10 +9,10 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.cli.findings import Finding
-from fencepost.store import grants
-from fencepost.store.grants import Grant
-from fencepost.store.health import other_tables
-from fencepost.store.objects import SchemaObject, list_objects
+from fencepost.store.installation import grants
+from fencepost.store.installation.checks import other_tables
+from fencepost.store.installation.grants import Grant
+from fencepost.store.installation.objects import SchemaObject, list_objects
 from fencepost.store.schema import dumped_revision, head
 
 _NAMED: Final = 3

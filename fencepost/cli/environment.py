@@ -11,10 +11,10 @@ from fencepost.cli.root import Group
 from fencepost.cli.session import Session, actor, connected
 from fencepost.cli.terminal import confirm, json_option, print_facts, print_json, say
 from fencepost.errors import ConflictError, SchemaError, SettingsError
-from fencepost.store import ddl, environment
-from fencepost.store.audit import log_action
-from fencepost.store.environment import Environment, in_words
 from fencepost.store.fleet.membership import forget_fleet
+from fencepost.store.history.audit import log_action
+from fencepost.store.installation import ddl, environment
+from fencepost.store.installation.environment import Environment, in_words
 from fencepost.store.schema import check_revision
 
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

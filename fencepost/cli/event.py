@@ -38,9 +38,9 @@ from fencepost.ndjson import Address, read_address, read_entries
 from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
-from fencepost.store.bodies import list_filtered
-from fencepost.store.deliveries import list_of_event
-from fencepost.store.events import erase_event, get_event, read_finding, read_refs
+from fencepost.store.history.deliveries import list_of_event
+from fencepost.store.history.events import erase_event, get_event, read_finding, read_refs
+from fencepost.store.sending.bodies import list_filtered
 
 _MOST_LINES: Final = 100_000
 

@@ -23,7 +23,7 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.shapes.convert import entry_json, to_shape
-from fencepost.store import event_types as store
+from fencepost.store.configuration import event_types as store
 from fencepost.text import keep_lines, one_line
 
 _NAME = click.argument("name")

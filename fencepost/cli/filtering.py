@@ -18,8 +18,8 @@ from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import EVERY_TENANT
 from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes.convert import delivery_json
-from fencepost.store.subscriptions import find_subscription, get_subscription
-from fencepost.store.tenants import get_tenant
+from fencepost.store.configuration.subscriptions import find_subscription, get_subscription
+from fencepost.store.configuration.tenants import get_tenant
 
 _CHOICES: Final = {
     "state": click.Choice([state.lower() for state in State], case_sensitive=False),

@@ -22,8 +22,8 @@ from fencepost.events import check_tenant
 from fencepost.health.incidents import Incident
 from fencepost.health.story import MAX_COUNTED, headline, timeline
 from fencepost.shapes.convert import incident_json, sent_json, story_json
-from fencepost.store.incidents import IncidentFilter
-from fencepost.store.subscriptions import find_subscription, get_subscription
+from fencepost.store.configuration.subscriptions import find_subscription, get_subscription
+from fencepost.store.health.incidents import IncidentFilter
 
 _ID = click.argument("incident_id", metavar="ID", type=click.UUID)
 _EXAMPLE = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"

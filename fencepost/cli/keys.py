@@ -19,10 +19,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTINGS
 from fencepost.encryption.transfer import Recipient
 from fencepost.errors import ConflictError, KeyUnavailableError
-from fencepost.store.audit import log_action
-from fencepost.store.fleet import COPY_SECONDS, mark_copies
-from fencepost.store.fleet.nodes import Reached, read_residents
-from fencepost.store.keys import (
+from fencepost.store.configuration.keys import (
     FINGERPRINTS,
     KINDS,
     DatabaseKeyStore,
@@ -32,7 +29,10 @@ from fencepost.store.keys import (
     note_rotated,
     rewrap,
 )
-from fencepost.store.workers import find_workers_without_key
+from fencepost.store.fleet import COPY_SECONDS, mark_copies
+from fencepost.store.fleet.nodes import Reached, read_residents
+from fencepost.store.history.audit import log_action
+from fencepost.store.sending.workers import find_workers_without_key
 
 _NEEDED: Final = ("keys", "endpoint_keys")
 _Conns = Sequence[Connection[Any]]

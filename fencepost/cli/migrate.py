@@ -16,8 +16,9 @@ from fencepost.cli.terminal import say
 from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaError, SettingsError
 from fencepost.local.postgres import database
 from fencepost.settings import Settings
-from fencepost.store import environment, publishing
 from fencepost.store.fleet import Fleet
+from fencepost.store.installation import environment
+from fencepost.store.publishing import publish
 from fencepost.store.schema import migrate, revision
 
 
@@ -107,7 +108,7 @@ def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
         settings.database_url, settings.schema, despite_subscribers=despite_subscribers, say=say
     )
     with open_connection(settings, "owner") as conn, conn.transaction():
-        publishing.configure(
+        publish.configure(
             conn,
             require_sealed=settings.require_sealed,
             max_payload_bytes=settings.max_payload_bytes,

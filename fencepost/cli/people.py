@@ -25,10 +25,10 @@ from fencepost.errors import ConflictError, NotFoundError
 from fencepost.models import ApiToken
 from fencepost.settings import values
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
-from fencepost.store import people
-from fencepost.store.logins import end_sessions, list_sessions
-from fencepost.store.people import create_token, list_tokens, revoke_token
-from fencepost.store.twins import refuse_twin_token
+from fencepost.store.access import accounts
+from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
+from fencepost.store.access.duplicate_tokens import refuse_twin_token
+from fencepost.store.access.logins import end_sessions, list_sessions
 
 _NAME = click.argument("name")
 _ROLES_HELP = (
@@ -67,7 +67,7 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
     """
     password_hash = hash_password(_password(from_stdin=password_stdin))
     with connected() as db, db.acting("user.add", asked={"name": name}) as (conn, actor):
-        user = people.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
+        user = accounts.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
     click.echo(f"Added {user.name}, {user.role}.")
 
 
@@ -76,7 +76,7 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
 def user_list(*, as_json: bool) -> None:
     """List all users, including disabled ones."""
     with connected() as db:
-        users = people.list_users(db.conn)
+        users = accounts.list_users(db.conn)
     if as_json:
         print_json({"data": [user_json(user) for user in users], "next": None, "prev": None})
         return
@@ -95,7 +95,7 @@ def user_list(*, as_json: bool) -> None:
 def show(name: str, *, as_json: bool) -> None:
     """Show a user and their active sessions."""
     with connected() as db:
-        user = people.find_user(db.conn, name)
+        user = accounts.find_user(db.conn, name)
         logins = list_sessions(db.conn, user.id)
     if as_json:
         print_json(user_with_sessions_json(user, logins))
@@ -113,9 +113,9 @@ def show(name: str, *, as_json: bool) -> None:
 def set_role(name: str, role: str) -> None:
     """Change a user's role."""
     with connected() as db:
-        user = people.find_user(db.conn, name)
+        user = accounts.find_user(db.conn, name)
         with db.acting("user.set_role", user.id) as (conn, actor):
-            changed = people.set_role(conn, user.id, role, actor=actor)
+            changed = accounts.set_role(conn, user.id, role, actor=actor)
     click.echo(f"{changed.name} is {changed.role}.")
 
 
@@ -126,9 +126,9 @@ def set_password(name: str, *, password_stdin: bool) -> None:
     """Change a user's password."""
     password_hash = hash_password(_password(from_stdin=password_stdin))
     with connected() as db:
-        user = people.find_user(db.conn, name)
+        user = accounts.find_user(db.conn, name)
         with db.acting("user.set_password", user.id) as (conn, actor):
-            people.set_password(conn, user.id, password_hash, actor=actor)
+            accounts.set_password(conn, user.id, password_hash, actor=actor)
     click.echo(f"{user.name} has a new password.")
 
 
@@ -154,9 +154,9 @@ def link(name: str, base_url: str) -> None:
     new password.
     """
     with connected() as db:
-        user = people.find_user(db.conn, name)
+        user = accounts.find_user(db.conn, name)
         with db.acting("user.make_link", user.id) as (conn, actor):
-            secret = people.make_link(conn, user.id, actor=actor)
+            secret = accounts.make_link(conn, user.id, actor=actor)
     click.echo(f"{base_url}/login/{secret}")
     if not base_url:
         say(f"Append this path to the dashboard's URL, {db.settings.base_url}")
@@ -167,9 +167,9 @@ def link(name: str, base_url: str) -> None:
 def disable(name: str) -> None:
     """Disable a user immediately, keeping their audit history."""
     with connected() as db:
-        user = people.find_user(db.conn, name)
+        user = accounts.find_user(db.conn, name)
         with db.acting("user.disable", user.id) as (conn, actor):
-            people.disable_user(conn, user.id, actor=actor)
+            accounts.disable_user(conn, user.id, actor=actor)
     click.echo(f"{user.name} is disabled.")
 
 
@@ -178,9 +178,9 @@ def disable(name: str) -> None:
 def enable(name: str) -> None:
     """Re-enable a disabled user."""
     with connected() as db:
-        user = people.find_user(db.conn, name)
+        user = accounts.find_user(db.conn, name)
         with db.acting("user.enable", user.id) as (conn, actor):
-            people.enable_user(conn, user.id, actor=actor)
+            accounts.enable_user(conn, user.id, actor=actor)
     click.echo(f"{user.name} may log in.")
 
 
@@ -189,7 +189,7 @@ def enable(name: str) -> None:
 def logout(name: str) -> None:
     """End all of a user's sessions."""
     with connected() as db:
-        user = people.find_user(db.conn, name)
+        user = accounts.find_user(db.conn, name)
         with db.acting("user.end_sessions", user.id) as (conn, actor):
             ended = end_sessions(conn, user.id, actor=actor)
     click.echo(f"{ended} session{'' if ended == 1 else 's'} of {user.name} ended.")
@@ -303,7 +303,7 @@ def revoke(which: str, tenant: str | None) -> None:
         for token in tokens:
             revoke_token(conn, token.id, actor=actor)
         children = {
-            one.id: one for each in tokens for one in people.list_children(db.conn, each.id)
+            one.id: one for each in tokens for one in accounts.list_children(db.conn, each.id)
         }
     click.echo(f"Revoked {len(tokens)} token{'' if len(tokens) == 1 else 's'} of {tokens[0].name}.")
     if children:

@@ -12,7 +12,7 @@ from fencepost.cli.session import connected
 from fencepost.cli.terminal import json_option, print_json, print_with_tenants, say
 from fencepost.models import Replay
 from fencepost.shapes.convert import replay_json
-from fencepost.store import bulk
+from fencepost.store.sending import bulk
 
 
 @click.group("replay", cls=Group)

@@ -33,10 +33,7 @@ from fencepost.local.postgres import Embedded, database
 from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
 from fencepost.resources import resource
 from fencepost.settings import Settings
-from fencepost.store.fleet import read_fleet
-from fencepost.store.health import read_workers
-from fencepost.store.logins import LINK_LIFE
-from fencepost.store.people import (
+from fencepost.store.access.accounts import (
     add_user,
     create_token,
     find_user,
@@ -44,6 +41,9 @@ from fencepost.store.people import (
     make_link,
     revoke_token,
 )
+from fencepost.store.access.logins import LINK_LIFE
+from fencepost.store.fleet import read_fleet
+from fencepost.store.installation.checks import read_workers
 from fencepost.subscriptions.options import LONGEST_DEADLINE
 
 DRAIN_MARGIN: Final = 30.0

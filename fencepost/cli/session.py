@@ -35,11 +35,11 @@ from fencepost.operations.context import Caller, Context
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database, point_to_home
+from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import Role, connect, errors_as_ours, is_outage
 from fencepost.store.fleet import Fleet, Node, edits, nodes_of, read_fleet
 from fencepost.store.fleet.nodes import Reached, reach
-from fencepost.store.keys import DatabaseKeyStore
-from fencepost.store.workers import find_unlike_workers
+from fencepost.store.sending.workers import find_unlike_workers
 
 T = TypeVar("T")
 

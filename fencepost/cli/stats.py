@@ -18,8 +18,8 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import check_tenant
 from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Stats
-from fencepost.store.figures import add_up_stats, read_window
-from fencepost.store.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import find_subscription
+from fencepost.store.statistics.figures import add_up_stats, read_window
 
 _COUNTS: Final = {
     "attempts": "attempts",

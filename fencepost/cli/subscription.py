@@ -41,11 +41,11 @@ from fencepost.cli.waiting import tell_resumed, waiting_option, wants_discard
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.models import CERTIFICATE_WARNING, Subscription
 from fencepost.shapes.convert import subscription_json, trial_json
-from fencepost.store import subscriptions as store
-from fencepost.store.bodies import MOST_TRIED, TRIED
-from fencepost.store.configuration import all_subscriptions
-from fencepost.store.deliveries import count_by_state
-from fencepost.store.subscriptions import open_urls, revoke_secret
+from fencepost.store.configuration import subscriptions as store
+from fencepost.store.configuration.snapshot import all_subscriptions
+from fencepost.store.configuration.subscriptions import open_urls, revoke_secret
+from fencepost.store.history.deliveries import count_by_state
+from fencepost.store.sending.bodies import MOST_TRIED, TRIED
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.options import Terms
 from fencepost.subscriptions.spec import FIELDS, MASK

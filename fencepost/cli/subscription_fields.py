@@ -16,7 +16,7 @@ from fencepost.cli.terminal import F, combine, say
 from fencepost.errors import NodeAwayError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings.table import decode
-from fencepost.store.patterns import warn_unknown
+from fencepost.store.configuration.typos import warn_unknown
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CLIENT_AUTHS, LARGEST_FILE
 from fencepost.subscriptions.options import (

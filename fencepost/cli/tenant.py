@@ -42,12 +42,12 @@ from fencepost.settings import Settings
 from fencepost.settings.table import decode
 from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
-from fencepost.store import people
-from fencepost.store import tenants as store
-from fencepost.store.configuration import all_event_types
+from fencepost.store.access import accounts
+from fencepost.store.configuration import tenants as store
+from fencepost.store.configuration.snapshot import all_event_types
+from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.store.connections import errors_as_ours
 from fencepost.store.fleet import moves
-from fencepost.store.subscriptions import list_subscriptions
 
 _BATCHES: Final = 20  # that a removal erases itself; workers do the rest
 _NO_LIMIT: Final = "none"
@@ -287,7 +287,7 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
     It begins with FENCEPOST_PUBLIC_URL, or else with the address in FENCEPOST_BIND.
     """
     with connected() as db, db.acting("tenant.portal_link", tenant, asked=terms) as (conn, actor):
-        made = people.make_portal_link(
+        made = accounts.make_portal_link(
             conn,
             tenant,
             base_url=db.settings.base_url,
@@ -304,7 +304,7 @@ def end_sessions(tenant: str, user: str | None) -> None:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
     with connected() as db, db.acting("tenant.end_sessions", tenant) as (conn, actor):
         store.get_tenant(conn, tenant)
-        ended = people.end_portal_sessions(conn, tenant, user=user, actor=actor)
+        ended = accounts.end_portal_sessions(conn, tenant, user=user, actor=actor)
     click.echo(f"Sessions and unused links ended: {ended}.")
 
 

@@ -14,11 +14,11 @@ from fencepost.cli.terminal import confirm
 from fencepost.errors import ConflictError, SchemaError
 from fencepost.local.postgres import database
 from fencepost.settings import Settings
-from fencepost.store import ddl, uninstall
 from fencepost.store.connections import views_of
 from fencepost.store.fleet import read_fleet
-from fencepost.store.grants import list_misowned
-from fencepost.store.objects import SchemaObject, list_objects
+from fencepost.store.installation import ddl, uninstall
+from fencepost.store.installation.grants import list_misowned
+from fencepost.store.installation.objects import SchemaObject, list_objects
 from fencepost.store.schema import RIGHTS_LOST, administering, check_revision, head
 
 

@@ -21,9 +21,9 @@ from fencepost.store.connections import errors_as_ours
 from fencepost.store.fleet import read_fleet
 from fencepost.store.fleet.nodes import Reached
 from fencepost.store.fleet.verify import FLEET_RULES, verify_fleet
+from fencepost.store.history.verify import RULES, Fault, Verified, verify
 from fencepost.store.lists import read_clock
 from fencepost.store.schema import check_revision
-from fencepost.store.verify import RULES, Fault, Verified, verify
 from fencepost.text import format_moment
 
 _SAMPLE: Final = 200_000  # larger tables are sampled, so a run takes seconds

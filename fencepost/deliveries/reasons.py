@@ -40,7 +40,7 @@ class Source(StrEnum):
 
     FAILURE = "failure"  # the error class of a failed attempt or a refusal
     RELEASE = "release"  # a worker gives the delivery back, and notes why
-    QUEUE = "queue"  # nobody takes the delivery; see store/diagnoses.sql
+    QUEUE = "queue"  # nobody takes the delivery; see store/health/diagnoses.sql
     PAUSE = "pause"
 
 

@@ -25,8 +25,8 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import seal_refs
 from fencepost.models import Reply
 from fencepost.publish import uuid7
-from fencepost.store.deliveries import seal_response
-from fencepost.store.events import index_refs
+from fencepost.store.history.deliveries import seal_response
+from fencepost.store.history.events import index_refs
 from fencepost.store.queries import load
 
 GENERATED: Final = "generated"

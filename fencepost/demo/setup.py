@@ -14,8 +14,8 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError
 from fencepost.events import EVERY_TENANT
 from fencepost.models import Subscription
-from fencepost.store import subscriptions as store
-from fencepost.store.event_types import import_event_types, list_event_types
+from fencepost.store.configuration import subscriptions as store
+from fencepost.store.configuration.event_types import import_event_types, list_event_types
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import SubscriptionSpec, read_change, read_spec
 

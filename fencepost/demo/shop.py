@@ -13,7 +13,7 @@ from psycopg import Connection
 from fencepost.accounts import PORTAL_LINKS
 from fencepost.local.processes import Program
 from fencepost.resources import resource
-from fencepost.store.people import create_token, list_tokens, revoke_token
+from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
 
 _TOKEN: Final = "demo-shop"  # noqa: S105 - a name
 

@@ -15,7 +15,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import State
 from fencepost.models import Delivery
-from fencepost.store.deliveries import list_of_event, read_fenced
+from fencepost.store.history.deliveries import list_of_event, read_fenced
 
 _LONGEST_FREEZE: Final = 60.0  # seconds, in case the user pauses or breaks that endpoint meanwhile
 

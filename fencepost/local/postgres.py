@@ -273,7 +273,7 @@ def _make_database(url: str) -> None:
             conn.execute(f"CREATE ROLE {LOGIN} LOGIN CREATEROLE CREATEDB NOSUPERUSER")
         elif known == (False,):  # made by an earlier release
             conn.execute(f"ALTER ROLE {LOGIN} CREATEDB")
-        # A migration grants this to other roles: see fencepost/store/rights.py.
+        # A migration grants this to other roles: see fencepost/store/installation/rights.py.
         conn.execute(f"GRANT pg_read_all_stats TO {LOGIN} WITH ADMIN OPTION")
         known = conn.execute("SELECT 1 FROM pg_database WHERE datname = %s", [DATABASE]).fetchone()
         if known is None:

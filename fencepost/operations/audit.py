@@ -18,8 +18,8 @@ from fencepost.deliveries.filters import ActionFilter, Page, Position
 from fencepost.errors import InvalidInputError
 from fencepost.models import Action
 from fencepost.operations.context import Context
-from fencepost.store.audit import list_actions
 from fencepost.store.fleet import Node
+from fencepost.store.history.audit import list_actions
 
 _TOP: Final = 2**63 - 1  # the cut of a node that a cursor does not know
 

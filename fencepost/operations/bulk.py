@@ -25,10 +25,10 @@ from fencepost.errors import ConflictError, DatabaseUnavailableError, ForbiddenE
 from fencepost.models import BulkAction, Discard, Replay, ReplayPart
 from fencepost.operations.context import Context
 from fencepost.publish import uuid7
-from fencepost.store import bulk
 from fencepost.store.fleet import Node
-from fencepost.store.health import is_worker_alive
+from fencepost.store.installation.checks import is_worker_alive
 from fencepost.store.lists import pin, read_clock
+from fencepost.store.sending import bulk
 
 B = TypeVar("B", bound=BulkAction)
 T = TypeVar("T")

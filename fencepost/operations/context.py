@@ -26,8 +26,8 @@ from fencepost.errors import (
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.publish import Producer
 from fencepost.settings import Settings
-from fencepost.store.audit import log_action, read_replay_wait
 from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, edits, mark_copies
+from fencepost.store.history.audit import log_action, read_replay_wait
 
 log = logging.getLogger(__name__)
 

@@ -13,10 +13,10 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import COUNT_CAP
 from fencepost.operations.context import Context
 from fencepost.operations.deliveries import nodes_for
-from fencepost.store import backlog
-from fencepost.store.backlog import MOST_GROUPS, MOST_TALLIES
-from fencepost.store.deliveries import count_capped
-from fencepost.store.each import add_capped
+from fencepost.store.each_node import add_capped
+from fencepost.store.history.deliveries import count_capped
+from fencepost.store.statistics import backlog
+from fencepost.store.statistics.backlog import MOST_GROUPS, MOST_TALLIES
 
 
 def count(ctx: Context, scope: DeliveryFilter) -> int:

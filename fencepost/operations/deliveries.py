@@ -19,9 +19,9 @@ from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.operations.context import Context
 from fencepost.operations.sources import explain_missing
-from fencepost.store import deliveries
-from fencepost.store.events import Label, get_event, hash_ref, read_labels
 from fencepost.store.fleet import Node
+from fencepost.store.history import deliveries
+from fencepost.store.history.events import Label, get_event, hash_ref, read_labels
 from fencepost.text import check_line
 
 

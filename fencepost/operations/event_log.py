@@ -8,7 +8,7 @@ from fencepost.deliveries.filters import Page, Position
 from fencepost.deliveries.merging import merge_pages
 from fencepost.errors import ForbiddenError
 from fencepost.operations.context import Context
-from fencepost.store.event_log import EventFilter, LoggedEvent, list_events
+from fencepost.store.history.event_log import EventFilter, LoggedEvent, list_events
 
 
 def list_page(

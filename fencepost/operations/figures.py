@@ -20,11 +20,13 @@ from fencepost.models import Keyless, Slowdown, TenantActivity
 from fencepost.operations.context import Context
 from fencepost.stats.figures import Figures, TimeSeries
 from fencepost.stats.trends import Trend
-from fencepost.store import alerts, backlog, diagnoses, event_types, figures, tenants, trends
-from fencepost.store.each import Each, add_capped, earliest, latest, merge_by_key
-from fencepost.store.refused import Refused, read_refused
-from fencepost.store.settlements import read_keyless
-from fencepost.store.workers import read_slowdowns
+from fencepost.store.configuration import event_types, tenants
+from fencepost.store.each_node import Each, add_capped, earliest, latest, merge_by_key
+from fencepost.store.health import alerts, diagnoses
+from fencepost.store.sending.refused_rows import Refused, read_refused
+from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.sending.workers import read_slowdowns
+from fencepost.store.statistics import backlog, figures, trends
 
 P = ParamSpec("P")
 T = TypeVar("T")

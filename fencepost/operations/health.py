@@ -18,7 +18,7 @@ from fencepost.models import Subscription, Tenant
 from fencepost.operations.context import Context
 from fencepost.operations.figures import Reads
 from fencepost.operations.tenants import find_away
-from fencepost.store import diagnoses
+from fencepost.store.health import diagnoses
 
 
 def of_subscriptions(

@@ -19,11 +19,11 @@ from fencepost.models import Action, Replay
 from fencepost.operations import bulk
 from fencepost.operations.audit import list_logged
 from fencepost.operations.context import Context
-from fencepost.store import incidents, mail
-from fencepost.store.bulk import get_many, start_replay
-from fencepost.store.incidents import IncidentFilter
-from fencepost.store.subscriptions import get_subscription, resume_subscription
-from fencepost.store.tenants import get_tenant
+from fencepost.store.configuration.subscriptions import get_subscription, resume_subscription
+from fencepost.store.configuration.tenants import get_tenant
+from fencepost.store.health import incidents, mail
+from fencepost.store.health.incidents import IncidentFilter
+from fencepost.store.sending.bulk import get_many, start_replay
 
 _ACTIONS_BEFORE: Final = 10
 _ACTIONS_SINCE: Final = 50

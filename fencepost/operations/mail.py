@@ -8,8 +8,8 @@ from fencepost.errors import InvalidInputError
 from fencepost.health.messages import MailStatus
 from fencepost.operations.context import Context
 from fencepost.settings.values import mail_address
-from fencepost.store import mail
-from fencepost.store.audit import log_change
+from fencepost.store.health import mail
+from fencepost.store.history.audit import log_change
 
 
 def send_test(ctx: Context, recipient: str) -> MailStatus:

@@ -17,9 +17,10 @@ from fencepost.models import Discard, Subscription, Tenant
 from fencepost.operations import bulk
 from fencepost.operations.context import Context
 from fencepost.operations.deliveries import nodes_for
-from fencepost.store import bulk as bulk_store
-from fencepost.store import deliveries, subscriptions, tenants
-from fencepost.store.each import earliest
+from fencepost.store.configuration import subscriptions, tenants
+from fencepost.store.each_node import earliest
+from fencepost.store.history import deliveries
+from fencepost.store.sending import bulk as bulk_store
 
 MOST_COUNTED: Final = 100_000
 PATIENCE_SECONDS: Final = 10.0

@@ -13,11 +13,11 @@ from fencepost.errors import (
 )
 from fencepost.expressions.sandbox import Body
 from fencepost.operations.context import Context
-from fencepost.store import bodies
-from fencepost.store.audit import log_action
-from fencepost.store.deliveries import get_delivery
-from fencepost.store.events import read_payload
-from fencepost.store.timelines import Revealed, reveal_payload
+from fencepost.store.history.audit import log_action
+from fencepost.store.history.deliveries import get_delivery
+from fencepost.store.history.events import read_payload
+from fencepost.store.history.timelines import Revealed, reveal_payload
+from fencepost.store.sending import bodies
 
 
 def reveal(ctx: Context, delivery_id: UUID) -> Revealed:

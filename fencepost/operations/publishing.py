@@ -12,8 +12,8 @@ from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeE
 from fencepost.events import JSON
 from fencepost.operations.context import Context
 from fencepost.publish import new_event, publish_sealed_many
-from fencepost.store.audit import log_change
 from fencepost.store.fleet import STALE_COPY, Node, edits, is_from_stale_copy, read_homes
+from fencepost.store.history.audit import log_change
 
 T = TypeVar("T")
 Homes = Mapping[str | None, Node | None]

@@ -19,9 +19,10 @@ from fencepost.events import check_globs
 from fencepost.models import Subscription
 from fencepost.operations.context import Context
 from fencepost.operations.publishing import Homes, at_homes
-from fencepost.store import bodies, subscriptions
-from fencepost.store.audit import log_action
-from fencepost.store.publishing import publish_test
+from fencepost.store.configuration import subscriptions
+from fencepost.store.history.audit import log_action
+from fencepost.store.publishing.publish import publish_test
+from fencepost.store.sending import bodies
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.options import MOST_EVENT_TYPES, OPTIONS, Terms

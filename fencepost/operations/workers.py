@@ -11,7 +11,7 @@ from psycopg import Connection
 
 from fencepost.models import FencedWrite, Worker
 from fencepost.operations.context import Context
-from fencepost.store.workers import health_of, list_fenced, list_workers
+from fencepost.store.sending.workers import health_of, list_fenced, list_workers
 
 _MOST_FENCED: Final = 50
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.store import ddl
+from fencepost.store.installation import ddl
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load
 

@@ -20,8 +20,9 @@ from psycopg import Connection, sql
 from fencepost.deliveries.states import FINISHED, HELD, INITIAL, WAITING, Fact, State, legal_moves
 from fencepost.errors import SchemaError
 from fencepost.resources import resource
-from fencepost.store import connections, ddl, grants, objects, repairs, rights
+from fencepost.store import connections, repairs
 from fencepost.store.connections import connect_as_login, errors_as_ours, prepare_for_migration
+from fencepost.store.installation import ddl, grants, objects, rights
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load
 

@@ -15,8 +15,8 @@ from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
 from fencepost.subscriptions import chat, signing, templates
 from fencepost.subscriptions.conventions import USUAL, Conventions, check_signing
-from fencepost.subscriptions.credentials import MASK as MASK  # noqa: PLC0414
 from fencepost.subscriptions.credentials import (
+    MASK,
     ClientCertificate,
     OAuth2Client,
     read_certificate,

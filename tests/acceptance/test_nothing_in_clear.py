@@ -29,7 +29,7 @@ from fencepost.cli.migrate import prepare
 from fencepost.local.postgres import Embedded
 from fencepost.publish import _producer_of_this_process
 from fencepost.settings import Settings
-from fencepost.store.logins import make_login_link
+from fencepost.store.access.logins import make_login_link
 from support.doors import DOORS
 from support.installation import Fencepost, HttpApi
 from support.leaks import STEM, find, look, mark, read_docs, read_dump

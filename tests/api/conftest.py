@@ -24,8 +24,9 @@ from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
-from fencepost.store import fanout, people
+from fencepost.store.access import accounts
 from fencepost.store.connections import connect
+from fencepost.store.sending import fanout
 from support import leftovers
 from support.dashboard import Api, Role, start, stop
 from support.ports import free_port
@@ -95,7 +96,7 @@ def role_tokens(database: str) -> Mapping[Role, str]:
     roles: tuple[Role, ...] = ("viewer", "operator", "admin")
     with connect(database, role="dashboard") as conn, conn.transaction():
         for role in roles:
-            made[role] = people.create_token(conn, f"the {role}", role=role, actor="test")[1]
+            made[role] = accounts.create_token(conn, f"the {role}", role=role, actor="test")[1]
     return made
 
 

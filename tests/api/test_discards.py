@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 from psycopg import Connection
 
-from fencepost.store import bulk
+from fencepost.store.sending import bulk
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
 

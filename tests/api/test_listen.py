@@ -20,8 +20,8 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from fencepost.cli.root import cli
 from fencepost.dashboard.api import listen as polls
-from fencepost.store import listen
 from fencepost.store.connections import confine
+from fencepost.store.history import listen
 from support.dashboard import Api, start, stop
 from support.ports import free_port
 from support.programs import Running

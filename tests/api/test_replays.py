@@ -9,7 +9,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.models import Replay
-from fencepost.store import bulk
+from fencepost.store.sending import bulk
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
 

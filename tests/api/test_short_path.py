@@ -16,8 +16,10 @@ from fencepost.dashboard.server.short_path import COMPARED, UNUSUAL, read_head
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent
 from fencepost.settings import Settings
-from fencepost.store import events, people, workers
-from fencepost.store.publishing import Call
+from fencepost.store.access import accounts
+from fencepost.store.history import events
+from fencepost.store.publishing.publish import Call
+from fencepost.store.sending import workers
 from support.factories import describe
 from support.waiting import eventually
 
@@ -26,7 +28,7 @@ TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 def make_token(owner, tenant=None):
     with owner.transaction():
-        return people.create_token(owner, "shop", role="operator", tenant=tenant, actor="test")
+        return accounts.create_token(owner, "shop", role="operator", tenant=tenant, actor="test")
 
 
 def read(connection):

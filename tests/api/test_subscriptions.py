@@ -10,7 +10,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.settings import Settings
-from fencepost.store.events import read_payload
+from fencepost.store.history.events import read_payload
 from support.dashboard import Api
 
 FIELDS = {

@@ -15,7 +15,7 @@ from psycopg.types.json import Jsonb
 
 from fencepost.client import Fencepost
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
-from fencepost.store import people
+from fencepost.store.access import accounts
 from fencepost.worker.worker import Worker
 from support import doors, invariants
 from support.commands import Commands
@@ -189,7 +189,7 @@ def test_the_parameters_of_a_batch_apply_to_its_lines(api):
 
 def test_a_bound_token_publishes_for_its_own_tenant_only(api, owner):
     with owner.transaction():
-        _, token = people.create_token(owner, "bound", role="operator", tenant="b", actor="test")
+        _, token = accounts.create_token(owner, "bound", role="operator", tenant="b", actor="test")
     headers = {"Authorization": f"Bearer {token}"}
     for each in (
         api.publish(TYPE, b"{}", headers=headers),
@@ -208,7 +208,9 @@ def test_a_bound_token_publishes_for_its_own_tenant_only(api, owner):
 
 def test_a_schema_refuses_at_once_and_only_operators_see_findings(api, owner, commands):
     with owner.transaction():
-        _, token = people.create_token(owner, "checked", role="operator", tenant="c", actor="test")
+        _, token = accounts.create_token(
+            owner, "checked", role="operator", tenant="c", actor="test"
+        )
     bound = {"Authorization": f"Bearer {token}"}
     event_id = api.publish("checked", b"{}", headers=bound)["id"]
     describe(owner, "checked", schema={"required": ["id"]}, validation="refuse")

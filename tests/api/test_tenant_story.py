@@ -6,8 +6,10 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.store import backlog, bulk, events
 from fencepost.store.connections import confine
+from fencepost.store.history import events
+from fencepost.store.sending import bulk
+from fencepost.store.statistics import backlog
 from support.commands import Commands
 from support.factories import make_deliveries, make_subscription
 from support.postgres import Explained

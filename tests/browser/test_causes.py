@@ -1,6 +1,6 @@
 """The DLQ page on a phone."""
 
-from fencepost.store import subscriptions
+from fencepost.store.configuration import subscriptions
 
 
 def test_the_dlq_fits_a_phone_when_a_group_cannot_be_replayed(new_page, site):

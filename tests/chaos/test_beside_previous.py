@@ -13,7 +13,7 @@ import psycopg
 import requests
 
 from fencepost.health.alerts import AlertKind, Reading
-from fencepost.store import alerts
+from fencepost.store.health import alerts
 from fencepost.store.schema import migrate
 from support.commands import Commands
 from support.dashboard import form_token, portal_link, start, stop

@@ -15,7 +15,7 @@ import requests
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.deliveries import replay_delivery
+from fencepost.store.history.deliveries import replay_delivery
 from support.example_receivers import COMMANDS, ExampleReceiver
 from support.factories import subscribe
 from support.invariants import check

@@ -12,7 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.deliveries import replay_delivery
+from fencepost.store.history.deliveries import replay_delivery
 from support.factories import publish, subscribe
 from support.invariants import check
 from support.programs import Program

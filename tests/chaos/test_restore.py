@@ -17,8 +17,9 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import Embedded
 from fencepost.models import Replay
-from fencepost.store import bulk, changes
-from fencepost.store.figures import read_totals
+from fencepost.store.history import changes
+from fencepost.store.sending import bulk
+from fencepost.store.statistics.figures import read_totals
 from fencepost.worker.loop import StepConnection
 from support import moves
 from support.commands import Commands, Environ

@@ -19,7 +19,8 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.errors import ConflictError, NotFoundError
-from fencepost.store import deliveries, subscriptions
+from fencepost.store.configuration import subscriptions
+from fencepost.store.history import deliveries
 from support.invariants import Books
 from support.programs import Program
 from support.receiver import Answer, Received, in_turn

@@ -15,9 +15,9 @@ import trustme
 import yaml
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store import configuration
+from fencepost.store.configuration import snapshot
+from fencepost.store.configuration.subscriptions import read_secrets
 from fencepost.store.connections import connect
-from fencepost.store.subscriptions import read_secrets
 from fencepost.subscriptions.signing import generate_secret
 from fencepost.subscriptions.spec import FIELDS
 from support.commands import Commands
@@ -180,7 +180,7 @@ def test_a_sealed_export_opens_only_on_its_installation(
 ):
     def all_secrets(url, keyring):
         with connect(url, role="dashboard", name="test") as conn:
-            subs = configuration.all_subscriptions(conn)
+            subs = snapshot.all_subscriptions(conn)
             return {(s.name, s.tenant): read_secrets(conn, keyring, s.id) for s in subs}
 
     apply(EVERYTHING)
@@ -359,7 +359,7 @@ def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
     waiting += " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
     with ThreadPoolExecutor() as pool:
         with db.transaction():
-            configuration.lock(db)
+            snapshot.lock(db)
             runs = [pool.submit(run_command, environ, db_url, path) for _ in range(2)]
             eventually(lambda: db.execute(waiting).fetchone() == (2,), within=120)
         assert sorted(run.result()[0][:7] for run in runs) == ["0 added", "1 added"]

@@ -15,8 +15,8 @@ import pytest
 
 from fencepost import operations
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.bulk import requeue_batch, take_due
 from fencepost.store.connections import connect
+from fencepost.store.sending.bulk import requeue_batch, take_due
 from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands

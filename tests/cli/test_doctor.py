@@ -13,7 +13,7 @@ from psycopg import Connection, sql
 
 from fencepost import __version__
 from fencepost.cli import doctor
-from fencepost.store.refused import note_refused
+from fencepost.store.sending.refused_rows import note_refused
 from support.commands import WORKER, Commands, findings, make_healthy
 from support.factories import make_deliveries, make_subscription
 

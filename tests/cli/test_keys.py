@@ -14,8 +14,8 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
-from fencepost.store import answers
-from fencepost.store.keys import KINDS, count_by_key, rewrap
+from fencepost.store.access import idempotency
+from fencepost.store.configuration.keys import KINDS, count_by_key, rewrap
 from support.commands import Commands
 from support.factories import refuse, report_worker, subscribe
 
@@ -258,12 +258,12 @@ def test_nothing_is_rewrapped_with_a_key_that_a_running_worker_lacks(fencepost, 
 
 
 def test_the_kept_answers_of_the_api_are_rotated(fencepost, owner):
-    keys = [answers.Key(tenant, text) for tenant in (None, "acme") for text in ("a", "b")]
+    keys = [idempotency.Key(tenant, text) for tenant in (None, "acme") for text in ("a", "b")]
     for key in keys:
-        answers.save(owner, Keyring.parse(OLD_ENDPOINT), key, repr(key).encode())
+        idempotency.save(owner, Keyring.parse(OLD_ENDPOINT), key, repr(key).encode())
     fencepost.run_quietly("keys", "rotate", **BOTH)
     for key in keys:
-        assert answers.read(owner, Keyring.parse(NEW_ENDPOINT), key)[0] == repr(key).encode()
+        assert idempotency.read(owner, Keyring.parse(NEW_ENDPOINT), key)[0] == repr(key).encode()
 
 
 def test_every_encrypted_column_is_rotated(owner):

@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from fencepost.store.people import create_token, read_token
+from fencepost.store.access.accounts import create_token, read_token
 from support.commands import Commands
 from support.factories import HERE, log_in
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from fencepost.store.configuration.subscriptions import add_subscription, find_duplicate
 from fencepost.store.connections import connect
-from fencepost.store.subscriptions import add_subscription, find_duplicate
 from fencepost.subscriptions.spec import read_spec
 from support.commands import Commands
 from support.factories import describe

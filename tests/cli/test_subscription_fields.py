@@ -6,8 +6,8 @@ import psycopg
 import pytest
 import trustme
 
-from fencepost.store import fanout
-from fencepost.store.subscriptions import read_secrets
+from fencepost.store.configuration.subscriptions import read_secrets
+from fencepost.store.sending import fanout
 from fencepost.subscriptions.signing import generate_secret
 from fencepost.subscriptions.spec import FIELDS
 

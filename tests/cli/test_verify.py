@@ -12,9 +12,9 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.store import verify as invariants
-from fencepost.store.leases import Room, claim_due
-from fencepost.store.verify import RULES, verify, verify_deliveries
+from fencepost.store.history import verify as invariants
+from fencepost.store.history.verify import RULES, verify, verify_deliveries
+from fencepost.store.sending.leases import Room, claim_due
 from support.commands import Commands
 from support.factories import fan_out, make_subscription, pass_time, publish
 

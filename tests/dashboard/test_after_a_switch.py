@@ -2,7 +2,7 @@
 
 import pytest
 
-from fencepost.store.leases import attempt_many
+from fencepost.store.sending.leases import attempt_many
 from support.commands import Commands
 from support.dashboard import Api, portal_client
 from support.factories import describe

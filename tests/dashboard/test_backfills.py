@@ -9,9 +9,11 @@ import psycopg
 import pytest
 
 from fencepost.models import Replay
-from fencepost.store import bulk, deliveries, events, retention, tenants
+from fencepost.store.configuration import tenants
+from fencepost.store.history import deliveries, events, retention
+from fencepost.store.history.verify import verify
 from fencepost.store.lists import read_clock
-from fencepost.store.verify import verify
+from fencepost.store.sending import bulk
 from support import factories, moves
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, portal_client

@@ -16,9 +16,11 @@ from fencepost.dashboard.live import Viewer, signals, wanted_by
 from fencepost.dashboard.ui import lists
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
-from fencepost.store import backlog, bulk, people
+from fencepost.store.access import accounts
 from fencepost.store.connections import confine, connect
 from fencepost.store.schema import migrate
+from fencepost.store.sending import bulk
+from fencepost.store.statistics import backlog
 from support import factories
 from support.dashboard import Api, portal_client
 from support.records import add_minute
@@ -36,7 +38,7 @@ def subs(records):
 
 def remove(records, tenant):
     records.conn.execute("UPDATE webhook_tenants SET removed_at = now() WHERE id = %s", (tenant,))
-    people.end_access(records.conn, tenant)
+    accounts.end_access(records.conn, tenant)
 
 
 def test_any_id_survives_a_url(app):

@@ -12,7 +12,7 @@ import pytest
 from fencepost.dashboard.charts import lines_and_bars
 from fencepost.stats.figures import DAY, HOUR, MINUTE, WEEK, WIDTH, Measure
 from fencepost.stats.histograms import bucket_of
-from fencepost.store import rollups
+from fencepost.store.statistics import rollups
 from support.dashboard import matches, rows_of
 from support.factories import stop_time
 from support.moves import roll

@@ -9,7 +9,7 @@ import pytest
 import trustme
 
 from fencepost.deliveries import plain
-from fencepost.store.tenants import pause_tenant
+from fencepost.store.configuration.tenants import pause_tenant
 from support import factories
 from support.dashboard import assert_nothing_internal, portal_client
 

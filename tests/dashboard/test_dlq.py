@@ -12,7 +12,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import lists
-from fencepost.store import backlog
+from fencepost.store.statistics import backlog
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.factories import pass_time

@@ -12,7 +12,7 @@ import time
 import pytest
 
 from fencepost.dashboard.views.docs import list_fields
-from fencepost.store.patterns import warn_unknown
+from fencepost.store.configuration.typos import warn_unknown
 from fencepost.subscriptions.signing import generate_secret, public_key
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, portal_client

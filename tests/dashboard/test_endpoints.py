@@ -12,7 +12,8 @@ import pytest
 
 from fencepost import operations as ops
 from fencepost.dashboard.ui import actions
-from fencepost.store import fanout, settlements, subscriptions, tenants
+from fencepost.store.configuration import subscriptions, tenants
+from fencepost.store.sending import fanout, settlements
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import describe, pass_time, stop_time
 from support.moves import track

@@ -7,7 +7,8 @@ import re
 
 import pytest
 
-from fencepost.store import event_log, events, fanout
+from fencepost.store.history import event_log, events
+from fencepost.store.sending import fanout
 from support.dashboard import Api
 
 

@@ -9,7 +9,8 @@ from datetime import timedelta
 import pytest
 
 from fencepost.publish import publish
-from fencepost.store import events, fanout
+from fencepost.store.history import events
+from fencepost.store.sending import fanout
 from support import factories, options
 from support.dashboard import Api, assert_nothing_internal, portal_client
 from support.records import add_minute

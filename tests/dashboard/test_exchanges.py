@@ -16,7 +16,7 @@ from werkzeug.test import TestResponse
 from fencepost.deliveries.states import Cause, State
 from fencepost.events import child_traceparent
 from fencepost.models import CLOSED_EARLY
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.sending.settlements import Settlement, settle_many
 from support.dashboard import portal_client
 from support.records import Records
 from support.samples import TRACE, VALID

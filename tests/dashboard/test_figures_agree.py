@@ -16,8 +16,8 @@ from fencepost.dashboard.charts.figures import ENOUGH
 from fencepost.dashboard.ui import presentation
 from fencepost.stats.figures import Window
 from fencepost.stats.histograms import RELATIVE_ERROR, SMALLEST_MS
-from fencepost.store.deliveries import read_trail
-from fencepost.store.subscriptions import pause_subscription, resume_subscription
+from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
+from fencepost.store.history.deliveries import read_trail
 from support.commands import Commands
 from support.dashboard import Api, portal_client, rows_of, tiles
 from support.factories import stop_time

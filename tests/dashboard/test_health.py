@@ -15,9 +15,9 @@ from fencepost.health.incidents import Health
 from fencepost.models import ErrorClass, FailureCode, Tenant
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
-from fencepost.store import alerts, diagnoses
-from fencepost.store.backlog import read_last_failures
-from fencepost.store.publishing import publish_test
+from fencepost.store.health import alerts, diagnoses
+from fencepost.store.publishing.publish import publish_test
+from fencepost.store.statistics.backlog import read_last_failures
 from fencepost.worker.worker import Worker
 from support.dashboard import portal_client
 from support.factories import publish, stop_time, subscribe

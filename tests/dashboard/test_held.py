@@ -2,7 +2,7 @@
 
 import pytest
 
-from fencepost.store import environment
+from fencepost.store.installation import environment
 
 BANNER = 'data-testid="held"'
 

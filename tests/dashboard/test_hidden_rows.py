@@ -6,8 +6,9 @@ import pytest
 from psycopg import sql
 
 from fencepost.publish import publish
-from fencepost.store import events, fanout
 from fencepost.store.connections import confine, views_of
+from fencepost.store.history import events
+from fencepost.store.sending import fanout
 from support.caller import Caller, furnish
 from support.dashboard import Api
 from support.leaks import STEM, find, mark

@@ -17,7 +17,7 @@ from fencepost.deliveries.retry import classify
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import Lease, Outgoing, Reply
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.sending.settlements import Settlement, settle_many
 from fencepost.worker.transport.call import Call
 from support.records import Records
 

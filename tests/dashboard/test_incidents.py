@@ -10,8 +10,9 @@ from functools import partial
 import pytest
 
 from fencepost.publish import Producer
-from fencepost.store import events, tenants
-from fencepost.store.subscriptions import pause_subscription, rotate_secret
+from fencepost.store.configuration import tenants
+from fencepost.store.configuration.subscriptions import pause_subscription, rotate_secret
+from fencepost.store.history import events
 from fencepost.worker.health import Notices
 from fencepost.worker.loop import StepConnection
 from support.commands import Commands

@@ -12,7 +12,9 @@ import pytest
 from fencepost.dashboard import auth
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Replay
-from fencepost.store import bulk, fanout, people, subscriptions, tenants
+from fencepost.store.access import accounts
+from fencepost.store.configuration import subscriptions, tenants
+from fencepost.store.sending import bulk, fanout
 from support.commands import Commands
 from support.dashboard import form_token, portal_client
 from support.factories import describe
@@ -257,8 +259,8 @@ def prepare(records, before):
     records.user(tenant)
     with conn.transaction():
         describe(conn, f"{tenant}.paid")
-        token, _ = people.create_token(conn, tenant, role="viewer", **by)
-        user = people.find_user(conn, tenant).id
+        token, _ = accounts.create_token(conn, tenant, role="viewer", **by)
+        user = accounts.find_user(conn, tenant).id
         replay = None
         if before.endswith("replay"):
             draft = bulk.draft_replay(conn, DeliveryFilter(sub=(sub,)), reason="fixed", **by)
@@ -273,7 +275,7 @@ def prepare(records, before):
             "removed": lambda: subscriptions.remove_subscription(conn, sub, **by),
             "tenant paused": lambda: tenants.pause_tenant(conn, tenant, reason=None, **by),
             "tenant removed": lambda: tenants.remove_tenant(conn, tenant, **by),
-            "disabled": lambda: people.disable_user(conn, user, **by),
+            "disabled": lambda: accounts.disable_user(conn, user, **by),
         }.get(before, int)()
     event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", dead)
     return {

@@ -13,7 +13,7 @@ from flask.testing import FlaskClient
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.settlements import Settlement, note_keyless, read_keyless, settle_many
+from fencepost.store.sending.settlements import Settlement, note_keyless, read_keyless, settle_many
 from support.records import Records
 
 WHY = "key k1 sealed this and is not in the keyring: put it back"

@@ -12,7 +12,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import lists
-from fencepost.store import deliveries
+from fencepost.store.history import deliveries
 from support.factories import pass_time
 from support.moves import roll
 from support.records import Records

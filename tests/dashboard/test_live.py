@@ -13,7 +13,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.live import DatabaseSource, Hub, Viewer
-from fencepost.store import logins
+from fencepost.store.access import logins
 from support.records import Records
 from support.waiting import eventually
 

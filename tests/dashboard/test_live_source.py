@@ -8,7 +8,8 @@ from flask import Flask
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.live import DatabaseSource, Trail, Wanted
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.store import bulk, changes
+from fencepost.store.history import changes
+from fencepost.store.sending import bulk
 from support.records import Records
 
 

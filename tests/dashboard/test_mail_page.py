@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from fencepost.store import mail
+from fencepost.store.health import mail
 from support.dashboard import Api
 from support.factories import pass_time
 

@@ -10,7 +10,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.views.health import OF_SOURCES
-from fencepost.store.rollups import fold, read_progress
+from fencepost.store.statistics.rollups import fold, read_progress
 from fencepost.worker import metrics as worker_metrics
 from support.factories import pass_time
 from support.moves import roll

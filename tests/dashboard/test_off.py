@@ -7,7 +7,8 @@ import pytest
 from fencepost import operations
 from fencepost.events import to_like
 from fencepost.operations import pauses
-from fencepost.store import alerts, bulk, diagnoses, fanout, notices
+from fencepost.store.health import alerts, diagnoses, notices
+from fencepost.store.sending import bulk, fanout
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dashboard import Api, portal_client

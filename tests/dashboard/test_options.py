@@ -10,7 +10,7 @@ from html.parser import HTMLParser
 
 import pytest
 
-from fencepost.store import subscriptions
+from fencepost.store.configuration import subscriptions
 from fencepost.subscriptions import signing
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, portal_client

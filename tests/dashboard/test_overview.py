@@ -16,7 +16,7 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.ui.presentation import measured
 from fencepost.stats.figures import WIDTH, Measure
 from fencepost.stats.histograms import bucket_of, value_of
-from fencepost.store.rollups import EVERYTHING
+from fencepost.store.statistics.rollups import EVERYTHING
 from support.dashboard import matches, rows_of, tiles
 from support.factories import pass_time, stop_time
 from support.moves import make_failing, roll

@@ -10,8 +10,8 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.expressions.bodies import to_body
 from fencepost.receiver import Custom, verify
-from fencepost.store.people import create_token
-from fencepost.store.subscriptions import get_subscription, pause_subscription
+from fencepost.store.access.accounts import create_token
+from fencepost.store.configuration.subscriptions import get_subscription, pause_subscription
 from fencepost.worker.worker import Worker
 from support.commands import Commands, findings
 from support.dashboard import portal_client

@@ -13,7 +13,7 @@ from flask.testing import FlaskClient
 from werkzeug.test import create_environ
 
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
-from fencepost.store import backlog
+from fencepost.store.statistics import backlog
 from support.factories import stop_time
 from support.records import Records
 from support.tour import FOR_STRANGERS, Tour, pages, tour

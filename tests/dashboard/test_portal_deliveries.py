@@ -12,8 +12,9 @@ from fencepost.dashboard.views import delivery
 from fencepost.deliveries import plain
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
-from fencepost.store import deliveries, subscriptions, tenants
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.configuration import subscriptions, tenants
+from fencepost.store.history import deliveries
+from fencepost.store.sending.settlements import Settlement, settle_many
 from support import factories, trails
 from support.dashboard import Api, assert_nothing_internal, portal_client
 

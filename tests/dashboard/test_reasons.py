@@ -22,10 +22,12 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer
-from fencepost.store import alerts, refused, subscriptions, tenants
-from fencepost.store.leases import Room, claim_due
-from fencepost.store.notices import claim_notices
-from fencepost.store.settlements import Settlement
+from fencepost.store.configuration import subscriptions, tenants
+from fencepost.store.health import alerts
+from fencepost.store.health.notices import claim_notices
+from fencepost.store.sending import refused_rows
+from fencepost.store.sending.leases import Room, claim_due
+from fencepost.store.sending.settlements import Settlement
 from fencepost.worker import prepare
 from fencepost.worker.health import Alerts
 from fencepost.worker.in_flight import InFlight, Throughput
@@ -89,7 +91,7 @@ def slow_down(records, sub):
 
 def set_aside(records, sub):
     (id_,) = records.deliveries(sub.id, due="fencepost_now() + interval '1 day'")
-    refused.note_refused(records.conn, "claim", {id_: psycopg.DataError("a trigger says no")})
+    refused_rows.note_refused(records.conn, "claim", {id_: psycopg.DataError("a trigger says no")})
 
 
 def pause_tenant(records, sub):

@@ -9,8 +9,8 @@ import pytest
 
 from fencepost.deliveries.states import State
 from fencepost.models import Replay
-from fencepost.store import bulk
 from fencepost.store.lists import read_clock
+from fencepost.store.sending import bulk
 from support import factories, moves
 from support.dashboard import portal_client
 

@@ -13,8 +13,10 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
 from fencepost.models import Discard, Replay
 from fencepost.publish import Producer, publish
-from fencepost.store import bulk, deliveries, events, fanout, keys
+from fencepost.store.configuration import keys
+from fencepost.store.history import deliveries, events
 from fencepost.store.schema import migrate
+from fencepost.store.sending import bulk, fanout
 from support.commands import Commands
 from support.factories import make_subscription, pass_time
 from support.moves import acting_as, bury

@@ -11,7 +11,7 @@ import pytest
 from fencepost.dashboard.charts.rows import TICKS, Scale
 from fencepost.dashboard.ui.presentation import CAUSES
 from fencepost.models import ErrorClass
-from fencepost.store.events import index_refs
+from fencepost.store.history.events import index_refs
 from support.dashboard import portal_client
 
 

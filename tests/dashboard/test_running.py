@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.store import bulk
+from fencepost.store.sending import bulk
 from support.factories import trail
 from support.records import Records
 

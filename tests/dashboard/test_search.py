@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.store import deliveries
+from fencepost.store.history import deliveries
 from support.records import Records
 
 

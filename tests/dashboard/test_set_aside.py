@@ -5,7 +5,7 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-from fencepost.store.refused import note_refused
+from fencepost.store.sending.refused_rows import note_refused
 from support.factories import publish
 
 

@@ -59,7 +59,7 @@ def test_every_route_counts_against_the_tenants_share(app, records, token, state
 def test_a_known_credential_is_refused_without_a_query(app, records, state, monkeypatch):
     api = api_of(app, records, "acme")
     api.get("/subscriptions")
-    monkeypatch.delattr("fencepost.store.people.read_token")
+    monkeypatch.delattr("fencepost.store.access.accounts.read_token")
     with state.pages.turn("acme"):
         assert api.call("GET", "/subscriptions", status=429).headers["Retry-After"] == "1"
 

@@ -15,7 +15,7 @@ from fencepost import oidc
 from fencepost.accounts import hash_password, is_password
 from fencepost.cli import doctor
 from fencepost.errors import ConflictError
-from fencepost.store import logins, people
+from fencepost.store.access import accounts, logins
 from support.openid import run_provider
 
 pytestmark = pytest.mark.slow
@@ -58,7 +58,7 @@ def log_in(app, provider):
 
 
 def users(records):
-    return [(user.name, user.role) for user in people.list_users(records.conn)]
+    return [(user.name, user.role) for user in accounts.list_users(records.conn)]
 
 
 def audit(records):
@@ -162,7 +162,7 @@ def test_people_of_one_name_stay_apart(log_in, provider, records):
         ("dana (3)", "viewer"),
     ]
     with records.conn.transaction():
-        other = people.sync_user(
+        other = accounts.sync_user(
             records.conn, issuer="other", subject="u1", name="x", role="viewer"
         )
     assert other.name == "x"
@@ -177,7 +177,9 @@ def test_first_logins_at_the_same_time_add_one_user(log_in, records):
 def test_a_disabled_user_stays_out(log_in, records):
     log_in()
     with records.conn.transaction():
-        people.disable_user(records.conn, people.find_user(records.conn, "dana").id, actor="cli")
+        accounts.disable_user(
+            records.conn, accounts.find_user(records.conn, "dana").id, actor="cli"
+        )
     client, answer = log_in()
     assert (answer.status_code, is_in(client)) == (403, False)
     assert audit(records)[-1][3]["denied"] == "dana is disabled"
@@ -185,7 +187,7 @@ def test_a_disabled_user_stays_out(log_in, records):
 
 def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, records, admin, post):
     client, _ = log_in()
-    conn, id_ = records.conn, people.find_user(records.conn, "dana").id
+    conn, id_ = records.conn, accounts.find_user(records.conn, "dana").id
     assert 'type="password"' not in client.get("/settings").text
     assert post(client, "/settings/password", current="!", password=PASSWORD).status_code == 422
     assert post(app.test_client(), "/login", name="dana", password="!").status_code == 422
@@ -193,9 +195,9 @@ def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, records,
     assert post(admin, f"/settings/users/{id_}/reset-password").status_code == 409
     assert post(admin, f"/settings/users/{id_}/set-role", role="admin").status_code == 409
     with pytest.raises(ConflictError), conn.transaction():
-        people.make_link(conn, id_, actor="cli")
+        accounts.make_link(conn, id_, actor="cli")
     with pytest.raises(ConflictError), conn.transaction():
-        people.set_password(conn, id_, hash_password(PASSWORD), actor="cli")
+        accounts.set_password(conn, id_, hash_password(PASSWORD), actor="cli")
     # What an older release would do.
     assert not is_password(
         "!", records.value("SELECT min(password_hash) FROM webhook_users WHERE subject = 'u1'")
@@ -306,7 +308,7 @@ def test_passwords_work_while_the_provider_is_down(
     monkeypatch.setattr(oidc, "TIMEOUT_SECONDS", 0.2)
     with records.conn.transaction():
         hashed = hash_password(PASSWORD)
-        people.add_user(records.conn, "root", password_hash=hashed, role="admin", actor="cli")
+        accounts.add_user(records.conn, "root", password_hash=hashed, role="admin", actor="cli")
     with socket.socket() as down:
         down.bind(("127.0.0.1", 0))
         if reason == "did not answer":

@@ -10,7 +10,9 @@ import psycopg
 import pytest
 
 from fencepost.health.alerts import Alert, AlertKind
-from fencepost.store import alerts, backlog, refused, settlements
+from fencepost.store.health import alerts
+from fencepost.store.sending import refused_rows, settlements
+from fencepost.store.statistics import backlog
 from support.factories import make_deliveries, make_subscription
 from support.moves import roll
 
@@ -45,8 +47,8 @@ def test_what_waits_for_a_key_or_is_set_aside_is_not_cut_off(records, monkeypatc
     settlements.note_keyless(records.conn, dict.fromkeys(ids, "no key"))
     assert [each.count for each in settlements.read_keyless(records.conn)] == [50]
     rows = [uuid4() for _ in range(10_500)]
-    refused.note_refused(records.conn, "claim", dict.fromkeys(rows, psycopg.DataError("no")))
-    assert [each.count for each in refused.read_refused(records.conn)] == [10_500]
+    refused_rows.note_refused(records.conn, "claim", dict.fromkeys(rows, psycopg.DataError("no")))
+    assert [each.count for each in refused_rows.read_refused(records.conn)] == [10_500]
 
 
 def test_an_alert_says_when_it_has_not_counted_all_dead_letters(records, monkeypatch):

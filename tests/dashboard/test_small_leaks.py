@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from fencepost.errors import ConflictError
-from fencepost.store.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import find_subscription
 from support.caller import Caller, furnish
 from support.dashboard import Api
 from support.leaks import STEM, find, mark

@@ -15,12 +15,12 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.incidents import MANY
 from fencepost.models import ErrorClass
-from fencepost.store import backlog
+from fencepost.store.configuration.tenants import get_tenant, read_activity
 from fencepost.store.connections import confine
-from fencepost.store.settlements import Settlement, settle_many
-from fencepost.store.tenants import get_tenant, read_activity
-from fencepost.store.timelines import read_story
-from fencepost.store.workers import read_slowdowns
+from fencepost.store.history.timelines import read_story
+from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.sending.workers import read_slowdowns
+from fencepost.store.statistics import backlog
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, matches, portal_client
 from support.factories import publish, subscribe

@@ -16,7 +16,7 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import window
 from fencepost.operations import audit
-from fencepost.store import outages
+from fencepost.store.history import outages
 from support.dashboard import portal_client
 from support.records import Records, add_minute
 

@@ -10,10 +10,10 @@ import pytest
 from fencepost import __version__
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
-from fencepost.store import alerts
-from fencepost.store import notices as notice_store
+from fencepost.store.configuration.subscriptions import pause_subscription
 from fencepost.store.fleet import nodes
-from fencepost.store.subscriptions import pause_subscription
+from fencepost.store.health import alerts
+from fencepost.store.health import notices as notice_store
 from fencepost.worker.health import Alerts, Notices
 from fencepost.worker.loop import StepConnection
 from support.commands import WORKER

@@ -11,8 +11,8 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.models import Discard, Replay
 from fencepost.operations import dead_letters
-from fencepost.store import bulk
 from fencepost.store.fleet.moves import Mover
+from fencepost.store.sending import bulk
 from support import factories, moves
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_link

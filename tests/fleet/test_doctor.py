@@ -7,8 +7,8 @@ import pytest
 
 from fencepost.cli import doctor
 from fencepost.encryption.keyring import Keyring
-from fencepost.store import health
 from fencepost.store.fleet import nodes
+from fencepost.store.installation import checks
 from fencepost.store.schema import head
 from support.commands import Commands, make_healthy
 from support.waiting import LIMIT, eventually
@@ -34,7 +34,7 @@ def faults(fleet, environ, monkeypatch):
 
 
 def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypatch):
-    def ahead_on_b(conn, read=health.read_server):
+    def ahead_on_b(conn, read=checks.read_server):
         server = read(conn)
         return replace(
             server, clock=server.clock + 3600 * (conn.info.host == fleet.b.records.conn.info.host)
@@ -43,7 +43,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     fleet.tenant("acme", "b")
     fleet.a.records.subscription()
     assert list(faults()) == [("a", "replication")]
-    assert health.read_replication(fleet.a.records.conn).standbys == 0
+    assert checks.read_replication(fleet.a.records.conn).standbys == 0
 
     fleet.a.rows("ALTER SYSTEM SET max_slot_wal_keep_size = '1GB'")
     fleet.a.rows("SELECT pg_reload_conf()")
@@ -64,7 +64,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     )
     assert found == {}
 
-    monkeypatch.setattr(health, "read_server", ahead_on_b)
+    monkeypatch.setattr(checks, "read_server", ahead_on_b)
     fleet.a.rows("UPDATE fencepost_schema_version SET version_num = '9999'")
     found = faults()
     assert "node a at 9999: copies may stall" in found["b", "schema"]
@@ -81,7 +81,7 @@ def test_the_doctor_follows_replication_from_a_stall_to_an_owner_that_is_away(
     assert "has not reached it" in faults()["b", "replication"]
 
     with monkeypatch.context() as patch:
-        for module in (health, nodes):
+        for module in (checks, nodes):
             patch.setattr(module, "MOST_KEPT", 0)
         found = faults()
     assert found["b", "replication"].endswith("fencepost node leave b --lost")

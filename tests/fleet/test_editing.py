@@ -7,7 +7,7 @@ import pytest
 
 from fencepost.dashboard.__main__ import has_keys
 from fencepost.shapes import NODES_AWAY
-from fencepost.store.tenants import BATCH, erase_batch
+from fencepost.store.configuration.tenants import BATCH, erase_batch
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
 from support.kms import AwsKms
 from support.records import PASSWORD

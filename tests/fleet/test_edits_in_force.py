@@ -20,7 +20,8 @@ from fencepost.dashboard import auth
 from fencepost.operations import context
 from fencepost.operations.context import is_edit
 from fencepost.shapes import NOT_IN_FORCE
-from fencepost.store import event_types, people, subscriptions, tenants
+from fencepost.store.access import accounts
+from fencepost.store.configuration import event_types, subscriptions, tenants
 from fencepost.store.fleet import edits
 from fencepost.worker.worker import Worker
 from support.commands import Commands
@@ -193,9 +194,11 @@ def prepare(records, keyring, edit, receiver):
             event_types.add_event_type(conn, fields, actor="test")
         elif edit.action.startswith("user."):
             records.user(tenant)
-            values["user_id"] = people.find_user(conn, tenant).id
+            values["user_id"] = accounts.find_user(conn, tenant).id
         elif edit.action.startswith("token."):
-            token, _ = people.create_token(conn, tenant, role="customer", tenant=tenant, actor="a")
+            token, _ = accounts.create_token(
+                conn, tenant, role="customer", tenant=tenant, actor="a"
+            )
             values["token_id"] = token.id
         elif edit.ends_access_of == "tenant":
             portal_link(records, tenant)

@@ -17,9 +17,11 @@ from fencepost.deliveries.states import State
 from fencepost.operations.tenants import read as read_tenant
 from fencepost.stats.figures import WIDTH, Measure, Window
 from fencepost.stats.histograms import bucket_of
-from fencepost.store import backlog, event_types, figures, outages
-from fencepost.store.each import each_of
-from fencepost.store.rollups import EVERYTHING
+from fencepost.store.configuration import event_types
+from fencepost.store.each_node import each_of
+from fencepost.store.history import outages
+from fencepost.store.statistics import backlog, figures
+from fencepost.store.statistics.rollups import EVERYTHING
 from support.dashboard import assert_nothing_internal, portal_client, tiles
 from support.moves import roll
 from support.records import add_minute

@@ -10,12 +10,13 @@ import requests
 from fencepost.operations import context
 from fencepost.publish import Producer, publish_own
 from fencepost.shapes import NOT_IN_FORCE
-from fencepost.store import fanout, subscriptions
 from fencepost.store import fleet as store_fleet
+from fencepost.store.configuration import subscriptions
 from fencepost.store.connections import connect, prefer_indexes
 from fencepost.store.fleet import missed, nodes
-from fencepost.store.leases import Room, claim_due
 from fencepost.store.schema import migrate
+from fencepost.store.sending import fanout
+from fencepost.store.sending.leases import Room, claim_due
 from fencepost.worker.fleet import Report
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker

@@ -12,9 +12,9 @@ import pytest
 
 from fencepost.errors import ConflictError
 from fencepost.health.alerts import AlertKind
-from fencepost.store import alerts
 from fencepost.store.fleet import membership, moves, read_fleet
 from fencepost.store.fleet.nodes import Reached
+from fencepost.store.health import alerts
 from fencepost.worker import fleet as steps
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker

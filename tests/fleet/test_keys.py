@@ -4,7 +4,7 @@ import json
 
 from fencepost.cli import keys
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.keys import DatabaseKeyStore
+from fencepost.store.configuration.keys import DatabaseKeyStore
 from support.commands import Commands
 from support.kms import AwsKms
 

@@ -13,9 +13,10 @@ from fencepost.dashboard.ui import lists
 from fencepost.dashboard.ui.names import pack_ids
 from fencepost.errors import NodeAwayError
 from fencepost.publish import Producer, publish
-from fencepost.store import deliveries, events, fanout
-from fencepost.store.audit import log_action
 from fencepost.store.fleet.moves import Mover
+from fencepost.store.history import deliveries, events
+from fencepost.store.history.audit import log_action
+from fencepost.store.sending import fanout
 from support.dashboard import Api, form_token, portal_client
 from support.records import add_minute
 

@@ -8,7 +8,7 @@ import pytest
 
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.live import FleetSource, Hub
-from fencepost.store.logins import session_key
+from fencepost.store.access.logins import session_key
 from support.waiting import eventually
 
 

@@ -7,10 +7,12 @@ from psycopg.conninfo import make_conninfo
 import fencepost
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.publish import Producer
-from fencepost.store import bulk, people, subscriptions, tenants
+from fencepost.store.access import accounts
+from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.connections import connect
 from fencepost.store.fleet import send_reports
 from fencepost.store.fleet.membership import COPIED
+from fencepost.store.sending import bulk
 from fencepost.worker.fleet import Report
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
@@ -107,7 +109,7 @@ def test_what_a_node_learns_reaches_the_owner_when_that_is_back(fleet, settings)
         with WorkerThread(Worker(settings(fleet.b.url))):
             eventually(lambda: fleet.b.value("SELECT state = 'paused' FROM webhook_subscriptions"))
             with connect(fleet.b.url, role="dashboard") as conn:
-                assert people.read_token(conn, token)
+                assert accounts.read_token(conn, token)
             fleet.a.start()
             eventually(lambda: not fleet.b.rows("SELECT FROM webhook_reports"))
     assert "410" in fleet.a.value("SELECT paused_reason FROM webhook_subscriptions")

@@ -14,11 +14,14 @@ import fencepost
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError, DatabaseUnavailableError, WrongNodeError
 from fencepost.publish import Producer
-from fencepost.store import bulk, deliveries, events, fanout, rollups, tenants, timelines
+from fencepost.store.configuration import tenants
 from fencepost.store.connections import confine, connect
 from fencepost.store.fleet import membership, moves
 from fencepost.store.fleet.moves import Phase
-from fencepost.store.verify import verify
+from fencepost.store.history import deliveries, events, timelines
+from fencepost.store.history.verify import verify
+from fencepost.store.sending import bulk, fanout
+from fencepost.store.statistics import rollups
 from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands

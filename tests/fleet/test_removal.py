@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from fencepost.operations import context
-from fencepost.store import tenants
+from fencepost.store.configuration import tenants
 from support.commands import Commands
 from support.waiting import eventually
 

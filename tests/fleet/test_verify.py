@@ -8,7 +8,7 @@ import pytest
 from fencepost.store.fleet import verify as verify_fleet
 from fencepost.store.fleet.moves import Mover
 from fencepost.store.fleet.verify import FLEET_RULES
-from fencepost.store.settlements import pause_gone
+from fencepost.store.sending.settlements import pause_gone
 from support.commands import Commands
 
 AS_REPLICATION = "SET session_replication_role = replica; {}; RESET session_replication_role"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from fencepost.store import grants
-from fencepost.store.objects import list_objects
+from fencepost.store.installation import grants
+from fencepost.store.installation.objects import list_objects
 from fencepost.store.schema import head
 
 pytestmark = pytest.mark.quick

@@ -8,8 +8,9 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
-from fencepost.store import environment, mail
-from fencepost.store.leases import Room, claim_due
+from fencepost.store.health import mail
+from fencepost.store.installation import environment
+from fencepost.store.sending.leases import Room, claim_due
 from support.fan_outs import fan_out_and_lease
 from support.host import as_login, pay, run
 from support.programs import PREVIOUS, migrate_as, of_release

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 import requests
 
-from fencepost.store import fanout
+from fencepost.store.sending import fanout
 from fencepost.worker import fanout as fan_out_step
 from fencepost.worker import quiet, worker
 from support.dashboard import start, stop

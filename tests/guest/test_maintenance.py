@@ -9,9 +9,12 @@ import psycopg
 import pytest
 
 from fencepost.errors import SchemaError
-from fencepost.store import alerts, ddl, fanout, repairs
+from fencepost.store import repairs
+from fencepost.store.health import alerts
+from fencepost.store.installation import ddl
 from fencepost.store.repairs import list_partitions
 from fencepost.store.schema import head, migrate
+from fencepost.store.sending import fanout
 from fencepost.worker import loop
 from support.factories import pass_time
 from support.host import INVOICES, PAY, Application, as_login, run, tool

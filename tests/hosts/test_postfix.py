@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from fencepost.cli.doctor import check_mail
-from fencepost.store import tenants
-from fencepost.store.settlements import pause_gone
+from fencepost.store.configuration import tenants
+from fencepost.store.sending.settlements import pause_gone
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.factories import make_subscription

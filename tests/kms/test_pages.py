@@ -10,8 +10,8 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
 from fencepost.encryption import kms as wrapping
 from fencepost.encryption.kms import Kms
-from fencepost.store.keys import DatabaseKeyStore
-from fencepost.store.subscriptions import add_subscription
+from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.subscriptions.spec import read_spec
 from support.dashboard import Api
 

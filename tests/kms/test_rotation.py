@@ -11,9 +11,9 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.deliveries import find
-from fencepost.store.events import index_refs, read_refs
-from fencepost.store.keys import KINDS, DatabaseKeyStore, rewrap
+from fencepost.store.configuration.keys import KINDS, DatabaseKeyStore, rewrap
+from fencepost.store.history.deliveries import find
+from fencepost.store.history.events import index_refs, read_refs
 from support.commands import Commands
 from support.factories import subscribe
 from support.kms import AwsKms

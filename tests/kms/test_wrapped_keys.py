@@ -15,7 +15,7 @@ from psycopg import Connection
 from fencepost.encryption.kms import Kms, WrappedKeys
 from fencepost.errors import KeyUnavailableError
 from fencepost.publish import Producer, apublish, publish
-from fencepost.store.keys import DatabaseKeyStore
+from fencepost.store.configuration.keys import DatabaseKeyStore
 from support.kms import AwsKms
 
 PLACE = ("endpoint", "1")

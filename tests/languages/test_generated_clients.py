@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.store.events import read_payload
-from fencepost.store.people import create_token
+from fencepost.store.access.accounts import create_token
+from fencepost.store.history.events import read_payload
 from support.dashboard import start, stop
 from support.ports import free_port
 

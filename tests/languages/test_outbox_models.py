@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from fencepost.store import events
+from fencepost.store.history import events
 from fencepost.store.relay.outbox import table_sql
 from support.manual import ROOT
 from support.relay import Application, Relaying

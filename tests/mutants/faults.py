@@ -121,7 +121,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a claim leaves the fencing token as it was",
-        "fencepost/store/leases.sql",
+        "fencepost/store/sending/leases.sql",
         "fencing_token = d.fencing_token + 1,",
         "fencing_token = d.fencing_token,",
         (LEASES,),
@@ -142,7 +142,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a failure that is sent twice is written twice",
-        "fencepost/store/settlements.sql",
+        "fencepost/store/sending/settlements.sql",
         "AND d.current_state = i.from_state ",
         "AND d.current_state IN (i.from_state, i.to_state) ",
         (LEASES, INTERLEAVINGS, PATHS),
@@ -197,14 +197,14 @@ FAULTS: Final = [
     ),
     Fault(
         "a bulk replay forgets its filter",
-        "fencepost/store/bulk.sql",
+        "fencepost/store/sending/bulk.sql",
         "({conditions}) AND {guard}",
         "({conditions} OR true) AND {guard}",
         (_REQUEUE,),
     ),
     Fault(
         "a bulk replay takes what moved since its draft",
-        "fencepost/store/bulk.sql",
+        "fencepost/store/sending/bulk.sql",
         "pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM {table} r WHERE r.id = {id}))",
         "true",
         (_REQUEUE,),
@@ -267,7 +267,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a lost worker's deliveries come back with their attempts used up",
-        "fencepost/store/leases.sql",
+        "fencepost/store/sending/leases.sql",
         "d.budget_start + (e.from_state = 'ATTEMPTED')::int",
         "d.budget_start",
         (LEASES, _CRASH_COSTS),

@@ -13,8 +13,11 @@ from fencepost.dashboard.api.requests import parameters_of
 from fencepost.dashboard.auth import PUBLIC
 from fencepost.deliveries.filters import AUDIT_NAMES, NAMES, DeliveryFilter
 from fencepost.publish import publish
-from fencepost.store import backlog, bulk, events, fanout, people
+from fencepost.store.access import accounts
 from fencepost.store.connections import confine
+from fencepost.store.history import events
+from fencepost.store.sending import bulk, fanout
+from fencepost.store.statistics import backlog
 from support.access import routes
 from support.dashboard import portal_client
 from support.moves import open_incident
@@ -158,7 +161,7 @@ def furnish(app, records, word, tenant):
         scope, by = DeliveryFilter(sub=(sub,)), {"actor": word, "reason": word}
         replay = bulk.start_replay(conn, bulk.draft_replay(conn, scope, **by).id, **by)
         discard = bulk.draft_discard(conn, scope, **by)
-        made, _ = people.create_token(conn, word, role="viewer", tenant=bound, actor=word)
+        made, _ = accounts.create_token(conn, word, role="viewer", tenant=bound, actor=word)
     ids = {
         "subscription_id": sub, "event_id": event, "delivery_id": delivery, "replay_id": replay.id,
         "discard_id": discard.id, "token_id": made.id, "user_id": uuid4(), "word": word,

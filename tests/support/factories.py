@@ -13,9 +13,11 @@ from psycopg import Connection
 from fencepost import accounts
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import User
-from fencepost.store import fanout, logins, people
-from fencepost.store.logins import Client
-from fencepost.store.workers import Beat, beat
+from fencepost.store.access import accounts as people
+from fencepost.store.access import logins
+from fencepost.store.access.logins import Client
+from fencepost.store.sending import fanout
+from fencepost.store.sending.workers import Beat, beat
 from fencepost.subscriptions.signing import generate_secret
 
 DUE = "fencepost_now()"

@@ -1,7 +1,7 @@
 """The statements of a worker's fan-out, for events that their producers have encrypted."""
 
-from fencepost.store import fanout
-from fencepost.store.leases import Room
+from fencepost.store.sending import fanout
+from fencepost.store.sending.leases import Room
 from support.moves import LEASE
 
 ROOM = Room(slots=100, share=100)

@@ -1,4 +1,4 @@
-"""Checks the invariants of ``fencepost.store.verify``, including what receivers saw.
+"""Checks the invariants of ``fencepost.store.history.verify``, including what receivers saw.
 
 Call ``check(conn, receiver.requests)`` at the end of a test. Without requests, the rules about them
 are skipped.
@@ -19,7 +19,7 @@ from psycopg_pool import ConnectionPool
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
 from fencepost.receiver import Inbox
-from fencepost.store.verify import RULES, verify
+from fencepost.store.history.verify import RULES, verify
 from support.factories import subscribe
 from support.receiver import Answer, Received, Receiver, Script
 

@@ -18,11 +18,13 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.incidents import MANY
 from fencepost.models import ErrorClass, Lease, Replay
-from fencepost.store import alerts, bulk, deliveries, tracking
-from fencepost.store.deliveries import get_delivery
-from fencepost.store.leases import Claimed, Room, attempt_many, claim_due
-from fencepost.store.rollups import Rolled, roll_up, take_rollup
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.health import alerts, tracking
+from fencepost.store.history import deliveries
+from fencepost.store.history.deliveries import get_delivery
+from fencepost.store.sending import bulk
+from fencepost.store.sending.leases import Claimed, Room, attempt_many, claim_due
+from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.statistics.rollups import Rolled, roll_up, take_rollup
 from fencepost.worker.bulk import ReplayStep
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.health import Incidents

@@ -11,8 +11,8 @@ import trustme
 
 from fencepost.expressions.sandbox import Body
 from fencepost.models import ErrorClass
-from fencepost.store.bodies import store_bodies
-from fencepost.store.settlements import settle_many
+from fencepost.store.sending.bodies import store_bodies
+from fencepost.store.sending.settlements import settle_many
 from fencepost.worker import prepare
 from support.records import Records
 

@@ -21,11 +21,14 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.models import ErrorClass, Lease, Subscription
 from fencepost.stats.figures import REASONS, WIDTH, Measure
 from fencepost.stats.histograms import bucket_of
-from fencepost.store import bulk, deliveries, logins, people, subscriptions
-from fencepost.store.leases import Room, attempt_many, claim_due, reap_expired
-from fencepost.store.rollups import EVERYTHING
+from fencepost.store.access import accounts, logins
+from fencepost.store.configuration import subscriptions
+from fencepost.store.history import deliveries
 from fencepost.store.schema import head
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.sending import bulk
+from fencepost.store.sending.leases import Room, attempt_many, claim_due, reap_expired
+from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.statistics.rollups import EVERYTHING
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import read_spec
 from support import factories
@@ -58,7 +61,7 @@ class Records:
     def user(self, name: str = "dana", role: str = "operator") -> str:
         """Add a user with the password ``PASSWORD`` and return a session cookie."""
         with self.conn.transaction():
-            added = people.add_user(
+            added = accounts.add_user(
                 self.conn, name, password_hash=_PASSWORD_HASH, role=role, actor="test"
             )
             return logins.open_session(self.conn, added.id)
@@ -66,7 +69,7 @@ class Records:
     def link(self, name: str = "root", role: str = "admin") -> str:
         """Create a single-use login link."""
         with self.conn.transaction():
-            added = people.add_user(
+            added = accounts.add_user(
                 self.conn, name, password_hash=_PASSWORD_HASH, role=role, actor="test"
             )
             return logins.make_login_link(self.conn, added.id)
@@ -74,7 +77,7 @@ class Records:
     def token(self, role: str = "viewer", *, scopes: Collection[str] = (), **more: Any) -> str:
         """Create an API token, optionally for one ``tenant``."""
         with self.conn.transaction():
-            return people.create_token(
+            return accounts.create_token(
                 self.conn, f"ci {role}", role=role, scopes=scopes or None, actor="test", **more
             )[1]
 

@@ -13,8 +13,8 @@ from psycopg.types.json import Jsonb
 
 from fencepost.publish import Producer
 from fencepost.relay.sources import SourceSpec
-from fencepost.store import events
 from fencepost.store.connections import connect
+from fencepost.store.history import events
 from fencepost.store.relay import refusals, sources
 from fencepost.store.relay.outbox import table_sql
 from fencepost.worker.fanout import FanOut, IdleWait

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import trustme
 
-from fencepost.store.subscriptions import add_subscription, update_subscription
+from fencepost.store.configuration.subscriptions import add_subscription, update_subscription
 from fencepost.subscriptions.spec import read_change, read_spec
 from fencepost.worker import transport
 from fencepost.worker.worker import Worker

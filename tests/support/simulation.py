@@ -27,10 +27,12 @@ from fencepost.errors import ConflictError, DatabaseUnavailableError
 from fencepost.models import Discard, Outgoing, Replay, Reply
 from fencepost.receiver import verify
 from fencepost.settings import Settings
-from fencepost.store import bulk, deliveries, keys, subscriptions
-from fencepost.store.bulk import draft_discard, draft_replay
+from fencepost.store.configuration import keys, subscriptions
+from fencepost.store.configuration.subscriptions import revoke_secret, rotate_secret
 from fencepost.store.connections import connect
-from fencepost.store.subscriptions import revoke_secret, rotate_secret
+from fencepost.store.history import deliveries
+from fencepost.store.sending import bulk
+from fencepost.store.sending.bulk import draft_discard, draft_replay
 from fencepost.worker.loop import StepConnection
 from support.factories import subscribe
 from support.invariants import check

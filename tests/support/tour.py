@@ -12,8 +12,12 @@ from fencepost.dashboard.auth import is_only_in_portal
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import Discard, Replay
-from fencepost.store import bulk, deliveries, mail, people, subscriptions
+from fencepost.store.access import accounts
+from fencepost.store.configuration import subscriptions
 from fencepost.store.connections import confine
+from fencepost.store.health import mail
+from fencepost.store.history import deliveries
+from fencepost.store.sending import bulk
 from support import factories, options
 from support.dashboard import portal_link
 from support.moves import make_failing, track
@@ -205,8 +209,8 @@ def portal_tour(records: Records) -> Tour:
         by = {"actor": f"user {INSIDE}", "reason": INSIDE}
         deliveries.discard_delivery(records.conn, given_up, **by)
         subscriptions.pause_subscription(records.conn, paused, **by)
-        people.create_token(records.conn, INSIDE, role="viewer", tenant="acme", actor=INSIDE)
-        people.create_token(records.conn, "ci", role="customer", tenant="acme", actor=INSIDE)
+        accounts.create_token(records.conn, INSIDE, role="viewer", tenant="acme", actor=INSIDE)
+        accounts.create_token(records.conn, "ci", role="customer", tenant="acme", actor=INSIDE)
         records.conn.execute(
             "INSERT INTO webhook_event_types (name, internal) VALUES (%s, true)", (INSIDE,)
         )

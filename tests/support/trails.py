@@ -21,7 +21,7 @@ from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, Fact, Stat
 from fencepost.deliveries.timeline import Excerpt, Timeline, WaitedFor, build, divide
 from fencepost.models import Delivery, ErrorClass, FencedWrite, Subscription, TrailRow
 from fencepost.stats.figures import Window
-from fencepost.store.deliveries import read_trail
+from fencepost.store.history.deliveries import read_trail
 
 ORIGIN = datetime(2026, 11, 30, 16, 53, 20, 1000, tzinfo=UTC)
 DELIVERY_ID = UUID("01940000-0000-7000-8000-000000000001")

@@ -11,9 +11,9 @@ from unittest.mock import patch
 
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.settings import Settings
-from fencepost.store import environment
-from fencepost.store.fanout import NO_LEASING
-from fencepost.store.workers import beat
+from fencepost.store.installation import environment
+from fencepost.store.sending.fanout import NO_LEASING
+from fencepost.store.sending.workers import beat
 from fencepost.worker.loop import Loop, Step, StepConnection
 from fencepost.worker.transport.call import Done
 from fencepost.worker.worker import Worker

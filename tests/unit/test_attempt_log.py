@@ -14,8 +14,8 @@ import pytest
 from fencepost.deliveries.states import Cause, State
 from fencepost.logs import LineFormatter
 from fencepost.models import ErrorClass, Lease
-from fencepost.store.leases import Attempted, Claimed
-from fencepost.store.settlements import Settlement
+from fencepost.store.sending.leases import Attempted, Claimed
+from fencepost.store.sending.settlements import Settlement
 from fencepost.worker.prepare import Prepared
 from fencepost.worker.send import AttemptLog, SentRequest
 

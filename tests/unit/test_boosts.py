@@ -8,8 +8,8 @@ from uuid import uuid4
 import pytest
 
 from fencepost.models import Lease
-from fencepost.store.leases import FIRST, Claimed, Claims
-from fencepost.store.workers import Failure
+from fencepost.store.sending.leases import FIRST, Claimed, Claims
+from fencepost.store.sending.workers import Failure
 from fencepost.worker.in_flight import (
     BOOST_SECONDS,
     CALM_SECONDS,

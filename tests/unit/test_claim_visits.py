@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fencepost.store.leases import FIRST, Claims
+from fencepost.store.sending.leases import FIRST, Claims
 from fencepost.worker.claim import FEWEST_VISITS, VISITS, visits_after
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from fencepost.deliveries.crashes import ALONE_FROM
 from fencepost.models import Lease
-from fencepost.store.leases import FIRST, Claimed, Claims
+from fencepost.store.sending.leases import FIRST, Claimed, Claims
 from fencepost.worker.in_flight import BUSY, PRESSED_SECONDS, SUSPECT_SECONDS, InFlight
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)

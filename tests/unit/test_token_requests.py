@@ -9,7 +9,7 @@ from unittest.mock import Mock
 from uuid import uuid4
 
 from fencepost.models import ErrorClass, Lease, Reply
-from fencepost.store.leases import Claimed
+from fencepost.store.sending.leases import Claimed
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.worker.oauth import Tokens
 from fencepost.worker.prepare import Endpoint, Prepared

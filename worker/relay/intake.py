@@ -20,10 +20,10 @@ from fencepost.relay import rows as rules
 from fencepost.relay.rows import Code, RefusedError, Row
 from fencepost.store.connections import connect
 from fencepost.store.fleet import Fleet, Node, read_fleet
-from fencepost.store.refused import reason_of
 from fencepost.store.relay import intake, refusals
 from fencepost.store.relay.intake import Accepted, Prepared
 from fencepost.store.relay.sources import Lease
+from fencepost.store.sending.refused_rows import reason_of
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.relay.link import NodeLinks
 

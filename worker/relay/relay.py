@@ -18,10 +18,10 @@ from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.relay.cursor import BEGINNING, Cursor
 from fencepost.relay.rows import Row
 from fencepost.relay.times import Moment
-from fencepost.store.refused import reason_of
 from fencepost.store.relay import refusals
 from fencepost.store.relay.outbox import Read, Reading
 from fencepost.store.relay.sources import Lease, LeaseLostError, Report, open_url
+from fencepost.store.sending.refused_rows import reason_of
 from fencepost.worker.relay.intake import Installation, Intake, Outcome, RewoundError
 from fencepost.worker.relay.link import Link
 from fencepost.worker.relay.source import SourceConnection

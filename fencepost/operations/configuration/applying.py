@@ -19,9 +19,9 @@ from fencepost.operations.context import Context
 from fencepost.operations.sources import read_spec as read_source
 from fencepost.operations.subscriptions import insert, save, set_secret
 from fencepost.relay.sources import Source, SourceSpec
-from fencepost.store import configuration, event_types, subscriptions, tenants
+from fencepost.store.configuration import event_types, snapshot, subscriptions, tenants
+from fencepost.store.configuration.subscriptions import Secrets
 from fencepost.store.relay import sources
-from fencepost.store.subscriptions import Secrets
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import USUAL, Conventions, check_signing
 from fencepost.subscriptions.credentials import MASK, ClientCertificate
@@ -112,8 +112,8 @@ class Plan:
         self._named: dict[tuple[str | None, ...], int] = {}
         entries = (*file.sections.get("subscriptions", ()), *file.sections.get("alerts", ()))
         self._ids = {entry.fields.get("id") for entry in entries}
-        configuration.lock(ctx.conn)
-        self._removed = configuration.removed_tenants(ctx.conn)
+        snapshot.lock(ctx.conn)
+        self._removed = snapshot.removed_tenants(ctx.conn)
         if "event_types" in file.sections:
             self._plan_event_types(prune=prune and tenant is None)
         if "tenants" in file.sections:
@@ -186,7 +186,7 @@ class Plan:
             return {name: getattr(each, name) for name in SECTIONS["event_types"]}
 
         conn, who = self._conn, self._actor
-        stored = {each.name: each for each in configuration.all_event_types(conn)}
+        stored = {each.name: each for each in snapshot.all_event_types(conn)}
         for entry in self._file.sections["event_types"]:
             if (new := self._validate(entry, ["name"], read)) is None:
                 continue
@@ -217,7 +217,7 @@ class Plan:
             given = {name: fields[name] for name in NO_SETTINGS if name in fields}
             return tenant, tenants.read_settings(_NO_LIMITS | given)
 
-        stored, wanted = configuration.all_limits(self._conn), []
+        stored, wanted = snapshot.all_limits(self._conn), []
         for entry in self._file.sections["tenants"]:
             if found := self._validate(entry, ["id"], read):
                 self._claim(entry, "tenant", found[0])
@@ -270,7 +270,7 @@ class Plan:
 
     def _plan_subscriptions(self, *, prune: bool, tenant: str | None) -> None:
         stored = defaultdict(list)
-        for sub in configuration.all_subscriptions(self._conn):
+        for sub in snapshot.all_subscriptions(self._conn):
             stored[sub.name, sub.tenant].append(sub)
         owners: set[str | None] = {None, EVERY_TENANT}
         for section in ("subscriptions", "alerts"):

@@ -17,10 +17,10 @@ from fencepost.operations.configuration.applying import ALERTS, NO_SETTINGS, sec
 from fencepost.operations.configuration.reading import SECTIONS
 from fencepost.operations.context import Context
 from fencepost.relay.sources import Source
-from fencepost.store import configuration
-from fencepost.store.audit import log_change
+from fencepost.store.configuration import snapshot
+from fencepost.store.configuration.subscriptions import Secrets, read_secrets
+from fencepost.store.history.audit import log_change
 from fencepost.store.relay import sources
-from fencepost.store.subscriptions import Secrets, read_secrets
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import USUAL, Conventions
 from fencepost.subscriptions.credentials import MASK
@@ -33,7 +33,7 @@ def read_sections(
     """Return the sections, without default values. Secrets are sealed if there is a recipient."""
     sections: dict[str, list[dict[str, Any]]] = {name: [] for name in SECTIONS}
     keyring = ctx.endpoint_keyring if recipient else None
-    subs = configuration.all_subscriptions(ctx.conn, tenant=tenant)
+    subs = snapshot.all_subscriptions(ctx.conn, tenant=tenant)
     named = Counter((sub.tenant, sub.name) for sub in subs)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
         fields = _subscription(sub, ctx.settings.conventions, is_moving=bool(recipient))
@@ -46,7 +46,7 @@ def read_sections(
                 ctx.conn, ctx.caller.name, "subscription.export", sub.id, {"for": str(recipient)}
             )
         sections[section_of(sub.event_types)].append(fields)
-    for id_, limits in configuration.all_limits(ctx.conn).items():
+    for id_, limits in snapshot.all_limits(ctx.conn).items():
         if tenant in (None, id_):
             sections["tenants"].append(_without({"id": id_, **limits}, NO_SETTINGS))
     if tenant is not None:
@@ -55,7 +55,7 @@ def read_sections(
     if stored := sources.list_sources(ctx.conn):
         sections["sources"] = [_source(ctx, source, recipient) for source in stored]
     blank = asdict(EventType(""))
-    for each in configuration.all_event_types(ctx.conn):
+    for each in snapshot.all_event_types(ctx.conn):
         sections["event_types"].append(_without(asdict(each) | {"updated_at": None}, blank))
     return sections
 

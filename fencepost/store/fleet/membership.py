@@ -22,8 +22,7 @@ from fencepost.errors import (
     InvalidInputError,
     SettingsError,
 )
-from fencepost.store import connections, ddl, schema
-from fencepost.store.audit import log_action
+from fencepost.store import connections, schema
 from fencepost.store.fleet import (
     Fleet,
     Node,
@@ -34,7 +33,9 @@ from fencepost.store.fleet import (
     wait_for_mark,
 )
 from fencepost.store.fleet.moves import Mover
-from fencepost.store.health import keeps_all_wal
+from fencepost.store.history.audit import log_action
+from fencepost.store.installation import ddl
+from fencepost.store.installation.checks import keeps_all_wal
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load
 
@@ -464,7 +465,7 @@ def _close(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
         raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
     _unsubscribe(node, fleet)
     for tenant in fetch_column(node, _SQL.list_subscribed_tenants):  # no removal could do it later
-        node.execute(load("tenants.sql").erase_endpoints, {"id": tenant})
+        node.execute(load("configuration/tenants.sql").erase_endpoints, {"id": tenant})
     node.execute(_SQL.forget_access)
     node.execute(_SQL.forget_fleet)
 

@@ -32,18 +32,20 @@ from psycopg import Connection, sql
 from psycopg.pq import TransactionStatus
 
 from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError, SchemaError
-from fencepost.store import bulk, connections, leases, rollups, schema
-from fencepost.store.audit import log_action
+from fencepost.store import connections, schema
+from fencepost.store.configuration.tenants import erase_batch, get_tenant, is_scanning
 from fencepost.store.fleet import mark_copies, missed, read_fleet, wait_for_mark
+from fencepost.store.health.tracking import unsettle
+from fencepost.store.history.audit import log_action
+from fencepost.store.history.verify import GRACE
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load, uuids
-from fencepost.store.tenants import erase_batch, get_tenant, is_scanning
-from fencepost.store.tracking import unsettle
-from fencepost.store.verify import GRACE
+from fencepost.store.sending import bulk, leases
+from fencepost.store.statistics import rollups
 
 _SQL: Final = load("fleet/moves.sql")
 _LIST_BACKLOG: Final = _SQL.list_backlog.format(
-    waits_with_tenant=load("leases.sql").waits_with_tenant
+    waits_with_tenant=load("sending/leases.sql").waits_with_tenant
 )
 
 PATIENCE: Final = timedelta(seconds=3)

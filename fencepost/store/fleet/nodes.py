@@ -20,7 +20,7 @@ from fencepost.models import SILENT_AFTER
 from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_mark
 from fencepost.store.fleet.membership import COPIED, NOTED, slot_of
 from fencepost.store.fleet.moves import list_moves
-from fencepost.store.health import MOST_KEPT, list_fleet_triggers
+from fencepost.store.installation.checks import MOST_KEPT, list_fleet_triggers
 from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.queries import load
 

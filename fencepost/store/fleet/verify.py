@@ -11,9 +11,9 @@ from psycopg import Connection, sql
 from fencepost.store.fleet import mark_copies
 from fencepost.store.fleet.membership import COPIED, list_columns
 from fencepost.store.fleet.nodes import Reached, read_residents
+from fencepost.store.history.verify import Fault
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load
-from fencepost.store.verify import Fault
 
 _SQL: Final = load("fleet/verify.sql")
 

@@ -15,8 +15,8 @@ from fencepost.errors import IdempotencyConflictError
 from fencepost.models import OUTBOX_OF
 from fencepost.publish import Producer, Sealed
 from fencepost.relay.rows import Code, RefusedError, Row, Rules, valid_tenant
-from fencepost.store import environment as environments
 from fencepost.store.encodings import codec_of
+from fencepost.store.installation import environment as environments
 from fencepost.store.lists import fetch_one, fetch_value
 from fencepost.store.queries import bigints, byteas, floats, load, run, texts, uuids
 from fencepost.store.relay.sources import Lease, LeaseLostError

@@ -17,7 +17,7 @@ from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, 
 from fencepost.relay import rows
 from fencepost.relay.rows import Code, Refusal, RefusedError, Row
 from fencepost.relay.sources import Source
-from fencepost.store.audit import need_transaction
+from fencepost.store.history.audit import need_transaction
 from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import bigints, byteas, floats, load, texts, uuids
 from fencepost.store.relay.outbox import BATCH_BYTES, BATCH_ROWS

@@ -14,8 +14,8 @@ from psycopg.conninfo import conninfo_to_dict
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.relay.sources import Source, SourceSpec
-from fencepost.store import environment
-from fencepost.store.audit import log_action, need_transaction
+from fencepost.store.history.audit import log_action, need_transaction
+from fencepost.store.installation import environment
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import load, texts
 from fencepost.text import one_line

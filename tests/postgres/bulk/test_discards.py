@@ -15,9 +15,10 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.models import Discard
-from fencepost.store import bulk, deliveries
-from fencepost.store.audit import list_actions
-from fencepost.store.deliveries import get_delivery, read_trail
+from fencepost.store.history import deliveries
+from fencepost.store.history.audit import list_actions
+from fencepost.store.history.deliveries import get_delivery, read_trail
+from fencepost.store.sending import bulk
 from fencepost.worker.bulk import IDLE_SECONDS, DiscardStep
 from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail

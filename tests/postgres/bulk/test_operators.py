@@ -14,9 +14,9 @@ from fencepost.deliveries.filters import ActionFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
 from fencepost.models import Delivery
-from fencepost.store import deliveries
-from fencepost.store.audit import list_actions, log_action
-from fencepost.store.deliveries import get_delivery, read_trail
+from fencepost.store.history import deliveries
+from fencepost.store.history.audit import list_actions, log_action
+from fencepost.store.history.deliveries import get_delivery, read_trail
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import acting_as, attempt, bury, deliver, fail, lease
 from support.waiting import eventually

@@ -13,10 +13,11 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import Replay
 from fencepost.shapes.convert import replay_json
-from fencepost.store import bulk, deliveries
-from fencepost.store.audit import list_actions
-from fencepost.store.leases import reap_expired
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.history import deliveries
+from fencepost.store.history.audit import list_actions
+from fencepost.store.sending import bulk
+from fencepost.store.sending.leases import reap_expired
+from fencepost.store.sending.settlements import Settlement, settle_many
 from fencepost.worker.bulk import ReplayStep
 from support.factories import make_deliveries, make_subscription, stop_time
 from support.moves import DANA, attempt, bury, deliver, draft, fail, finish, lease, make_due, start

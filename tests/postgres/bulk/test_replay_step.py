@@ -13,8 +13,9 @@ from psycopg import Connection
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError
 from fencepost.models import Replay
-from fencepost.store import audit, bulk
-from fencepost.store.audit import list_actions
+from fencepost.store.history import audit
+from fencepost.store.history.audit import list_actions
+from fencepost.store.sending import bulk
 from fencepost.worker.bulk import IDLE_SECONDS, ReplayStep
 from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, stop_time, trail

@@ -15,7 +15,8 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.models import Replay
 from fencepost.shapes.convert import detailed_replay_json
-from fencepost.store import bulk, deliveries
+from fencepost.store.history import deliveries
+from fencepost.store.sending import bulk
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import DANA, EVE, bury, deliver, draft, lease, start
 

@@ -12,8 +12,9 @@ from psycopg import Connection
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import Replay
-from fencepost.store import bulk, deliveries
-from fencepost.store.deliveries import get_delivery, list_deliveries, read_trail
+from fencepost.store.history import deliveries
+from fencepost.store.history.deliveries import get_delivery, list_deliveries, read_trail
+from fencepost.store.sending import bulk
 from fencepost.worker.bulk import ReplayStep
 from support.factories import make_deliveries, make_subscription, trail
 from support.moves import (

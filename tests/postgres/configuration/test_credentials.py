@@ -8,7 +8,7 @@ import trustme
 from cryptography.hazmat.primitives import serialization
 
 from fencepost.errors import InvalidInputError
-from fencepost.store import subscriptions
+from fencepost.store.configuration import subscriptions
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import MASK, read_change, read_spec

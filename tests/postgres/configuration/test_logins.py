@@ -14,9 +14,9 @@ import pytest
 from psycopg import Connection
 
 from fencepost.errors import NotFoundError, NotInTransactionError
-from fencepost.store import logins, people
-from fencepost.store.audit import list_actions
-from fencepost.store.logins import Client, Device
+from fencepost.store.access import accounts, logins
+from fencepost.store.access.logins import Client, Device
+from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, HASH, HERE, PASSWORD, add, log_in, wait
 
 pytestmark = pytest.mark.usefixtures("dashboards_rights")
@@ -48,7 +48,7 @@ def test_a_wrong_name_and_a_wrong_password_look_alike(
 
 def test_a_disabled_user_is_not_let_in(db: Connection[Any]) -> None:
     add(db, "root")
-    people.disable_user(db, add(db).id, actor=ACTOR)
+    accounts.disable_user(db, add(db).id, actor=ACTOR)
     assert log_in(db, "dana").user is None
 
 
@@ -79,7 +79,7 @@ def test_a_password_that_changes_while_it_is_checked_is_wrong(
     user = add(db)
 
     def is_password(*_: object) -> bool:
-        people.set_password(db, user.id, HASH + "x", actor=ACTOR)
+        accounts.set_password(db, user.id, HASH + "x", actor=ACTOR)
         return True
 
     monkeypatch.setattr(logins, "is_password", is_password)

@@ -13,8 +13,8 @@ from psycopg import Connection
 from fencepost.accounts import hash_password
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
 from fencepost.models import User
-from fencepost.store import logins, people
-from fencepost.store.audit import list_actions
+from fencepost.store.access import accounts, logins
+from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, HASH, add, log_in
 
 pytestmark = pytest.mark.usefixtures("dashboards_rights")
@@ -28,11 +28,11 @@ def test_a_user_is_added_once_whatever_the_letters_look_like(db: Connection[Any]
     found = add(db, " Dana  Scully ")
     assert found.name == "Dana Scully"
     for alike in ("dana scully", "DANA SCULLY", "\uff24\uff41na Scully"):
-        assert people.find_user(db, alike) == found
+        assert accounts.find_user(db, alike) == found
         with pytest.raises(ConflictError, match="already"):
             add(db, alike)
-    assert people.list_users(db) == [found]
-    assert people.get_user(db, found.id) == found
+    assert accounts.list_users(db) == [found]
+    assert accounts.get_user(db, found.id) == found
 
 
 @pytest.mark.parametrize("name", ["", " ", "a\0b", "x" * 65, "\ud800", "a\x1b[0m"])
@@ -41,7 +41,7 @@ def test_a_name_is_one_short_line(db: Connection[Any], name: str) -> None:
         add(db, name)
     assert caught.value.field == "name"
     with pytest.raises(NotFoundError):
-        people.find_user(db, name)
+        accounts.find_user(db, name)
 
 
 def test_a_role_is_one_of_three(db: Connection[Any]) -> None:
@@ -54,43 +54,43 @@ def test_a_role_is_one_of_three(db: Connection[Any]) -> None:
 def test_the_last_admin_stays_one(db: Connection[Any]) -> None:
     dana, eve = add(db, "dana").id, add(db, "eve", role="operator").id
     with pytest.raises(ConflictError, match="last admin"):
-        people.set_role(db, dana, "viewer", actor=ACTOR)
+        accounts.set_role(db, dana, "viewer", actor=ACTOR)
     with pytest.raises(ConflictError, match="last admin"):
-        people.disable_user(db, dana, actor=ACTOR)
-    assert people.set_role(db, dana, "admin", actor=ACTOR).role == "admin"
-    people.set_role(db, eve, "admin", actor=ACTOR)
-    assert people.set_role(db, dana, "viewer", actor=ACTOR).role == "viewer"
+        accounts.disable_user(db, dana, actor=ACTOR)
+    assert accounts.set_role(db, dana, "admin", actor=ACTOR).role == "admin"
+    accounts.set_role(db, eve, "admin", actor=ACTOR)
+    assert accounts.set_role(db, dana, "viewer", actor=ACTOR).role == "viewer"
     with pytest.raises(ConflictError, match="last admin"):
-        people.disable_user(db, eve, actor=ACTOR)
-    people.set_role(db, dana, "admin", actor=ACTOR)
-    assert people.disable_user(db, eve, actor=ACTOR).disabled_at is not None
+        accounts.disable_user(db, eve, actor=ACTOR)
+    accounts.set_role(db, dana, "admin", actor=ACTOR)
+    assert accounts.disable_user(db, eve, actor=ACTOR).disabled_at is not None
     with pytest.raises(ConflictError, match="last admin"):
-        people.set_role(db, dana, "operator", actor=ACTOR)
-    assert people.enable_user(db, eve, actor=ACTOR).disabled_at is None
+        accounts.set_role(db, dana, "operator", actor=ACTOR)
+    assert accounts.enable_user(db, eve, actor=ACTOR).disabled_at is None
 
 
 def test_two_admins_who_demote_each_other_leave_one(superuser_url: str) -> None:
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
         dana, eve = add(one, "dana").id, add(one, "eve").id
         one.commit()
-        people.set_role(one, eve, "viewer", actor=ACTOR)
+        accounts.set_role(one, eve, "viewer", actor=ACTOR)
         other.execute("SET lock_timeout = '50ms'")
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            people.set_role(other, dana, "viewer", actor=ACTOR)
+            accounts.set_role(other, dana, "viewer", actor=ACTOR)
         other.rollback()
         one.commit()
         with pytest.raises(ConflictError):
-            people.set_role(other, dana, "viewer", actor=ACTOR)
+            accounts.set_role(other, dana, "viewer", actor=ACTOR)
 
 
 CHANGES: dict[str, Change] = {
-    "user.set_role": lambda db, user: people.set_role(db, user.id, "viewer", actor=ACTOR),
-    "user.set_password": lambda db, user: people.set_password(
+    "user.set_role": lambda db, user: accounts.set_role(db, user.id, "viewer", actor=ACTOR),
+    "user.set_password": lambda db, user: accounts.set_password(
         db, user.id, hash_password(NEW_PASSWORD), actor=ACTOR
     ),
-    "user.reset_password": lambda db, user: people.reset_password(db, user.id, "-", actor=ACTOR),
-    "user.disable": lambda db, user: people.disable_user(db, user.id, actor=ACTOR),
-    "user.enable": lambda db, user: people.enable_user(db, user.id, actor=ACTOR),
+    "user.reset_password": lambda db, user: accounts.reset_password(db, user.id, "-", actor=ACTOR),
+    "user.disable": lambda db, user: accounts.disable_user(db, user.id, actor=ACTOR),
+    "user.enable": lambda db, user: accounts.enable_user(db, user.id, actor=ACTOR),
 }
 
 
@@ -120,21 +120,21 @@ def test_an_unknown_user_is_not_found(db: Connection[Any], action: str) -> None:
 def test_the_same_role_again_changes_nothing(db: Connection[Any]) -> None:
     user = add(db)
     session = logins.open_session(db, user.id)
-    assert people.set_role(db, user.id, "admin", actor=ACTOR) == user
+    assert accounts.set_role(db, user.id, "admin", actor=ACTOR) == user
     assert logins.read_session(db, session) == user
 
 
 def test_a_reset_password_is_chosen_anew_by_a_link(db: Connection[Any]) -> None:
     user = add(db)
-    _, link = people.reset_password(db, user.id, hash_password(NEW_PASSWORD), actor=ACTOR)
+    _, link = accounts.reset_password(db, user.id, hash_password(NEW_PASSWORD), actor=ACTOR)
     assert log_in(db, "dana").user is None
     entered = logins.use_login_link(db, link)
     assert entered.user == user
     assert [one.by_link for one in logins.list_sessions(db, user.id)] == [True]
     add(db, "root")
-    people.disable_user(db, user.id, actor=ACTOR)
+    accounts.disable_user(db, user.id, actor=ACTOR)
     with pytest.raises(ConflictError, match="disabled"):
-        people.reset_password(db, user.id, HASH, actor=ACTOR)
+        accounts.reset_password(db, user.id, HASH, actor=ACTOR)
 
 
 def test_changes_need_a_transaction(db_url: str) -> None:

@@ -16,11 +16,12 @@ from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, No
 from fencepost.models import Subscription
 from fencepost.publish import Producer
 from fencepost.shapes.convert import subscription_json
-from fencepost.store import events, subscriptions
-from fencepost.store.audit import list_actions
-from fencepost.store.fanout import fan_out, read_outbox
-from fencepost.store.leases import SealedEndpoint, read_endpoints
-from fencepost.store.publishing import publish_test
+from fencepost.store.configuration import subscriptions
+from fencepost.store.history import events
+from fencepost.store.history.audit import list_actions
+from fencepost.store.publishing.publish import publish_test
+from fencepost.store.sending.fanout import fan_out, read_outbox
+from fencepost.store.sending.leases import SealedEndpoint, read_endpoints
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import MASK, read_change, read_spec

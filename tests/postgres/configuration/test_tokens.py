@@ -10,49 +10,49 @@ import pytest
 from psycopg import Connection
 
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.store import people
-from fencepost.store.audit import list_actions
+from fencepost.store.access import accounts
+from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, wait
 
 pytestmark = pytest.mark.usefixtures("dashboards_rights")
 
 
 def test_a_token_is_known_by_its_text_alone(db: Connection[Any]) -> None:
-    made, text = people.create_token(db, "ci", role="operator", actor=ACTOR)
+    made, text = accounts.create_token(db, "ci", role="operator", actor=ACTOR)
     assert len(text) == len("fp_") + 32 + 1 + 43
-    found = people.read_token(db, text)
+    found = accounts.read_token(db, text)
     assert found is not None
     assert (found.id, found.name, found.role) == (made.id, "ci", "operator")
     assert text[-43:] not in str(db.execute("SELECT * FROM webhook_api_tokens").fetchall())
     assert text[-43:] not in str(list_actions(db).rows)
-    other, _ = people.create_token(db, "other", role="viewer", actor=ACTOR)
+    other, _ = accounts.create_token(db, "other", role="viewer", actor=ACTOR)
     for wrong in (
         "", "fp_", text[:-1], text + "x", text.upper(), f"fp_{other.id.hex}_{text[-43:]}",
         "Bearer " + text, text.replace("_", "-"), "fp_" + "0" * 32 + "_" + "A" * 43, "\0" * 79,
     ):  # fmt: skip
-        assert people.read_token(db, wrong) is None, wrong
+        assert accounts.read_token(db, wrong) is None, wrong
 
 
 def test_a_token_expires_and_is_revoked(db: Connection[Any]) -> None:
-    made, text = people.create_token(db, "ci", role="viewer", life=timedelta(days=1), actor=ACTOR)
+    made, text = accounts.create_token(db, "ci", role="viewer", life=timedelta(days=1), actor=ACTOR)
     assert made.expires_at is not None
     wait(db, 86_400 + 1)
-    assert people.read_token(db, text) is None
-    forever, text = people.create_token(db, "ci", role="viewer", actor=ACTOR)
-    assert people.revoke_token(db, forever.id, actor=ACTOR).revoked_at is not None
-    assert people.read_token(db, text) is None
+    assert accounts.read_token(db, text) is None
+    forever, text = accounts.create_token(db, "ci", role="viewer", actor=ACTOR)
+    assert accounts.revoke_token(db, forever.id, actor=ACTOR).revoked_at is not None
+    assert accounts.read_token(db, text) is None
     for unknown in (forever.id, uuid4()):
         with pytest.raises(NotFoundError):
-            people.revoke_token(db, unknown, actor=ACTOR)
-    assert [one.id for one in people.list_tokens(db)] == [forever.id, made.id]
+            accounts.revoke_token(db, unknown, actor=ACTOR)
+    assert [one.id for one in accounts.list_tokens(db)] == [forever.id, made.id]
 
 
 def test_its_use_is_written_once_a_minute(db: Connection[Any]) -> None:
-    _, text = people.create_token(db, "ci", role="viewer", actor=ACTOR)
+    _, text = accounts.create_token(db, "ci", role="viewer", actor=ACTOR)
 
     def used() -> object:
-        people.read_token(db, text)
-        return people.list_tokens(db)[0].last_used_at
+        accounts.read_token(db, text)
+        return accounts.list_tokens(db)[0].last_used_at
 
     first = used()
     assert first is not None
@@ -75,14 +75,14 @@ def test_its_use_is_written_once_a_minute(db: Connection[Any]) -> None:
 def test_a_bad_token_is_refused(db: Connection[Any], field: str, fields: dict[str, Any]) -> None:
     wanted: dict[str, Any] = {"name": "ci", "role": "viewer", "actor": ACTOR, **fields}
     with pytest.raises(InvalidInputError) as caught:
-        people.create_token(db, wanted.pop("name"), **wanted)
+        accounts.create_token(db, wanted.pop("name"), **wanted)
     assert caught.value.field == field
 
 
 def test_a_token_can_be_for_a_part_of_the_api(db: Connection[Any]) -> None:
     wanted = ["metrics", "events", "events"]
-    _, text = people.create_token(db, "shop", role="operator", scopes=wanted, actor=ACTOR)
-    found = people.read_token(db, text)
+    _, text = accounts.create_token(db, "shop", role="operator", scopes=wanted, actor=ACTOR)
+    found = accounts.read_token(db, text)
     assert found is not None
     assert found.scopes == ["events", "metrics"]
     (logged,) = list_actions(db).rows

@@ -13,9 +13,9 @@ from psycopg import Connection
 from fencepost.deliveries.filters import ActionFilter
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.models import Event
-from fencepost.store import deliveries
-from fencepost.store.audit import list_actions
-from fencepost.store.events import erase_event, get_event
+from fencepost.store.history import deliveries
+from fencepost.store.history.audit import list_actions
+from fencepost.store.history.events import erase_event, get_event
 from support.factories import fan_out, make_subscription, publish, trail
 from support.moves import acting_as, attempt, bury
 

@@ -12,9 +12,9 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.store import deliveries
-from fencepost.store.refused import read_refused
-from fencepost.store.retention import Expired, expire_events, expire_trail
+from fencepost.store.history import deliveries
+from fencepost.store.history.retention import Expired, expire_events, expire_trail
+from fencepost.store.sending.refused_rows import read_refused
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import IDLE_SECONDS, Retention
 from support.factories import fan_out, make_subscription, pass_time, publish, trail

@@ -8,10 +8,11 @@ import pytest
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
-from fencepost.store import bulk, tenants
-from fencepost.store.events import index_refs
-from fencepost.store.retention import expire_events
-from fencepost.store.subscriptions import open_urls
+from fencepost.store.configuration import tenants
+from fencepost.store.configuration.subscriptions import open_urls
+from fencepost.store.history.events import index_refs
+from fencepost.store.history.retention import expire_events
+from fencepost.store.sending import bulk
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import ERASURE_SECONDS, Erasure
 from support.factories import fan_out, pass_time

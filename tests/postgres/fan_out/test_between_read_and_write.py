@@ -8,9 +8,9 @@ import pytest
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
-from fencepost.store import fanout
-from fencepost.store.deliveries import find
-from fencepost.store.refused import read_refused
+from fencepost.store.history.deliveries import find
+from fencepost.store.sending import fanout
+from fencepost.store.sending.refused_rows import read_refused
 from fencepost.worker.fanout import FanOut, IdleWait
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import MissedReferences

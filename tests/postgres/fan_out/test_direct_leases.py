@@ -13,12 +13,12 @@ import pytest
 from fencepost.errors import DatabaseUnavailableError, IdempotencyConflictError
 from fencepost.models import Reply
 from fencepost.publish import Producer, publish
-from fencepost.store import fanout
-from fencepost.store.deliveries import find
-from fencepost.store.events import read_payload
-from fencepost.store.leases import Room
-from fencepost.store.refused import read_refused
-from fencepost.store.subscriptions import rotate_secret
+from fencepost.store.configuration.subscriptions import rotate_secret
+from fencepost.store.history.deliveries import find
+from fencepost.store.history.events import read_payload
+from fencepost.store.sending import fanout
+from fencepost.store.sending.leases import Room
+from fencepost.store.sending.refused_rows import read_refused
 from fencepost.worker import hooks
 from fencepost.worker.loop import Loop, StepConnection
 from support import factories

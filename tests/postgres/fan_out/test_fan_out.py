@@ -13,7 +13,7 @@ from psycopg import Connection
 from fencepost.events import to_like
 from fencepost.publish import Producer
 from fencepost.publish import publish as publish_sealed
-from fencepost.store import fanout
+from fencepost.store.sending import fanout
 from support.factories import make_subscription
 from support.fan_outs import fan_out_and_lease
 from support.postgres import rows_read

@@ -12,10 +12,11 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.expressions.sandbox import Body, Sandbox
 from fencepost.models import Reply
 from fencepost.publish import Producer, publish
-from fencepost.store import bodies, bulk, fanout, keys
-from fencepost.store.deliveries import replay_delivery
-from fencepost.store.events import erase_event
-from fencepost.store.leases import Room, claim_due
+from fencepost.store.configuration import keys
+from fencepost.store.history.deliveries import replay_delivery
+from fencepost.store.history.events import erase_event
+from fencepost.store.sending import bodies, bulk, fanout
+from fencepost.store.sending.leases import Room, claim_due
 from fencepost.subscriptions.options import Sending
 from fencepost.worker.loop import StepConnection
 from support import factories

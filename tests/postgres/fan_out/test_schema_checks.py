@@ -22,10 +22,10 @@ from fencepost import (
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.schemas import compile_schema, find_mismatch
-from fencepost.store import rollups
-from fencepost.store.events import get_event, list_findings, read_finding
-from fencepost.store.publishing import publish_test
-from fencepost.store.retention import expire_events
+from fencepost.store.history.events import get_event, list_findings, read_finding
+from fencepost.store.history.retention import expire_events
+from fencepost.store.publishing.publish import publish_test
+from fencepost.store.statistics import rollups
 from fencepost.worker import fanout, schema_checks
 from fencepost.worker.worker import Worker
 from support import doors, factories

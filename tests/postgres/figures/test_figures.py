@@ -33,8 +33,9 @@ from fencepost.stats.figures import (
     floor,
 )
 from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS, Histogram, bucket_of, value_of
-from fencepost.store import rollups
-from fencepost.store.figures import (
+from fencepost.store.lists import read_clock
+from fencepost.store.statistics import rollups
+from fencepost.store.statistics.figures import (
     COUNTERS,
     read_as_of,
     read_figures,
@@ -42,7 +43,6 @@ from fencepost.store.figures import (
     read_pulse,
     read_series,
 )
-from fencepost.store.lists import read_clock
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, deliver, roll
 

@@ -15,9 +15,9 @@ from psycopg import Connection
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.stats.figures import Window, floor
-from fencepost.store import rollups
-from fencepost.store.figures import read_as_of, read_figures, read_series
 from fencepost.store.lists import read_clock
+from fencepost.store.statistics import rollups
+from fencepost.store.statistics.figures import read_as_of, read_figures, read_series
 from fencepost.worker import upkeep
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import INTERVAL, RollupStep

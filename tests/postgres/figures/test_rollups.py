@@ -15,10 +15,10 @@ from psycopg import Connection
 from fencepost.deliveries.timeline import WaitedFor
 from fencepost.stats.figures import MEASURES, Figures, Measure, Window
 from fencepost.stats.histograms import RELATIVE_ERROR, SMALLEST_MS, Histogram
-from fencepost.store.figures import read_figures, read_figures_of_each, read_stats
-from fencepost.store.leases import reap_expired
 from fencepost.store.lists import read_clock
-from fencepost.store.rollups import Rolled, read_progress, roll_up, take_rollup
+from fencepost.store.sending.leases import reap_expired
+from fencepost.store.statistics.figures import read_figures, read_figures_of_each, read_stats
+from fencepost.store.statistics.rollups import Rolled, read_progress, roll_up, take_rollup
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import ALL_TRANSACTIONS, attempt, bury, deliver, fail, roll
 from support.trails import Told, Walker, insert, tell

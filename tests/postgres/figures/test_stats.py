@@ -18,11 +18,11 @@ from fencepost.deliveries.timeline import build
 from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Figures
 from fencepost.stats.histograms import RELATIVE_ERROR
-from fencepost.store import deliveries
-from fencepost.store.deliveries import list_deliveries, read_trail
-from fencepost.store.figures import read_stats
+from fencepost.store.history import deliveries
+from fencepost.store.history.deliveries import list_deliveries, read_trail
 from fencepost.store.lists import read_clock
-from fencepost.store.rollups import EVERYTHING
+from fencepost.store.statistics.figures import read_stats
+from fencepost.store.statistics.rollups import EVERYTHING
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, bury, deliver, fail, roll
 from support.postgres import rows_read

@@ -6,7 +6,8 @@ from datetime import timedelta
 
 from fencepost.health.alerts import AlertKind
 from fencepost.stats.figures import DAY, HOUR, Window, floor
-from fencepost.store import alerts, backlog, figures, rollups
+from fencepost.store.health import alerts
+from fencepost.store.statistics import backlog, figures, rollups
 from support.factories import pass_time
 from support.records import add_minute
 

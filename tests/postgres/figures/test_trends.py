@@ -8,8 +8,8 @@ import pytest
 
 from fencepost.stats.figures import HOUR, MINUTE, Figures, Measure, Window
 from fencepost.stats.trends import MOST_COUNTED, Trend, sizes_before
-from fencepost.store.figures import read_figures
-from fencepost.store.trends import read_trend
+from fencepost.store.statistics.figures import read_figures
+from fencepost.store.statistics.trends import read_trend
 from support.factories import stop_time
 from support.moves import roll
 from support.records import Records, add_minute

@@ -20,9 +20,10 @@ from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
 from fencepost.health.alerts import RULES, AlertKind, Reading
 from fencepost.publish import Producer
-from fencepost.store import alerts, fanout
-from fencepost.store.diagnoses import Released, note_releases
-from fencepost.store.workers import Beat, beat
+from fencepost.store.health import alerts
+from fencepost.store.health.diagnoses import Released, note_releases
+from fencepost.store.sending import fanout
+from fencepost.store.sending.workers import Beat, beat
 from fencepost.worker.health import Alerts
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker

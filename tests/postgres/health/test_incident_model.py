@@ -21,10 +21,11 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.health.incidents import LASTING, MANY, PAUSE_AFTER, QUIET, RECOVERY, TELL_AFTER
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer
-from fencepost.store import incidents, notices, tenants, tracking
-from fencepost.store.incidents import IncidentFilter
-from fencepost.store.settlements import Settlement, settle_many
-from fencepost.store.subscriptions import pause_subscription, resume_subscription
+from fencepost.store.configuration import tenants
+from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
+from fencepost.store.health import incidents, notices, tracking
+from fencepost.store.health.incidents import IncidentFilter
+from fencepost.store.sending.settlements import Settlement, settle_many
 from fencepost.worker.health import Incidents, Notices
 from fencepost.worker.loop import StepConnection
 from support.factories import stop_time

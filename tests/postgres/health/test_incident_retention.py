@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from fencepost.store import tenants
-from fencepost.store.tracking import forget_incidents
+from fencepost.store.configuration import tenants
+from fencepost.store.health.tracking import forget_incidents
 from support.factories import pass_time
 from support.moves import make_failing, track
 

@@ -9,8 +9,8 @@ import psycopg
 import pytest
 
 from fencepost.publish import Producer
-from fencepost.store import incidents
-from fencepost.store.incidents import IncidentFilter
+from fencepost.store.health import incidents
+from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.schema import migrate
 from fencepost.worker.health import Notices
 from fencepost.worker.loop import StepConnection

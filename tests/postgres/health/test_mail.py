@@ -25,9 +25,10 @@ from fencepost.health.alerts import AlertKind, Reading
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer, publish_own
 from fencepost.shapes.convert import alert_json
-from fencepost.store import alerts, mail, tenants
-from fencepost.store.settlements import pause_gone
-from fencepost.store.subscriptions import resume_subscription
+from fencepost.store.configuration import tenants
+from fencepost.store.configuration.subscriptions import resume_subscription
+from fencepost.store.health import alerts, mail
+from fencepost.store.sending.settlements import pause_gone
 from fencepost.worker import smtp
 from fencepost.worker.health import Alerts, Notices
 from fencepost.worker.loop import StepConnection

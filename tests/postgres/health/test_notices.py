@@ -10,10 +10,10 @@ import pytest
 
 from fencepost.health.notices import MOST_TOLD
 from fencepost.publish import Producer
-from fencepost.store import fanout
-from fencepost.store.notices import claim_notices
-from fencepost.store.settlements import pause_gone
-from fencepost.store.subscriptions import pause_subscription, resume_subscription
+from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
+from fencepost.store.health.notices import claim_notices
+from fencepost.store.sending import fanout
+from fencepost.store.sending.settlements import pause_gone
 from fencepost.worker.health import Notices
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker

@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from fencepost.health import incidents
-from fencepost.store.subscriptions import pause_subscription, resume_subscription
+from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from support.factories import pass_time
 from support.moves import make_failing, track
 

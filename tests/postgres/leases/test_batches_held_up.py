@@ -10,10 +10,11 @@ import pytest
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
-from fencepost.store import bulk, deliveries
+from fencepost.store.history import deliveries
 from fencepost.store.lists import read_clock
-from fencepost.store.refused import forget_refused, read_refused
-from fencepost.store.settlements import note_keyless, read_keyless
+from fencepost.store.sending import bulk
+from fencepost.store.sending.refused_rows import forget_refused, read_refused
+from fencepost.store.sending.settlements import note_keyless, read_keyless
 from fencepost.worker.bulk import DiscardStep
 from fencepost.worker.fanout import IDLE_SECONDS, FanOut, IdleWait
 from fencepost.worker.loop import StepConnection

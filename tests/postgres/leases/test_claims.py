@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.crashes import LARGEST_GROUP
 from fencepost.models import Lease
-from fencepost.store.leases import FIRST, Room, claim_due
+from fencepost.store.sending.leases import FIRST, Room, claim_due
 from support.factories import make_deliveries, make_subscription, trail
 from support.moves import LEASE, claim
 

@@ -6,8 +6,8 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.states import Cause
-from fencepost.store.leases import FIRST, Room, claim_due
-from fencepost.store.refused import read_refused
+from fencepost.store.sending.leases import FIRST, Room, claim_due
+from fencepost.store.sending.refused_rows import read_refused
 from fencepost.worker.claim import Backlogs
 from support.factories import make_deliveries, make_subscription, pass_time, publish
 from support.moves import LEASE, attempt_claimed, claim, settle

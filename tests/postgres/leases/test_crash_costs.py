@@ -18,9 +18,9 @@ from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Cause
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.models import ErrorClass, Reply
-from fencepost.store.backlog import DeadGroups, read_causes
-from fencepost.store.deliveries import replay_delivery
-from fencepost.store.leases import reap_expired
+from fencepost.store.history.deliveries import replay_delivery
+from fencepost.store.sending.leases import reap_expired
+from fencepost.store.statistics.backlog import DeadGroups, read_causes
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import SUSPECT_SECONDS
 from support.factories import (
@@ -386,7 +386,7 @@ def test_reapers_of_the_release_before_take_turns_with_ours(records, superuser_u
     db = records.conn
     script = (
         "import sys, psycopg\n"
-        "from fencepost.store.leases import reap_expired\n"
+        "from fencepost.store.sending.leases import reap_expired\n"
         "with psycopg.connect(sys.argv[1], autocommit=True) as conn:\n"
         "    conn.execute('SET ROLE fencepost_worker')\n"
         "    print(len(reap_expired(conn, worker_id=sys.argv[2])))"

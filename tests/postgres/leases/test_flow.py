@@ -13,9 +13,16 @@ import pytest
 from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
-from fencepost.store.deliveries import replay_delivery
-from fencepost.store.leases import Claimed, Claims, Room, attempt_many, claim_due, reap_expired
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.history.deliveries import replay_delivery
+from fencepost.store.sending.leases import (
+    Claimed,
+    Claims,
+    Room,
+    attempt_many,
+    claim_due,
+    reap_expired,
+)
+from fencepost.store.sending.settlements import Settlement, settle_many
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.waiting import eventually
 

@@ -9,9 +9,9 @@ import pytest
 from fencepost.cli.session import Session
 from fencepost.operations import subscriptions
 from fencepost.publish import Producer, publish
-from fencepost.store.leases import Room, claim_due
+from fencepost.store.configuration.subscriptions import find_subscription
 from fencepost.store.schema import head
-from fencepost.store.subscriptions import find_subscription
+from fencepost.store.sending.leases import Room, claim_due
 from fencepost.subscriptions.options import OPTIONS
 from fencepost.worker.prepare import Preparer
 from support.commands import Commands

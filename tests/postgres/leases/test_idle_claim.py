@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from conftest import MakeSettings
 from fencepost.expressions.lanes import Lanes
-from fencepost.store.leases import Room, claim_due
+from fencepost.store.sending.leases import Room, claim_due
 from fencepost.worker.claim import LOOK_SECONDS, SOONEST_SECONDS, Claim, ReplayThrottle
 from fencepost.worker.expressions import Expressions
 from fencepost.worker.in_flight import InFlight

@@ -15,8 +15,16 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass, Lease
-from fencepost.store.leases import FIRST, Claimed, Claims, Room, claim_due, reap_expired, renew_many
-from fencepost.store.settlements import Settled, Settlement, pause_gone, settle_many
+from fencepost.store.sending.leases import (
+    FIRST,
+    Claimed,
+    Claims,
+    Room,
+    claim_due,
+    reap_expired,
+    renew_many,
+)
+from fencepost.store.sending.settlements import Settled, Settlement, pause_gone, settle_many
 from fencepost.worker.in_flight import InFlight
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import LEASE, attempt_claimed, claim, fenced

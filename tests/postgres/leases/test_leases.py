@@ -13,9 +13,9 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import Lease
-from fencepost.store.leases import attempt_many, reap_expired, renew_many
-from fencepost.store.refused import write_batch
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.sending.leases import attempt_many, reap_expired, renew_many
+from fencepost.store.sending.refused_rows import write_batch
+from fencepost.store.sending.settlements import Settlement, settle_many
 from fencepost.worker.heartbeat import Reaper
 from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
@@ -240,7 +240,7 @@ def test_a_lease_that_changed_after_the_reaper_found_it_stays(db, monkeypatch, m
             pass_time(db, 62)
         return write_batch(*args)
 
-    monkeypatch.setattr("fencepost.store.leases.write_batch", write_later)
+    monkeypatch.setattr("fencepost.store.sending.leases.write_batch", write_later)
     assert reap_expired(db, worker_id="r") == []
 
 

@@ -18,11 +18,18 @@ from psycopg.types.json import Jsonb
 from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
-from fencepost.store import environment
 from fencepost.store.connections import prefer_indexes
-from fencepost.store.leases import _CLAIM, _CLAIM_WITH_TENANTS, FIRST, Room, attempt_many, claim_due
+from fencepost.store.installation import environment
 from fencepost.store.queries import load
 from fencepost.store.schema import head
+from fencepost.store.sending.leases import (
+    _CLAIM,
+    _CLAIM_WITH_TENANTS,
+    FIRST,
+    Room,
+    attempt_many,
+    claim_due,
+)
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver
 from support.postgres import Explained
@@ -180,7 +187,9 @@ def test_no_plan_reads_a_table_or_a_whole_index(
     explained, conn = statistics, statistics.conn
     claims = {"claim_due": _CLAIM, "claim_with_tenants": _CLAIM_WITH_TENANTS}
     text, name = (
-        (claims[name], "claim_due") if name in claims else (getattr(load(file), name), name)
+        (claims[name], "claim_due")
+        if name in claims
+        else (getattr(load(f"sending/{file}"), name), name)
     )
     with conn.transaction(force_rollback=True):
         params = parameters(conn, name, hold(conn, name))

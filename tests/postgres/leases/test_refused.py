@@ -11,7 +11,12 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.store.refused import forget_refused, note_refused, read_refused, write_batch
+from fencepost.store.sending.refused_rows import (
+    forget_refused,
+    note_refused,
+    read_refused,
+    write_batch,
+)
 from support.factories import pass_time, stop_time
 
 

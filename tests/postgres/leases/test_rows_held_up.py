@@ -14,7 +14,7 @@ from psycopg import Connection
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import Reply
-from fencepost.store.refused import read_refused
+from fencepost.store.sending.refused_rows import read_refused
 from support.simulation import LEASE, Simulation
 
 pytestmark = pytest.mark.slow

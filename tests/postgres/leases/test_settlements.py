@@ -10,7 +10,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.sending.settlements import Settlement, settle_many
 from support.factories import make_deliveries, make_subscription, trail
 from support.moves import attempt_claimed, claim, fenced, row_of, settle
 

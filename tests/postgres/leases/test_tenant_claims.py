@@ -14,12 +14,12 @@ from psycopg.types.numeric import Int8Dumper
 from fencepost.deliveries.explanation import describe
 from fencepost.deliveries.states import Cause
 from fencepost.health.alerts import AlertKind
-from fencepost.store.alerts import _composed
+from fencepost.store.configuration.tenants import remove_tenant
 from fencepost.store.connections import prefer_indexes
 from fencepost.store.fleet.moves import _LIST_BACKLOG
-from fencepost.store.leases import FIRST, LiveStart, Room, claim_due, find_live
-from fencepost.store.tenants import remove_tenant
-from fencepost.store.timelines import read_story
+from fencepost.store.health.alerts import _composed
+from fencepost.store.history.timelines import read_story
+from fencepost.store.sending.leases import FIRST, LiveStart, Room, claim_due, find_live
 from fencepost.worker.in_flight import LONG_TURN, SHORT_TURN, AdaptiveLimits, InFlight
 from fencepost.worker.prepare import Preparer
 from support import factories

@@ -15,9 +15,11 @@ from psycopg.types.numeric import Int8Dumper
 from conftest import _create
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.health.alerts import MOST_COUNTED, AlertKind
-from fencepost.store import alerts, backlog, deliveries
-from fencepost.store.backlog import read_groups, recount
-from fencepost.store.deliveries import get_delivery, list_deliveries
+from fencepost.store.health import alerts
+from fencepost.store.history import deliveries
+from fencepost.store.history.deliveries import get_delivery, list_deliveries
+from fencepost.store.statistics import backlog
+from fencepost.store.statistics.backlog import read_groups, recount
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import CountDead
 from support.factories import make_deliveries, make_subscription, pass_time

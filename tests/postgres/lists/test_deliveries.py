@@ -14,8 +14,8 @@ from fencepost.deliveries.states import State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
 from fencepost.models import Delivery, ErrorClass
-from fencepost.store import deliveries
-from fencepost.store.deliveries import count_capped, get_delivery, list_deliveries
+from fencepost.store.history import deliveries
+from fencepost.store.history.deliveries import count_capped, get_delivery, list_deliveries
 from fencepost.store.lists import read_clock
 from support.factories import make_deliveries, make_subscription, pass_time, stop_time
 from support.moves import attempt, bury, deliver, fail, lease

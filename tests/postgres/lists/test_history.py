@@ -18,9 +18,10 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.deliveries.states import State
 from fencepost.stats.figures import WIDTH
-from fencepost.store import logins, people, rollups
+from fencepost.store.access import accounts, logins
 from fencepost.store.connections import connect
-from fencepost.store.timelines import read_story
+from fencepost.store.history.timelines import read_story
+from fencepost.store.statistics import rollups
 from support import invariants
 
 pytestmark = [pytest.mark.postgres, pytest.mark.slow]
@@ -100,9 +101,9 @@ def test_every_page_and_region_opens_on_it(
 ) -> None:
     app = create_app(settings(db_url))
     with history.transaction():
-        user = people.add_user(history, "dana", password_hash="-", role="admin", actor="test")
+        user = accounts.add_user(history, "dana", password_hash="-", role="admin", actor="test")
         session = logins.open_session(history, user.id)
-        token = people.create_token(history, "ci", role="admin", actor="test")[1]
+        token = accounts.create_token(history, "ci", role="admin", actor="test")[1]
     samples = read_samples([history])
     client = app.test_client()
     client.set_cookie("fencepost_session", session)

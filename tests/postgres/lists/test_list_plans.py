@@ -24,9 +24,11 @@ from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
 from fencepost.stats.figures import Window
-from fencepost.store import backlog, bulk, deliveries
+from fencepost.store.history import deliveries
+from fencepost.store.history.timelines import read_timelines
 from fencepost.store.lists import read_clock
-from fencepost.store.timelines import read_timelines
+from fencepost.store.sending import bulk
+from fencepost.store.statistics import backlog
 from support.factories import make_subscription, stop_time
 from support.postgres import Explained
 

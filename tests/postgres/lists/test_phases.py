@@ -9,7 +9,7 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Phase
 from fencepost.models import phase_of
-from fencepost.store.deliveries import get_delivery, list_deliveries, refresh_deliveries
+from fencepost.store.history.deliveries import get_delivery, list_deliveries, refresh_deliveries
 from fencepost.store.lists import read_clock
 from support.records import Records
 

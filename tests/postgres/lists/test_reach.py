@@ -13,9 +13,9 @@ from psycopg import Connection
 
 from fencepost.deliveries.filters import DeliveryFilter, Page, Position
 from fencepost.models import Delivery
-from fencepost.store import deliveries
-from fencepost.store.backlog import read_groups
-from fencepost.store.deliveries import Matches, count_in_reach, list_deliveries
+from fencepost.store.history import deliveries
+from fencepost.store.history.deliveries import Matches, count_in_reach, list_deliveries
+from fencepost.store.statistics.backlog import read_groups
 from support.factories import make_deliveries, make_subscription
 from support.moves import bury, deliver, fail
 

@@ -12,8 +12,8 @@ from psycopg import Connection, IsolationLevel
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store import fanout
 from fencepost.store.schema import migrate
+from fencepost.store.sending import fanout
 from fencepost.worker.fanout import (
     BREATH_SECONDS,
     BURST,

@@ -10,7 +10,7 @@ from fencepost import publish
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
 from fencepost.publish import Producer
-from fencepost.store import people
+from fencepost.store.access import accounts
 from fencepost.store.connections import connect, connect_as_login, prepare_for_migration
 from support.commands import Commands
 from support.dashboard import Api
@@ -59,7 +59,7 @@ def test_every_connection_of_ours_turns_it_on(db_url):
 @pytest.mark.usefixtures("off")
 def test_the_api_and_the_command_line_commit_durably(records, db_url, settings, environ):
     with records.conn.transaction():
-        token = people.create_token(records.conn, "ci", role="admin", actor="test")[1]
+        token = accounts.create_token(records.conn, "ci", role="admin", actor="test")[1]
     commits = note_commits(records.conn, "webhook_events", "webhook_subscriptions")
     app = create_app(settings(db_url))
     api, fencepost = Api(app.test_client(), {"admin": token}), Commands(environ, db_url)

@@ -15,10 +15,10 @@ from psycopg.types.json import Jsonb
 
 from fencepost import IdempotencyConflictError, InvalidInputError, publish, testing
 from fencepost.publish import NewEvent, Producer, publish_sealed_many, publish_test
-from fencepost.store import fanout
-from fencepost.store.fanout import NO_LEASING, Leasing
-from fencepost.store.refused import read_refused
 from fencepost.store.schema import migrate
+from fencepost.store.sending import fanout
+from fencepost.store.sending.fanout import NO_LEASING, Leasing
+from fencepost.store.sending.refused_rows import read_refused
 from fencepost.worker.fanout import FanOut
 from support import invariants
 from support.factories import make_subscription, pass_time

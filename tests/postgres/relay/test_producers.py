@@ -18,7 +18,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, SchemaError, SettingsError
 from fencepost.publish import NewEvent, Producer, _producer_of_this_process, publish_sealed_many
 from fencepost.relay import rows
-from fencepost.store import events
+from fencepost.store.history import events
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 GOLDEN = (

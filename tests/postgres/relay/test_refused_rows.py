@@ -12,7 +12,7 @@ from fencepost import publish
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.publish import Producer
-from fencepost.store import keys, tenants
+from fencepost.store.configuration import keys, tenants
 from fencepost.store.connections import connect
 from fencepost.store.relay import refusals, sources
 from fencepost.worker.relay import relay as relay_module

@@ -10,8 +10,8 @@ import pytest
 
 from fencepost.deliveries.explanation import describe
 from fencepost.publish import time_of
-from fencepost.store import events
-from fencepost.store.deliveries import read_trail
+from fencepost.store.history import events
+from fencepost.store.history.deliveries import read_trail
 from fencepost.store.relay.outbox import BATCH_BYTES, table_sql
 from support.factories import make_subscription
 from support.relay import Application

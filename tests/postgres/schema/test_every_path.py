@@ -25,9 +25,9 @@ from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, State
 from fencepost.errors import ConflictError
 from fencepost.local.postgres import Embedded
 from fencepost.models import Lease
-from fencepost.store.deliveries import discard_delivery, replay_delivery
-from fencepost.store.leases import Room, attempt_many, claim_due, reap_expired, renew_many
-from fencepost.store.settlements import Settlement, settle_many
+from fencepost.store.history.deliveries import discard_delivery, replay_delivery
+from fencepost.store.sending.leases import Room, attempt_many, claim_due, reap_expired, renew_many
+from fencepost.store.sending.settlements import Settlement, settle_many
 from support.factories import fan_out, make_subscription, publish
 from support.invariants import check
 

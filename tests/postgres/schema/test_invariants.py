@@ -13,10 +13,10 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
-from fencepost.store.deliveries import discard_delivery, replay_delivery
-from fencepost.store.leases import Room, attempt_many, claim_due, reap_expired
-from fencepost.store.settlements import Settlement, settle_many
-from fencepost.store.verify import RULES
+from fencepost.store.history.deliveries import discard_delivery, replay_delivery
+from fencepost.store.history.verify import RULES
+from fencepost.store.sending.leases import Room, attempt_many, claim_due, reap_expired
+from fencepost.store.sending.settlements import Settlement, settle_many
 from support.factories import fan_out, make_subscription, pass_time, publish
 from support.invariants import RULES_OF_THE_WIRE, broken, check
 from support.receiver import Received

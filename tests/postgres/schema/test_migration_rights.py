@@ -12,7 +12,7 @@ from psycopg.conninfo import make_conninfo
 
 from fencepost.errors import SchemaError
 from fencepost.local.postgres import Embedded
-from fencepost.store import rights
+from fencepost.store.installation import rights
 from fencepost.store.schema import head, migrate
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -106,5 +106,5 @@ def test_no_statement_names_a_role_by_a_keyword():
         for path in (ROOT / folder).rglob("*")
         if path.suffix in {".py", ".sql", ".md"}
     ]
-    assert ROOT / "fencepost/store/rights.py" in files
+    assert ROOT / "fencepost/store/installation/rights.py" in files
     assert [path for path in files if keyword.search(path.read_text())] == []

@@ -14,10 +14,11 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
-from fencepost.store import alerts, backlog
-from fencepost.store.deliveries import list_deliveries
-from fencepost.store.diagnoses import read_diagnoses
-from fencepost.store.notices import claim_notices
+from fencepost.store.health import alerts
+from fencepost.store.health.diagnoses import read_diagnoses
+from fencepost.store.health.notices import claim_notices
+from fencepost.store.history.deliveries import list_deliveries
+from fencepost.store.statistics import backlog
 from support.dashboard import form_token, portal_link, start, stop
 from support.factories import pass_time
 from support.moves import roll, settle

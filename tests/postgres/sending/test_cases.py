@@ -17,9 +17,9 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, SettingsError
-from fencepost.store import subscriptions
-from fencepost.store.deliveries import discard_delivery, replay_delivery
-from fencepost.store.leases import Room, claim_due, reap_expired
+from fencepost.store.configuration import subscriptions
+from fencepost.store.history.deliveries import discard_delivery, replay_delivery
+from fencepost.store.sending.leases import Room, claim_due, reap_expired
 from fencepost.worker import hooks
 from fencepost.worker.worker import Worker
 from support.factories import fan_out, make_subscription, pass_time, subscribe, trail

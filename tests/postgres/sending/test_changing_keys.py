@@ -13,9 +13,9 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import Custom, verify
-from fencepost.store.keys import KINDS, rewrap
-from fencepost.store.settlements import read_keyless
-from fencepost.store.subscriptions import revoke_secret, rotate_secret
+from fencepost.store.configuration.keys import KINDS, rewrap
+from fencepost.store.configuration.subscriptions import revoke_secret, rotate_secret
+from fencepost.store.sending.settlements import read_keyless
 from fencepost.subscriptions.signing import SCHEMES
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, subscribe, trail

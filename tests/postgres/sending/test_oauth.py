@@ -16,7 +16,7 @@ from werkzeug.serving import make_server
 
 from fencepost.deliveries import explanation, plain
 from fencepost.store.connections import confine
-from fencepost.store.timelines import read_story
+from fencepost.store.history.timelines import read_story
 from fencepost.worker import oauth
 from support.factories import publish
 from support.ports import free_port

@@ -16,7 +16,7 @@ import svix.webhooks
 from standardwebhooks.exceptions import WebhookVerificationError
 
 from fencepost.receiver import MalformedHeaderError, NoMatchError, verify
-from fencepost.store.subscriptions import rotate_secret
+from fencepost.store.configuration.subscriptions import rotate_secret
 from fencepost.subscriptions.signing import generate_secret, public_key
 from support.factories import publish
 from support.receiver import Receiver

@@ -9,7 +9,7 @@ from json import loads
 import pytest
 import trustme
 
-from fencepost.store import notices
+from fencepost.store.health import notices
 from support.factories import make_subscription, pass_time, publish
 from support.ports import free_port
 from support.proxy import tinyproxy

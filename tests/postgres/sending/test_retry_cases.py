@@ -14,8 +14,8 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store import subscriptions
-from fencepost.store.deliveries import replay_delivery
+from fencepost.store.configuration import subscriptions
+from fencepost.store.history.deliveries import replay_delivery
 from fencepost.subscriptions.spec import read_change
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, publish, subscribe, trail

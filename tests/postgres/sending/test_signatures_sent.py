@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import NoMatchError, TooOldError, verify
-from fencepost.store.subscriptions import revoke_secret, rotate_secret
+from fencepost.store.configuration.subscriptions import revoke_secret, rotate_secret
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, subscribe
 from support.receiver import Answer, Received, Receiver

@@ -10,8 +10,8 @@ import pytest
 from psycopg import Connection
 
 from fencepost.errors import NotFoundError
+from fencepost.store.history.timelines import ROWS_AT_ONCE, read_story
 from fencepost.store.schema import head
-from fencepost.store.timelines import ROWS_AT_ONCE, read_story
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver, fail
 

@@ -10,8 +10,8 @@ import pytest
 
 from fencepost.errors import InvalidInputError
 from fencepost.models import Reply
-from fencepost.store.deliveries import read_response
-from fencepost.store.subscriptions import rotate_secret
+from fencepost.store.configuration.subscriptions import rotate_secret
+from fencepost.store.history.deliveries import read_response
 from fencepost.worker.send import without_secrets
 from support.factories import describe
 from support.receiver import Answer, Receiver, in_turn

@@ -11,10 +11,10 @@ import pytest
 from fencepost.errors import InvalidInputError
 from fencepost.models import Reply
 from fencepost.publish import Producer
+from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.connections import confine
-from fencepost.store.publishing import publish_test
-from fencepost.store.subscriptions import get_subscription
-from fencepost.store.workers import Failure, read_slowdowns
+from fencepost.store.publishing.publish import publish_test
+from fencepost.store.sending.workers import Failure, read_slowdowns
 from fencepost.subscriptions.spec import read_change, read_spec
 from fencepost.worker.heartbeat import ReportSlowdowns
 from fencepost.worker.in_flight import CALM_SECONDS

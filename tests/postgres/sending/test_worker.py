@@ -17,7 +17,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
 from fencepost.events import matches_fingerprint
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
-from fencepost.store.leases import reap_expired
+from fencepost.store.sending.leases import reap_expired
 from fencepost.worker.worker import Worker
 from support.factories import subscribe, trail
 from support.receiver import Answer, Receiver, in_turn

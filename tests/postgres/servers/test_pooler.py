@@ -28,9 +28,9 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SchemaError, SettingsError
 from fencepost.publish import Producer
 from fencepost.receiver import Inbox
-from fencepost.store import fanout
 from fencepost.store.connections import Role, confine, connect, views_of
 from fencepost.store.schema import migrate
+from fencepost.store.sending import fanout
 from fencepost.worker.fanout import NotifyListener
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker

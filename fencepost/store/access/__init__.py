@@ -1,0 +1,1 @@
+"""Statements on users, tokens and sessions, and on requests that are sent twice."""

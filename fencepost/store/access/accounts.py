@@ -1,0 +1,461 @@
+"""Users and API tokens.
+
+Every change needs a transaction and writes to the audit log in it. Changing a user ends all their
+sessions. An unknown user id raises NotFoundError, and an invalid value InvalidInputError.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import secrets
+import unicodedata
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from itertools import count
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection, sql
+
+from fencepost.accounts import (
+    CUSTOMER,
+    CUSTOMER_SCOPES,
+    LONGEST_HOST_NAME,
+    LONGEST_NAME,
+    LONGEST_TOKEN_DAYS,
+    PORTAL_LINK_SECONDS,
+    ROLES,
+    SCOPES,
+    SESSION_SECONDS,
+    TOKEN_ROLES,
+    check_name,
+    fold_name,
+)
+from fencepost.deliveries.retry import clean_text
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.events import check_tenant
+from fencepost.models import ApiToken, User
+from fencepost.settings.values import is_on
+from fencepost.store.access.logins import make_login_link, session_key, shut_out
+from fencepost.store.history.audit import log_action, log_change, need_transaction
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_clock
+from fencepost.store.queries import load
+from fencepost.text import check_line
+
+_SQL = load("access/accounts.sql")
+_COLUMNS = sql.SQL(_SQL.user_columns)
+_UNBOUND, _BOUND = "webhook_api_tokens", "webhook_tenant_tokens"
+
+_PROVIDER: Final = "single sign-on"  # the actor of changes that follow from claims
+
+INVITATION_LIFE: Final = timedelta(days=1)
+
+_TOKEN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
+_LONGEST_TOKEN_LIFE: Final = timedelta(days=LONGEST_TOKEN_DAYS)
+
+
+def check_role(role: object, among: Collection[str] = ROLES) -> str:
+    """Validate a role name."""
+    if not isinstance(role, str) or role not in among:
+        raise InvalidInputError("role", f"role must be one of {', '.join(among)}")
+    return role
+
+
+def add_user(
+    conn: Connection[Any], name: str, *, password_hash: str, role: str, actor: str
+) -> User:
+    """Add a user. Raise ConflictError if the name is taken, ignoring case and look-alikes.
+
+    ``password_hash`` comes from ``hash_password``, or from ``hash_nothing`` for an invited user.
+    """
+    need_transaction(conn)
+    name, role = check_name(name), check_role(role)
+    params = {"name": name, "name_key": fold_name(name), "password_hash": password_hash}
+    added = _run(conn, _SQL.add_user, params | {"role": role})
+    if added is None:
+        raise ConflictError(f"There is a user named {name!r} already.")
+    _audit_user(conn, added, actor, "user.add", role=role)
+    return added
+
+
+def list_users(conn: Connection[Any]) -> list[User]:
+    """List all users by name, including disabled ones."""
+    query = sql.SQL(_SQL.list_users).format(columns=_COLUMNS)
+    return fetch_all(conn, User, query)
+
+
+def get_user(conn: Connection[Any], user_id: UUID) -> User:
+    """Return the user with this id."""
+    return _require(_run(conn, _SQL.get_user, {"id": user_id}), user_id)
+
+
+def find_user(conn: Connection[Any], name: str) -> User:
+    """Return the user with this name, or raise NotFoundError."""
+    user = _run(conn, _SQL.find_user, {"name_key": fold_name(name)})
+    if user is None:
+        raise NotFoundError(f"There is no user named {name!r}.")
+    return user
+
+
+def set_role(conn: Connection[Any], user_id: UUID, role: str, *, actor: str) -> User:
+    """Change a user's role, if it differs. Raise ConflictError on demoting the last admin."""
+    role = check_role(role)
+    previous = _lock(conn, user_id, takes_admin=role != "admin")
+    if previous.role == role:
+        return previous
+    _refuse_sso(previous, "change their role at the identity provider")
+    details = {"role": role, "was": previous.role}
+    return _change(conn, user_id, actor, "user.set_role", {"role": role}, **details)
+
+
+def set_password(conn: Connection[Any], user_id: UUID, password_hash: str, *, actor: str) -> User:
+    """Change a user's password."""
+    _refuse_sso(_lock(conn, user_id))
+    return _change(conn, user_id, actor, "user.set_password", {"password_hash": password_hash})
+
+
+def make_link(
+    conn: Connection[Any], user_id: UUID, *, actor: str, life: timedelta = INVITATION_LIFE
+) -> str:
+    """Return the token for a single-use login link. Raise ConflictError for a disabled user."""
+    user = _lock(conn, user_id)
+    _refuse_sso(user)
+    if user.disabled_at is not None:
+        raise ConflictError(f"{user.name} is disabled; enable them first.")
+    _audit_user(conn, user, actor, "user.make_link")
+    return make_login_link(conn, user_id, life=life)
+
+
+def reset_password(
+    conn: Connection[Any], user_id: UUID, password_hash: str, *, actor: str
+) -> tuple[User, str]:
+    """Replace the password with a ``hash_nothing`` value; return the user and a new link token."""
+    _refuse_sso(_lock(conn, user_id))
+    changed = _change(conn, user_id, actor, "user.reset_password", {"password_hash": password_hash})
+    return changed, make_link(conn, user_id, actor=actor)
+
+
+def disable_user(conn: Connection[Any], user_id: UUID, *, actor: str) -> User:
+    """Disable a user. Raise ConflictError if they are the last admin."""
+    _lock(conn, user_id, takes_admin=True)
+    return _change(conn, user_id, actor, "user.disable", {"disabled": True})
+
+
+def enable_user(conn: Connection[Any], user_id: UUID, *, actor: str) -> User:
+    """Enable a disabled user."""
+    _lock(conn, user_id)
+    return _change(conn, user_id, actor, "user.enable", {"disabled": False})
+
+
+def sync_user(
+    conn: Connection[Any], *, issuer: str, subject: str, name: str, role: str | None
+) -> User | None:
+    """Add or update the user whom an OpenID provider has authenticated, and lock their row.
+
+    Without a ``role`` no user is added, and an existing user's sessions end. The name is chosen
+    once, since the audit log refers to it, and gets a number if it is taken.
+    """
+    need_transaction(conn)
+    identity = {"issuer": issuer, "subject": subject}
+    names = _numbered(name)
+    while (user := _run(conn, _SQL.lock_identity, identity)) is None:
+        if role is None:
+            return None
+        name = next(names)
+        params = identity | {"name": name, "name_key": fold_name(name), "role": role}
+        if added := _run(conn, _SQL.add_identity, params):
+            _audit_user(conn, added, _PROVIDER, "user.add", role=role, **identity)
+    if role is None:
+        shut_out(conn, user.id)
+    elif role != user.role and user.disabled_at is None:
+        details = {"role": role, "was": user.role}
+        return _change(conn, user.id, _PROVIDER, "user.set_role", {"role": role}, **details)
+    return user
+
+
+def _numbered(name: str) -> Iterator[str]:
+    """Yield valid user names for any text: ``dana``, ``dana (2)``, ``dana (3)`` and so on."""
+    line = " ".join(unicodedata.normalize("NFKC", name).split()) or "user"
+    for number in count(1):
+        suffix = f" ({number})" if number > 1 else ""
+        yield clean_text(line, limit=LONGEST_NAME - len(suffix)) + suffix
+
+
+def _refuse_sso(user: User, fix: str = "add another user for a login with a password") -> None:
+    if user.issuer is not None:
+        raise ConflictError(f"{user.name} logs in by single sign-on; {fix}.")
+
+
+def _lock(conn: Connection[Any], user_id: UUID, *, takes_admin: bool = False) -> User:
+    """Lock a user's row. With ``takes_admin``, refuse if they are the last admin."""
+    need_transaction(conn)
+    if takes_admin and fetch_column(conn, _SQL.lock_admins) == [user_id]:
+        raise ConflictError("They are the last admin; make another user an admin first.")
+    return _require(_run(conn, _SQL.lock_user, {"id": user_id}), user_id)
+
+
+def _change(
+    conn: Connection[Any],
+    user_id: UUID,
+    actor: str,
+    action: str,
+    changes: dict[str, Any],
+    /,
+    **details: str,
+) -> User:
+    params = {"id": user_id, "role": None, "password_hash": None, "disabled": None, **changes}
+    changed = _require(_run(conn, _SQL.change_user, params), user_id)
+    shut_out(conn, user_id)
+    _audit_user(conn, changed, actor, action, **details)
+    return changed
+
+
+def _run(conn: Connection[Any], query: str, params: dict[str, Any]) -> User | None:
+    return fetch_one(conn, User, sql.SQL(query).format(columns=_COLUMNS), params)
+
+
+def _require(user: User | None, user_id: UUID) -> User:
+    if user is None:
+        raise NotFoundError(f"There is no user {user_id}.")
+    return user
+
+
+def _audit_user(conn: Connection[Any], user: User, actor: str, action: str, **details: str) -> None:
+    log_change(conn, actor, action, user.id, {"name": user.name, **details})
+
+
+# API tokens: ``fp_``, an id and 256 random bits
+
+
+def create_token(
+    conn: Connection[Any],
+    name: str,
+    *,
+    role: str,
+    scopes: Collection[str] | None = None,
+    life: timedelta | None = None,
+    tenant: str | None = None,
+    actor: str,
+    parent: ApiToken | None = None,
+) -> tuple[ApiToken, str]:
+    """Create a token and return its record and its text, which cannot be retrieved later.
+
+    By default it has every scope that its role allows and never expires. With ``tenant`` it reaches
+    only what is that tenant's; ConflictError is raised if the tenant was removed.
+    A token that ``parent`` makes has at most its scopes, and expires with it at the latest.
+    """
+    need_transaction(conn)
+    if life is not None and not timedelta(0) < life <= _LONGEST_TOKEN_LIFE:
+        raise InvalidInputError(
+            "life", f"life must be above 0 and at most {LONGEST_TOKEN_DAYS} days"
+        )
+    if role == CUSTOMER and tenant is None:
+        raise InvalidInputError("tenant", f"the role {CUSTOMER} needs a tenant")
+    scopes = _check_scopes(scopes, parent)
+    if role == CUSTOMER and scopes is not None and set(scopes).isdisjoint(CUSTOMER_SCOPES):
+        needed = ", ".join(CUSTOMER_SCOPES)
+        message = f"a {CUSTOMER} can do nothing with {', '.join(scopes)}; it needs one of {needed}"
+        raise InvalidInputError("scopes", message)
+    if life and parent and parent.expires_at:
+        days = math.ceil((parent.expires_at - read_clock(conn)) / timedelta(days=1))
+        if life > timedelta(days=days):
+            raise InvalidInputError("life", f"your token expires sooner; give at most {days} d")
+    secret = secrets.token_urlsafe(32)
+    params = {
+        "name": check_line(name, field="name", longest=LONGEST_NAME),
+        "role": check_role(role, TOKEN_ROLES),
+        "scopes": scopes,
+        "secret_hash": _hash_secret(secret, role),
+        "life": life,
+        "tenant": None if tenant is None else check_tenant(tenant),
+        "actor": actor,
+        "parent_id": parent and parent.id,
+        "ends_by": parent and parent.expires_at,
+    }
+    if parent and not _find_token(conn, _SQL.lock_token, {"id": parent.id}):
+        raise ConflictError("Your token has just been revoked.")
+    query = _on(_UNBOUND if tenant is None else _BOUND, _SQL.add_token)
+    token = fetch_one(conn, ApiToken, query, params)
+    if token is None:
+        raise _removed(tenant)
+    _audit_token(conn, token, actor, "token.create", {})
+    return token, f"fp_{token.id.hex}_{secret}"
+
+
+def read_token(conn: Connection[Any], text: str) -> ApiToken | None:
+    """Return the record of a bearer token, or None if it is unknown, revoked or expired.
+
+    The lookup is by hash, so its timing reveals nothing about the secret. ``last_used_at`` is
+    updated at most once a minute; the caller commits.
+    """
+    match = _TOKEN.fullmatch(text)
+    if match is None:
+        return None
+    hashes = {"secret_hash": session_key(match[2]), "customer_hash": token_key(text, CUSTOMER)}
+    return _find_token(conn, _SQL.read_token, {"id": UUID(match[1]), **hashes})
+
+
+def token_key(text: str, role: str) -> bytes:
+    """Return the hash under which a valid token is stored."""
+    return _hash_secret(text.split("_", 2)[2], role)
+
+
+def _hash_secret(secret: str, role: str) -> bytes:
+    """Customers' secrets are hashed with a prefix. Stored hashes cannot be converted."""
+    return session_key(f"{CUSTOMER} {secret}" if role == CUSTOMER else secret)
+
+
+def list_tokens(
+    conn: Connection[Any], *, tenant: str | None = None, most_bound: int | None = None
+) -> list[ApiToken]:
+    """List all tokens or one tenant's, newest first, including revoked and expired ones."""
+    params = {"tenant": None if tenant is None else check_tenant(tenant), "most": most_bound}
+    bound = fetch_all(conn, ApiToken, _on(_BOUND, _SQL.list_tokens), params)
+    unbound = fetch_all(conn, ApiToken, _on(_UNBOUND, _SQL.list_tokens), params | {"most": None})
+    return sorted(bound + unbound, key=lambda token: token.id, reverse=True)
+
+
+def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiToken:
+    """Revoke a token. Raise NotFoundError if it is unknown or already revoked."""
+    need_transaction(conn)
+    token = _find_token(conn, _SQL.revoke_token, {"id": token_id})
+    if token is None:
+        raise NotFoundError(f"There is no token {token_id} to revoke.")
+    children = [str(child.id) for child in list_children(conn, token_id)]
+    _audit_token(conn, token, actor, "token.revoke", {"children": children} if children else {})
+    return token
+
+
+def list_children(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
+    """List the valid tokens that a token has made, directly or through others, oldest first."""
+    query = sql.SQL(_SQL.list_children).format(columns=sql.SQL(_SQL.token_columns))
+    return fetch_all(conn, ApiToken, query, {"id": token_id})
+
+
+def _on(table: str, query: str) -> sql.Composed:
+    return sql.SQL(query).format(tokens=sql.Identifier(table), columns=sql.SQL(_SQL.token_columns))
+
+
+def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> ApiToken | None:
+    unbound = fetch_one(conn, ApiToken, _on(_UNBOUND, query), params)
+    return unbound or fetch_one(conn, ApiToken, _on(_BOUND, query), params)
+
+
+def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> list[str] | None:
+    most = parent.scopes if parent else None
+    if scopes is None:
+        return None if most is None else list(most)
+    if most is not None and not set(scopes) <= set(most):
+        raise InvalidInputError("scopes", f"your token can pass on only {', '.join(most)}")
+    if not scopes or not set(scopes) <= set(SCOPES):
+        raise InvalidInputError("scopes", f"scopes must be one or more of {', '.join(SCOPES)}")
+    return [each for each in SCOPES if each in scopes]
+
+
+def _audit_token(
+    conn: Connection[Any], token: ApiToken, actor: str, action: str, more: Mapping[str, object]
+) -> None:
+    params: dict[str, object] = {"name": token.name, "role": token.role, **more}
+    if token.scopes is not None:
+        params["scopes"] = list(token.scopes)
+    if token.tenant is not None:
+        params["tenant"] = token.tenant
+    log_change(conn, actor, action, token.id, params)
+
+
+# A tenant's access
+
+
+@dataclass(frozen=True, slots=True)
+class PortalLink:
+    """A link that logs in to the portal once."""
+
+    url: str = field(repr=False)
+    expires_at: datetime
+
+
+def make_portal_link(
+    conn: Connection[Any],
+    tenant: str,
+    *,
+    base_url: str,
+    read_only: bool = False,
+    expires_in: int = PORTAL_LINK_SECONDS,
+    session_expires_in: int = SESSION_SECONDS,
+    user: str | None = None,
+    user_name: str | None = None,
+    tenant_name: str | None = None,
+    return_url: str | None = None,
+    origins: Collection[str] = (),
+    actor: str,
+    parent: ApiToken | None = None,
+) -> PortalLink:
+    """Create a link, with lifetimes in seconds. Raise ConflictError if the tenant was removed.
+
+    Neither the link nor its session outlasts the expiry of ``parent``, the token that makes it.
+    ``user`` is the application's id for the person. ``return_url`` must be on one of ``origins``.
+    """
+    need_transaction(conn)
+    token = secrets.token_urlsafe(32)
+    names = _check_names(user=user, user_name=user_name, tenant_name=tenant_name)
+    if user_name is not None and user is None:
+        raise InvalidInputError("user", "user_name needs user, your id for that person")
+    if return_url is not None and not is_on(return_url, origins):
+        raise InvalidInputError(
+            "return_url",
+            "return_url must be a URL on an origin in FENCEPOST_PORTAL_ORIGINS; add its origin"
+            " there, as in https://app.example.com, and restart the dashboard",
+        )
+    params = {
+        **names,
+        "return_url": return_url,
+        "token_hash": session_key(token),
+        "tenant": check_tenant(tenant),
+        "role": "viewer" if read_only else "admin",
+        "life": timedelta(seconds=expires_in),
+        "session_life": timedelta(seconds=session_expires_in),
+        "ends_by": parent and parent.expires_at,
+    }
+    row = conn.execute(_SQL.add_portal_link, params).fetchone()
+    if row is None:
+        raise _removed(tenant)
+    guest_id, expires_at = row
+    details: dict[str, object] = {"read_only": read_only, "guest": str(guest_id)}
+    details |= {} if user is None else {"user": names["user"]}
+    log_action(
+        conn, actor=actor, action="tenant.portal_link", target=tenant, params=details, affected=1
+    )
+    return PortalLink(f"{base_url}/portal/login/{token}", expires_at)
+
+
+def end_portal_sessions(
+    conn: Connection[Any], tenant: str, *, user: str | None = None, actor: str
+) -> int:
+    """End the sessions and unused links of a tenant, or of one of its users. Count them."""
+    need_transaction(conn)
+    who = _check_names(user=user)
+    ended = conn.execute(_SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **who}).rowcount
+    params = None if user is None else who
+    log_action(
+        conn, actor=actor, action="tenant.end_sessions", target=tenant, params=params,
+        affected=ended,
+    )  # fmt: skip
+    return ended
+
+
+def _check_names(**names: str | None) -> dict[str, str | None]:
+    return {
+        field: None if text is None else check_line(text, field=field, longest=LONGEST_HOST_NAME)
+        for field, text in names.items()
+    }
+
+
+def end_access(conn: Connection[Any], tenant: str) -> None:
+    """End a tenant's tokens, links and sessions. Mark it as removed first, so none is added."""
+    conn.execute(_SQL.end_access, {"tenant": tenant})
+
+
+def _removed(tenant: str | None) -> ConflictError:
+    return ConflictError(f"The tenant {tenant!r} was removed; create it again first.")

@@ -1,0 +1,31 @@
+"""Recognises a token that a person has asked for twice, by a reload or a repeated command."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.errors import InvalidInputError
+from fencepost.models import ApiToken
+from fencepost.store.access.accounts import list_tokens
+
+_RECENT: Final = timedelta(hours=1)  # an older one is being replaced
+
+
+def refuse_twin_token(conn: Connection[Any], new: ApiToken) -> None:
+    """Raise InvalidInputError if a token like this uncommitted one was made a moment ago."""
+    conn.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"token {new.name}",))
+    for old in list_tokens(conn, tenant=new.tenant):
+        is_recent = old.revoked_at is None and new.created_at - old.created_at < _RECENT
+        if old.id != new.id and is_recent and _terms(old) == _terms(new):
+            raise InvalidInputError(
+                "name",
+                f"a token {new.name!r} with these rights was created within the last hour;"
+                " revoke it, or choose another name",
+            )
+
+
+def _terms(token: ApiToken) -> tuple[object, ...]:
+    return token.name, token.tenant, token.role, token.scopes

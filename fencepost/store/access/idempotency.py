@@ -1,0 +1,66 @@
+"""The answers to requests with an idempotency key, which are kept encrypted for a day."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.store.history.audit import need_transaction
+from fencepost.store.queries import load
+
+LIFE: Final = timedelta(hours=24)
+
+_SQL: Final = load("access/idempotency.sql")
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """An idempotency key. Each tenant has its own, and unbound credentials share theirs."""
+
+    tenant: str | None
+    text: str
+
+    @property
+    def key_hash(self) -> bytes:
+        """The form in which it is stored."""
+        return hashlib.sha256(self.text.encode()).digest()
+
+    @property
+    def params(self) -> dict[str, object]:
+        """The parameters that name its row."""
+        return {"tenant": self.tenant or "", "key_hash": self.key_hash, "life": LIFE}
+
+    @property
+    def context(self) -> tuple[str, ...]:
+        """What its answer is bound to. A key rotation reads both parts from the row."""
+        return "answer", self.tenant or "", self.key_hash.hex()
+
+
+def claim(conn: Connection[Any], key: Key) -> bool:
+    """Take a key for this transaction's work. Return False if another has committed with it."""
+    need_transaction(conn)
+    return conn.execute(_SQL.claim, key.params).rowcount == 1
+
+
+def save(conn: Connection[Any], keyring: Keyring, key: Key, answer: bytes) -> None:
+    """Store the answer to the request that claimed a key."""
+    conn.execute(_SQL.save, key.params | {"answer": keyring.seal(answer, context=key.context)})
+
+
+def read(conn: Connection[Any], keyring: Keyring, key: Key) -> tuple[bytes | None, timedelta]:
+    """Return a key's answer, if it is stored yet, and the time since the key was claimed.
+
+    Raises KeyUnavailableError or UndecryptableError if the answer cannot be decrypted.
+    """
+    sealed, age = conn.execute(_SQL.read, key.params).fetchone() or (None, timedelta(0))
+    return sealed and keyring.open(sealed, context=key.context), age
+
+
+def forget_answers(conn: Connection[Any]) -> None:
+    """Delete the keys that have expired, and their answers."""
+    conn.execute(_SQL.forget_answers, {"life": LIFE})

@@ -1,0 +1,345 @@
+"""Dashboard sessions, password logins and single-use login links.
+
+Sessions are stored in the database and expire by its clock, so all processes agree on them. Failed
+logins are throttled. A browser that has logged in before has its own throttle, so an attacker
+cannot lock its user out.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import math
+import secrets
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final, Literal, cast
+from uuid import UUID
+
+from psycopg import Connection, sql
+from psycopg.rows import dict_row
+
+from fencepost.accounts import SESSION_SECONDS, fold_name, is_password
+from fencepost.deliveries.retry import clean_text
+from fencepost.errors import NotFoundError
+from fencepost.models import Session, User
+from fencepost.store.history.audit import log_action, need_transaction
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
+from fencepost.store.queries import load
+
+_SQL = load("access/logins.sql")
+_COLUMNS = sql.SQL(load("access/accounts.sql").user_columns)
+_PARTS: Final = {"columns": _COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
+
+IDLE: Final = timedelta(minutes=30)
+LONGEST: Final = timedelta(seconds=SESSION_SECONDS)
+_LIMITS: Final = {"idle": IDLE, "longest": LONGEST}
+_LONGEST_AGENT: Final = 200
+
+LINK_LIFE: Final = timedelta(minutes=15)
+
+_FREE_PER_NAME: Final = 5
+_FREE_PER_NETWORK: Final = 20
+_MAX_NAME_WAIT: Final = 60.0
+_MAX_NETWORK_WAIT: Final = 600.0
+_FAILURES_KEPT: Final = timedelta(hours=1)
+
+Transactions = Callable[[], AbstractContextManager[Connection[Any]]]
+"""Opens a new transaction, which commits if its block succeeds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Client:
+    """The IP address (resolved through trusted proxies) and user agent of a request, if known."""
+
+    address: str | None = None
+    agent: str | None = None
+
+
+NOWHERE: Final = Client()
+
+
+@dataclass(frozen=True, slots=True)
+class Guest:
+    """A visitor who used a portal link. Guests have no account."""
+
+    id: UUID
+    tenant: str
+    role: str
+    user: str | None = None  # the application's id for them
+    user_name: str | None = None
+    tenant_name: str | None = None
+    return_url: str | None = None
+    link_hash: bytes | None = field(default=None, repr=False)
+
+    @property
+    def name(self) -> str:
+        """What the audit log calls them, such as ``acme/u17 (Dana Kim)``."""
+        name = self.tenant if self.user is None else f"{self.tenant}/{self.user}"
+        return f"{name} ({self.user_name})" if self.user_name else name
+
+
+def open_session(
+    conn: Connection[Any], user_id: UUID, *, client: Client = NOWHERE, by_link: bool = False
+) -> str:
+    """Open a session and return its cookie token, of which only a hash is stored.
+
+    ``by_link`` marks a login without a password, after which the user may set one.
+    """
+    conn.execute(_SQL.drop_expired, _LIMITS)
+    token = secrets.token_urlsafe(32)
+    params = {
+        "token_hash": session_key(token),
+        "user_id": user_id,
+        "address": client.address,
+        "agent": clean_text(client.agent or "", limit=_LONGEST_AGENT) or None,
+        "by_link": by_link,
+    }
+    conn.execute(_SQL.open_session, params)
+    return token
+
+
+def read_session(conn: Connection[Any], token: str) -> User | None:
+    """Return the session's user with their current role, or None if it is unknown or has ended.
+
+    It ends after ``IDLE`` without use, after ``LONGEST`` in total, and when the user is disabled or
+    their role or password changes.
+    """
+    query = sql.SQL(_SQL.read_session).format(**_PARTS)
+    params = {"token_hash": session_key(token), **_LIMITS}
+    return fetch_one(conn, User, query, params)
+
+
+def read_guest(conn: Connection[Any], token: str) -> Guest | None:
+    """Return a portal session's guest. It lasts as long as its link said, used or not."""
+    return fetch_one(conn, Guest, _of_guest(_SQL.read_guest), {"token_hash": session_key(token)})
+
+
+def session_key(token: str) -> bytes:
+    """Return the hash under which a token is stored."""
+    return hashlib.sha256(token.encode(errors="surrogatepass")).digest()
+
+
+def list_open(conn: Connection[Any], keys: Collection[bytes]) -> frozenset[bytes]:
+    """Return the keys whose sessions or bound tokens are still valid, without extending them."""
+    query = sql.SQL(_SQL.list_open).format(**_PARTS)
+    params = {"token_hashes": list(keys), **_LIMITS}
+    return frozenset(map(bytes, fetch_column(conn, query, params)))
+
+
+def list_sessions(
+    conn: Connection[Any], user_id: UUID, *, current: bytes | None = None
+) -> list[Session]:
+    """List a user's open sessions, last used first. ``current`` is the caller's session key."""
+    query = sql.SQL(_SQL.list_sessions).format(**_PARTS)
+    params = {"user_id": user_id, "current": current, **_LIMITS}
+    return fetch_all(conn, Session, query, params)
+
+
+def log_out(conn: Connection[Any], token: str) -> None:
+    """End the session with this token, if it exists."""
+    need_transaction(conn)
+    params = {"token_hash": session_key(token)}
+    row = conn.execute(_SQL.end_own_session, params).fetchone()
+    if row is not None:
+        log_action(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
+    elif guest := fetch_one(conn, Guest, _of_guest(_SQL.end_guest_session), params):
+        _audit_guest(conn, guest, "guest.logout")
+
+
+def end_session(conn: Connection[Any], user_id: UUID, session_id: UUID, *, actor: str) -> None:
+    """End one of a user's sessions, or raise NotFoundError."""
+    need_transaction(conn)
+    row = conn.execute(_SQL.end_session, {"id": session_id, "user_id": user_id}).fetchone()
+    if row is None:
+        raise NotFoundError(f"There is no session {session_id}.")
+    log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=1)
+
+
+def end_sessions(
+    conn: Connection[Any], user_id: UUID, *, actor: str, but: bytes | None = None
+) -> int:
+    """Run ``shut_out`` and record it in the audit log. Needs a transaction."""
+    need_transaction(conn)
+    ended = shut_out(conn, user_id, but=but)
+    log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=ended)
+    return ended
+
+
+def shut_out(conn: Connection[Any], user_id: UUID, *, but: bytes | None = None) -> int:
+    """Delete a user's login links and sessions, except ``but``. Return the number of sessions."""
+    return cast("int", fetch_value(conn, _SQL.end_sessions, {"user_id": user_id, "but": but}))
+
+
+# Logging in
+
+
+@dataclass(frozen=True, slots=True)
+class Device:
+    """A browser that a user has logged in from before, identified by a cookie.
+
+    Source: OWASP, "Slow down online guessing attacks with device cookies".
+    """
+
+    user_id: UUID
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """The result of a password check: a user, a wait if throttled, or neither if it was wrong."""
+
+    user: User | None = None
+    password_hash: str | None = field(default=None, repr=False)
+    wait_seconds: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """The result of a login. On success it has the session token, and the user or guest."""
+
+    user: User | None = None
+    session: str | None = field(default=None, repr=False)
+    wait_seconds: int = 0
+    tenant: str | None = None
+    role: str | None = None  # a guest's
+    return_url: str | None = None
+
+
+def log_in(
+    transactions: Transactions,
+    name: str,
+    password: str,
+    *,
+    client: Client = NOWHERE,
+    device: Device | None = None,
+) -> Login:
+    """Check credentials with ``check_login`` and open a session."""
+    checked = check_login(transactions, name, password, client=client, device=device)
+    if checked.user is None:
+        return Login(wait_seconds=checked.wait_seconds)
+    with transactions() as conn:
+        query = sql.SQL(_SQL.confirm_account).format(columns=_COLUMNS)
+        params = {"id": checked.user.id, "password_hash": checked.password_hash}
+        user = fetch_one(conn, User, query, params)
+        return Login() if user is None else enter(conn, user, client, by="password")
+
+
+def check_login(
+    transactions: Transactions,
+    name: str,
+    password: str,
+    *,
+    client: Client = NOWHERE,
+    device: Device | None = None,
+) -> Checked:
+    """Check a name and password. No transaction is open during the slow password hash.
+
+    Attempts are counted per name, even an unknown one, and per network (IPv4 /24, IPv6 /64), or
+    only per ``device`` if it belongs to this user. After a few failures, each one doubles the wait.
+
+    Raises:
+        OverloadedError: too many passwords are being checked.
+    """
+    with transactions() as conn:
+        need_transaction(conn)
+        user, password_hash = _find_account(conn, name)
+        if device is not None and user is not None and device.user_id == user.id:
+            limits = [(f"device {device.id[:64]}", _FREE_PER_NAME, _MAX_NAME_WAIT)]
+        else:
+            limits = [
+                (f"network {_network(client.address)}", _FREE_PER_NETWORK, _MAX_NETWORK_WAIT),
+                (f"name {fold_name(name)[:200]}", _FREE_PER_NAME, _MAX_NAME_WAIT),
+            ]
+        for subject, free, longest in limits:
+            if wait := _take_attempt(conn, subject, free, longest):
+                return Checked(wait_seconds=math.ceil(wait))
+    if not is_password(password, password_hash):
+        return Checked()
+    with transactions() as conn:
+        # Reset the count of the name or device, and take this attempt off the network's.
+        conn.execute(_SQL.forget_failures, {"subject": limits[-1][0]})
+        for subject, *_ in limits[:-1]:
+            conn.execute(_SQL.take_back, {"subject": subject})
+    return Checked(user, password_hash)
+
+
+def make_login_link(conn: Connection[Any], user_id: UUID, *, life: timedelta = LINK_LIFE) -> str:
+    """Return the token for a single-use login link, replacing the user's previous link."""
+    token = secrets.token_urlsafe(32)
+    params = {"token_hash": session_key(token), "user_id": user_id, "life": life}
+    conn.execute(_SQL.add_login_link, params)
+    return token
+
+
+def use_login_link(conn: Connection[Any], token: str, *, client: Client = NOWHERE) -> Login:
+    """Redeem a link and open a session. An unknown, used or expired link yields no session."""
+    need_transaction(conn)
+    query = sql.SQL(_SQL.use_login_link).format(columns=_COLUMNS)
+    user = fetch_one(conn, User, query, {"token_hash": session_key(token)})
+    return Login() if user is None else enter(conn, user, client, by="link")
+
+
+def is_portal_link(conn: Connection[Any], token: str) -> bool:
+    """Return whether a portal link can still be used, without using it."""
+    return bool(fetch_column(conn, _SQL.find_portal_link, {"link_hash": session_key(token)}))
+
+
+def use_portal_link(conn: Connection[Any], token: str) -> Login:
+    """Like ``use_login_link``, for a guest."""
+    need_transaction(conn)
+    session = secrets.token_urlsafe(32)
+    params = {"link_hash": session_key(token), "token_hash": session_key(session)}
+    guest = fetch_one(conn, Guest, _of_guest(_SQL.use_portal_link), params)
+    if guest is None:
+        return Login()
+    _audit_guest(conn, guest, "guest.login")
+    return Login(session=session, tenant=guest.tenant, role=guest.role, return_url=guest.return_url)
+
+
+def _of_guest(query: str) -> sql.Composed:
+    return sql.SQL(query).format(guest=sql.SQL(_SQL.guest))
+
+
+def _audit_guest(conn: Connection[Any], guest: Guest, action: str) -> None:
+    log_action(conn, actor=f"guest {guest.name}", action=action, target=str(guest.id))
+
+
+def enter(
+    conn: Connection[Any], user: User, client: Client, *, by: Literal["password", "link", "sso"]
+) -> Login:
+    """Open a session for an authenticated user, and record the login in the audit log."""
+    conn.execute(_SQL.drop_failures, {"memory": _FAILURES_KEPT})
+    params = {"by": by}
+    log_action(
+        conn, actor=f"user {user.name}", action="user.login", target=str(user.id), params=params
+    )
+    return Login(user, open_session(conn, user.id, client=client, by_link=by == "link"))
+
+
+def _find_account(conn: Connection[Any], name: str) -> tuple[User | None, str | None]:
+    query = sql.SQL(_SQL.find_account).format(columns=_COLUMNS)
+    with conn.cursor(row_factory=dict_row) as cur:
+        row = cur.execute(query, {"name_key": fold_name(name)}).fetchone()
+    if row is None:
+        return None, None
+    password_hash = row.pop("password_hash")
+    return User(**row), password_hash
+
+
+def _take_attempt(conn: Connection[Any], subject: str, free: int, longest: float) -> float:
+    """Count an attempt and return 0, or return the seconds to wait without counting it."""
+    params = {"subject": subject, "free": free, "longest": longest, "memory": _FAILURES_KEPT}
+    return cast("float", fetch_value(conn, _SQL.take_attempt, params))
+
+
+def _network(address: str | None) -> str:
+    try:
+        ip = ipaddress.ip_address(address or "")
+    except ValueError:
+        return "unknown"
+    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
+        ip = ip.ipv4_mapped
+    return str(ipaddress.ip_network((ip, 24 if ip.version == 4 else 64), strict=False))  # noqa: PLR2004

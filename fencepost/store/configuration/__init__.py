@@ -1,0 +1,1 @@
+"""Statements on subscriptions, tenants, event types and keys."""

@@ -1,0 +1,212 @@
+"""The event catalogue. Every change needs a transaction and writes to the audit log in it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from heapq import nlargest
+from operator import attrgetter
+from typing import Any, Final
+
+from psycopg import Connection
+from psycopg.errors import UntranslatableCharacter
+from psycopg.rows import class_row
+
+from fencepost.catalogue import MOST_COUNTED, Contents, Entry, EventType, Imported, check_fields
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.events import EVENT_TYPE, MAX_EVENT_TYPE
+from fencepost.store.each_node import Each, add_capped, each_of, latest, merge_by_key
+from fencepost.store.history.audit import log_action, need_transaction
+from fencepost.store.history.events import list_findings
+from fencepost.store.queries import load, texts
+
+_SQL = load("configuration/event_types.sql")
+_FINDINGS: Final = 10
+
+
+def list_event_types(conn: Connection[Any]) -> list[EventType]:
+    """List the described types, without schemas and examples, by group. Ungrouped ones are last."""
+    return conn.cursor(row_factory=class_row(EventType)).execute(_SQL.list_event_types).fetchall()
+
+
+def get_event_types(conn: Connection[Any], names: Iterable[str]) -> list[EventType]:
+    """Return those of these types that are described, in full and by name."""
+    params = {"names": texts(name for name in names if re.fullmatch(EVENT_TYPE, name))}
+    cursor = conn.cursor(row_factory=class_row(EventType))
+    return cursor.execute(_SQL.get_event_types, params).fetchall()
+
+
+def get_event_type(conn: Connection[Any], name: str) -> EventType:
+    """Return a described type, or raise NotFoundError."""
+    found = get_event_types(conn, [name])
+    if not found:
+        raise _unknown(name)
+    return found[0]
+
+
+def read_type_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
+    """Return the labels of those of these types that are described."""
+    return dict(conn.execute(_SQL.read_labels, {"names": texts(names)}).fetchall())
+
+
+def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
+    """Like ``list_event_types``, followed by the undescribed types that were published last.
+
+    On a tenant's connection, nothing counts as published.
+    """
+    cursor = conn.cursor(row_factory=class_row(Entry))
+    return cursor.execute(_SQL.list_entries, {"name": name, "most": MOST_COUNTED}).fetchall()
+
+
+def merge_entries(parts: Sequence[Sequence[Entry]]) -> list[Entry]:
+    """Merge the nodes' ``list_entries``. The first node decides what is described, and how."""
+    described = {each.name for each in parts[0] if each.described}
+    entries = merge_by_key(_merge_entry, ({each.name: each for each in part} for part in parts))
+    others = [
+        Entry(name, described=False, last_published_at=each.last_published_at)
+        for name, each in entries.items()
+        if name not in described and each.last_published_at
+    ]
+    newest = nlargest(MOST_COUNTED, others, key=attrgetter("last_published_at"))
+    known = [each for name, each in entries.items() if name in described]
+    return known + sorted(newest, key=attrgetter("name"))
+
+
+def _merge_entry(same: Sequence[Entry]) -> Entry:
+    return replace(
+        same[0],
+        last_published_at=latest(each.last_published_at for each in same),
+        mismatches=add_capped((each.mismatches for each in same), MOST_COUNTED),
+    )
+
+
+def get_entry(conn: Connection[Any], name: str, nodes: Each | None = None) -> Entry:
+    """Return a described or published type in full, or raise NotFoundError.
+
+    In a fleet, its events are counted on all ``nodes``.
+    """
+    if not re.fullmatch(EVENT_TYPE, name):
+        raise _unknown(name)
+    parts = (nodes or each_of(conn))(
+        lambda node: (list_entries(node, name), list_findings(node, name, limit=_FINDINGS))
+    )
+    if not (found := merge_entries([entries for entries, _ in parts])):
+        raise _unknown(name)
+    findings = {one.event_id: one for _, some in parts for one in some}
+    (full,) = get_event_types(conn, [name]) or [EventType(name)]
+    newest = [findings[id_] for id_ in nlargest(_FINDINGS, findings)]
+    return replace(found[0], example=full.example, schema=full.schema, findings=newest)
+
+
+def add_event_type(conn: Connection[Any], fields: Mapping[str, object], *, actor: str) -> Entry:
+    """Describe a type, or raise ConflictError if it is described already."""
+    new = EventType(**check_fields(fields))
+    _lock(conn)
+    if get_event_types(conn, [new.name]):
+        raise ConflictError(f"{new.name} is already in the catalogue; edit it instead.")
+    _save(conn, None, new, "event_type.add", actor)
+    return get_entry(conn, new.name)
+
+
+def update_event_type(
+    conn: Connection[Any], name: str, fields: Mapping[str, object], *, actor: str
+) -> Entry:
+    """Change the given fields, which cannot include the name."""
+    checked = check_fields(fields)
+    _lock(conn)
+    old = get_event_type(conn, name)
+    _save(conn, old, replace(old, name=name, **checked), "event_type.update", actor)
+    return get_entry(conn, name)
+
+
+def check_removable(event_type: EventType) -> None:
+    """Raise ConflictError for a private type, since one that is not described is open."""
+    if event_type.is_private:
+        raise ConflictError(
+            f"{event_type.name} is private, and removing it would show its events to every tenant,"
+            " past ones too. If you want that, first clear its internal or feature."
+        )
+
+
+def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
+    """Forget a type's description, unless it is private. Its events are still accepted."""
+    _lock(conn)
+    check_removable(get_event_type(conn, name))
+    conn.execute(_SQL.remove, {"name": name})
+    log_action(conn, actor=actor, action="event_type.remove", target=name, affected=1)
+
+
+def import_event_types(
+    conn: Connection[Any], contents: Contents, *, actor: str, dry_run: bool = False
+) -> Imported:
+    """Add or update all of a file's types, or none. Other types stay as they are."""
+    _lock(conn)
+    known = {each.name: each for each in get_event_types(conn, contents.types)}
+    result = Imported([], [], [], [*contents.warnings], dry_run)
+    with conn.transaction(force_rollback=dry_run):
+        for name, fields in contents.types.items():
+            old = known.get(name)
+            new = replace(old or EventType(name), **fields)
+            may_keep = new.schema is None and new.validation == "off"
+            if old and old.schema is not None and may_keep and not contents.removes_schemas:
+                new = replace(new, schema=old.schema)
+                result.warnings.append(f"{name}: the file has no schema, so the stored one stays")
+            if _save(conn, old, new, "event_type.import", actor):
+                (result.updated if old else result.added).append(name)
+            else:
+                result.unchanged.append(name)
+    return result
+
+
+def _unknown(name: str) -> NotFoundError:
+    return NotFoundError(f"The catalogue has no event type {name[:MAX_EVENT_TYPE]!r}.")
+
+
+def _lock(conn: Connection[Any]) -> None:
+    need_transaction(conn)
+    conn.execute(_SQL.lock)
+
+
+def _save(
+    conn: Connection[Any], old: EventType | None, new: EventType, action: str, actor: str
+) -> bool:
+    """Write and log a type, unless it is unchanged. Return whether it was written."""
+    if new.validation != "off" and new.schema is None:
+        raise InvalidInputError(
+            "validation",
+            f"{new.name}: validation {new.validation} needs a schema; give one, or set it to off",
+        )
+    _check_privacy(new)
+    before, row = _row(old or EventType("")), _row(new)
+    changed = [field for field in row if row[field] != before[field]]
+    if not changed:
+        return False
+    try:
+        conn.execute(_SQL.save, row)
+    except UntranslatableCharacter:
+        raise InvalidInputError(
+            "group" if new.description.isascii() else "description",
+            f"{new.name}: the database's encoding lacks a character of the description or group",
+        ) from None
+    params = {"changed": ", ".join(changed) if old else None, "validation": new.validation}
+    params |= {name: str(row[name]) for name in ("internal", "feature") if name in changed}
+    log_action(conn, actor=actor, action=action, target=new.name, params=params, affected=1)
+    return True
+
+
+def _check_privacy(new: EventType) -> None:
+    if new.internal and new.feature:
+        raise InvalidInputError(
+            "feature", f"{new.name}: an internal type is open to no tenant, so it takes no feature"
+        )
+
+
+def _row(event_type: EventType) -> dict[str, object]:
+    """Return the columns. JSON is in ASCII, which suits a database of any encoding."""
+    plain = ("name", "description", "group", "validation", "deprecated", "internal", "feature")
+    row = {field: getattr(event_type, field) for field in (*plain, "label")}
+    for field, value in (("example", event_type.example), ("schema", event_type.schema)):
+        row[field] = None if value is None else json.dumps(value, separators=(",", ":"))
+    return row

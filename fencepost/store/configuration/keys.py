@@ -1,0 +1,358 @@
+"""Stores KMS-wrapped keys, and rewraps sealed data during an online key rotation."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from typing import Any, Final, LiteralString
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection
+from psycopg.rows import class_row
+
+from fencepost.encryption import sealing
+from fencepost.encryption.keyring import Keyring, mac_key_id
+from fencepost.encryption.kms import Purpose, WrappedKey
+from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, UndecryptableError
+from fencepost.relay.rows import refusal_context
+from fencepost.settings import Settings
+from fencepost.store.connections import Role, connect, errors_as_ours
+from fencepost.store.fleet import Node, mark_copies, read_fleet, wait_for_mark
+from fencepost.store.lists import fetch_value
+from fencepost.store.queries import load
+from fencepost.store.relay.sources import url_context
+from fencepost.store.sending.refused_rows import reason_of, write_batch
+
+_SQL = load("configuration/keys.sql")
+
+_KEYS: Final = "FENCEPOST_KEYS"
+_ENDPOINT_KEYS: Final = "FENCEPOST_ENDPOINT_KEYS"
+_LOWEST: Final = UUID(int=0)
+_BATCH: Final = 200
+_COUNT_BATCH: Final = 5_000
+_COPY_SECONDS: Final = 5.0
+
+
+def is_rotated(conn: Connection[Any], key_id: str) -> bool:
+    """Return whether all older data has been rewrapped with this key."""
+    return bool(fetch_value(conn, _SQL.is_rotated, {"id": key_id}))
+
+
+def note_rotated(conn: Connection[Any], key_ids: Sequence[str]) -> None:
+    """Record that all older data has been rewrapped with these keys."""
+    conn.execute(_SQL.note_rotated, {"ids": list(key_ids)})
+
+
+class DatabaseKeyStore:
+    """Reads and adds wrapped keys. With ``is_for_looking``, it is read-only.
+
+    Each call opens its own connection: calls are rare, and a new key must survive a rollback of the
+    caller's transaction. The producer role has no access.
+    """
+
+    def __init__(self, settings: Settings, role: Role, *, is_for_looking: bool = False) -> None:
+        self._settings = settings
+        self._role: Role = role
+        self._is_for_looking = is_for_looking
+
+    def read(self, purpose: Purpose) -> Sequence[WrappedKey]:
+        """Return the keys for a purpose, newest first, or raise DatabaseUnavailableError."""
+        with self._connected() as conn, conn.cursor(row_factory=class_row(WrappedKey)) as cur:
+            return cur.execute(_SQL.read_wrapped_keys, {"purpose": purpose}).fetchall()
+
+    def add(self, purpose: Purpose, key: WrappedKey) -> bool:
+        """Add a key. Return False if another process took its number first.
+
+        In a fleet the owner stores it, and this waits until this node has the copy.
+
+        Raises:
+            DatabaseUnavailableError: the database is unreachable or read-only.
+            KeyUnavailableError: this instance is read-only.
+        """
+        if self._is_for_looking:
+            raise KeyUnavailableError("no key was made yet: start a worker, which makes one")
+        with self._connected() as conn:
+            if not (fleet := read_fleet(conn)) or fleet.here.is_owner:
+                return _add_wrapped_key(conn, purpose, key)
+            with self._connected(fleet.owner) as owner:
+                is_added = _add_wrapped_key(owner, purpose, key)
+                mark = mark_copies(owner) or 0
+            if not wait_for_mark(conn, mark, seconds=_COPY_SECONDS):
+                raise DatabaseUnavailableError("the owner's new key has not reached this node yet")
+            return is_added
+
+    @contextmanager
+    def _connected(self, node: Node | None = None) -> Iterator[Connection[Any]]:
+        if self._settings.database_url is None:
+            raise DatabaseUnavailableError("there is no database yet")
+        opened = connect(
+            node.url(self._settings.database_url) if node else self._settings.database_url,
+            role=self._role,
+            schema=self._settings.schema,
+            name="fencepost keys",
+        )
+        with closing(opened) as conn, errors_as_ours():
+            try:
+                yield conn
+            except psycopg.errors.ReadOnlySqlTransaction as error:
+                raise DatabaseUnavailableError("the database is read-only right now") from error
+
+
+def _add_wrapped_key(conn: Connection[Any], purpose: Purpose, key: WrappedKey) -> bool:
+    with conn.transaction():
+        # Other transactions will commit data under this key, so it must survive a crash.
+        conn.execute("SET LOCAL synchronous_commit = on")
+        return conn.execute(_SQL.add_wrapped_key, {"purpose": purpose, **asdict(key)}).rowcount == 1
+
+
+# Rotation
+
+
+@dataclass(frozen=True, slots=True)
+class Sealed:
+    """The first bytes of a sealed value, and the key of its row.
+
+    ``part`` is a secret's subscription, a response's attempt, an idempotency key's tenant or an
+    answer's key.
+    """
+
+    id: UUID | str
+    part: UUID | int | str | None
+    head: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """A kind of sealed data.
+
+    Attributes:
+        setting: the setting that holds its keys.
+        read: the statement that reads a batch.
+        write: the statement that replaces a batch of heads, if they can be rewrapped.
+        context: returns a row's encryption context. None for payloads.
+        key_id_of: overrides ``Keyring.key_id_of``.
+        first: a value that sorts before every id.
+        is_optional: reports leave it out while there is none.
+        is_copied: in a fleet, only the owner may change it.
+        first_part: a value that sorts before every part.
+    """
+
+    name: str
+    setting: str
+    read: LiteralString
+    write: LiteralString | None = None
+    context: Callable[[Sealed], tuple[str, ...]] | None = None
+    key_id_of: Callable[[bytes], str] | None = None
+    first: UUID | str = _LOWEST
+    is_optional: bool = False
+    is_copied: bool = False
+    first_part: int | str = 0
+
+
+def _statements(
+    table: LiteralString,
+    column: LiteralString,
+    *,
+    id_: LiteralString = "id",
+    part: LiteralString = "NULL",
+) -> tuple[LiteralString, LiteralString]:
+    """Return ``Kind.read`` and ``Kind.write`` for a column of a table with a UUID key."""
+    names = {"table": table, "column": column, "id": id_, "part": part}
+    return _SQL.read_column.format(**names), _SQL.rewrap_column.format(**names)
+
+
+FINGERPRINTS: Final = Kind(
+    "idempotency keys", _KEYS, _SQL.read_fingerprints, key_id_of=mac_key_id, first=""
+)
+
+KINDS: Final = (
+    Kind("payloads", _KEYS, _SQL.read_payloads, _SQL.rewrap_payloads),
+    Kind(
+        "references",
+        _KEYS,
+        *_statements("webhook_references", "sealed", id_="event_id"),
+        lambda row: ("references", str(row.id)),
+        is_optional=True,
+    ),
+    Kind(
+        "reference hash keys",
+        _KEYS,
+        *_statements("webhook_reference_keys", "sealed"),
+        lambda row: ("reference-key", str(row.id)),
+        is_optional=True,
+    ),
+    Kind(
+        "transformed bodies",
+        _KEYS,
+        *_statements("webhook_bodies", "sealed", id_="delivery_id"),
+        lambda row: ("body", str(row.id)),
+        is_optional=True,
+    ),
+    Kind(
+        "refused rows",
+        _KEYS,
+        *_statements("webhook_source_refusals", "sealed"),
+        lambda row: refusal_context(row.id),
+        is_optional=True,
+    ),
+    Kind(
+        "endpoint URLs",
+        _ENDPOINT_KEYS,
+        *_statements("webhook_subscriptions", "endpoint_sealed"),
+        lambda row: ("endpoint", str(row.id)),
+        is_copied=True,
+    ),
+    Kind(
+        "headers",
+        _ENDPOINT_KEYS,
+        *_statements("webhook_subscriptions", "headers_sealed"),
+        lambda row: ("headers", str(row.id)),
+        is_copied=True,
+    ),
+    Kind(
+        "OAuth2 clients",
+        _ENDPOINT_KEYS,
+        *_statements("webhook_subscriptions", "oauth2_sealed"),
+        lambda row: ("oauth2", str(row.id)),
+        is_copied=True,
+        is_optional=True,
+    ),
+    Kind(
+        "client certificates",
+        _ENDPOINT_KEYS,
+        *_statements("webhook_subscriptions", "certificate_sealed"),
+        lambda row: ("certificate", str(row.id)),
+        is_copied=True,
+        is_optional=True,
+    ),
+    Kind(
+        "signing secrets",
+        _ENDPOINT_KEYS,
+        *_statements("webhook_signing_secrets", "sealed", part="subscription_id"),
+        lambda row: ("signing-secret", str(row.part), str(row.id)),
+        is_copied=True,
+    ),
+    Kind(
+        "source URLs",
+        _ENDPOINT_KEYS,
+        *_statements("webhook_sources", "url_sealed"),
+        lambda row: url_context(row.id),
+        is_optional=True,
+    ),
+    Kind(
+        "responses",
+        _ENDPOINT_KEYS,
+        _SQL.read_responses,
+        _SQL.rewrap_responses,
+        lambda row: ("response", str(row.id), str(row.part)),
+    ),
+    Kind(
+        "answers to API calls",
+        _ENDPOINT_KEYS,
+        _SQL.read_answers,
+        _SQL.rewrap_answers,
+        lambda row: ("answer", str(row.id), str(row.part)),
+        first="",
+        first_part="",
+        is_optional=True,
+    ),
+)
+"""The kinds that can be rewrapped."""
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """The number of rows rewrapped in a batch, and its failures by reason."""
+
+    done: int
+    failures: Counter[str]
+
+
+def count_by_key(conn: Connection[Any], kind: Kind, ring: Keyring) -> Counter[str | None]:
+    """Count all rows by key id. Damaged rows and unknown formats count under None."""
+    counts: Counter[str | None] = Counter()
+    for rows in _batches(conn, kind, _COUNT_BATCH):
+        counts.update(_key_id(kind, ring, row) for row in rows)
+    return counts
+
+
+def count_newest_payloads(conn: Connection[Any], ring: Keyring, most: int) -> Counter[str | None]:
+    """Like ``count_by_key``, for the newest payloads only."""
+    with conn.cursor(row_factory=class_row(Sealed), binary=True) as cur:
+        rows = cur.execute(_SQL.read_newest_payloads, {"most": most}).fetchall()
+    return Counter(_key_id(KINDS[0], ring, row) for row in rows)
+
+
+def rewrap(
+    conn: Connection[Any], ring: Keyring, kind: Kind, *, batch: int = _BATCH
+) -> Iterator[Batch]:
+    """Rewrap all data of a kind with the ring's first key, yielding each batch's result.
+
+    ``conn`` must be in autocommit, as the owner. A batch only replaces values that are unchanged
+    since it read them, so this is safe on a live system and can be rerun after an interruption.
+    Locked and refused rows count as failures.
+    """
+    if kind.write is None:
+        raise ValueError(f"{kind.name} cannot be rewrapped")
+    current_id = ring.sealing_id
+    write = partial(_write_heads, conn, kind.write)
+    for rows in _batches(conn, kind, batch):
+        failures: Counter[str] = Counter()
+        rewrapped: list[tuple[Sealed, bytes]] = []
+        for row in rows:
+            if _key_id(kind, ring, row) == current_id:
+                continue
+            try:
+                rewrapped.append((row, _wrap(ring, kind, row)))
+            except (KeyUnavailableError, UndecryptableError) as error:
+                failures[str(error)] += 1
+        done, refused = write_batch(conn, rewrapped, write) if rewrapped else ([], [])
+        failures.update(reason_of(error) for _, error in refused)
+        yield Batch(sum(done), failures)
+
+
+def _write_heads(
+    conn: Connection[Any], statement: LiteralString, rows: Sequence[tuple[Sealed, bytes]]
+) -> list[int]:
+    params = {
+        "key_ids": [sealing.key_id_of(head) for _, head in rows],
+        "ids": [row.id for row, _ in rows],
+        "parts": [row.part for row, _ in rows],
+        "was": [row.head for row, _ in rows],
+        "heads": [head for _, head in rows],
+    }
+    return [conn.execute(statement, params).rowcount]
+
+
+def _batches(conn: Connection[Any], kind: Kind, most: int) -> Iterator[list[Sealed]]:
+    after: dict[str, object] = {"id": kind.first, "part": kind.first_part}
+    while True:
+        with conn.cursor(row_factory=class_row(Sealed), binary=True) as cur:
+            rows = cur.execute(kind.read, {**after, "most": most}).fetchall()
+        if not rows:
+            return
+        yield rows
+        after = {"id": rows[-1].id, "part": rows[-1].part}
+
+
+def _wrap(ring: Keyring, kind: Kind, row: Sealed) -> bytes:
+    if kind.context is not None:
+        return ring.rewrap(row.head, context=kind.context(row))
+    return ring.rewrap_payload(row.head, event_id=UUID(str(row.id)))[1]
+
+
+def _key_id(kind: Kind, ring: Keyring, row: Sealed) -> str | None:
+    try:
+        if kind.key_id_of:
+            return kind.key_id_of(row.head)
+        if ring.may_lack(row.head) and ring.can_seal:
+            _wrap(ring, kind, row)
+        return ring.key_id_of(row.head)
+    except sealing.WrongKeyError:
+        return f"{sealing.key_id_of(row.head)} (not this one)"
+    except (KeyUnavailableError, UndecryptableError):
+        return None

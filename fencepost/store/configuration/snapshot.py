@@ -1,0 +1,55 @@
+"""Reads all that a configuration file can describe, and serializes its writers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from psycopg import Connection
+from psycopg.rows import dict_row
+
+from fencepost.catalogue import EventType
+from fencepost.models import Subscription
+from fencepost.store.configuration.event_types import get_event_types, list_event_types
+from fencepost.store.configuration.subscriptions import list_subscriptions
+from fencepost.store.history.audit import need_transaction
+from fencepost.store.queries import load
+
+_SQL = load("configuration/snapshot.sql")
+
+
+def lock(conn: Connection[Any]) -> None:
+    """Wait for other transactions that apply a file, and make later ones wait."""
+    need_transaction(conn)
+    conn.execute(_SQL.be_patient)
+    conn.execute(_SQL.lock)
+
+
+def all_subscriptions(
+    conn: Connection[Any], *, tenant: str | None = None, with_removed: bool = False
+) -> list[Subscription]:
+    """Return every page of ``list_subscriptions``."""
+    subs: list[Subscription] = []
+    after = None
+    while True:
+        page = list_subscriptions(
+            conn, limit=200, after=after, tenant=tenant, with_removed=with_removed
+        )
+        subs += page.rows
+        if (after := page.next) is None:
+            return subs
+
+
+def all_event_types(conn: Connection[Any]) -> list[EventType]:
+    """Return the described types in full, by name."""
+    return get_event_types(conn, (each.name for each in list_event_types(conn)))
+
+
+def all_limits(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
+    """Return the limits, contacts and features of the tenants that have any."""
+    rows = conn.cursor(row_factory=dict_row).execute(_SQL.list_limits)
+    return {row.pop("id"): row for row in rows}
+
+
+def removed_tenants(conn: Connection[Any]) -> set[str]:
+    """Return the ids of removed tenants."""
+    return {id_ for (id_,) in conn.execute(_SQL.list_removed)}

@@ -1,0 +1,657 @@
+"""Subscriptions and their signing secrets.
+
+Every change needs a transaction and writes to the audit log in it. An unknown or removed id raises
+NotFoundError. URLs, header values and secrets are sealed before they reach the database, which
+raises KeyUnavailableError if the workers have none of the keyring's keys.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import asdict, dataclass, field, fields, replace
+from datetime import datetime, timedelta
+from types import EllipsisType
+from typing import Any, cast
+from uuid import UUID
+
+from psycopg import Connection, sql
+from psycopg.errors import CheckViolation
+from psycopg.rows import dict_row, kwargs_row
+from psycopg.types.json import Jsonb
+
+from fencepost.deliveries.filters import Page, Position, parse_id
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import (
+    ConflictError,
+    InvalidInputError,
+    KeyUnavailableError,
+    NotFoundError,
+    UndecryptableError,
+)
+from fencepost.events import EVERY_TENANT, to_like
+from fencepost.models import Subscription
+from fencepost.store.history.audit import log_change, need_transaction
+from fencepost.store.lists import fetch_column, fetch_page, fetch_value
+from fencepost.store.queries import load
+from fencepost.store.schema import head
+from fencepost.store.sending.workers import keyring_for_workers
+from fencepost.subscriptions import signing, templates
+from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
+from fencepost.subscriptions.headers import check_headers
+from fencepost.subscriptions.options import LONGEST_NAME, Terms, needed_revision
+from fencepost.subscriptions.spec import (
+    MASK,
+    SubscriptionChange,
+    SubscriptionSpec,
+    read_tenant,
+)
+from fencepost.subscriptions.urls import Endpoint
+from fencepost.text import LONGEST_REASON, check_line, format_moment, one_line
+
+_SQL = load("configuration/subscriptions.sql")
+_NAMES = [each.name for each in fields(Terms)]
+_TERMS = sql.SQL(", ").join(map(sql.Identifier, _NAMES))
+_VALUES = sql.SQL(", ").join(map(sql.Placeholder, _NAMES))
+_COLUMNS = sql.SQL(_SQL.columns).format(terms=_TERMS)
+_MOST_NAMESAKES = 5
+_CONFLICTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
+
+
+def add_subscription(
+    conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec, *, actor: str
+) -> tuple[Subscription, str]:
+    """Add a subscription to future events. Return it and its secret, or its public key."""
+    need_transaction(conn)
+    endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
+    with conn.cursor(row_factory=dict_row) as cur:
+        ids = cur.execute(_SQL.make_ids).fetchone() or {}
+    scheme = spec.terms.signature_scheme
+    secret = spec.secret or signing.generate_secret(scheme)
+    params = {
+        "needs_revision": needed_revision(spec.terms),
+        **ids,
+        **_plain(spec.terms),
+        **seal_endpoint(endpoint_keyring, ids["id"], spec.endpoint),
+        **seal_headers(endpoint_keyring, ids["id"], spec.headers),
+        **_seal_oauth2(endpoint_keyring, ids["id"], spec.oauth2),
+        **_seal_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
+        "secret_sealed": seal_secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
+        "public_key": signing.public_key(secret) if scheme == "ed25519" else None,
+    }
+    added = _require(_run(conn, _SQL.add_subscription, params), ids["id"])
+    _log(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
+    return added, signing.for_receiver(secret, scheme)
+
+
+def find_duplicate(
+    conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec
+) -> Subscription | None:
+    """Return the oldest subscription with this tenant, name and URL, or None.
+
+    Locks the name until the transaction ends, so that concurrent callers add only one. A URL that
+    the keys cannot open is compared by its masked form.
+    """
+    need_transaction(conn)
+    tenant = spec.terms.tenant
+    params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked, "tenant": tenant}
+    conn.execute(_SQL.lock_name, params)
+    whose = sql.SQL(_SQL.of_no_tenant if tenant is None else _SQL.of_tenant)
+    ids = [id_ for (id_,) in conn.execute(sql.SQL(_SQL.list_namesakes).format(whose=whose), params)]
+    urls = open_urls(conn, endpoint_keyring, ids)
+    for id_ in ids:
+        if id_ not in urls or urls[id_] == spec.endpoint.url:
+            return get_subscription(conn, id_)
+    return None
+
+
+def list_named(conn: Connection[Any], name: str, tenant: str | None) -> list[UUID]:
+    """Return the ids of a tenant's subscriptions that have this name."""
+    return fetch_column(conn, _SQL.list_named, {"name": name, "tenant": tenant})
+
+
+def lock_allowance(conn: Connection[Any], tenant: str) -> None:
+    """Make other transactions wait that check this tenant's endpoints or tests against a limit."""
+    need_transaction(conn)
+    conn.execute(_SQL.lock_allowance, {"tenant": tenant})
+
+
+def count_endpoints(conn: Connection[Any], tenant: str) -> int:
+    """Count a tenant's subscriptions, except removed ones."""
+    return cast("int", fetch_value(conn, _SQL.count_endpoints, {"tenant": tenant}))
+
+
+def count_tests(conn: Connection[Any], tenant: str) -> int:
+    """Count the test events that a tenant itself sent in the last minute."""
+    return cast("int", fetch_value(conn, _SQL.count_tests, {"tenant": tenant}))
+
+
+def check_redirect(conn: Connection[Any], subscription_id: UUID) -> bool:
+    """Return whether a subscription had no tenant at first. Needs an unbound connection.
+
+    Raises ConflictError while deliveries from that time are unfinished.
+    """
+    has_earlier = fetch_value(conn, _SQL.check_redirect, {"id": subscription_id})
+    if has_earlier:
+        raise ConflictError(
+            "The url cannot be changed yet. Try again later, or ask an operator to change it."
+        )
+    return has_earlier is not None
+
+
+def get_subscription(
+    conn: Connection[Any], subscription_id: UUID, *, with_removed: bool = False
+) -> Subscription:
+    """Return the subscription with this id."""
+    sub = _require(_run(conn, _SQL.get_subscription, {"id": subscription_id}), subscription_id)
+    if sub.removed_at is not None and not with_removed:
+        raise NotFoundError(f"Subscription {subscription_id} was removed.")
+    return sub
+
+
+def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) -> Subscription:
+    """Return a subscription by id or name, among those of ``tenants`` if any is given.
+
+    Raises:
+        ConflictError: the name is ambiguous.
+    """
+    among = [read_tenant(tenant) for tenant in tenants if tenant is not None]
+    wanted = parse_id(text)
+    if wanted is not None:
+        found = get_subscription(conn, wanted)
+        if among and found.tenant not in among:
+            raise NotFoundError(f"This tenant has no subscription {wanted}.")
+        return found
+    try:
+        name = check_line(text, field="subscription", longest=LONGEST_NAME)
+    except InvalidInputError as error:
+        raise NotFoundError(f"There is no subscription named {text!r}.") from error
+    query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
+    with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
+        params = {"name": name, "tenants": among or None, "most": _MOST_NAMESAKES + 1}
+        matches = cur.execute(query, params).fetchall()
+    if not matches:
+        raise NotFoundError(f"There is no subscription named {text!r}.")
+    if not among:  # a customer chooses its names, and must not make the operator's ambiguous
+        matches = [one for one in matches if one.tenant in (None, EVERY_TENANT)] or matches
+    if len(matches) > 1:
+        listed = ", ".join(
+            f"{one.id} ({f'tenant {one.tenant}' if one.tenant else 'no tenant'})"
+            for one in matches[:_MOST_NAMESAKES]
+        )
+        more = " and others" if matches[_MOST_NAMESAKES:] else ""
+        hint = ", or its tenant" if len({one.tenant for one in matches}) > 1 else ""
+        raise ConflictError(
+            f"Several subscriptions are named {text!r}: {listed}{more}. Give the id of one{hint}."
+        )
+    return matches[0]
+
+
+def list_subscriptions(
+    conn: Connection[Any],
+    *,
+    limit: int = 50,
+    after: Position | None = None,
+    before: Position | None = None,
+    with_removed: bool = False,
+    tenant: str | None = None,
+) -> Page[Subscription]:
+    """List subscriptions, newest first. ``tenant="*"`` lists those that have that value."""
+    whose = sql.SQL(_SQL.of_anyone if tenant is None else _SQL.of_tenant)
+    return fetch_page(
+        conn,
+        sql.SQL(_SQL.list_subscriptions),
+        {"with_removed": with_removed, "tenant": read_tenant(tenant)},
+        row_factory=kwargs_row(_subscription),
+        position=lambda row: Position(row.id),
+        limit=limit,
+        after=after,
+        before=before,
+        parts={"columns": _COLUMNS, "whose": whose},
+    )
+
+
+def lock_subscription(conn: Connection[Any], subscription_id: UUID) -> Subscription:
+    """Lock and return a subscription. Do this before validating a change with ``read_change``."""
+    need_transaction(conn)
+    return _require(_run(conn, _SQL.lock_subscription, {"id": subscription_id}), subscription_id)
+
+
+def update_subscription(
+    conn: Connection[Any],
+    endpoint_keyring: Keyring,
+    subscription_id: UUID,
+    change: SubscriptionChange,
+    *,
+    actor: str,
+) -> Subscription:
+    """Apply a change from ``read_change``. It affects every request built from now on.
+
+    A change to or from ``ed25519`` rotates the secret. Only a ``standard`` one stays valid for the
+    usual overlap, since both signatures fit its header.
+
+    Raises:
+        InvalidInputError: an active secret does not fit the new scheme, or the headers are too
+            long.
+        KeyUnavailableError: the stored headers cannot be decrypted.
+    """
+    previous = lock_subscription(conn, subscription_id)
+    headers, oauth2, certificate = change.headers, change.oauth2, change.client_certificate
+    if (change.endpoint, headers, oauth2, certificate) != (None, None, ..., ...):
+        endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
+    old_scheme, scheme = previous.signature_scheme, change.terms.signature_scheme
+    needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
+    if scheme != old_scheme and not needs_key:
+        _check_secrets_fit(_open_secrets(conn, endpoint_keyring, previous.id), previous, scheme)
+    _check_secrets_go_in_headers(conn, endpoint_keyring, previous.id, change.terms)
+    if headers and MASK in headers.values():
+        ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
+        headers = unmask(endpoint_keyring, subscription_id, headers, stored)
+    if isinstance(oauth2, OAuth2Client) and oauth2.is_masked(previous.oauth2):
+        ((_, _, stored, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
+        oauth2 = oauth2.unmasked(open_oauth2(endpoint_keyring, subscription_id, stored))
+    params = {
+        "id": subscription_id,
+        "revision": head(),
+        "former_signatures": _former_signatures(previous, scheme),
+        "needs_revision": needed_revision(change.terms),
+        **_plain(change.terms),
+        **seal_endpoint(endpoint_keyring, subscription_id, change.endpoint),
+        **seal_headers(endpoint_keyring, subscription_id, headers),
+        **_seal_oauth2(endpoint_keyring, subscription_id, oauth2),
+        **_seal_certificate(endpoint_keyring, subscription_id, certificate),
+    }
+    updated = _require(_run(conn, _SQL.update_subscription, params), subscription_id)
+    before, now = asdict(previous), asdict(updated)
+    changed = {name: now[name] for name in now if now[name] != before[name]}
+    changed.pop("former_signatures", None)
+    if change.headers is not None:
+        changed["headers"] = "replaced"
+    if changed.get("certificate_expires_at"):
+        changed["certificate_expires_at"] = format_moment(now["certificate_expires_at"])
+    if oauth2 is not ...:
+        changed["oauth2"] = updated.oauth2 and _without_mask(updated.oauth2)
+    _log(conn, "update", updated, actor, **changed)
+    if needs_key:
+        overlap = signing.OVERLAP if old_scheme == "standard" else timedelta(0)
+        rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
+    return updated
+
+
+def _former_signatures(previous: Subscription, scheme: str) -> Jsonb | None:
+    former = dict(previous.former_signatures or {})
+    if scheme != previous.signature_scheme:
+        former[previous.signature_scheme] = {
+            name: getattr(previous, name) for name in signing.FIELDS
+        }
+    return Jsonb(former) if former else None
+
+
+def pause_subscription(
+    conn: Connection[Any],
+    subscription_id: UUID,
+    *,
+    reason: str | None = None,
+    actor: str,
+    is_new: bool = False,
+) -> Subscription:
+    """Hold a subscription's deliveries until it is resumed. Does nothing if already paused.
+
+    With ``is_new`` it counts as paused from its beginning, which causes no alert and no notice.
+    """
+    previous = lock_subscription(conn, subscription_id)
+    why = check_line(reason or f"paused by {actor}", field="reason", longest=LONGEST_REASON)
+    paused = _run(
+        conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why, "is_new": is_new}
+    )
+    if paused is None:
+        return previous
+    _log(conn, "pause", paused, actor, reason=why)
+    return replace(paused, paused_reason=why)  # a tenant can read its reason only once it is logged
+
+
+def turn_off(
+    conn: Connection[Any],
+    subscription_id: UUID,
+    *,
+    reason: str | None = None,
+    actor: str,
+    is_quiet: bool = False,
+) -> Subscription:
+    """Give a subscription no more events until it is resumed. What waits already is held.
+
+    With ``is_quiet`` its customer gets no notice.
+    """
+    previous = lock_subscription(conn, subscription_id)
+    why = check_line(reason or f"turned off by {actor}", field="reason", longest=LONGEST_REASON)
+    off = _run(conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet})
+    if off is None:
+        return previous
+    # As a pause, which is what decides who may read the reason, and who is told.
+    _log(conn, "pause", off, actor, reason=why, off=True)
+    return replace(off, paused_reason=why)
+
+
+def resume_subscription(
+    conn: Connection[Any], subscription_id: UUID, *, actor: str
+) -> Subscription:
+    """Turn a subscription on, and release its held deliveries. Does nothing if it is active."""
+    previous = lock_subscription(conn, subscription_id)
+    resumed = _run(conn, _SQL.resume_subscription, {"id": subscription_id})
+    if resumed is not None:
+        _log(conn, "resume", resumed, actor)
+    return resumed or previous
+
+
+def remove_subscription(
+    conn: Connection[Any], subscription_id: UUID, *, actor: str
+) -> Subscription:
+    """Remove a subscription but keep its history. Workers dead-letter its pending deliveries."""
+    lock_subscription(conn, subscription_id)
+    query = _SQL.remove_subscription
+    removed = _require(_run(conn, query, {"id": subscription_id}), subscription_id)
+    _log(conn, "remove", removed, actor, name=removed.name)
+    return removed
+
+
+def _plain(terms: Terms) -> dict[str, Any]:
+    values = {name: list(v) if isinstance(v, tuple) else v for name, v in asdict(terms).items()}
+    return values | {"event_type_patterns": [to_like(glob) for glob in terms.event_types]}
+
+
+def _subscription(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
+    columns["oauth2"] = columns["oauth2"] and columns["oauth2"] | {"client_secret": MASK}
+    columns |= {name: tuple(value) for name, value in columns.items() if isinstance(value, list)}
+    return Subscription(**columns)
+
+
+def _without_mask(oauth2: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the masked secret, because the database's encoding may lack the mask."""
+    return {name: value for name, value in oauth2.items() if name != "client_secret"}
+
+
+def _run(conn: Connection[Any], query: str, params: Mapping[str, Any]) -> Subscription | None:
+    composed = sql.SQL(query).format(columns=_COLUMNS, terms=_TERMS, values=_VALUES)
+    with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
+        try:
+            return cur.execute(composed, params).fetchone()
+        except CheckViolation as error:
+            if error.diag.constraint_name in _CONFLICTS:
+                raise ConflictError(error.diag.message_primary) from None
+            raise
+
+
+def _require(sub: Subscription | None, subscription_id: UUID) -> Subscription:
+    if sub is None:
+        raise NotFoundError(f"There is no subscription {subscription_id}.")
+    return sub
+
+
+def _log(
+    conn: Connection[Any], verb: str, sub: Subscription, actor: str, /, **params: object
+) -> None:
+    log_change(conn, actor, f"subscription.{verb}", sub.id, params)
+
+
+# Sealed columns. The encryption context binds each value to its row.
+
+
+def seal_endpoint(
+    keyring: Keyring, subscription_id: UUID, endpoint: Endpoint | None
+) -> dict[str, Any]:
+    """Return the column values for a URL, all None if it is unchanged."""
+    if endpoint is None:
+        return dict.fromkeys(("endpoint_sealed", "endpoint_origin", "endpoint_masked"))
+    context = ("endpoint", str(subscription_id))
+    return {
+        "endpoint_sealed": keyring.seal(endpoint.url.encode(), context=context),
+        "endpoint_origin": endpoint.origin,
+        "endpoint_masked": endpoint.masked,
+    }
+
+
+def seal_headers(
+    keyring: Keyring, subscription_id: UUID, headers: Mapping[str, str] | None
+) -> dict[str, Any]:
+    """Return the column values for custom headers, all None if they are unchanged."""
+    if headers is None:
+        return {"headers_sealed": None, "header_names": None}
+    text = json.dumps(dict(headers), separators=(",", ":")).encode()
+    context = ("headers", str(subscription_id))
+    return {
+        "headers_sealed": keyring.seal(text, context=context) if headers else None,
+        "header_names": list(headers),
+    }
+
+
+def unmask(
+    keyring: Keyring, subscription_id: UUID, given: Mapping[str, str], stored: bytes
+) -> dict[str, str]:
+    """Replace masked header values with the stored ones, and validate the result."""
+    values = {
+        n.lower(): value for n, value in open_headers(keyring, subscription_id, stored).items()
+    }
+    headers = {n: values[n.lower()] if value == MASK else value for n, value in given.items()}
+    check_headers(headers)
+    return headers
+
+
+def _seal_oauth2(
+    keyring: Keyring, subscription_id: UUID, client: OAuth2Client | EllipsisType | None
+) -> dict[str, Any]:
+    if not isinstance(client, OAuth2Client):
+        return {"keeps_oauth2": client is ..., "oauth2": None, "oauth2_sealed": None}
+    text = json.dumps(client.as_json()).encode()
+    return {
+        "keeps_oauth2": False,
+        "oauth2": Jsonb(_without_mask(client.shown)),
+        "oauth2_sealed": keyring.seal(text, context=("oauth2", str(subscription_id))),
+    }
+
+
+def _seal_certificate(
+    keyring: Keyring, subscription_id: UUID, given: ClientCertificate | EllipsisType | None
+) -> dict[str, Any]:
+    if not isinstance(given, ClientCertificate):
+        columns = ("certificate_subject", "certificate_expires_at", "certificate_sealed")
+        return {"keeps_certificate": given is ..., **dict.fromkeys(columns)}
+    text = json.dumps(asdict(given)).encode()
+    return {
+        "keeps_certificate": False,
+        "certificate_subject": one_line(given.subject),
+        "certificate_expires_at": given.expires_at,
+        "certificate_sealed": keyring.seal(text, context=("certificate", str(subscription_id))),
+    }
+
+
+def open_headers(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> dict[str, str]:
+    """Decrypt custom headers."""
+    return dict(json.loads(keyring.open(sealed, context=("headers", str(subscription_id)))))
+
+
+def open_oauth2(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> OAuth2Client:
+    """Decrypt an OAuth2 client."""
+    text = keyring.open(sealed, context=("oauth2", str(subscription_id)))
+    return OAuth2Client.from_json(json.loads(text))
+
+
+def open_certificate(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> ClientCertificate:
+    """Decrypt a client certificate and its key."""
+    text = keyring.open(sealed, context=("certificate", str(subscription_id)))
+    return ClientCertificate(**json.loads(text))
+
+
+@dataclass(frozen=True, slots=True)
+class Secrets:
+    """All that is sealed of a subscription. ``secret`` is the current one, or its private key."""
+
+    url: str = field(repr=False)
+    headers: Mapping[str, str] = field(repr=False)
+    secret: str = field(repr=False)
+    oauth2: OAuth2Client | None
+    client_certificate: ClientCertificate | None
+
+    def for_scheme(self, scheme: str) -> Secrets:
+        """Return them with the signing secret as a file has it for that scheme."""
+        return replace(self, secret=signing.as_written(self.secret, scheme))
+
+
+def read_secret_marks(conn: Connection[Any], subscription_id: UUID) -> dict[str, str]:
+    """Return a text for each sealed field, which changes when the field is replaced."""
+    (row,) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
+    names = ("url", "headers", "oauth2", "client_certificate")
+    # A ciphertext ends with its tag, which a key rotation keeps.
+    return {name: (blob or b"")[-16:].hex() for name, blob in zip(names, row, strict=True)}
+
+
+def read_secrets(conn: Connection[Any], keyring: Keyring, subscription_id: UUID) -> Secrets:
+    """Decrypt a subscription's secrets, or raise like ``Keyring.open``. The caller logs it."""
+    id_ = subscription_id
+    ((url, headers, oauth2, certificate),) = conn.execute(_SQL.get_sealed, {"id": id_})
+    ((secret_id, secret),) = conn.execute(_SQL.get_current_secret, {"id": id_})
+    return Secrets(
+        keyring.open(url, context=("endpoint", str(id_))).decode(),
+        open_headers(keyring, id_, headers) if headers else {},
+        keyring.open(secret, context=_secret_context(id_, secret_id)).decode(),
+        open_oauth2(keyring, id_, oauth2) if oauth2 else None,
+        open_certificate(keyring, id_, certificate) if certificate else None,
+    )
+
+
+def seal_secret(keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: str) -> bytes:
+    """Seal a signing secret."""
+    return keyring.seal(text.encode(), context=_secret_context(subscription_id, secret_id))
+
+
+def _secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
+    return ("signing-secret", str(subscription_id), str(secret_id))
+
+
+def _open_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
+    return [
+        keyring.open(sealed, context=_secret_context(id_, secret_id)).decode()
+        for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": id_})
+    ]
+
+
+def _check_secrets_go_in_headers(
+    conn: Connection[Any], keyring: Keyring, id_: UUID, terms: Terms
+) -> None:
+    if templates.send_secret(terms.header_templates):
+        for secret in _open_secrets(conn, keyring, id_):
+            templates.check_secret(terms.header_templates, secret)
+
+
+def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:
+    """Raise InvalidInputError if the receiver cannot know the keys that another scheme would use.
+
+    Secrets are never rewritten, so that going back to the old scheme restores its signature.
+    """
+    is_text = not replace(sub.signature, scheme=scheme).has_key_in_base64
+    is_known = sub.standard_signature or sub.signature.has_key_in_base64
+    if (
+        is_text
+        or is_known
+        or all(
+            each == signing.as_standard(each) and not signing.has_unusual_length(each, scheme)
+            for each in secrets
+        )
+    ):
+        return
+    raise InvalidInputError(
+        "signature_scheme",
+        f"signature_scheme: the current secret cannot sign as {scheme!r};"
+        " first send the standard signature too, or rotate it and revoke the old one",
+    )
+
+
+# Secret rotation
+
+
+def rotate_secret(
+    conn: Connection[Any],
+    endpoint_keyring: Keyring,
+    subscription_id: UUID,
+    *,
+    overlap: timedelta = signing.OVERLAP,
+    actor: str,
+    secret: str | None = None,
+) -> tuple[Subscription, str]:
+    """Replace the signing secret, by default with a new one. Return it, or its public key.
+
+    The old secret stays valid for ``overlap`` (0 to 30 days). At most three are valid at a time;
+    older ones expire immediately.
+    """
+    if not timedelta(0) <= overlap <= signing.LONGEST_OVERLAP:
+        longest = int(signing.LONGEST_OVERLAP.total_seconds())
+        raise InvalidInputError("overlap_seconds", f"overlap_seconds must be from 0 to {longest}")
+    endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
+    sub = lock_subscription(conn, subscription_id)
+    ((_, secret_id),) = conn.execute(_SQL.make_ids)
+    scheme = sub.signature_scheme
+    secret = signing.generate_secret(scheme) if secret is None else secret
+    secret = signing.check_secret(secret, scheme)
+    templates.check_secret(sub.header_templates, secret)
+    params = {
+        "id": subscription_id,
+        "secret_id": secret_id,
+        "secret_sealed": seal_secret(endpoint_keyring, subscription_id, secret_id, secret),
+        "public_key": signing.public_key(secret) if scheme == "ed25519" else None,
+        "overlap": overlap,
+    }
+    conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
+    _log(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
+    return sub, signing.for_receiver(secret, scheme)
+
+
+def reveal_secret(
+    conn: Connection[Any], endpoint_keyring: Keyring, subscription_id: UUID, *, actor: str
+) -> tuple[Subscription, str]:
+    """Return a subscription and its current secret, or raise ConflictError if no key opens it."""
+    sub = lock_subscription(conn, subscription_id)
+    ((secret_id, sealed),) = conn.execute(_SQL.get_current_secret, {"id": sub.id})
+    try:
+        secret = endpoint_keyring.open(sealed, context=_secret_context(sub.id, secret_id))
+    except (KeyUnavailableError, UndecryptableError) as error:
+        raise ConflictError("The secret cannot be decrypted. Try later, or rotate it.") from error
+    log_change(conn, actor, "subscription.reveal_secret", sub.id, {})
+    return sub, signing.for_receiver(secret.decode(), sub.signature_scheme)
+
+
+def list_public_keys(
+    conn: Connection[Any], subscription_id: UUID
+) -> list[tuple[str, datetime | None]]:
+    """Return the valid public keys, newest first, each with its expiry. They are no secret."""
+    return conn.execute(_SQL.list_public_keys, {"id": subscription_id}).fetchall()
+
+
+def revoke_secret(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:
+    """Expire all secrets except the current one, and return how many there were."""
+    sub = lock_subscription(conn, subscription_id)
+    ended = cast("int", fetch_value(conn, _SQL.revoke_secrets, {"id": sub.id}))
+    _log(conn, "revoke_secret", sub, actor, ended=ended)
+    return ended
+
+
+def has_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
+    """Return whether any secret other than the newest is still valid."""
+    return len(conn.execute(_SQL.list_secrets, {"id": subscription_id}).fetchall()) > 1
+
+
+def read_overlap_end(conn: Connection[Any], subscription_id: UUID) -> datetime | None:
+    """Return when the last of the old secrets stops signing, if any still does."""
+    return fetch_value(conn, _SQL.read_overlap_end, {"id": subscription_id})
+
+
+def open_urls(
+    conn: Connection[Any], endpoint_keyring: Keyring, ids: Collection[UUID]
+) -> dict[UUID, str]:
+    """Decrypt full URLs, skipping any that fail. They may hold tokens: show them only to admins."""
+    opened = {}
+    for id_, sealed in conn.execute(_SQL.list_endpoints, {"ids": list(ids)}):
+        try:
+            url = endpoint_keyring.open(sealed, context=("endpoint", str(id_)))
+        except (KeyUnavailableError, UndecryptableError):
+            continue  # callers fall back to the masked URL
+        opened[id_] = url.decode()
+    return opened

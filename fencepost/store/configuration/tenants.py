@@ -1,0 +1,275 @@
+"""Tenants: their settings, pauses and removal.
+
+A tenant exists once it has an event, a subscription, a token or a setting; any other id raises
+NotFoundError. Every change needs a transaction and writes to the audit log in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any, Final
+
+import psycopg
+from psycopg import Connection, sql
+from psycopg.rows import class_row
+
+from fencepost.catalogue import check_feature
+from fencepost.deliveries.filters import Page, Position
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.events import check_tenant
+from fencepost.models import COUNT_CAP, MOST_CONTACTS, MOST_FEATURES, Tenant, TenantActivity
+from fencepost.store.access import accounts
+from fencepost.store.fleet import read_fleet
+from fencepost.store.history.audit import check_reason, log_action, need_transaction
+from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value
+from fencepost.store.queries import load
+from fencepost.store.relay import refusals
+from fencepost.store.sending.refused_rows import is_transient
+from fencepost.store.statistics.backlog import Backlog, read_backlog
+from fencepost.subscriptions.spec import read_limits
+from fencepost.text import check_address
+
+_SQL = load("configuration/tenants.sql")
+_COLUMNS = sql.SQL(_SQL.columns)
+
+BATCH: Final = 500
+
+
+def read_settings(given: Mapping[str, object]) -> dict[str, Any]:
+    """Validate any of a tenant's limits, contacts and features."""
+    lists = {"contacts": (check_address, MOST_CONTACTS), "features": (check_feature, MOST_FEATURES)}
+    checked: dict[str, Any] = read_limits({k: v for k, v in given.items() if k not in lists})
+    for name in lists.keys() & given.keys():
+        (check, most), values = lists[name], given[name] or []
+        if not isinstance(values, list | tuple) or len(values) > most:
+            raise InvalidInputError(name, f"{name} must be a list of at most {most}")
+        checked[name] = sorted({check(each, field=name) for each in values})
+    return checked
+
+
+def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:
+    """Return a tenant, even if it was removed."""
+    query = sql.SQL(_SQL.get_tenant).format(columns=_COLUMNS)
+    found = fetch_one(conn, Tenant, query, {"id": check_tenant(tenant)})
+    if found is None:
+        raise NotFoundError(f"There is no tenant {tenant!r}.")
+    return found
+
+
+def list_tenants(
+    conn: Connection[Any],
+    *,
+    limit: int = 50,
+    after: Position | None = None,
+    before: Position | None = None,
+    with_removed: bool = False,
+) -> Page[Tenant]:
+    """List tenants by id."""
+    nearest, beyond = ("least", ">") if before is None else ("greatest", "<")
+    return fetch_page(
+        conn,
+        sql.SQL(_SQL.list_tenants),
+        {"with_removed": with_removed},
+        row_factory=class_row(Tenant),
+        position=lambda row: Position(row.id),
+        limit=limit,
+        after=after,
+        before=before,
+        is_oldest_first=True,
+        parts={"columns": _COLUMNS, "nearest": sql.SQL(nearest), "beyond": sql.SQL(beyond)},
+    )
+
+
+def find_tenants(
+    conn: Connection[Any], part: str, *, first: Sequence[str] = (), limit: int
+) -> Sequence[Tenant]:
+    """Return the tenants whose id contains ``part``: those in ``first``, then the others by id."""
+    query = sql.SQL(_SQL.find_tenants).format(columns=_COLUMNS)
+    return fetch_all(conn, Tenant, query, {"part": part, "first": list(first), "limit": limit})
+
+
+def read_activity(
+    conn: Connection[Any], tenant: Tenant, backlog: Backlog | None = None
+) -> TenantActivity:
+    """Return how its endpoints and any removal are doing. Pass ``backlog`` if it is loaded."""
+    params = {"id": tenant.id, "most": COUNT_CAP + 1}
+    ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
+    backlog = backlog or read_backlog(conn, tenant=tenant.id)
+    to_erase = fetch_value(conn, _SQL.count_to_erase, params) if tenant.removed_at else None
+    unfinished = min(backlog.waiting + backlog.sleeping + backlog.in_flight, COUNT_CAP + 1)
+    return TenantActivity(
+        endpoints, unfinished, backlog.dead, failing_since, last_success_at, to_erase
+    )
+
+
+def create_tenant(
+    conn: Connection[Any],
+    tenant: str,
+    limits: Mapping[str, object],
+    *,
+    node: str | None = None,
+    actor: str,
+) -> Tenant:
+    """Make sure that a tenant exists with these limits, also after a removal.
+
+    In a fleet, a new tenant lives on ``node``, or else on the owner. Any other stays where it is.
+
+    Raises:
+        InvalidInputError: there is no such node.
+        ConflictError: it lives on another node, or its removal has not yet found all the events
+            to erase.
+    """
+    limits = read_settings(limits)
+    current = _lock(conn, check_tenant(tenant)) if node is None else _place(conn, tenant, node)
+    if current.removed_at is not None:
+        check_scanned(conn, tenant)
+        if fetch_value(conn, _SQL.is_moving, {"id": tenant}):  # its erasure resumes after that
+            raise ConflictError(f"Tenant {tenant!r} is being moved. Try again after that.")
+        conn.execute(_SQL.restore, {"id": tenant})
+    _set_limits(conn, current, limits)
+    return _logged(conn, "create", tenant, actor, {**limits, "node": node} if node else limits)
+
+
+def is_scanning(conn: Connection[Any], tenant: str) -> bool:
+    """Return whether this node is still searching for the events of a removed tenant."""
+    return bool(fetch_value(conn, _SQL.is_scanning, {"id": tenant}))
+
+
+def check_scanned(conn: Connection[Any], tenant: str) -> None:
+    """Raise ConflictError until this node has had a tenant's removal, and found its events.
+
+    If the tenant were created again before that, the search would also find its new events.
+    """
+    if not fetch_value(conn, _SQL.is_removed, {"id": tenant}):
+        raise ConflictError(
+            f"The removal of tenant {tenant!r} has not reached all its nodes. Try again later."
+        )
+    if is_scanning(conn, tenant):
+        raise ConflictError(f"Workers are still erasing tenant {tenant!r}. Try again later.")
+
+
+def update_tenant(
+    conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
+) -> Tenant:
+    """Change the given limits, contacts or features, also of a new tenant. None clears one."""
+    limits = read_settings(limits)
+    if limits:  # an empty change makes no tenant
+        _lock(conn, check_tenant(tenant))
+    _set_limits(conn, _lock_unremoved(conn, tenant), limits)
+    return _logged(conn, "update", tenant, actor, limits)
+
+
+def pause_tenant(
+    conn: Connection[Any], tenant: str, *, reason: str | None = None, actor: str
+) -> Tenant:
+    """Hold a tenant's own deliveries until it is resumed. Does nothing if already paused."""
+    why = check_reason(reason) or "paused by an operator"  # the tenant can read it
+    current = _lock_unremoved(conn, tenant)
+    if current.paused_reason is not None:
+        return current
+    conn.execute(_SQL.pause, {"id": tenant, "reason": why})
+    return _logged(conn, "pause", tenant, actor, {"reason": why})
+
+
+def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
+    """End a tenant's pause, if any. Subscriptions that were paused separately stay paused."""
+    current = _lock_unremoved(conn, tenant)
+    if current.paused_reason is None:
+        return current
+    conn.execute(_SQL.resume, {"id": tenant})
+    return _logged(conn, "resume", tenant, actor, {})
+
+
+def check_removable(conn: Connection[Any], tenant: str) -> str:
+    """Return a tenant's id. Raise NotFoundError unless it exists, or has events or refused rows."""
+    id_ = check_tenant(tenant)
+    return id_ if fetch_value(conn, _SQL.has_data, {"id": id_}) else get_tenant(conn, id_).id
+
+
+def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
+    """End a tenant's access and bulk actions, erase its endpoints and refuse its later events.
+
+    Once this is committed, ``erase_batch`` deals with its events and deliveries. Idempotent.
+    """
+    current = _lock(conn, check_removable(conn, tenant))
+    if current.removed_at is not None:
+        return current
+    params = {"id": tenant}
+    endpoints = conn.execute(_SQL.erase_endpoints, params).rowcount
+    conn.execute(_SQL.erase_secrets, params)
+    for table in ("webhook_replays", "webhook_discards"):
+        conn.execute(sql.SQL(_SQL.cancel_bulk).format(table=sql.Identifier(table)), params)
+    conn.execute(_SQL.remove, params)
+    accounts.end_access(conn, tenant)
+    refusals.erase_removed(conn)
+    return _logged(conn, "remove", tenant, actor, {"endpoints": endpoints})
+
+
+def pick_to_erase(conn: Connection[Any]) -> str | None:
+    """Return a tenant for which ``erase_batch`` has work."""
+    return fetch_value(conn, _SQL.pick_to_erase)
+
+
+def erase_batch(conn: Connection[Any], tenant: str, *, most: int = BATCH) -> bool:
+    """Discard and erase a batch of a removed tenant's data. Return whether more can be done now.
+
+    An event is left for later while it is in the outbox, being sent, or on its way to ``*``.
+    """
+    try:
+        with conn.transaction():
+            return bool(fetch_value(conn, _SQL.erase_batch, {"id": tenant, "most": most}))
+    except psycopg.Error as error:
+        if is_transient(error):
+            return False
+        raise
+
+
+def _place(conn: Connection[Any], tenant: str, node: str) -> Tenant:
+    need_transaction(conn)
+    try:
+        read_fleet(conn).named(node)
+        with conn.transaction():
+            current = _lock(conn, check_tenant(tenant), node)
+    except NotFoundError as error:
+        raise InvalidInputError("node", str(error)) from None
+    except psycopg.errors.CheckViolation as error:
+        if error.diag.constraint_name == "tenant_has_no_open_producer":
+            raise ConflictError(str(error.diag.message_primary)) from None
+        if error.diag.constraint_name != "tenant_begins_with_its_events":
+            raise
+        current = get_tenant(conn, tenant)
+    if current.node != node:
+        again = "create it again without a node, then " if current.removed_at else ""
+        raise ConflictError(
+            f"Tenant {tenant!r} already lives on node {current.node};"
+            f" {again}move it with `fencepost tenant move`."
+        )
+    return current
+
+
+def _lock(conn: Connection[Any], tenant: str, node: str | None = None) -> Tenant:
+    need_transaction(conn)
+    conn.execute(_SQL.register, {"id": tenant, "node": node})
+    conn.execute(_SQL.lock_tenant, {"id": tenant})
+    return get_tenant(conn, tenant)
+
+
+def _lock_unremoved(conn: Connection[Any], tenant: str) -> Tenant:
+    current = _lock(conn, get_tenant(conn, tenant).id)
+    if current.removed_at is not None:
+        raise ConflictError(f"Tenant {tenant!r} was removed; create it again first.")
+    return current
+
+
+def _set_limits(conn: Connection[Any], current: Tenant, limits: Mapping[str, object]) -> None:
+    conn.execute(_SQL.set_limits, {**asdict(current), **limits})
+
+
+def _logged(
+    conn: Connection[Any], verb: str, tenant: str, actor: str, params: Mapping[str, object]
+) -> Tenant:
+    if isinstance(contacts := params.get("contacts"), list):  # the log outlives an erasure
+        params = {**params, "contacts": len(contacts)}
+    log_action(conn, actor=actor, action=f"tenant.{verb}", target=tenant, params=params, affected=1)
+    return get_tenant(conn, tenant)

@@ -1,0 +1,1 @@
+"""Statements on incidents, and on the alerts, notices and mail that follow from them."""

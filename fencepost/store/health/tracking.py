@@ -1,0 +1,205 @@
+"""Keeps the incidents up to date with the trail, and pauses the endpoints that keep failing.
+
+The trail is their only source. So it does not matter which worker made an attempt, of which
+release, or whether it crashed afterwards. Call ``track`` in the transaction of ``take_incidents``.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cache
+from typing import Any, Final, LiteralString
+from uuid import UUID
+
+from psycopg import Connection, sql
+from psycopg.rows import args_row
+
+from fencepost.deliveries.reasons import REASONS, Whose
+from fencepost.health import incidents
+from fencepost.health.incidents import Endpoint, Incident, Minute, Outcome, Step
+from fencepost.publish import uuid7
+from fencepost.store.health.incidents import COLUMNS, fetch_incidents
+from fencepost.store.lists import fetch_column, fetch_value, touched_by
+from fencepost.store.queries import load, moments, texts, uuids
+
+_SQL = load("health/tracking.sql")
+
+BATCH_ROWS = 50_000
+"""Rows of the trail, but a batch has whole transactions."""
+
+_ENDLESS: Final = 2**63 - 1
+_CAUSES: Final = [code for code, reason in REASONS.items() if reason.whose is Whose.RECEIVER]
+_KEPT: Final = frozenset(
+    {
+        "id",
+        "subscription_id",
+        "tenant",
+        "began_at",
+        "first_failure_id",
+        "first_failure_seq",
+        "told_at",
+    }
+)
+"""The columns that an update leaves alone. Notices set the last."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tracked:
+    """The result of a batch: its new steps, and the subscriptions that it has paused."""
+
+    is_caught_up: bool
+    steps: Sequence[Step] = ()
+    paused: Sequence[UUID] = ()
+
+
+def take_incidents(conn: Connection[Any]) -> bool:
+    """Take the lock of incidents and notices for this transaction, unless another worker has it."""
+    return bool(fetch_value(conn, _SQL.take_incidents))
+
+
+def track(conn: Connection[Any], *, worker_id: str) -> Tracked:
+    """Apply the next batch of outcomes and, once there are no more, the passing of time."""
+    conn.execute(load("statistics/rollups.sql").pin_plan)
+    conn.execute(
+        _SQL.restart_after_restore.format(is_restored=load("statistics/rollups.sql").is_restored)
+    )
+    ((upto, pending, stop, now),) = conn.execute(_SQL.read_batch, {"rows": BATCH_ROWS})
+    is_caught_up = stop is None
+    params = {"upto": upto, "pending": pending, "stop": stop or _ENDLESS, "causes": _CAUSES}
+    outcomes = _read_outcomes(conn, params)
+    conn.execute(_SQL.unpin_plan)
+    if is_caught_up:
+        for id_ in fetch_column(conn, _SQL.list_to_review, {"now": now}):
+            outcomes.setdefault(id_, [])
+    if not outcomes:
+        return Tracked(is_caught_up)
+    records = _follow(conn, outcomes, now if is_caught_up else None)
+    _write(conn, records)
+    complete = fetch_incidents(conn, _composed(_SQL.list_complete), {"subs": uuids(outcomes)})
+    for incident in complete:
+        incident.settle(now)
+    _write(conn, complete)
+    paused = _pause(conn, records, worker_id) if is_caught_up else ()
+    return Tracked(is_caught_up, [step for record in records for step in record.steps], paused)
+
+
+def _read_outcomes(conn: Connection[Any], params: Mapping[str, Any]) -> dict[UUID, list[Outcome]]:
+    """Return each subscription's outcomes in order. A success wins a tie."""
+    with conn.cursor(row_factory=args_row(Outcome), binary=True) as cur:
+        rows = cur.execute(_SQL.read_outcomes, params, prepare=False).fetchall()
+    outcomes: dict[UUID, list[Outcome]] = {}
+    for row in sorted(rows, key=lambda row: (row.at, row.cause is None)):
+        its_own = outcomes.setdefault(row.subscription_id, [])
+        if row.attempts:
+            its_own.append(row)
+    return outcomes
+
+
+def _follow(
+    conn: Connection[Any], outcomes: Mapping[UUID, Sequence[Outcome]], now: datetime | None
+) -> list[Incident]:
+    """Return the changed records. Without ``now``, time passes only up to the last outcome."""
+    params = {"subs": uuids(outcomes)}
+    with conn.cursor(row_factory=args_row(Endpoint), binary=True) as cur:
+        endpoints = cur.execute(_composed(_SQL.read_endpoints), params).fetchall()
+    found = fetch_incidents(conn, _composed(_SQL.read_current), params)
+    current = {incident.subscription_id: incident for incident in found}
+    earlier = _read_earlier(conn, {id_: outcomes[id_] for id_ in outcomes.keys() - current})
+    records = []
+    for endpoint in endpoints:
+        its_own = outcomes[endpoint.id]
+        if not (now or its_own):
+            continue
+        records += incidents.follow(
+            current.get(endpoint.id),
+            endpoint,
+            its_own,
+            now=now or its_own[-1].at,
+            new_id=_new_id,
+            earlier=earlier[endpoint.id],
+        )
+    return records
+
+
+def _read_earlier(
+    conn: Connection[Any], outcomes: Mapping[UUID, Sequence[Outcome]]
+) -> defaultdict[UUID, list[Minute]]:
+    """Return the successes of the minutes before each subscription's first failure."""
+    first: dict[UUID, datetime] = {}
+    for id_, its_own in outcomes.items():
+        if failures := [outcome.at for outcome in its_own if outcome.cause]:
+            first[id_] = failures[0]
+    minutes = defaultdict(list)
+    if first:
+        params = {
+            "subs": uuids(first),
+            "times": moments(first.values()),
+            "recent": incidents.RECENT,
+        }
+        for id_, start, delivered in conn.execute(_SQL.read_earlier_minutes, params):
+            minutes[id_].append(Minute(start, 0, delivered, 0))
+    return minutes
+
+
+def _new_id(at: datetime) -> UUID:
+    return uuid7(int(at.timestamp() * 1000), secrets.token_bytes(10))
+
+
+def _write(conn: Connection[Any], records: Sequence[Incident]) -> None:
+    if passed := [record.id for record in records if record.closed_at and not record.opened_at]:
+        conn.execute(_SQL.delete_records, {"ids": uuids(passed)})
+    if kept := [record for record in records if record.opened_at or not record.closed_at]:
+        rows = [{name: getattr(record, name) for name in COLUMNS} for record in kept]
+        conn.execute(_composed(_SQL.write_records), {"records": json.dumps(rows, default=str)})
+        add_steps(conn, [step for record in kept for step in record.steps])
+
+
+def add_steps(conn: Connection[Any], steps: Collection[Step]) -> None:
+    """Add to the history of incidents."""
+    if steps:
+        params = {
+            "ids": uuids(step.incident_id for step in steps),
+            "times": moments(step.at for step in steps),
+            "kinds": texts(step.kind for step in steps),
+            "notes": texts(step.note for step in steps),
+        }
+        conn.execute(_SQL.add_steps, params)
+
+
+def _pause(conn: Connection[Any], records: Sequence[Incident], worker_id: str) -> Sequence[UUID]:
+    if not (due := [record for record in records if record.pause_reason]):
+        return ()
+    params = {
+        "worker_id": worker_id,
+        "subs": uuids(record.subscription_id for record in due),
+        "reasons": texts(record.pause_reason for record in due),
+        "resumes": moments(record.resumed_at for record in due),
+    }
+    return fetch_column(conn, _SQL.pause_failing, params)
+
+
+def unsettle(conn: Connection[Any], tenant: str) -> None:
+    """Take back what was settled while a tenant's dead letters were still on their way here."""
+    conn.execute(_composed(_SQL.unsettle), {"tenant": tenant})
+
+
+def forget_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
+    """Delete old incidents, and those of removed tenants."""
+    conn.execute(_SQL.forget_incidents, {"keep": keep})
+
+
+@cache
+def _composed(statement: LiteralString) -> sql.Composed:
+    changing = [name for name in COLUMNS if name not in _KEPT]
+    assignments = [sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in changing]
+    return sql.SQL(statement).format(
+        columns=sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
+        assignments=sql.SQL(", ").join(assignments),
+        is_ours=sql.SQL(load("health/alerts.sql").is_ours),
+        is_missing=sql.SQL(_SQL.is_missing).format(touched=touched_by("i.{}")),
+    )

@@ -1,0 +1,1 @@
+"""Statements on past events and deliveries: lists, timelines, retention and the audit log."""

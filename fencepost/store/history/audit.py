@@ -1,0 +1,139 @@
+"""The audit log of operator actions, including refused ones."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextvars import ContextVar
+from dataclasses import asdict, dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection, sql
+from psycopg.pq import TransactionStatus
+from psycopg.rows import class_row
+from psycopg.types.json import Jsonb
+
+from fencepost.deliveries.filters import ActionFilter, Outcome, Page, Position
+from fencepost.errors import NotInTransactionError
+from fencepost.models import Action
+from fencepost.store.lists import fetch_page, fetch_value
+from fencepost.store.queries import load
+from fencepost.text import LONGEST_REASON, check_line
+
+_SQL = load("history/audit.sql")
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The HTTP request behind an action. Both fields are None on the command line."""
+
+    request_id: str | None = None
+    address: str | None = None
+
+
+NOWHERE: Final = Origin()
+ORIGIN: Final = ContextVar("origin", default=NOWHERE)
+"""The server sets this for each request, so callers of ``log_action`` need not pass it."""
+
+
+def check_reason(reason: object | None) -> str | None:
+    """Validate an optional one-line reason, or raise InvalidInputError."""
+    if reason is None or reason == "":
+        return None
+    return check_line(reason, field="reason", longest=LONGEST_REASON)
+
+
+def need_transaction(conn: Connection[Any]) -> None:
+    """Raise NotInTransactionError if each statement would commit separately."""
+    if conn.autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
+        raise NotInTransactionError("This change must run in a transaction; begin one first.")
+
+
+def log_action(
+    conn: Connection[Any],
+    *,
+    actor: str,
+    action: str,
+    target: str,
+    params: Mapping[str, object] | None = None,
+    affected: int | None = None,
+    outcome: Outcome = "done",
+) -> None:
+    """Add an entry to the audit log.
+
+    Store functions log their own changes. Code that refuses an action must log the refusal itself,
+    in a transaction that commits.
+
+    Args:
+        conn: the caller commits.
+        actor: such as ``user dana``, ``token ci`` or ``cli root``.
+        action: such as ``delivery.replay``.
+        target: the id of the affected object, or ``-`` for several.
+        params: the request's parameters, which must not contain secrets.
+        affected: the number of objects changed.
+        outcome: ``done``, ``denied`` (by role) or ``refused`` (by the object's state).
+    """
+    entry = {
+        "actor": actor,
+        "action": action,
+        "target": target,
+        "params": None if params is None else Jsonb(dict(params)),
+        "affected": affected,
+        "outcome": outcome,
+    }
+    conn.execute(_SQL.log_action, entry | asdict(ORIGIN.get()))
+
+
+def log_change(
+    conn: Connection[Any], actor: str, action: str, target: UUID, params: Mapping[str, object]
+) -> None:
+    """Log a successful change to one object."""
+    log_action(conn, actor=actor, action=action, target=str(target), params=params, affected=1)
+
+
+def read_replay_wait(conn: Connection[Any], tenant: str, most: int) -> timedelta | None:
+    """Return how long the tenant must wait, if it has more than ``most`` replays in the last hour.
+
+    Call this after logging a replay and before committing. Its lock counts concurrent ones in turn.
+    """
+    conn.execute(_SQL.lock_replays, {"tenant": tenant})
+    return fetch_value(conn, _SQL.read_replay_wait, {"tenant": tenant, "most": most})
+
+
+def list_actions(
+    conn: Connection[Any],
+    scope: ActionFilter | None = None,
+    *,
+    limit: int = 50,
+    after: Position | None = None,
+    before: Position | None = None,
+) -> Page[Action]:
+    """List audit log entries, newest first. See ``fetch_page`` for the paging arguments."""
+    scope = scope or ActionFilter()
+    conditions = {
+        _SQL.of_actor: scope.actor,
+        _SQL.of_action: scope.action,
+        _SQL.on_target: scope.target,
+        _SQL.with_outcome: scope.outcome,
+        _SQL.since: scope.since,
+        _SQL.until: scope.until,
+    }
+    wanted = [_SQL.everything, *(each for each, value in conditions.items() if value is not None)]
+    return fetch_page(
+        conn,
+        sql.SQL(_SQL.list_actions),
+        asdict(scope) | _bound("since", scope.since) | _bound("until", scope.until),
+        row_factory=class_row(Action),
+        position=lambda row: Position(row.id),
+        limit=limit,
+        after=after,
+        before=before,
+        parts={"conditions": sql.SQL(" AND ").join(map(sql.SQL, wanted))},
+    )
+
+
+def _bound(name: str, bound: datetime | timedelta | None) -> dict[str, object]:
+    """Return the query parameters for an absolute or relative time bound."""
+    is_ago = isinstance(bound, timedelta)
+    return {f"{name}_at": None if is_ago else bound, f"{name}_ago": bound if is_ago else None}

@@ -1,0 +1,93 @@
+"""Polls the trail for new rows without missing late commits or relying on clocks.
+
+Each row records the transaction that wrote it. A reader keeps its snapshot's xmax and the
+transactions that were in progress. At the next poll, the new rows are exactly those written by
+these transactions or by ones from xmax on.
+
+The snapshot's xmin is a position from which another process can resume. That may repeat changes but
+never skips one. Poll in a READ COMMITTED transaction; planner settings last until it ends.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Final, cast
+
+from psycopg import Connection
+
+from fencepost.store.lists import fetch_one
+from fencepost.store.queries import load
+
+_SQL = load("history/changes.sql")
+
+MOST: Final = 5_000
+"""The most rows that one poll counts. Beyond that, everything is treated as changed."""
+
+_NEVER: Final = 2**63 - 1
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """The result of one poll.
+
+    Attributes:
+        mark: the snapshot's xmin.
+        upto: the snapshot's xmax.
+        pending: transactions below ``upto`` that were in progress.
+        rows: new trail rows, up to ``MOST``.
+        died: entries into the DLQ among them.
+        left_queue: replays and discards among them.
+        fenced: whether fencing refused a stale write.
+        tenants: if asked for, ``died`` and ``left_queue`` of each tenant with anything new.
+    """
+
+    now: datetime
+    mark: int
+    upto: int
+    pending: list[int]
+    rows: int
+    died: int
+    left_queue: int
+    fenced: bool
+    tenants: dict[str, list[int]] = field(default_factory=dict)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the count reached its cap."""
+        return self.rows >= MOST
+
+    @property
+    def moved(self) -> bool:
+        """Whether anything is new."""
+        return self.rows > 0 or self.fenced
+
+    @property
+    def queue_changed(self) -> bool:
+        """Whether anything entered or left the DLQ."""
+        return self.is_full or self.died > 0 or self.left_queue > 0
+
+
+def read_changes(
+    conn: Connection[Any], since: Changes | None, *, by_tenant: bool = False
+) -> Changes:
+    """Return the changes since the previous poll. The first poll (None) reports none."""
+    if since is None:
+        return _read(conn, _NEVER, [])
+    changes = _read(conn, since.upto, since.pending, by_tenant=by_tenant)
+    # Transaction ids start over when a dump is restored into another cluster.
+    return changes if changes.upto >= since.upto else _read(conn, _NEVER, [])
+
+
+def read_since(conn: Connection[Any], mark: int, *, by_tenant: bool = False) -> Changes | None:
+    """Return the changes since a mark, or None if there are too many or the mark is invalid."""
+    changes = _read(conn, mark, [], by_tenant=by_tenant)
+    return None if changes.is_full or mark > changes.upto else changes
+
+
+def _read(
+    conn: Connection[Any], upto: int, pending: list[int], *, by_tenant: bool = False
+) -> Changes:
+    conn.execute(_SQL.pin_plan)
+    params = {"upto": upto, "pending": pending, "most": MOST, "by_tenant": by_tenant}
+    return cast("Changes", fetch_one(conn, Changes, _SQL.read_changes, params))

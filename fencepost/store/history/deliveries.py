@@ -1,0 +1,537 @@
+"""Lists, counts, searches, replays and discards deliveries.
+
+Replays and discards need a transaction, so that they commit together with their audit log entry.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import partial
+from itertools import chain
+from typing import Any, Final, Literal, cast
+from uuid import UUID
+
+from psycopg import Connection, sql
+from psycopg.rows import dict_row, kwargs_row
+
+from fencepost.deliveries.filters import DURATIONS, PARAMETERS, DeliveryFilter, Page, Position
+from fencepost.deliveries.states import Phase, State
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import ConflictError, NotFoundError
+from fencepost.models import COUNT_CAP, MAX_BODY_KEPT, Delivery, FencedWrite, Reply, TrailRow
+from fencepost.store import lists
+from fencepost.store.each_node import add_capped
+from fencepost.store.history.audit import check_reason, log_change, need_transaction
+from fencepost.store.history.events import find_waiting, hash_ref
+from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value, pin, where
+from fencepost.store.queries import load
+from fencepost.text import format_moment
+
+_SQL = load("history/deliveries.sql")
+_COLUMNS = sql.SQL(_SQL.columns)
+
+MOST: Final = 50
+"""The most search results of each kind."""
+SHORTEST: Final = 3
+"""The minimum length of a search prefix. An exact match may be shorter."""
+NAMES_SEARCHED: Final = 20_000
+"""The most subscriptions, and the most tenants, whose names a search looks inside."""
+EVENTS_SEARCHED: Final = 20_000
+"""The most events whose keys and types one search looks inside."""
+
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_VISIBLE = re.compile(r"[!-~]{1,255}")
+
+Kind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
+
+LOOKED_AT: Final = 150_000
+"""The most rows that one page scans (about 60 ms). The next page continues from there."""
+APART_LOOKED_AT: Final = 40_000
+"""The scan limit for scattered rows: dead letters, or those of one subscription."""
+TENANT_LOOKED_AT: Final = 5_000
+"""The scan limit for a tenant's deliveries, each of which may be on a page of its own."""
+TRAILS_LOOKED_AT: Final = 4_000
+"""The scan limit when each row needs a trail lookup."""
+
+
+def list_deliveries(
+    conn: Connection[Any],
+    scope: DeliveryFilter,
+    *,
+    limit: int = 50,
+    after: Position | None = None,
+    before: Position | None = None,
+    is_from_end: bool = False,
+    is_oldest_first: bool = False,
+) -> Page[Delivery]:
+    """List deliveries, newest first. A list of only dead letters is sorted by DLQ entry time.
+
+    If no index covers the filter, a page scans at most ``rows_looked_at`` rows. See ``fetch_page``.
+    """
+    scope = pin(conn, scope)
+    each: Sequence[object] = ()
+    rest, parts = scope, {"columns": _COLUMNS}
+    if len(scope.sub) > 1:
+        each, rest = scope.sub, replace(scope, sub=())
+        parts |= {"column": sql.SQL("subscription_id"), "type": sql.SQL("uuid")}
+    elif len(scope.tenant) > 1 and not scope.sub and not _matches_few(scope):
+        each, rest = scope.tenant, replace(scope, tenant=())
+        parts |= {"column": sql.SQL("tenant"), "type": sql.SQL("text")}
+    conditions, params = where(rest)
+    return fetch_page(
+        conn,
+        sql.SQL(_SQL.list_deliveries_of_many if each else _SQL.list_deliveries),
+        params | {"each": list(each)},
+        row_factory=kwargs_row(_delivery),
+        position=scope.position_of,
+        limit=limit,
+        after=after,
+        before=before,
+        is_from_end=is_from_end,
+        is_by_entry=scope.is_by_entry,
+        is_oldest_first=is_oldest_first,
+        parts={**parts, "conditions": conditions},
+        find_reach=partial(find_reach, conn, scope),
+    )
+
+
+def refresh_deliveries(
+    conn: Connection[Any], scope: DeliveryFilter, ids: Sequence[UUID]
+) -> list[tuple[Delivery, bool]]:
+    """Reload deliveries in order, each with whether it still matches. Skip deleted ones."""
+    conditions, params = where(pin(conn, scope))
+    query = sql.SQL(_SQL.refresh_deliveries).format(columns=_COLUMNS, conditions=conditions)
+    with conn.cursor(row_factory=kwargs_row(_matched)) as cur:
+        return cur.execute(query, {**params, "ids": list(ids)}).fetchall()
+
+
+def _matched(*, matches: bool, **rest: Any) -> tuple[Delivery, bool]:  # noqa: ANN401 - a row
+    return _delivery(**rest), matches
+
+
+def _delivery(*, current_state: str, **rest: Any) -> Delivery:  # noqa: ANN401 - the rest of a row
+    return Delivery(current_state=State(current_state), **rest)
+
+
+def get_delivery(conn: Connection[Any], delivery_id: UUID) -> Delivery:
+    """Return a delivery, or raise NotFoundError."""
+    query = sql.SQL(_SQL.get_delivery).format(columns=_COLUMNS)
+    with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
+        delivery = cur.execute(query, {"id": delivery_id}).fetchone()
+    if delivery is None:
+        raise NotFoundError(f"There is no delivery {delivery_id}.")
+    return delivery
+
+
+def list_of_event(
+    conn: Connection[Any], event_id: UUID, *, limit: int | None = None, failures_first: bool = False
+) -> list[Delivery]:
+    """List the deliveries of an event in creation order, or by how badly they failed."""
+    params = {"event_id": event_id, "limit": limit, "failures_first": failures_first}
+    query = sql.SQL(_SQL.list_of_event).format(columns=_COLUMNS)
+    with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
+        return cur.execute(query, params).fetchall()
+
+
+def list_of_events(conn: Connection[Any], ids: Sequence[UUID], *, most: int) -> list[Delivery]:
+    """List the first deliveries of each of these events."""
+    query = sql.SQL(_SQL.list_of_events).format(columns=_COLUMNS)
+    with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
+        return cur.execute(query, {"ids": list(ids), "most": most}).fetchall()
+
+
+def read_trail(conn: Connection[Any], delivery_id: UUID) -> list[TrailRow]:
+    """Return a delivery's trail in ``seq`` order, or an empty list for an unknown id."""
+    return fetch_all(conn, TrailRow, _SQL.read_trail, {"id": delivery_id})
+
+
+def read_fenced(conn: Connection[Any], delivery_id: UUID) -> list[FencedWrite]:
+    """Return the stale writes to a delivery that fencing refused, oldest first."""
+    return fetch_all(conn, FencedWrite, _SQL.read_fenced, {"id": delivery_id})
+
+
+def seal_response(
+    endpoint_keyring: Keyring, delivery_id: UUID, attempt: int, reply: Reply
+) -> bytes:
+    """Encrypt the response to an attempt, as ``read_response`` expects it."""
+    kept = {
+        "status": reply.status,
+        "headers": reply.headers,
+        "body": base64.b64encode(reply.body[:MAX_BODY_KEPT]).decode(),
+        "is_truncated": reply.body_truncated or len(reply.body) > MAX_BODY_KEPT,
+    }
+    context = ("response", str(delivery_id), str(attempt))
+    return endpoint_keyring.seal(json.dumps(kept).encode(), context=context)
+
+
+def read_response(
+    conn: Connection[Any], endpoint_keyring: Keyring, delivery_id: UUID, attempt: int
+) -> Mapping[str, Any] | None:
+    """Decrypt the response to an attempt, or return None if it was not stored."""
+    sealed = fetch_value(conn, _SQL.read_response, {"id": delivery_id, "attempt": attempt})
+    if sealed is None:
+        return None
+    text = endpoint_keyring.open(sealed, context=("response", str(delivery_id), str(attempt)))
+    return cast("Mapping[str, Any]", json.loads(text))
+
+
+def count_by_state(conn: Connection[Any], sub: UUID | None = None) -> dict[State, int]:
+    """Return exact counts for every state. Without ``sub``, this reads the whole table."""
+    counts = dict.fromkeys(State, 0)
+    query = _SQL.count_by_state if sub is None else _SQL.count_by_state_of
+    for state, count in conn.execute(query, {"sub": sub}):
+        counts[State(state)] = count
+    return counts
+
+
+def count_capped(conn: Connection[Any], scope: DeliveryFilter, cap: int = COUNT_CAP) -> int:
+    """Count the matching deliveries. A result of ``cap + 1`` means "more than ``cap``"."""
+    conditions, params = where(pin(conn, scope))
+    query = sql.SQL(_SQL.count_capped).format(conditions=conditions)
+    return cast("int", fetch_value(conn, query, params | {"most": cap + 1}))
+
+
+@dataclass(frozen=True, slots=True)
+class Matches:
+    """A capped count. If ``is_whole`` is False, the scan stopped early and there may be more."""
+
+    count: int
+    is_whole: bool
+
+
+def merge_matches(counts: Sequence[Matches], cap: int = COUNT_CAP) -> Matches:
+    """Add up the counts of several nodes."""
+    count = add_capped((each.count for each in counts), cap)
+    return Matches(count, count > cap or all(each.is_whole for each in counts))
+
+
+def count_in_reach(conn: Connection[Any], scope: DeliveryFilter, cap: int = COUNT_CAP) -> Matches:
+    """Count like ``count_capped``, but scan no further than the first page of a list would."""
+    scope = pin(conn, scope)
+    keyset, order = lists.from_the_start(is_by_entry=scope.is_by_entry)
+    reach = find_reach(conn, scope, keyset=keyset, order=order, place={})
+    if reach is None:
+        return Matches(count_capped(conn, scope, cap), is_whole=True)
+    conditions, params = where(scope)
+    bound = lists.bound_of(is_by_entry=scope.is_by_entry, ascending=False)
+    query = sql.SQL(_SQL.count_within).format(conditions=conditions, bound=bound, order=order)
+    params |= {"most": cap + 1, "reach_id": reach.id, "reach_at": reach.at}
+    count = cast("int", fetch_value(conn, query, params))
+    return Matches(count, is_whole=count > cap)
+
+
+# Replay and discard
+
+
+def replay_delivery(
+    conn: Connection[Any], delivery_id: UUID, *, actor: str, reason: str | None = None
+) -> Delivery:
+    """Make a RETRIED, DELIVERED or DLQ delivery due now. It keeps its id and ``webhook-id``.
+
+    Raises:
+        NotFoundError: the delivery does not exist.
+        ConflictError: it is leased or already queued, or its subscription or payload is gone.
+    """
+    need_transaction(conn)
+    reason = check_reason(reason)
+    moves = sql.SQL(_SQL.replay_moves).format(guard=sql.SQL(_SQL.any_row))
+    query = sql.SQL(_SQL.replay_delivery).format(moves=moves)
+    params = {"id": delivery_id, "actor": actor, "reason": reason, "replay_id": None}
+    with conn.cursor(row_factory=dict_row) as cur:
+        row = cur.execute(query, params).fetchone()
+        if row is not None and row["obstacle"] == "moved":
+            # We lost a race, but now hold the row lock, so one retry is enough.
+            row = cur.execute(query, params).fetchone()
+    if row is None:
+        raise NotFoundError(f"There is no delivery {delivery_id}.")
+    if row["obstacle"] is not None:
+        raise ConflictError(f"Delivery {delivery_id} {_why_not_replayed(row)}")
+    details = {"reason": reason, "from_state": row["from_state"]}
+    log_change(conn, actor, "delivery.replay", delivery_id, details)
+    return get_delivery(conn, delivery_id)
+
+
+def _why_not_replayed(row: Mapping[str, Any]) -> str:
+    state = row["from_state"]
+    match row["obstacle"]:
+        case "state" if state in (State.LEASED, State.ATTEMPTED):
+            return f"is {state}: a worker is sending it; wait for the outcome."
+        case "state":
+            return f"is {state}: it will be sent automatically; nothing to replay yet."
+        case "removed":
+            return f"is {state}, but its subscription was removed: there is nowhere to send it."
+        case "erased":
+            return f"is {state}, but its payload was erased: there is nothing to send."
+        case _:
+            return (
+                f"is {state}: it was replayed by {row['replayed_by']} at"
+                f" {format_moment(row['replayed_at'])} and is waiting for a worker."
+            )
+
+
+def discard_delivery(
+    conn: Connection[Any], delivery_id: UUID, *, actor: str, reason: str | None = None
+) -> Delivery:
+    """Put a delivery in the DLQ as discarded, so that bulk replays skip it.
+
+    Raises:
+        NotFoundError: the delivery does not exist.
+        ConflictError: it is leased, delivered or already discarded.
+    """
+    need_transaction(conn)
+    reason = check_reason(reason)
+    moves = sql.SQL(_SQL.discard_moves).format(guard=sql.SQL(_SQL.any_row))
+    query = sql.SQL(_SQL.discard_delivery).format(moves=moves)
+    with conn.cursor(row_factory=dict_row) as cur:
+        row = cur.execute(query, {"id": delivery_id} | given_up(actor, reason)).fetchone()
+    if row is None:
+        raise NotFoundError(f"There is no delivery {delivery_id}.")
+    if row["obstacle"] == "discarded":
+        raise ConflictError(f"Delivery {delivery_id} is in the DLQ and was discarded already.")
+    if row["obstacle"] is not None:
+        raise ConflictError(
+            f"Delivery {delivery_id} is {row['from_state']}: only one that is ENCRYPTED,"
+            " RETRIED or in the DLQ can be discarded."
+        )
+    details = {"reason": reason, "from_state": row["from_state"]}
+    log_change(conn, actor, "delivery.discard", delivery_id, details)
+    return get_delivery(conn, delivery_id)
+
+
+def given_up(actor: str | None, reason: str | None) -> dict[str, str | None]:
+    """Return the parameters of the ``discard_moves`` statement."""
+    dead_reason = "discarded" if reason is None else f"discarded: {reason}"
+    return {"actor": actor, "reason": reason, "dead_reason": dead_reason}
+
+
+# Search
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """A search result. ``label`` is its event type, key, name or reason; ``at`` its creation."""
+
+    kind: Kind
+    id: str
+    label: str
+    at: datetime | None
+    tenant: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Results:
+    """The results of a search, and what it left out."""
+
+    exact: Sequence[Found] = ()
+    by_prefix: Sequence[Found] = ()
+    in_names: Sequence[Found] = ()
+    in_keys: Sequence[Found] = ()
+    types: Sequence[str] = ()  # event types that contain the text
+    next_event: UUID | None = None  # the newest event that was not searched
+    has_more_names: bool = False
+
+    @property
+    def hits(self) -> Sequence[Found]:
+        """The exact matches, or else all others."""
+        known = {(hit.kind, hit.id) for hit in self.by_prefix}
+        inside = [hit for hit in (*self.in_names, *self.in_keys) if (hit.kind, hit.id) not in known]
+        return self.exact or [*self.by_prefix, *inside]
+
+
+def find(
+    conn: Connection[Any], text: str, *, keyring: Keyring | None, tenant: str | None = None
+) -> Results:
+    """Search like ``look_up``, with a result that ``merge_results`` takes."""
+    return Results(*_look_up(conn, text.strip(), keyring, tenant))
+
+
+def search(
+    conn: Connection[Any], text: str, *, keyring: Keyring, is_bound: bool, start: UUID | None = None
+) -> Results:
+    """Search like ``look_up``, and without an exact match also inside names, keys and event types.
+
+    ``start`` continues an earlier search at its ``next_event``, in events only.
+    """
+    exact, hits = ([], []) if start else _look_up(conn, text, keyring, None)
+    if exact or len(text) < SHORTEST or "\0" in text:
+        return Results(exact)
+    params = {
+        "text": text,
+        "limit": MOST,
+        "names": NAMES_SEARCHED,
+        "events": TENANT_LOOKED_AT if is_bound else EVENTS_SEARCHED,
+        "start": start or UUID(int=2**128 - 1),
+    }
+    results = Results(
+        by_prefix=hits,
+        in_names=[] if start else fetch_all(conn, Found, _SQL.inside_names, params),
+        has_more_names=not start and bool(fetch_value(conn, _SQL.has_more_names, params)),
+    )
+    if not _VISIBLE.fullmatch(text):
+        return results
+    events = fetch_all(conn, Found, _SQL.inside_events, params)
+    return replace(
+        results,
+        in_keys=events,
+        types=[row[0] for row in conn.execute(_SQL.inside_types, params)],
+        next_event=_event_before(events[-1])
+        if len(events) == MOST
+        else fetch_value(conn, _SQL.first_unsearched, params),
+    )
+
+
+def _event_before(hit: Found) -> UUID:
+    return UUID(int=UUID(hit.id).int - 1)
+
+
+def merge_results(parts: Sequence[Results]) -> Results:
+    """Merge the results of several nodes. They reach back as far as every node has searched."""
+    if len(parts) == 1:
+        return parts[0]
+    if exact := _merge_hits(part.exact for part in parts):
+        return Results(exact)
+    stop = max((part.next_event for part in parts if part.next_event), default=None)
+    in_keys = _merge_hits(part.in_keys for part in parts)
+    in_keys = [hit for hit in in_keys if stop is None or UUID(hit.id) > stop]
+    return Results(
+        by_prefix=_merge_hits(part.by_prefix for part in parts),
+        in_names=parts[0].in_names,
+        in_keys=in_keys,
+        types=sorted({name for part in parts for name in part.types})[:MOST],
+        next_event=_event_before(in_keys[-1]) if len(in_keys) == MOST else stop,
+        has_more_names=parts[0].has_more_names,
+    )
+
+
+def _merge_hits(parts: Iterable[Sequence[Found]]) -> list[Found]:
+    """Keep the first ``MOST`` of each group, in the order of the statements that find them."""
+    unique: dict[tuple[str, str], Found] = {}
+    for hit in chain(*parts):
+        unique.setdefault((hit.kind, hit.id), hit)
+    hits = unique.values()
+    newest = sorted((hit for hit in hits if hit.at), key=lambda hit: hit.id, reverse=True)
+    keys = sorted((hit for hit in hits if not hit.at), key=lambda hit: hit.label)
+    groups = [
+        *([hit for hit in newest if hit.kind == kind] for kind in ("delivery", "event", "replay")),
+        [hit for hit in keys if hit.tenant is None],
+        [hit for hit in keys if hit.tenant is not None],
+        *(
+            [hit for hit in hits if hit.kind == kind]
+            for kind in ("tenant", "subscription", "worker")
+        ),
+    ]
+    return [hit for group in groups for hit in group[:MOST]]
+
+
+def _look_up(
+    conn: Connection[Any], text: str, keyring: Keyring | None, tenant: str | None
+) -> tuple[list[Found], list[Found]]:
+    """Return the exact matches and the prefix matches."""
+    if not text or "\0" in text:
+        return [], []
+    params: dict[str, object] = {"limit": MOST, "tenant": tenant, "text": text}
+    exact: list[Found] = []
+    if keyring is not None:
+        # The outbox first, or an event that is fanned out in between would be missed.
+        params["waiting"] = find_waiting(conn, keyring, text, tenant)
+        params["hashes"] = list(hash_ref(conn, keyring, text))
+        exact += fetch_all(conn, Found, _SQL.by_ref, params)
+    ids = _UUID.findall(text) if "/" in text else ()
+    if bounds := lists.id_range(ids[-1] if ids else text):
+        exact += fetch_all(conn, Found, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]})
+    if exact and not text.isascii() and conn.info.parameter_status("server_encoding") != "UTF8":
+        return exact, []  # a sealed reference may have characters that the database refuses
+    hits = fetch_all(conn, Found, _SQL.by_key, params) if _VISIBLE.fullmatch(text) else []
+    hits += fetch_all(conn, Found, _SQL.by_name, params)
+    exact += [hit for hit in hits if text in (hit.label, hit.id)]
+    unique = {(hit.kind, hit.id): hit for hit in exact}
+    return list(unique.values()), hits if len(text) >= SHORTEST else []
+
+
+# Scan limits for filters that no index covers
+
+
+def find_reach(
+    conn: Connection[Any],
+    scope: DeliveryFilter,
+    *,
+    keyset: sql.Composable,
+    order: sql.Composable,
+    place: Mapping[str, Any],
+) -> Position | None:
+    """Return the last row that a page may scan, or None if it may scan all of them.
+
+    ``scope`` must be pinned. ``place`` holds the parameters of ``keyset``.
+    """
+    if not _needs_scan(scope):
+        return None
+    conditions, params = where(_indexed_part(scope))
+    at = "d.dead_at" if scope.is_by_entry else "NULL::timestamptz"
+    query = sql.SQL(_SQL.find_reach).format(
+        at=sql.SQL(at), found=conditions, keyset=keyset, order=order
+    )
+    rows = rows_looked_at(scope)
+    return fetch_one(conn, Position, query, {**params, **place, "reach": rows - 1})
+
+
+def rows_looked_at(scope: DeliveryFilter) -> int:
+    """Return the scan limit for one page."""
+    if scope.worker is not None or scope.counted in DURATIONS:
+        return TRAILS_LOOKED_AT
+    if scope.is_bound or len(scope.tenant) == 1:
+        return TENANT_LOOKED_AT
+    is_costly = scope.is_by_entry or len(scope.sub) == 1 or scope.counted
+    return APART_LOOKED_AT if is_costly else LOOKED_AT
+
+
+def _matches_few(scope: DeliveryFilter) -> bool:
+    return bool(scope.id or scope.q or scope.ref_hash)
+
+
+_UNINDEXED: Final[Mapping[str, Any]] = {
+    each.attribute: () if each.is_repeatable else None
+    for each in PARAMETERS.values()
+    if each.needs_scan
+}
+"""The filters that no index serves, each with the value that turns it off."""
+
+
+def _needs_scan(scope: DeliveryFilter) -> bool:
+    if _matches_few(scope):
+        return False
+    are_rare = State.DELIVERED not in scope.state and not lists.are_told(scope.state)
+    return (
+        bool(scope.discarded or (scope.state and are_rare))
+        or scope != replace(scope, **_UNINDEXED)
+        or any(code.low <= lists.LAST_SUCCESS for code in scope.code)
+    )
+
+
+def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
+    """Reduce a filter to the conditions that an index can serve in list order."""
+    return replace(
+        scope.with_own_times(),
+        state=scope.state if lists.are_told(scope.state) else (),
+        phase=None if scope.phase is Phase.PARKED else scope.phase,
+        **_UNINDEXED,
+        discarded=None,
+        fenced=None,
+        code=tuple(code for code in scope.code if code.low > lists.LAST_SUCCESS),
+        sub=scope.sub if len(scope.sub) == 1 else (),
+        tenant=scope.tenant if len(scope.tenant) == 1 else (),
+    )
+
+
+def count_with_oldest(
+    conn: Connection[Any], scope: DeliveryFilter, most: int
+) -> tuple[int, datetime | None]:
+    """Count up to ``most`` of a pinned filter's deliveries, and find the oldest of those."""
+    conditions, params = where(scope)
+    query = sql.SQL(_SQL.count_with_oldest).format(conditions=conditions)
+    ((count, oldest),) = conn.execute(query, params | {"most": most})
+    return count, oldest

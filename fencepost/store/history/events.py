@@ -1,0 +1,315 @@
+"""Reads events with their payloads, findings and references, and erases them."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Final, NamedTuple, Self
+from uuid import UUID, uuid4
+
+from psycopg import Connection, sql
+from psycopg.rows import dict_row
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.references import open_refs, seal_refs
+from fencepost.encryption.sealing import KEY_BYTES, digest
+from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
+from fencepost.models import Event
+from fencepost.store.history.audit import check_reason, log_action, need_transaction
+from fencepost.store.lists import fetch_all, fetch_one, fetch_value
+from fencepost.store.queries import byteas, load, raw_uuids, uuids
+
+_SQL = load("history/events.sql")
+COLUMNS: Final = sql.SQL(_SQL.columns)
+
+WAITING_SEARCHED: Final = 500
+"""How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
+
+_MISSED_BATCH: Final = 200
+
+
+def get_event(conn: Connection[Any], event_id: UUID) -> Event:
+    """Return an event without its payload, or raise NotFoundError."""
+    event = fetch_one(
+        conn, Event, sql.SQL(_SQL.get_event).format(columns=COLUMNS), {"id": event_id}
+    )
+    if event is None:
+        raise NotFoundError(f"There is no event {event_id}.")
+    return event
+
+
+def read_payload(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> bytes:
+    """Return an event's payload exactly as published. The caller logs the access.
+
+    Raises:
+        NotFoundError: the event does not exist or its payload was erased.
+        KeyUnavailableError: its key is not in the keyring.
+        UndecryptableError: the ciphertext was modified or moved.
+    """
+    with conn.cursor(row_factory=dict_row, binary=True) as cur:
+        row = cur.execute(_SQL.read_payload, {"id": event_id}).fetchone()
+    if row is None:
+        raise NotFoundError(f"There is no event {event_id}.")
+    if row["sealed"] is not None:
+        return keyring.open_payload(
+            row["sealed"],
+            event_id=event_id,
+            content_type=row["content_type"],
+            event_type=row["event_type"],
+        )
+    if row["clear"] is not None:
+        return bytes(row["clear"])
+    raise NotFoundError(f"The payload of event {event_id} was erased.")
+
+
+def erase_event(
+    conn: Connection[Any], event_id: UUID, *, actor: str, reason: str | None = None
+) -> Event:
+    """Delete an event's payload, references and responses. Idempotent; needs a transaction.
+
+    The event, its deliveries and their trails remain. Pending deliveries end in the DLQ and cannot
+    be replayed. The data stays in dead rows until the next vacuum, and in any backups and WAL.
+
+    Raises:
+        NotFoundError: the event does not exist.
+        ConflictError: it is not fanned out yet or is being sent; try again.
+    """
+    need_transaction(conn)
+    reason = check_reason(reason)
+    event = get_event(conn, event_id)
+    with conn.cursor(row_factory=dict_row) as cur:
+        row = cur.execute(_SQL.erase_event, {"id": event_id}).fetchone()
+    if row is None or row["was_erased"]:
+        return event
+    if not row["is_erased"]:
+        why = "has not been fanned out yet" if row["is_waiting"] else "is being sent"
+        raise ConflictError(f"Event {event_id} {why}; nothing was erased. Try again in a moment.")
+    params = {"reason": reason, "bytes": event.payload_bytes, "answers": row["answers"]}
+    log_action(conn, actor=actor, action="event.erase", target=str(event_id), params=params)
+    return get_event(conn, event_id)
+
+
+# Schema findings. A bound request sees none.
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """Why an event's payload does not match its type's schema, or could not be checked."""
+
+    event_id: UUID
+    message: str
+    created_at: datetime
+
+
+def read_relayed_at(conn: Connection[Any], event_id: UUID) -> datetime | None:
+    """Return when an event has left its source's outbox. Bound requests may not call this."""
+    return fetch_value(conn, _SQL.read_relayed_at, {"id": event_id})
+
+
+def read_finding(conn: Connection[Any], event_id: UUID) -> str | None:
+    """Return what the schema check found when the event was fanned out, if anything."""
+    row = conn.execute(_SQL.read_finding, {"id": event_id}).fetchone()
+    return None if row is None else str(row[0])
+
+
+def list_findings(conn: Connection[Any], event_type: str, *, limit: int = 10) -> list[Finding]:
+    """Return a type's findings, newest first."""
+    return fetch_all(conn, Finding, _SQL.list_findings, {"type": event_type, "limit": limit})
+
+
+# References
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRefs:
+    """An event's references, in clear until its fan-out if it came through SQL."""
+
+    event_id: UUID
+    clear: dict[str, str] | None = field(repr=False)
+    sealed: bytes | None = field(repr=False)
+    was_missed: bool = False  # by a worker that lacked their key
+
+    def open(self, keyring: Keyring) -> dict[str, str]:
+        """Return them, or raise like ``Keyring.open``."""
+        if self.sealed is None:
+            return self.clear or {}
+        return open_refs(keyring, self.event_id, self.sealed)
+
+
+def read_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[str, str]:
+    """Return an event's references, if it has any. Raises like ``Keyring.open``."""
+    row = fetch_one(conn, StoredRefs, _SQL.read_refs, {"id": event_id})
+    return {} if row is None else row.open(keyring)
+
+
+def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, StoredRefs]:
+    """Return the references of those events that have any, for expressions."""
+    params = {"ids": uuids(event_ids)}
+    rows = fetch_all(conn, StoredRefs, _SQL.read_many_refs, params) if event_ids else []
+    return {row.event_id: row for row in rows}
+
+
+@dataclass(frozen=True, slots=True)
+class Label:
+    """What its publisher calls an event."""
+
+    refs: tuple[str, ...] = ()
+    key: str | None = None  # the idempotency key
+    names: tuple[str, ...] = ()  # of the references
+
+    @classmethod
+    def of(cls, refs: Mapping[str, str], key: str | None) -> Label:
+        """Return the label of an event that has these references."""
+        names = tuple(sorted(refs))
+        return cls(tuple(refs[name] for name in names), key, names)
+
+    @property
+    def text(self) -> str:
+        """Its references as a search takes them, or else its key. Empty if it has neither."""
+        named = (f"{name}:{value}" for name, value in zip(self.names, self.refs, strict=True))
+        return ", ".join(named) or self.key or ""
+
+
+def read_labels(
+    conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
+) -> dict[UUID, Label]:
+    """Return the events' labels, without the references that cannot be decrypted."""
+    return {id_: Label.of(refs, key) for id_, refs, key in _open_each(conn, keyring, event_ids)}
+
+
+def read_all_refs(
+    conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
+) -> dict[UUID, Mapping[str, str]]:
+    """Return the events' references, without those that cannot be decrypted."""
+    return {id_: refs for id_, refs, _ in _open_each(conn, keyring, event_ids)}
+
+
+def _open_each(
+    conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
+) -> Iterator[tuple[UUID, Mapping[str, str], str | None]]:
+    for id_, clear, sealed, key in conn.execute(_SQL.read_labels, {"ids": list(event_ids)}):
+        refs: Mapping[str, str] = {}
+        with suppress(KeyUnavailableError, UndecryptableError):
+            refs = StoredRefs(id_, clear, sealed).open(keyring)
+        yield id_, refs, key
+
+
+class HashKey(NamedTuple):
+    """A key of the references' hashes."""
+
+    id: UUID
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"HashKey({self.id})"
+
+
+@dataclass(slots=True)
+class RefsIndex:
+    """Some events' references in the form in which they are stored: encrypted, and as hashes.
+
+    References never hold up a delivery: damaged ones are skipped, and those whose key is missing
+    are left to ``index_refs``.
+    """
+
+    key: HashKey | None = None
+    changed: dict[UUID, bytes | None] = field(default_factory=dict)  # with what was encrypted now
+    missed: list[UUID] = field(default_factory=list)
+    hashes: list[tuple[UUID, bytes]] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, rows: Iterable[StoredRefs], keyring: Keyring, key: HashKey) -> Self:
+        """Encrypt and hash references. Nothing is written."""
+        index = cls(key)
+        for row in rows:
+            id_ = row.event_id
+            if row.clear is not None:
+                index.changed[id_] = seal_refs(keyring, id_, row.clear)
+            elif row.was_missed:
+                index.changed[id_] = None
+            try:
+                index.hashes += [(id_, _hash(key, term)) for term in _terms(row.open(keyring))]
+            except KeyUnavailableError:
+                index.missed.append(id_)
+                index.changed[id_] = None
+            except UndecryptableError:
+                continue
+        return index
+
+    def parameters(self) -> dict[str, object]:
+        """Return the arguments of ``webhook_index_references``."""
+        return {
+            "hash_key": self.key and self.key.id,
+            "changed_refs": uuids(self.changed),
+            "sealed_refs": byteas(self.changed.values()),
+            "missed_refs": uuids(self.missed),
+            "hashed_ids": uuids(event_id for event_id, _ in self.hashes),
+            "hashes": raw_uuids(hash_ for _, hash_ in self.hashes),
+        }
+
+
+def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID] = ()) -> bool:
+    """Index these events' references, and a batch of those that the fan-out has missed.
+
+    Return whether more may be waiting. Needs a transaction.
+    """
+    params = {"ids": uuids(event_ids), "batch": _MISSED_BATCH}
+    rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, params)
+    if rows:
+        index = RefsIndex.of(rows, keyring, get_hash_key(conn, keyring))
+        conn.execute(_SQL.index_refs, index.parameters())
+    return len(rows) >= _MISSED_BATCH
+
+
+def get_hash_key(conn: Connection[Any], keyring: Keyring) -> HashKey:
+    """Return the key for new hashes, and add one if this keyring opens none."""
+    return next(iter(_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
+
+
+def hash_ref(conn: Connection[Any], keyring: Keyring, text: str) -> tuple[UUID, ...]:
+    """Return the hashes that ``4711`` or ``order:4711`` may be stored under."""
+    return tuple(sorted(UUID(bytes=_hash(key, _term(text))) for key in _hash_keys(conn, keyring)))
+
+
+def find_waiting(
+    conn: Connection[Any], keyring: Keyring, text: str, tenant: str | None
+) -> list[UUID]:
+    """Return the events with this reference that await fan-out. See ``WAITING_SEARCHED``."""
+    found = []
+    params = {"most": WAITING_SEARCHED, "tenant": tenant}
+    for row in fetch_all(conn, StoredRefs, _SQL.read_waiting_refs, params):
+        with suppress(KeyUnavailableError, UndecryptableError):
+            if _term(text) in _terms(row.open(keyring)):
+                found.append(row.event_id)
+    return found
+
+
+def _terms(refs: Mapping[str, str]) -> set[str]:
+    return {_term(text) for name, value in refs.items() for text in (value, f"{name}:{value}")}
+
+
+def _term(text: str) -> str:
+    """Collapse whitespace, as filters do with what is typed."""
+    return " ".join(text.split())
+
+
+def _hash(key: HashKey, term: str) -> bytes:
+    return digest(key.secret, term.encode(errors="surrogatepass"))[:16]
+
+
+def _hash_keys(conn: Connection[Any], keyring: Keyring) -> list[HashKey]:
+    keys = []
+    for id_, sealed in conn.execute(_SQL.read_hash_keys):
+        with suppress(KeyUnavailableError, UndecryptableError):
+            keys.append(HashKey(id_, keyring.open(sealed, context=("reference-key", str(id_)))))
+    return keys
+
+
+def _add_hash_key(conn: Connection[Any], keyring: Keyring) -> HashKey:
+    key = HashKey(uuid4(), secrets.token_bytes(KEY_BYTES))
+    sealed = keyring.seal(key.secret, context=("reference-key", str(key.id)))
+    conn.execute(_SQL.add_hash_key, {"id": key.id, "sealed": sealed})
+    return key

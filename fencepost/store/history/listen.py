@@ -1,0 +1,130 @@
+"""Follows the commits of events for ``fencepost listen``, without missing or repeating one.
+
+While somebody listens, each event records the transaction that published it. A poll reads the
+transactions that have ended, in the order of their ids, and remembers those that it skipped because
+they were running. A position never passes the newest transaction that committed an event, because
+after a crash PostgreSQL may use later ids again.
+
+Poll in a READ COMMITTED transaction; planner settings last until it ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.errors import InvalidInputError
+from fencepost.events import TEST_PREFIX, to_like
+from fencepost.models import Subscription
+from fencepost.store.lists import fetch_all, fetch_value
+from fencepost.store.queries import load
+
+_SQL = load("history/listen.sql")
+
+PAGE: Final = 100
+LONGEST_PAUSE: Final = 24 * 3600
+"""Seconds after a poll for which events record their transaction; see ``webhook_listen``."""
+
+_UNREAD: Final = UUID(int=0)
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """How far a listener has read. Times are in Unix time, by the database's clock.
+
+    Attributes:
+        upto: transactions below this one have been read, except ``pending``.
+        pending: the id of the last event that was read from each of those.
+    """
+
+    upto: int
+    pending: dict[int, UUID]
+    started_at: float
+    polled_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class NewEvent:
+    """A committed event. ``is_for_one`` is true if it names its subscription."""
+
+    written_in: int
+    id: UUID
+    event_type: str
+    tenant: str | None
+    created_at: datetime
+    content_type: str
+    traceparent: str | None
+    is_for_one: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Poll:
+    """The next events after ``start``, in transactions up to ``last``."""
+
+    events: Sequence[NewEvent]
+    start: Position
+    last: int
+    running: Sequence[int]
+
+    def after(self, count: int) -> Position:
+        """Return the position once the first ``count`` events have been read."""
+        if count == len(self.events) < PAGE:
+            return self._through(self.last, {})
+        if not count:
+            return self.start
+        event = self.events[count - 1]
+        return self._through(event.written_in, {event.written_in: event.id})
+
+    def _through(self, last: int, unfinished: dict[int, UUID]) -> Position:
+        start = self.start
+        skipped = {xid: _UNREAD for xid in self.running if start.upto <= xid <= last}
+        kept = {xid: id_ for xid, id_ in start.pending.items() if xid > last or xid in self.running}
+        return replace(start, upto=max(start.upto, last + 1), pending=skipped | kept | unfinished)
+
+
+def read_new(
+    conn: Connection[Any],
+    position: Position | None,
+    *,
+    sub: Subscription | None = None,
+    tenant: str | None = None,
+    event_types: Sequence[str] | None = None,
+) -> Poll:
+    """Return the events of a subscription or tenant after a position. None starts at the present.
+
+    Raises InvalidInputError if the position is too old, or from before the database was restored.
+    """
+    now, xmax, running, *_ = conn.execute(_SQL.look).fetchall()[0]
+    if position is not None and position.upto > xmax:
+        raise InvalidInputError("cursor", "The database was restored; start without a cursor.")
+    if position is not None and now - position.polled_at > LONGEST_PAUSE:
+        raise InvalidInputError("cursor", "The cursor is over a day old; start without it.")
+    last = fetch_value(conn, _SQL.listen, {"upto": position and position.upto, "xmax": xmax})
+    if position is None:
+        return Poll([], Position(0, {}, now, now), last or 0, running)
+    last = last or position.upto - 1
+    ended = {xid: id_ for xid, id_ in position.pending.items() if xid not in running}
+    asked = [to_like(glob) for glob in event_types or ["*"]]
+    patterns = [to_like(glob) for glob in sub.event_types] if sub else asked
+    params = {
+        "upto": position.upto,
+        "last": last,
+        "running": running,
+        "ended": list(ended),
+        "read_to": list(ended.values()),
+        "started_at": position.started_at,
+        "sub": sub and sub.id,
+        "tenant": sub.tenant if sub else tenant,
+        "patterns": patterns,
+        "own_patterns": [pattern for pattern in patterns if pattern.startswith("fencepost.")],
+        "asked": asked,
+        "test_prefix": TEST_PREFIX,
+        "limit": PAGE,
+    }
+    events = fetch_all(conn, NewEvent, _SQL.read_new.format(wanted=_SQL.wanted), params)
+    return Poll(events, replace(position, polled_at=now), last, running)

@@ -1,0 +1,60 @@
+"""Where "everything since the last success" begins. In doubt, the answer is too early."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from itertools import count
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.store.each_node import Each, each_of, latest
+from fencepost.store.lists import fetch_column, fetch_value
+from fencepost.store.queries import load
+
+_SQL = load("history/outages.sql")
+SAMPLE: Final = 200
+_MOST_SUBSCRIPTIONS: Final = 20
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+def find_start(conn: Connection[Any], sub: UUID, nodes: Each | None = None) -> datetime:
+    """Return a time before every failed delivery of a subscription's latest outage was received.
+
+    The outage follows the last success before the latest failure, so it is still found after the
+    receiver has recovered. Raises NotFoundError.
+    """
+    each = nodes or each_of(conn)
+    params: dict[str, object] = {"sub": sub, "sample": SAMPLE}
+    params["failure"] = latest(each(lambda node: fetch_value(node, _SQL.last_failure, params)))
+    rows = [*filter(None, each(lambda node: node.execute(_SQL.last_success, params).fetchone()))]
+    if not rows:
+        raise NotFoundError("There is no such subscription.")
+    success = latest(at for at, _ in rows) or min(created_at for _, created_at in rows)
+    return min(each(lambda node: _find_edge(node, params, success)))
+
+
+def _find_edge(conn: Connection[Any], params: dict[str, object], success: datetime) -> datetime:
+    # Deliveries that were waiting at that time can have failed afterwards.
+    edge, samples = success, count()
+    while earlier := fetch_value(
+        conn, _SQL.received_earlier, params | {"success": success, "edge": edge}
+    ):
+        # If one sample did not reach the end of that backlog, double the distance each time.
+        edge = max(_EPOCH, earlier - (success - earlier)) if next(samples) else earlier
+    return edge
+
+
+def find_start_of_tenant(conn: Connection[Any], tenant: str, nodes: Each | None = None) -> datetime:
+    """Return the earliest ``find_start`` of a tenant's failing subscriptions.
+
+    Raises InvalidInputError if none of its deliveries has failed.
+    """
+    params = {"tenant": tenant, "most": _MOST_SUBSCRIPTIONS}
+    suspects = (nodes or each_of(conn))(lambda node: fetch_column(node, _SQL.suspects, params))
+    subs = {sub for some in suspects for sub in some}
+    if not subs:
+        raise InvalidInputError("from", "No delivery has failed. Choose another period.")
+    return min(find_start(conn, sub, nodes) for sub in subs)

@@ -1,0 +1,78 @@
+"""Retention: deletes old, finished events and everything that belongs to them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final
+
+import psycopg
+from psycopg import Connection
+from psycopg.rows import class_row
+
+from fencepost.store.connections import give_way
+from fencepost.store.lists import fetch_value
+from fencepost.store.queries import load
+from fencepost.store.sending.refused_rows import is_about_no_row, is_transient, note_refused
+
+_SQL = load("history/retention.sql")
+
+LARGEST_BATCH: Final = 500
+
+
+@dataclass(frozen=True, slots=True)
+class Expired:
+    """Counts for one batch. ``is_over`` means that nothing is due or another worker is deleting."""
+
+    events: int
+    deliveries: int
+    is_over: bool
+
+
+def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
+    """Delete a batch of finished events older than ``keep`` (at least a day), if a pass is due.
+
+    Their payloads, references, idempotency keys, deliveries and responses go too. Pending
+    deliveries and undiscarded dead letters stay. An event that cannot be deleted waits for the
+    next pass.
+    """
+    try:
+        return _expire(conn, keep, LARGEST_BATCH)
+    except psycopg.Error as error:
+        if not _is_refusal(conn, error):
+            raise
+    with conn.transaction():
+        conn.execute(_SQL.lock_pass)
+        most = LARGEST_BATCH
+        while True:
+            most = max(1, most // 8)
+            try:
+                return _expire(conn, keep, most)
+            except psycopg.Error as error:
+                if not _is_refusal(conn, error):
+                    raise
+                if most == 1:
+                    ((event_id,),) = conn.execute(_SQL.skip_event).fetchall()
+                    note_refused(conn, "expire", {event_id: error})
+                    return Expired(0, 0, is_over=False)
+
+
+def _is_refusal(conn: Connection[Any], error: psycopg.Error) -> bool:
+    """Return whether an event can be to blame, and not the server, the arguments or our rights."""
+    is_wrong_call = (error.sqlstate or "").startswith(("22023", "42"))
+    return not (is_wrong_call or is_transient(error) or is_about_no_row(conn, error))
+
+
+def _expire(conn: Connection[Any], keep: timedelta, most: int) -> Expired:
+    with conn.transaction(), conn.cursor(row_factory=class_row(Expired)) as cur:
+        give_way(conn)
+        expired = cur.execute(_SQL.expire_events, {"keep": keep, "most": most}).fetchone()
+    return expired or Expired(0, 0, is_over=True)
+
+
+def expire_trail(conn: Connection[Any], *, keep: timedelta) -> bool:
+    """Delete a batch of trails that are older than ``keep`` and whose deliveries are gone.
+
+    Returns whether the pass goes on. It does not if none is due or another worker is deleting.
+    """
+    return fetch_value(conn, _SQL.expire_trail, {"keep": keep}) is not None

@@ -1,0 +1,42 @@
+"""What a list needs to draw each delivery's timeline in its row, in one statement."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.store.lists import fetch_all, fetch_value
+from fencepost.store.queries import load
+
+_SQL = load("history/row_timelines.sql")
+
+FENCED: Final = "FENCED"
+NEWEST: Final = 80
+"""Trail rows of each delivery, which is some twenty attempts. Earlier ones are not drawn."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    """The start or end of an attempt, or a fenced write."""
+
+    delivery_id: UUID
+    seq: int | None  # None for a fenced write
+    state: str  # of its trail row, or FENCED
+    at: datetime
+    status: int | None
+    latency_ms: int | None
+
+
+def read_marks(conn: Connection[Any], ids: Sequence[UUID]) -> list[Mark]:
+    """Return the marks of these deliveries, each one's in the order of its trail."""
+    return fetch_all(conn, Mark, _SQL.read_marks, {"ids": list(ids), "newest": NEWEST})
+
+
+def count_fenced(conn: Connection[Any], ids: Sequence[UUID]) -> int:
+    """Count the fenced writes to these deliveries, which change none of their rows."""
+    return fetch_value(conn, _SQL.count_fenced, {"ids": list(ids)}) or 0

@@ -1,0 +1,224 @@
+"""Delivery timelines, payloads and responses, shared by the dashboard, the API and the CLI."""
+
+from __future__ import annotations
+
+import base64
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.rows import dict_row
+
+from fencepost.deliveries import plain
+from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain
+from fencepost.deliveries.states import WAITING, Fact
+from fencepost.deliveries.timeline import Excerpt, Timeline, build
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import NotFoundError
+from fencepost.models import SILENT_AFTER, Delivery, Event, FencedWrite, TrailRow
+from fencepost.store.configuration.subscriptions import get_subscription
+from fencepost.store.history.audit import log_action, need_transaction
+from fencepost.store.history.deliveries import get_delivery, read_fenced, read_response, read_trail
+from fencepost.store.history.events import get_event, read_payload
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value
+from fencepost.store.queries import load
+from fencepost.store.sending.workers import read_slowdowns
+from fencepost.store.statistics.trends import read_trend
+
+_SQL = load("history/timelines.sql")
+
+ROWS_AT_ONCE: Final = 500
+"""Trail rows per page. A delivery that keeps being released for days has tens of thousands."""
+
+LONGEST: Final = 200
+"""``read_timelines`` skips deliveries with more trail rows than this."""
+
+
+@dataclass(frozen=True, slots=True)
+class Story:
+    """A delivery with its timeline (or one page of it), context and explanation."""
+
+    delivery: Delivery
+    timeline: Timeline
+    about: DeliveryContext
+    explanation: Explanation
+
+    @property
+    def older(self) -> int | None:
+        """The ``before`` value for the page of older rows, if there is one."""
+        rows = self.timeline.rows
+        return rows[0].seq if rows and rows[0].seq > 1 else None
+
+    @property
+    def newer(self) -> int | None:
+        """The ``before`` value for the page of newer rows, if there is one."""
+        rows = self.timeline.rows
+        if not rows or rows[-1].seq >= self.delivery.seq:
+            return None
+        return min(rows[-1].seq + ROWS_AT_ONCE, self.delivery.seq) + 1
+
+
+def read_story(
+    conn: Connection[Any], delivery_id: UUID, *, before: int | None = None, limit: int | None = None
+) -> Story:
+    """Return a delivery with its timeline, or raise NotFoundError.
+
+    With ``limit``, include only that many trail rows: the newest, or those below seq ``before``.
+    """
+    delivery = get_delivery(conn, delivery_id)
+    context = _read_context(conn, delivery)
+    fenced = read_fenced(conn, delivery_id)
+    excerpt = None
+    if limit is None or (before is None and delivery.seq <= limit):
+        rows = read_trail(conn, delivery_id)
+    else:
+        end = before if before is not None else delivery.seq + 1
+        rows, excerpt = _read_excerpt(conn, delivery, end=end, limit=limit)
+    timeline = build(
+        rows,
+        delivery=delivery,
+        fenced=fenced,
+        now=context.now,
+        is_paused=context.is_paused,
+        is_tenant_paused=context.tenant_paused_reason is not None,
+        excerpt=excerpt,
+    )
+    tell = plain.explain if context.is_bound else explain
+    return Story(delivery, timeline, context, tell(delivery, timeline, context))
+
+
+def _read_excerpt(
+    conn: Connection[Any], delivery: Delivery, *, end: int, limit: int
+) -> tuple[list[TrailRow], Excerpt]:
+    first = max(1, end - limit)
+    params = {"id": delivery.id, "first": first, "end": end}
+    rows = fetch_all(conn, TrailRow, _SQL.read_excerpt, params)
+    ((origin, attempts),) = conn.execute(_SQL.read_before, params)
+    is_last = bool(rows) and rows[-1].seq >= delivery.seq
+    return rows, Excerpt(origin or delivery.created_at, attempts=attempts, is_last=is_last)
+
+
+def _read_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
+    subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
+    params = {"event_id": delivery.event_id, "id": delivery.id, "silent_after": SILENT_AFTER}
+    with conn.cursor(row_factory=dict_row) as cur:
+        row = (
+            cur.execute(_SQL.read_context, params | {"tenant": subscription.tenant}).fetchone()
+            or {}
+        )
+    is_due = delivery.current_state in WAITING and delivery.next_attempt_at <= row["now"]
+    if is_due and (slowdown := read_slowdowns(conn, [subscription.id]).get(subscription.id)):
+        tenant = subscription.tenant if row["is_bound"] else None
+        row |= {
+            "slowdown": slowdown,
+            "backlog": read_trend(conn, subscription.id, tenant=tenant).in_sentences,
+        }
+    return DeliveryContext(subscription=subscription, **row)
+
+
+def read_timelines(
+    conn: Connection[Any], rows: Sequence[Delivery], now: datetime
+) -> Mapping[UUID, Timeline]:
+    """Return many timelines in three queries. Open segments end at ``now``, the database's time."""
+    included = [row for row in rows if row.seq <= LONGEST]
+    ids = [row.id for row in included]
+    trails: dict[UUID, list[TrailRow]] = defaultdict(list)
+    with conn.cursor(row_factory=dict_row) as cur:
+        for row in cur.execute(_SQL.read_trails, {"ids": ids, "most": LONGEST}):
+            trails[row.pop("delivery_id")].append(TrailRow(**row))
+    fenced: dict[UUID, list[FencedWrite]] = defaultdict(list)
+    for write in fetch_all(conn, FencedWrite, _SQL.read_fenced_of_many, {"ids": ids}):
+        fenced[write.delivery_id].append(write)
+    subs = list({row.subscription_id for row in included})
+    paused = set(fetch_column(conn, _SQL.list_paused, {"subs": subs}))
+    return {
+        row.id: build(
+            trails[row.id],
+            delivery=row,
+            fenced=fenced[row.id],
+            now=now,
+            is_paused=row.subscription_id in paused,
+        )
+        for row in included
+        if trails[row.id]
+    }
+
+
+# Payloads and responses
+
+
+@dataclass(frozen=True, slots=True)
+class Revealed:
+    """A payload exactly as it was published."""
+
+    event: Event
+    payload: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """A stored response: headers in their original order, and the start of the raw body."""
+
+    status: int
+    headers: tuple[tuple[str, str], ...]
+    body: bytes = field(repr=False)
+    is_truncated: bool
+
+
+def reveal_payload(
+    conn: Connection[Any], keyring: Keyring, delivery_id: UUID, *, actor: str
+) -> Revealed:
+    """Return a delivery's payload from ``read_payload``, and log the access.
+
+    Needs a transaction, which the caller must commit before showing the payload.
+    """
+    need_transaction(conn)
+    delivery = get_delivery(conn, delivery_id)
+    event = get_event(conn, delivery.event_id)
+    payload = read_payload(conn, keyring, event.id)
+    params = {"event_id": str(event.id), "bytes": len(payload)}
+    log_action(conn, actor=actor, action="payload.reveal", target=str(delivery_id), params=params)
+    return Revealed(event, payload)
+
+
+def open_response(
+    conn: Connection[Any], endpoint_keyring: Keyring, delivery_id: UUID, attempt: int
+) -> Response | None:
+    """Decrypt and parse the response to an attempt, or return None if it was not stored.
+
+    Raises:
+        KeyUnavailableError: its key is not in the keyring.
+        UndecryptableError: the ciphertext was modified.
+    """
+    stored = read_response(conn, endpoint_keyring, delivery_id, attempt)
+    if stored is None:
+        return None
+    return Response(
+        status=stored["status"],
+        headers=tuple((name, value) for name, value in stored["headers"]),
+        body=base64.b64decode(stored["body"]),
+        is_truncated=bool(stored["is_truncated"]),
+    )
+
+
+def read_address(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
+    """Return the IP address that an attempt reached. For bound requests, whose trail omits it."""
+    return fetch_value(conn, _SQL.read_address, {"id": delivery_id, "attempt": attempt})
+
+
+def read_attempt(conn: Connection[Any], delivery_id: UUID, attempt: int) -> list[TrailRow]:
+    """Return an attempt's trail rows, from its claim to its outcome, or raise NotFoundError."""
+    rows = fetch_all(conn, TrailRow, _SQL.read_attempt, {"id": delivery_id, "attempt": attempt})
+    if not rows:
+        raise NotFoundError(f"Delivery {delivery_id} has no attempt {attempt}.")
+    return rows
+
+
+def read_failure_message(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
+    """Return the message with which an attempt failed, if it did."""
+    rows = fetch_all(conn, TrailRow, _SQL.read_attempt, {"id": delivery_id, "attempt": attempt})
+    return next((row.error_message for row in rows if row.state == Fact.FAILED), None)

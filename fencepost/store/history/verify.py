@@ -1,0 +1,303 @@
+"""Checks a live database against the invariants in ``verify.sql``, in short batches."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from enum import StrEnum
+from functools import partial
+from types import MappingProxyType
+from typing import Any, Final, Literal, LiteralString, NamedTuple, TypeAlias
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection, sql
+from psycopg.rows import class_row, scalar_row
+
+from fencepost.deliveries.states import FINISHED, HELD, TRANSITIONS, Fact
+from fencepost.publish import uuid7
+from fencepost.store.lists import fetch_column
+from fencepost.store.queries import load
+
+_SQL: Final = load("history/verify.sql")
+
+GRACE: Final = timedelta(minutes=1)
+"""Allows for work in progress, such as a subscription that was uncommitted during a fan-out."""
+
+_NEWEST: Final = 10_000
+
+SHOWN: Final = 100
+"""Violations kept per rule. The rest are only counted."""
+
+_MAX_BATCH: Final = 2_000
+"""Small enough for a batch to fit in the server's ``work_mem``."""
+
+_BATCH_SECONDS: Final = 0.2
+
+_FIRST, _LAST = UUID(int=0), UUID(int=(1 << 128) - 1)
+
+Watch: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
+"""A progress display. Takes a label and an estimated total, and yields an update function."""
+
+
+class Subject(StrEnum):
+    """What a rule checks. Deliveries and events are checked in batches, the rest in one query."""
+
+    DELIVERY = "delivery"
+    EVENT = "event"
+    WHOLE = "whole"
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """An invariant, with its description and a query for the rows that violate it."""
+
+    name: str
+    subject: Subject
+    says: str
+    query: LiteralString
+
+
+def _read_rules() -> Mapping[str, Rule]:
+    rules = {}
+    for whole_name, text in _SQL:
+        subject, _, name = whole_name.partition("_")
+        if name and subject in set(Subject):
+            description = text.partition("\n")[0].removeprefix("-- ")
+            rules[name] = Rule(name, Subject(subject), description, text)
+    return MappingProxyType(rules)
+
+
+RULES: Final = _read_rules()
+
+
+class Stretch(NamedTuple):
+    """A batch of delivery or event ids in ``(after, last]``, in ascending order."""
+
+    after: UUID
+    last: UUID
+    ids: Sequence[UUID]
+    is_whole: bool
+    """Whether to check the entire range, which also finds orphaned rows."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A row that violates a rule, as JSON. Its columns depend on the rule."""
+
+    rule: str
+    row: Mapping[str, Any]
+
+
+def verify_deliveries(conn: Connection[Any], stretch: Stretch) -> list[Fault]:
+    """Check deliveries against their trails, and each trail row against the previous one."""
+    between = _SQL.all_between if stretch.is_whole else _SQL.some_between
+    query = (
+        _SQL.deliveries
+        .replace("{trail_ids}", between.replace("{id}", "a.delivery_id"))
+        .replace("{delivery_ids}", between.replace("{id}", "d.id"))
+        .replace("{rules}", _union(Subject.DELIVERY))
+    )  # fmt: skip
+    params = {
+        "facts": list(Fact),
+        "held": list(HELD),
+        "finished": list(FINISHED),
+        "moves": [">".join((origin, *move.rows)) for (origin, _), move in TRANSITIONS.items()],
+    }
+    return _find(conn, query, params | _bounds(stretch))
+
+
+def verify_events(
+    conn: Connection[Any], stretch: Stretch, *, grace: timedelta = GRACE
+) -> list[Fault]:
+    """Check that events have the deliveries they should have."""
+    between = _SQL.all_between if stretch.is_whole else _SQL.some_between
+    event_ids = between.replace("{id}", "e.id")
+    query = (
+        _SQL.events
+        .replace("{rules}", _union(Subject.EVENT))
+        .replace("{event_ids}", event_ids)
+        .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
+        .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))
+    )  # fmt: skip
+    params = _bounds(stretch)
+    types = fetch_column(conn, _SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
+    params |= {"types": types, "grace": grace}
+    return _find(conn, query, params)
+
+
+def verify_globals(conn: Connection[Any], *, grace: timedelta = GRACE) -> list[Fault]:
+    """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
+    return _find(conn, _union(Subject.WHOLE), {"grace": grace, "newest": _NEWEST})
+
+
+def _union(subject: Subject) -> LiteralString:
+    """Combine a subject's rules into one query, so that they share a snapshot."""
+    return "\nUNION ALL\n".join(
+        f"SELECT '{rule.name}' AS rule, to_jsonb(r) AS row FROM (\n{rule.query}\n) r"
+        for rule in RULES.values()
+        if rule.subject is subject
+    )
+
+
+def _bounds(stretch: Stretch) -> dict[str, Any]:
+    return {"after": stretch.after, "last": stretch.last, "ids": list(stretch.ids)}
+
+
+def _find(conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]) -> list[Fault]:
+    with conn.cursor(row_factory=class_row(Fault)) as cur:
+        # Plan each batch separately: a generic plan would visit every partition.
+        return cur.execute(query, params, prepare=False).fetchall()
+
+
+_Judge: TypeAlias = Callable[[Connection[Any], Stretch], list[Fault]]
+
+
+@dataclass(slots=True)
+class Verified:
+    """The result of ``verify``.
+
+    Attributes:
+        there: the estimated number of ``deliveries`` and ``events``.
+        judged: how many of each were checked.
+        broken: the number of violations by rule.
+        rows: the first ``SHOWN`` violations of each rule.
+    """
+
+    coverage: Literal["all", "sample", "since"]
+    there: Mapping[str, int]
+    judged: Counter[str] = field(default_factory=Counter)
+    broken: Counter[str] = field(default_factory=Counter)
+    rows: dict[str, list[Mapping[str, Any]]] = field(default_factory=dict)
+
+    def add(self, faults: Iterable[Fault]) -> None:
+        """Record violations."""
+        for fault in faults:
+            self.broken[fault.rule] += 1
+            if self.broken[fault.rule] <= SHOWN:
+                self.rows.setdefault(fault.rule, []).append(fault.row)
+
+    def include(self, node: str, other: Verified) -> None:
+        """Add the result of one node of a fleet."""
+        if other.coverage != "all":
+            self.coverage = other.coverage
+        self.there = {what: self.there.get(what, 0) + count for what, count in other.there.items()}
+        self.judged.update(other.judged)
+        self.broken.update(other.broken)
+        for rule, rows in other.rows.items():
+            self.rows.setdefault(rule, []).extend({"node": node, **row} for row in rows)
+
+
+def verify(
+    conn: Connection[Any],
+    *,
+    since: datetime | None = None,
+    most: int | None = None,
+    grace: timedelta = GRACE,
+    watch: Watch = lambda _what, _total: nullcontext(lambda _done: None),
+    rest: Callable[[float], object] = lambda _took: None,
+) -> Verified:
+    """Check all invariants, in short read-only statements on an autocommit connection.
+
+    ``since`` limits the check to rows created or changed since then. Otherwise, a table with more
+    than ``most`` rows is sampled. ``rest`` is called after each batch with its duration in seconds.
+    """
+    judges: dict[str, _Judge] = {
+        "deliveries": verify_deliveries,
+        "events": partial(verify_events, grace=grace),
+    }
+    start = _FIRST if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
+    estimates = {what: _estimate(conn, what, start) for what in judges}
+    is_sample = since is None and most is not None and max(estimates.values()) > most
+    result = Verified("since" if since else "sample" if is_sample else "all", estimates)
+    for what, judge in judges.items():
+        batcher = _Batcher(conn, judge, rest)
+        total = estimates[what]
+        stretches = batcher.through(_table(what), start)
+        if is_sample and most is not None and total > most:
+            sample = sql.SQL(_SQL.some_ids).format(table=_table(what))
+            stretches = batcher.over(_ids(conn, sample, percent=100 * most / total))
+            total = most
+        with watch(what, total) as show:
+            for stretch in stretches:
+                result.add(batcher.judge(stretch))
+                result.judged[what] += len(stretch.ids)
+                show(result.judged[what])
+    if since is not None:
+        batcher = _Batcher(conn, verify_deliveries, rest)
+        older = _ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
+        for stretch in batcher.over(older):
+            result.add(batcher.judge(stretch))
+            result.judged["deliveries"] += len(stretch.ids)
+    result.add(verify_globals(conn))
+    return result
+
+
+class _Batcher:
+    """Runs checks in batches, sized so that each takes about ``_BATCH_SECONDS``."""
+
+    def __init__(
+        self, conn: Connection[Any], judge: _Judge, rest: Callable[[float], object]
+    ) -> None:
+        self._conn = conn
+        self._judge = judge
+        self._rest = rest
+        self._length = 100
+
+    def through(self, table: sql.Identifier, after: UUID) -> Iterator[Stretch]:
+        """Yield batches of all ids above ``after``. The last batch has no upper bound."""
+        query = sql.SQL(_SQL.next_ids).format(table=table)
+        while after != _LAST:
+            most = self._length
+            ids = _ids(self._conn, query, after=after, most=most)
+            last = ids[-1] if len(ids) == most else _LAST
+            yield Stretch(after, last, ids, is_whole=True)
+            after = last
+
+    def over(self, ids: Sequence[UUID]) -> Iterator[Stretch]:
+        """Yield batches of the given ids."""
+        at = 0
+        while batch := ids[at : at + self._length]:
+            yield Stretch(UUID(int=batch[0].int - 1), batch[-1], batch, is_whole=False)
+            at += len(batch)
+
+    def judge(self, stretch: Stretch) -> list[Fault]:
+        """Check a batch, splitting it in half if the statement times out."""
+        began = time.monotonic()
+        try:
+            faults = self._judge(self._conn, stretch)
+        except psycopg.errors.QueryCanceled:
+            self._length = middle = len(stretch.ids) // 2
+            if middle == 0:
+                raise
+            border = stretch.ids[middle - 1]
+            first = stretch._replace(last=border, ids=stretch.ids[:middle])
+            second = stretch._replace(after=border, ids=stretch.ids[middle:])
+            return self.judge(first) + self.judge(second)
+        took = time.monotonic() - began
+        if len(stretch.ids) >= self._length:
+            fitting = self._length * min(2.0, _BATCH_SECONDS / max(took, 1e-6))
+            self._length = max(1, min(_MAX_BATCH, int(fitting)))
+        self._rest(took)
+        return faults
+
+
+def _estimate(conn: Connection[Any], what: str, after: UUID) -> int:
+    """Estimate the number of rows above an id."""
+    text = _SQL.estimate if after == _FIRST else _SQL.estimate_after
+    query = sql.SQL(text).format(table=_table(what), after=sql.Literal(after))
+    (plan,) = fetch_column(conn, query)
+    return int(plan[0]["Plan"]["Plan Rows"])
+
+
+def _ids(conn: Connection[Any], query: sql.SQL | sql.Composed, **params: object) -> list[UUID]:
+    with conn.cursor(row_factory=scalar_row, binary=True) as cur:
+        return cur.execute(query, params).fetchall()
+
+
+def _table(what: str) -> sql.Identifier:
+    return sql.Identifier(f"webhook_{what}")

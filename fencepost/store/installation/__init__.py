@@ -1,0 +1,1 @@
+"""Statements on our own objects in the database: roles, grants, checks and removal."""

@@ -1,0 +1,210 @@
+"""Database health checks, mostly for ``fencepost doctor``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Final, cast
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.rows import class_row
+
+from fencepost.models import SILENT_AFTER
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
+from fencepost.store.queries import load
+
+_SQL = load("installation/checks.sql")
+
+MOST_DEAD: Final = 50_000
+"""The number of dead rows tolerated in a table of any size."""
+MOST_SWOLLEN: Final = 64 * 1024**2
+"""The bytes of bloat tolerated in an index of any size."""
+MOST_KEPT: Final = 1024**3
+"""The bytes of WAL that a replication slot may retain while its standby restarts."""
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """The server's version, clock (Unix time) and durability settings."""
+
+    version: int
+    clock: float
+    synchronous_commit: str
+    fsync: str
+    autovacuum: str
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSign:
+    """The last heartbeat of a worker that has not shut down."""
+
+    worker_id: str
+    version: str
+    silent_seconds: float
+    clock_ahead: float | None
+    """Seconds ahead of the database's clock. None for workers of an older release."""
+
+
+@dataclass(frozen=True, slots=True)
+class SealedUrl:
+    """A subscription's encrypted URL."""
+
+    id: UUID
+    name: str
+    endpoint_sealed: bytes = field(repr=False)
+
+
+def read_server(conn: Connection[Any]) -> Server:
+    """Return the server's version, clock and durability settings."""
+    return cast("Server", fetch_one(conn, Server, _SQL.read_server))
+
+
+def sleeping_guards(conn: Connection[Any]) -> list[str]:
+    """List the triggers on deliveries and the trail that were disabled or weakened."""
+    return fetch_column(conn, _SQL.sleeping_guards)
+
+
+def read_workers(conn: Connection[Any]) -> list[WorkerSign]:
+    """List the workers that have not shut down, latest heartbeat first."""
+    return fetch_all(conn, WorkerSign, _SQL.read_workers)
+
+
+def is_worker_alive(conn: Connection[Any]) -> bool:
+    """Return whether any worker has a recent heartbeat."""
+    return bool(fetch_value(conn, _SQL.is_worker_alive, {"silence": SILENT_AFTER}))
+
+
+def oldest_in_outbox(conn: Connection[Any]) -> float | None:
+    """Return the age in seconds of the oldest event in the outbox, if any."""
+    return cast("float | None", fetch_value(conn, _SQL.oldest_in_outbox))
+
+
+def sees_transactions(conn: Connection[Any]) -> bool:
+    """Return whether this role can see when other roles' transactions began."""
+    return bool(fetch_value(conn, _SQL.sees_transactions))
+
+
+def oldest_transaction(conn: Connection[Any]) -> float:
+    """Return the oldest transaction's age in seconds. See also ``sees_transactions``."""
+    return cast("float", fetch_value(conn, _SQL.oldest_transaction))
+
+
+def oldest_expired_lease(conn: Connection[Any]) -> float | None:
+    """Return the seconds since the oldest unreaped lease expired, if there is one."""
+    return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease))
+
+
+def read_sealed_endpoints(conn: Connection[Any], *, most: int = 1000) -> list[SealedUrl]:
+    """Read the sealed URLs of subscriptions that were not removed."""
+    with conn.cursor(row_factory=class_row(SealedUrl), binary=True) as cur:
+        return cur.execute(_SQL.read_sealed_endpoints, {"most": most}).fetchall()
+
+
+def waiting_key_ids(conn: Connection[Any], *, most: int = 1000) -> list[str]:
+    """List the keys that a sample of the waiting deliveries needs."""
+    return fetch_column(conn, _SQL.waiting_key_ids, {"most": most})
+
+
+# Bloat, replication and connectivity
+
+
+@dataclass(frozen=True, slots=True)
+class Crowded:
+    """A table that vacuum is not keeping up with."""
+
+    name: str
+    dead: int
+    live: int
+
+
+@dataclass(frozen=True, slots=True)
+class Swollen:
+    """An index or replication slot that uses too much space."""
+
+    name: str
+    bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Replication:
+    """The server's role, ``synchronous_standby_names`` and number of connected standbys."""
+
+    is_standby: bool
+    waits_for: str
+    standbys: int
+
+
+@dataclass(frozen=True, slots=True)
+class WayOut:
+    """Deliveries with one network error (None if they got a response), and an example."""
+
+    error: str | None
+    deliveries: int
+    subscription: str
+    is_blocked_for_tenants: bool
+
+
+def list_tenant_addresses(conn: Connection[Any]) -> list[str]:
+    """Return the origins of tenants' endpoints whose host may be an IP address or loopback."""
+    return [origin for (origin,) in conn.execute(_SQL.list_tenant_addresses)]
+
+
+def expiring_certificates(conn: Connection[Any]) -> list[tuple[str, str | None, datetime, bool]]:
+    """List client certificates with under 30 days left: subscription, tenant, expiry, is past."""
+    return conn.execute(_SQL.expiring_certificates).fetchall()
+
+
+def other_tables(conn: Connection[Any]) -> list[str]:
+    """Return the names of up to three tables in our schema that are not ours."""
+    return [name for (name,) in conn.execute(_SQL.other_tables)]
+
+
+def crowded_tables(conn: Connection[Any]) -> list[Crowded]:
+    """List tables whose dead rows exceed half the live rows plus ``MOST_DEAD``."""
+    return fetch_all(conn, Crowded, _SQL.crowded_tables, {"most": MOST_DEAD})
+
+
+def swollen_indexes(conn: Connection[Any]) -> list[Swollen]:
+    """List indexes larger than five times the size of their entries plus ``MOST_SWOLLEN``."""
+    return fetch_all(conn, Swollen, _SQL.swollen_indexes, {"most": MOST_SWOLLEN})
+
+
+def read_replication(conn: Connection[Any]) -> Replication:
+    """Return whether this server is a standby, and whether commits wait for one."""
+    return cast("Replication", fetch_one(conn, Replication, _SQL.read_replication))
+
+
+def greedy_slots(conn: Connection[Any]) -> list[Swollen]:
+    """List inactive replication slots that retain more than ``MOST_KEPT`` bytes of WAL."""
+    return fetch_all(conn, Swollen, _SQL.greedy_slots, {"most": MOST_KEPT})
+
+
+def list_fleet_triggers(conn: Connection[Any]) -> list[str]:
+    """List the triggers of a node that are enabled as they should be, as ``table.trigger``."""
+    return fetch_column(conn, _SQL.list_fleet_triggers)
+
+
+def keeps_all_wal(conn: Connection[Any]) -> bool:
+    """Return whether a replication slot may retain any amount of WAL."""
+    return bool(fetch_value(conn, _SQL.keeps_all_wal))
+
+
+def read_worker_keys(conn: Connection[Any]) -> list[list[str]]:
+    """Return the check values of each recent worker's keys; see ``Keyring.checks``."""
+    return fetch_column(conn, _SQL.read_worker_keys)
+
+
+def read_ways_out(conn: Connection[Any]) -> list[WayOut]:
+    """Group the last hour's deliveries by network error, most frequent first."""
+    return fetch_all(conn, WayOut, _SQL.read_ways_out)
+
+
+def read_position(primary: Connection[Any]) -> str:
+    """Return a WAL position that covers everything committed so far."""
+    return cast("str", fetch_value(primary, _SQL.read_position))
+
+
+def has_reached(standby: Connection[Any], position: str) -> bool:
+    """Return whether a standby has replayed up to a position. Always False once promoted."""
+    return bool(fetch_value(standby, _SQL.has_reached, {"position": position}))

@@ -1,0 +1,113 @@
+"""The names of ``FENCEPOST_ENVIRONMENT`` under which workers may send from this database.
+
+A copy carries the original's names, so the workers of another environment hold back. A standby
+that takes over has the same workers, and needs nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from psycopg import Connection
+
+from fencepost.models import SILENT_AFTER
+from fencepost.store.lists import fetch_all, fetch_one, fetch_value
+from fencepost.store.queries import load
+
+_SQL: Final = load("installation/environment.sql")
+
+IS_OURS: Final = _SQL.is_ours
+ADVICE: Final = (
+    "if this is the same installation, run: fencepost environment confirm;"
+    " if it is a copy: fencepost environment detach"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """The database's names, as a program called ``name`` sees them. The empty name is one too.
+
+    Attributes:
+        is_open: the original database still learns new names, as it does after an upgrade.
+        is_accepted: a worker called ``name`` may send.
+        held: the names of the running workers that may not.
+        is_sending: a worker that may send runs on this very database.
+    """
+
+    name: str
+    names: Sequence[str]
+    is_open: bool
+    is_detached: bool
+    is_accepted: bool
+    held: Sequence[str]
+    is_sending: bool
+
+    @property
+    def mismatch(self) -> str | None:
+        """Why workers hold back or would, if so."""
+        if self.held:
+            return explain_mismatch(self.held[0], self.names)
+        if self.is_accepted or self.is_sending:
+            return None
+        return explain_mismatch(self.name, self.names)
+
+
+class Outbound(NamedTuple):
+    """Where a database would send, and what waits to be sent."""
+
+    subscriptions: int
+    events: int
+    deliveries: int
+    mails: int
+
+    def __str__(self) -> str:
+        return (
+            f"Subscriptions: {self.subscriptions:,}. Waiting events: {self.events:,},"
+            f" deliveries: {self.deliveries:,}, e-mails: {self.mails:,}."
+        )
+
+
+def in_words(*names: str) -> str:
+    """Return the names of environments for a sentence."""
+    return " and ".join(f'"{name}"' if name else "an unnamed environment" for name in names)
+
+
+def explain_mismatch(name: str, names: Sequence[str]) -> str:
+    """Return why a worker called ``name`` holds back."""
+    if not names:
+        return (
+            "the database has no record of its environment; unless it is being restored, run:"
+            " fencepost migrate"
+        )
+    return (
+        f"this database belongs to {in_words(*names)} and may be a copy, so workers of"
+        f" {in_words(name)} (FENCEPOST_ENVIRONMENT) send no request and no mail"
+    )
+
+
+def join(conn: Connection[Any], name: str) -> Sequence[str]:
+    """Record a name if the database accepts it, and return all its names."""
+    return fetch_value(conn, _SQL.join, {"name": name}) or ()
+
+
+def read(conn: Connection[Any], name: str) -> Environment | None:
+    """Return the names, or None while a restore has not written them."""
+    return fetch_one(conn, Environment, _SQL.read, {"name": name, "silence": SILENT_AFTER})
+
+
+def count_outbound(conn: Connection[Any]) -> Outbound:
+    """Count the subscriptions and what waits to be sent."""
+    return fetch_all(conn, Outbound, _SQL.count_outbound)[0]
+
+
+def confirm(conn: Connection[Any], name: str, *, is_only: bool) -> None:
+    """Accept a name, as the owner role. With ``is_only``, accept no other."""
+    conn.execute(_SQL.confirm, {"name": name, "is_only": is_only})
+
+
+def detach(conn: Connection[Any], name: str) -> None:
+    """Remove every way to the original's customers, then give the copy its own name."""
+    conn.execute(_SQL.detach)
+    confirm(conn, name, is_only=True)

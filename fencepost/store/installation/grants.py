@@ -1,0 +1,182 @@
+"""Compares owners and grants with ``migrations/grants.toml``, and restores them.
+
+Only the rights of Fencepost's roles and of PUBLIC are changed. What an administrator has granted
+to other roles stays, and is reported.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
+from functools import cache, partial
+from typing import Any, Final, NamedTuple
+
+from psycopg import Connection, sql
+
+from fencepost.resources import resource
+from fencepost.store.installation import ddl
+from fencepost.store.installation.objects import VERSION_TABLE, SchemaObject
+from fencepost.store.installation.rights import OWNER, TENANT
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value
+from fencepost.store.queries import load
+
+_SQL: Final = load("installation/grants.sql")
+
+_TENANT_VIEWS: Final = "tenant_views"
+_PRIVILEGE: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
+_OWNERS_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
+"""Functions and views use their owner's rights, so the old owner keeps the tables until last."""
+
+
+class Grant(NamedTuple):
+    """One privilege on an object, or on one of its columns. ``role`` is quoted for SQL."""
+
+    on: SchemaObject
+    role: str
+    privilege: str
+    column: str | None
+
+
+class Comparison(NamedTuple):
+    """How the grants differ from the declaration. ``foreign`` are those to roles that it lacks."""
+
+    missing: set[Grant]
+    excess: set[Grant]
+    foreign: set[Grant]
+
+
+class Login(NamedTuple):
+    """What a login may do, through any of its roles."""
+
+    name: str
+    can_read: bool
+    can_publish: bool
+
+
+def compare(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Comparison:
+    """Compare the grants on these objects with the declaration."""
+    actual = set(_read_grants(conn, objects))
+    declared = {grant for each in objects for grant in _declared_on(each)}
+    foreign = {grant for grant in actual if grant.role not in {OWNER, *_read_declaration()}}
+    return Comparison(declared - actual, actual - declared - foreign, foreign)
+
+
+def list_absent(objects: Sequence[SchemaObject]) -> list[str]:
+    """Return the names that the declaration has and the database lacks."""
+    present = {(each.is_for_tenants, each.name) for each in objects}
+    declared = {
+        (section == _TENANT_VIEWS, name)
+        for section, names in _read_declaration().items()
+        for name in names
+    }
+    return sorted(name for _, name in declared - present)
+
+
+def list_misowned(objects: Sequence[SchemaObject]) -> list[SchemaObject]:
+    """Return the objects that the owner role does not own."""
+    return [each for each in objects if each.owner != OWNER and not each.is_identity]
+
+
+def restore_owners(
+    conn: Connection[Any], objects: Sequence[SchemaObject], patience: timedelta
+) -> int:
+    """Give the objects back to the owner role, as the login. Return how many that were.
+
+    Each locks its table, so each has its own transaction. Publishing works after every one.
+    """
+    misowned = list_misowned(objects)
+    # The version table comes last, because its owner identifies our functions.
+    misowned.sort(key=lambda each: (_OWNERS_ORDER.index(each.kind), each.name == VERSION_TABLE))
+    if not misowned:
+        return 0
+    with conn.transaction():
+        for each in objects:
+            if each.owner != OWNER and each.kind != "STATISTICS":
+                conn.execute(f"GRANT ALL ON {_target(each)} TO {OWNER}".encode())
+    for each in misowned:
+        statement = f"ALTER {each.kind} {each.address} OWNER TO {OWNER}".encode()
+        ddl.change(conn, partial(conn.execute, statement), patience)
+    return len(misowned)
+
+
+def restore_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> int:
+    """Make the grants match the declaration, and return how many differed. This locks no table."""
+    missing, excess, _ = compare(conn, objects)
+    count = len(missing) + len(excess)
+    if excess:
+        _execute(conn, "REVOKE {} ON {} FROM {} CASCADE", excess)
+        missing = compare(conn, objects).missing  # revoking on a table revokes on its columns too
+    if missing:
+        _execute(conn, "GRANT {} ON {} TO {}", missing)
+    return count
+
+
+def may_confine(conn: Connection[Any]) -> bool:
+    """Return whether the dashboard may take the tenants' role, which a copy of roles can lose."""
+    query = "SELECT pg_has_role('fencepost_dashboard', to_regrole(%(tenant)s), 'MEMBER')"
+    return bool(fetch_value(conn, query, {"tenant": TENANT}))
+
+
+def list_logins(conn: Connection[Any], schema: str, objects: Sequence[SchemaObject]) -> list[Login]:
+    """Return the logins that can use the schema, except superusers."""
+    ours = [each for each in objects if not each.is_for_tenants]
+    publishing = {"webhook_publish", "webhook_publish_json", "webhook_publish_sealed"}
+    params = {
+        "schema": schema,
+        "events": next(each.oid for each in ours if each.name == "webhook_events"),
+        "publishing": [each.oid for each in ours if each.name in publishing],
+    }
+    return fetch_all(conn, Login, _SQL.list_logins, params)
+
+
+def list_locked_out_readers(conn: Connection[Any], objects: Sequence[SchemaObject]) -> list[str]:
+    """Return the roles that default privileges let read new tables, but not ours."""
+    tables = [each.oid for each in objects if each.kind == "TABLE"]
+    return fetch_column(conn, _SQL.list_locked_out_readers, {"tables": tables})
+
+
+@cache
+def _read_declaration() -> dict[str, dict[str, str]]:
+    return tomllib.loads((resource("migrations") / "grants.toml").read_text(encoding="utf-8"))
+
+
+def _declared_on(on: SchemaObject) -> Iterator[Grant]:
+    for section, privileges in _read_declaration().items():
+        if on.is_for_tenants != (section == _TENANT_VIEWS):
+            continue
+        role = TENANT if on.is_for_tenants else section
+        for privilege, columns in _PRIVILEGE.findall(privileges.get(on.name, "")):
+            if not columns:
+                yield Grant(on, role, privilege, None)
+            for column in re.findall(r"\w+", columns):
+                if column in on.columns:  # a later revision may add it
+                    yield Grant(on, role, privilege, column)
+
+
+def _read_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Iterator[Grant]:
+    functions = {each.oid: each for each in objects if each.kind == "FUNCTION"}
+    relations = {each.oid: each for each in objects if each.kind in {"TABLE", "VIEW", "SEQUENCE"}}
+    params = {"functions": list(functions), "relations": list(relations)}
+    for oid, role, privilege, column in conn.execute(_SQL.list_grants, params):
+        by_oid = functions if privilege == "EXECUTE" else relations
+        yield Grant(by_oid[oid], role, privilege, column)
+
+
+def _target(on: SchemaObject) -> str:
+    return f"{on.kind_in_grants} {on.address}"
+
+
+def _execute(conn: Connection[Any], template: str, grants: Iterable[Grant]) -> None:
+    """Run one statement for each object and role, in an order that keeps dumps alike."""
+    privileges = defaultdict(list)
+    for grant in grants:
+        column = f" ({sql.Identifier(grant.column).as_string()})" if grant.column else ""
+        privileges[_target(grant.on), grant.role].append(grant.privilege + column)
+    statements = (
+        template.format(", ".join(listed), target, role)
+        for (target, role), listed in sorted(privileges.items())
+    )
+    conn.execute("; ".join(statements).encode())

@@ -1,0 +1,92 @@
+"""Tells Fencepost's objects from the application's, even after a restore has changed their owner.
+
+They may share a schema and the prefix ``webhook_``, so the names are read from the migrations.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, Final, Literal
+
+from psycopg import Connection
+
+from fencepost.resources import resource
+from fencepost.store.connections import views_of
+from fencepost.store.lists import fetch_all, fetch_column
+from fencepost.store.queries import load
+
+_SQL: Final = load("installation/objects.sql")
+
+VERSION_TABLE: Final = "fencepost_schema_version"
+
+_STATEMENT: Final = re.compile(
+    r"^(CREATE|DROP) (?:OR REPLACE |UNLOGGED )?(TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)", re.MULTILINE
+)
+
+
+@dataclass(frozen=True, slots=True)
+class SchemaObject:
+    """A table, view, sequence, function or statistics object.
+
+    Attributes:
+        address: its name for SQL, with the schema and any argument types.
+        is_for_tenants: it is in the schema of the tenants' views.
+        is_identity: it is a column's sequence, which follows its table.
+    """
+
+    oid: int
+    kind: Literal["TABLE", "VIEW", "SEQUENCE", "FUNCTION", "STATISTICS"]
+    name: str
+    address: str
+    owner: str
+    is_for_tenants: bool
+    is_identity: bool
+    columns: Sequence[str] = field(compare=False)
+
+    @property
+    def kind_in_grants(self) -> str:
+        """The keyword for it in GRANT and REVOKE."""
+        return "TABLE" if self.kind == "VIEW" else self.kind
+
+
+def list_objects(conn: Connection[Any], schema: str, revision: str) -> list[SchemaObject]:
+    """Return the objects of an installation that is at ``revision``."""
+    params = {
+        "schema": schema,
+        "views": views_of(schema),
+        "relations": list(_names(revision, of_functions=False)),
+        "functions": list(_names(revision, of_functions=True)),
+    }
+    return fetch_all(conn, SchemaObject, _SQL.list_objects, params)
+
+
+def list_clashes(conn: Connection[Any], schema: str, current: str | None, target: str) -> list[str]:
+    """Return the application's tables and views that have names which a migration will need."""
+    new = _names(target, of_functions=False) - _names(current or "", of_functions=False)
+    return fetch_column(conn, _SQL.list_clashes, {"schema": schema, "relations": list(new)})
+
+
+def _names(revision: str, *, of_functions: bool) -> set[str]:
+    """Return the names that were created up to a revision, and not dropped by a later one."""
+    names = set() if of_functions else {VERSION_TABLE}  # Alembic creates it
+    for number, is_created, kind, name in _read_statements():
+        if number > revision or (kind == "FUNCTION") != of_functions:
+            continue
+        if is_created:
+            names.add(name)
+        else:
+            names.discard(name)
+    return names
+
+
+@cache
+def _read_statements() -> list[tuple[str, bool, str, str]]:
+    """Return what each revision drops, and then what it creates."""
+    return sorted(
+        (file.name.partition("_")[0], verb == "CREATE", kind, name)
+        for file in (resource("migrations") / "sql").glob("*.sql")
+        for verb, kind, name in _STATEMENT.findall(file.read_text(encoding="utf-8"))
+    )

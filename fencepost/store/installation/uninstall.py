@@ -1,0 +1,100 @@
+"""Removes an installation. Without CASCADE, PostgreSQL itself protects what is not ours."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, LiteralString, NamedTuple
+
+from psycopg import Connection, errors, sql
+
+from fencepost.errors import ConflictError
+from fencepost.models import SILENT_AFTER
+from fencepost.store.connections import views_of
+from fencepost.store.installation import ddl
+from fencepost.store.installation.objects import SchemaObject
+from fencepost.store.installation.rights import ROLES, TENANT
+from fencepost.store.lists import fetch_all, fetch_column
+from fencepost.store.queries import load
+
+_SQL: Final = load("installation/uninstall.sql")
+
+ALL_ROLES: Final = (*ROLES, TENANT)
+KINDS: Final = ("VIEW", "TABLE", "FUNCTION", "SEQUENCE")
+"""In the order of dropping. Indexes, triggers and statistics go with their tables."""
+
+
+class Contents(NamedTuple):
+    """What has not been delivered, and how many workers run."""
+
+    waiting_events: int
+    waiting_deliveries: int
+    dead_letters: int
+    workers: int
+
+
+def count_contents(conn: Connection[Any]) -> Contents:
+    """Count what has not been delivered."""
+    return fetch_all(conn, Contents, _SQL.count_contents, {"silence": SILENT_AFTER})[0]
+
+
+def require_unused(conn: Connection[Any], schema: str) -> None:
+    """Raise ConflictError if events wait, or if the application's functions publish."""
+    contents = count_contents(conn)
+    if contents.waiting_events or contents.waiting_deliveries:
+        raise ConflictError(
+            "events are waiting to be sent; let a worker finish them, or lose them with --force"
+        )
+    if callers := fetch_column(conn, _SQL.list_callers, {"schema": schema}):
+        raise ConflictError(
+            f"these functions publish and would fail: {', '.join(callers)}; change them first, or"
+            " add --force"
+        )
+
+
+def drop_objects(
+    conn: Connection[Any], schema: str, objects: Sequence[SchemaObject], *, is_forced: bool
+) -> None:
+    """Drop all the objects or none, as the owner role."""
+
+    def drop() -> None:
+        if not is_forced:
+            conn.execute(_SQL.stop_publishing)
+            require_unused(conn, schema)
+        for kind in KINDS:
+            listed = (one.address for one in objects if one.kind == kind and not one.is_identity)
+            conn.execute(f"DROP {kind} {', '.join(listed)}".encode())
+
+    try:
+        ddl.change(conn, drop)
+    except errors.DependentObjectsStillExist as error:
+        dependents = "; ".join((error.diag.message_detail or "").splitlines())
+        raise ConflictError(
+            f"nothing was dropped, because your own objects need Fencepost's: {dependents}"
+        ) from error
+
+
+def drop_surroundings(conn: Connection[Any], schema: str) -> list[str]:
+    """Drop the schemas if they are empty and the roles if they are unused. Return what stays."""
+    conn.execute("RESET ROLE")
+    roles = sql.SQL(", ").join(map(sql.Identifier, ALL_ROLES))
+    kept = []
+    for name in (views_of(schema), schema):
+        _try(conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), roles)
+        if name != "public" and (why := _try(conn, "DROP SCHEMA {}", sql.Identifier(name))):
+            kept.append(f"The schema {name} stays: {why}.")
+    if why := _try(conn, "DROP ROLE {}", roles):
+        kept.append(f"The roles stay: {why}.")
+    return kept
+
+
+def _try(conn: Connection[Any], template: LiteralString, *parts: sql.Composable) -> str | None:
+    """Run a statement, and return why it was refused, if it was."""
+    try:
+        conn.execute(sql.SQL(template).format(*parts))
+    except errors.InvalidSchemaName:
+        return None
+    except errors.DependentObjectsStillExist:
+        return "something else on this server depends on that"
+    except errors.InsufficientPrivilege:
+        return "this login may not drop that"
+    return None

@@ -1,0 +1,1 @@
+"""Statements that publish events and check their payloads."""

@@ -1,0 +1,53 @@
+"""The queue of events whose payloads are to be checked against their types' schemas."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.rows import args_row, tuple_row
+
+from fencepost.store.queries import load, run, texts, uuids
+
+_SQL = load("publishing/payload_checks.sql")
+
+
+@dataclass(frozen=True, slots=True)
+class Unchecked:
+    """An event that awaits its check. ``sealed`` is None if its payload was erased."""
+
+    id: UUID
+    event_type: str
+    tenant: str | None
+    created_at: datetime
+    content_type: str
+    sealed: bytes | None = field(repr=False)
+
+
+def take_checks(conn: Connection[Any], batch: int, *, is_slow: bool) -> list[Unchecked]:
+    """Return the oldest events, which other workers then leave alone for a while."""
+    return run(conn, _SQL.take_checks, {"batch": batch, "is_slow": is_slow}, args_row(Unchecked))
+
+
+def put_off_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
+    """Give events back as slow."""
+    conn.execute(_SQL.put_off_checks, {"ids": uuids(event_ids)})
+
+
+def read_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[str, str]:
+    """Return the schemas of those types that are checked, as JSON."""
+    return dict(run(conn, _SQL.read_schemas, {"types": texts(event_types)}, tuple_row))
+
+
+def finish_checks(conn: Connection[Any], checked: Sequence[tuple[Unchecked, str | None]]) -> None:
+    """Take events off the queue, each with what its check found, if anything."""
+    params = {
+        "ids": uuids(event.id for event, _ in checked),
+        "types": texts(event.event_type for event, _ in checked),
+        "messages": texts(message for _, message in checked),
+    }
+    conn.execute(_SQL.finish_checks, params)

@@ -1,0 +1,147 @@
+"""The settings that the SQL publishing functions enforce, test events and HTTP calls."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
+from weakref import WeakSet
+
+from psycopg import Connection, OperationalError
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus, Format
+from psycopg.pq.abc import PGresult
+
+from fencepost.errors import ConflictError, InvalidInputError
+from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_text
+from fencepost.publish import NewEvent, Producer, Sealed
+from fencepost.publish import publish_test as publish_to_one
+from fencepost.store.configuration.event_types import get_event_types
+from fencepost.store.configuration.subscriptions import lock_subscription
+from fencepost.store.history.audit import log_change
+from fencepost.store.lists import fetch_all
+from fencepost.store.queries import bigints, byteas, load, positional, texts, uuids
+from fencepost.subscriptions.conventions import USUAL, Conventions
+
+_SQL = load("publishing/publish.sql")
+_PREPARED: Final[WeakSet[Connection[Any]]] = WeakSet()
+
+
+class PublishSettings(NamedTuple):
+    """Settings that apply to every producer. ``require_sealed`` rejects plaintext payloads."""
+
+    require_sealed: bool
+    max_payload_bytes: int
+
+
+def configure(conn: Connection[Any], *, require_sealed: bool, max_payload_bytes: int) -> None:
+    """Store the settings, as the owner role. The caller commits."""
+    params = {"require_sealed": require_sealed, "max_payload_bytes": max_payload_bytes}
+    conn.execute(_SQL.write_publish_settings, params)
+
+
+def read(conn: Connection[Any]) -> PublishSettings:
+    """Return the stored settings."""
+    return fetch_all(conn, PublishSettings, _SQL.read_publish_settings)[0]
+
+
+class Call(NamedTuple):
+    """An HTTP call whose token was allowed to publish when it was last read."""
+
+    token_id: UUID
+    event: NewEvent
+    traceparent: str | None = None
+
+
+def publish_calls(
+    conn: Connection[Any], batch: Sequence[tuple[Call, Sealed]], *, stamp: bytes, node: str
+) -> tuple[bytes, list[int]]:
+    """Return the current stamp, and the 1-based places of the events that were published.
+
+    See ``webhook_publish_calls``. No event may name a subscription.
+    """
+    params = {
+        "stamp": stamp,
+        "node": node.encode(),
+        "token_ids": uuids([call.token_id for call, _ in batch]),
+        "event_ids": uuids([sealed.id for _, sealed in batch]),
+        "event_types": texts([call.event.event_type for call, _ in batch]),
+        "content_types": texts([call.event.content_type for call, _ in batch]),
+        "idempotency_keys": texts([call.event.idempotency_key for call, _ in batch]),
+        "sizes": bigints([len(call.event.payload) for call, _ in batch]),
+        "key_ids": texts([sealed.key_id for _, sealed in batch]),
+        "payloads": byteas([sealed.sealed for _, sealed in batch]),
+        "macs": byteas([sealed.mac for _, sealed in batch]),
+        "tenants": texts([call.event.tenant for call, _ in batch]),
+        "refs": byteas([sealed.refs for _, sealed in batch]),
+        "traceparents": texts([call.traceparent for call, _ in batch]),
+    }
+    # Straight to libpq, because the values are already in wire format.
+    statement, values = cast("tuple[bytes, list[bytes]]", positional(_SQL.publish_calls, params))
+    binary = [Format.BINARY] * len(values)
+    if conn.prepare_threshold is None:  # behind a pooler
+        result = conn.pgconn.exec_params(statement, values, param_formats=binary)
+    else:
+        if conn not in _PREPARED:
+            _check(conn.pgconn.prepare(b"publish_calls", statement))
+            _PREPARED.add(conn)
+        result = conn.pgconn.exec_prepared(b"publish_calls", values, param_formats=binary)
+    _check(result)
+    places = (result.get_value(0, 1) or b"").split()
+    return result.get_value(0, 0) or b"", list(map(int, places))
+
+
+def _check(result: PGresult) -> None:
+    if result.status != ExecStatus.FATAL_ERROR:
+        return
+    error = error_from_result(result)
+    raise error if error.sqlstate else OperationalError(str(error))  # libpq's own errors have none
+
+
+def publish_test(
+    conn: Connection[Any],
+    subscription_id: UUID,
+    *,
+    producer: Producer,
+    actor: str,
+    event_type: str | None = None,
+    conventions: Conventions = USUAL,
+) -> UUID:
+    """Publish a test event to one subscription and return the event id.
+
+    It ignores the subscription's event types, but is held by a pause like any other event. Needs a
+    transaction, and raises NotFoundError for an unknown or removed subscription.
+
+    ``event_type`` must be in the catalogue. Its example, given or made, is the payload.
+    """
+    subscription = lock_subscription(conn, subscription_id)
+    if subscription.off_at:
+        raise ConflictError("It is turned off, and gets no events.")
+    plain = conventions.for_customer(TEST_EVENT_TYPE)
+    if event_type == TEST_EVENT_TYPE or (
+        event_type == plain and not get_event_types(conn, [plain])
+    ):
+        event_type = None
+    example = None if event_type is None else _read_example(conn, event_type, subscription.tenant)
+    notice = {
+        "type": event_type or plain,
+        "message": "This is a test. Nothing happened that you need to act on.",
+        "subscription": {"id": str(subscription.id), "name": subscription.name},
+    }
+    payload = notice if example is None else example
+    event_id = publish_to_one(
+        conn, subscription_id, payload, producer=producer, event_type=event_type
+    )
+    log_change(conn, actor, "subscription.test", subscription.id, {"event_id": str(event_id)})
+    return event_id
+
+
+def _read_example(conn: Connection[Any], event_type: str, tenant: str | None) -> object:
+    require_text("event_type", event_type)
+    check_event_type(event_type)
+    found = get_event_types(conn, [event_type])
+    if not found:
+        raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
+    if conn.execute(_SQL.is_closed, {"tenant": tenant, "type": event_type}).fetchone():
+        raise InvalidInputError("event_type", f"{event_type} is not open to tenant {tenant!r}")
+    return found[0].shown_example

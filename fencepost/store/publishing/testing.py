@@ -1,0 +1,81 @@
+"""Preparing and emptying the database of an application's tests."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+import psycopg
+from psycopg import sql
+
+from fencepost.errors import ConflictError, SettingsError
+from fencepost.store.connections import connect, connect_as_login
+from fencepost.store.lists import fetch_value
+from fencepost.store.queries import load
+from fencepost.store.relay.outbox import table_sql
+from fencepost.store.schema import migrate
+
+_SQL: Final = load("publishing/testing.sql")
+_IN_USE: Final = "An open transaction is using the events: end it before testing.reset()."
+_TEST_NAME: Final = re.compile(r"(?<![a-z])(py)?test(s|ing|db)?(?![a-z])", re.IGNORECASE)
+
+
+def install(url: str, schema: str) -> None:
+    """Migrate, and mark the database as one for tests unless it may hold real events."""
+    with connect_as_login(url) as conn:
+        is_new = not fetch_value(conn, _SQL.is_installed, {"schema": schema})
+        is_for_tests = is_new or _TEST_NAME.search(conn.info.dbname)
+    migrate(url, schema)
+    if is_for_tests:
+        with connect(url, role="owner", schema=schema) as conn:
+            conn.execute(_SQL.mark)
+
+
+def reset(url: str, schema: str) -> None:
+    """Delete all events of a marked database, and every row that refers to one or its delivery."""
+    with connect_as_login(url) as conn:
+        if not fetch_value(conn, _SQL.is_marked, {"schema": schema}):
+            raise _not_for_tests(conn)
+    try:
+        with connect(url, role="owner", schema=schema) as conn, conn.transaction():
+            conn.execute("SET LOCAL lock_timeout = '5s'")
+            conn.execute(_SQL.disable_guards)
+            for (table,) in conn.execute(_SQL.list_tables_of_events).fetchall():
+                conn.execute(sql.SQL(_SQL.empty_table).format(table=sql.Identifier(table)))
+            conn.execute(_SQL.enable_guards)
+    except psycopg.errors.LockNotAvailable as error:
+        raise ConflictError(_IN_USE) from error
+
+
+def install_outbox(url: str, schema: str) -> None:
+    """Create the outbox table unless it exists, and mark it as ``install`` marks a database."""
+    with connect_as_login(url) as conn, conn.transaction():
+        conn.execute(_SQL.take_turn)
+        is_new = not fetch_value(conn, _SQL.has_outbox, {"schema": schema})
+        if not fetch_value(conn, _SQL.has_schema, {"schema": schema}):
+            conn.execute(sql.SQL(_SQL.create_schema).format(schema=sql.Identifier(schema)))
+        if is_new:
+            conn.execute(table_sql(schema).encode())
+        if is_new or _TEST_NAME.search(conn.info.dbname):
+            conn.execute(sql.SQL(_SQL.mark_outbox).format(schema=sql.Identifier(schema)))
+
+
+def reset_outbox(url: str, schema: str) -> None:
+    """Delete all rows of a marked outbox table."""
+    try:
+        with connect_as_login(url) as conn, conn.transaction():
+            if not fetch_value(conn, _SQL.is_outbox_marked, {"schema": schema}):
+                raise _not_for_tests(conn)
+            conn.execute("SET LOCAL lock_timeout = '5s'")
+            table = sql.Identifier(schema, "fencepost_outbox")
+            conn.execute(sql.SQL(_SQL.empty_table).format(table=table))
+    except psycopg.errors.LockNotAvailable as error:
+        raise ConflictError(_IN_USE) from error
+
+
+def _not_for_tests(conn: psycopg.Connection[Any]) -> SettingsError:
+    return SettingsError(
+        f"Nothing was deleted: {conn.info.dbname} is not a test database until"
+        " testing.install(connection) marks it. That marks only one that has no Fencepost"
+        " yet, or the word test in its name."
+    )

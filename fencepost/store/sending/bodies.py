@@ -1,0 +1,218 @@
+"""Transformed bodies, what filters left out, and trials of both on past events."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Final
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection
+from psycopg.rows import args_row, scalar_row, tuple_row
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.errors import KeyUnavailableError, UndecryptableError
+from fencepost.events import EVERY_TENANT, to_like
+from fencepost.expressions import lanes
+from fencepost.expressions.sandbox import Body, Failed, Job, Postponed, Rejected, Subject
+from fencepost.store.history.events import read_stored_refs
+from fencepost.store.lists import fetch_all
+from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
+from fencepost.store.sending.leases import Claimed
+from fencepost.store.sending.refused_rows import write_batch
+from fencepost.subscriptions import chat
+from fencepost.subscriptions.options import Sending
+
+_SQL = load("sending/bodies.sql")
+
+TRIED, MOST_TRIED = 10, 100
+TRIAL_SECONDS = 5.0
+"""After this long, a trial leaves out its remaining events."""
+SEARCHED: Final = 5000
+"""How many of the newest events a trial searches for matching types."""
+
+
+@dataclass(slots=True)
+class Context:
+    """What expressions need to know about a delivery's event, and its stored body if any."""
+
+    delivery_id: UUID
+    tenant: str | None
+    created_at: datetime
+    is_for_one: bool  # it names its subscription, so no filter applies
+    content_type: str
+    sealed: bytes | None = field(repr=False)
+
+
+def read_contexts(conn: Connection[Any], delivery_ids: Collection[UUID]) -> dict[UUID, Context]:
+    """Read the context of these deliveries, by id."""
+    if not delivery_ids:
+        return {}
+    rows = run(conn, _SQL.read_contexts, {"ids": uuids(delivery_ids)}, args_row(Context))
+    return {row.delivery_id: row for row in rows}
+
+
+def store_bodies(
+    conn: Connection[Any], keyring: Keyring, made: Sequence[tuple[Claimed, Body]]
+) -> tuple[set[UUID], dict[UUID, psycopg.Error]]:
+    """Store bodies under their leases. Return the deliveries with a stored body, and the errors.
+
+    A delivery that is in neither is locked, or has lost its lease.
+    """
+    if not made:
+        return set(), {}
+
+    def write(some: Sequence[tuple[Claimed, Body]]) -> list[UUID]:
+        leases = [claimed.lease for claimed, _ in some]
+        params = {
+            "ids": uuids(lease.delivery_id for lease in leases),
+            "workers": texts(lease.worker_id for lease in leases),
+            "tokens": bigints(lease.fencing_token for lease in leases),
+            "content_types": texts(body.content_type for _, body in some),
+            "sealed": byteas(
+                keyring.seal(body.data, context=("body", str(claimed.lease.delivery_id)))
+                for claimed, body in some
+            ),
+        }
+        return run(conn, _SQL.store_bodies, params, scalar_row)
+
+    stored, refused = write_batch(conn, made, write)
+    return set(stored), {claimed.lease.delivery_id: error for (claimed, _), error in refused}
+
+
+def drop_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:
+    """Delete the bodies of replays that send their payload again, as the transformation is gone."""
+    conn.execute(_SQL.drop_bodies, {"ids": uuids(delivery_ids)})
+
+
+def open_body(keyring: Keyring, delivery_id: UUID, sealed: bytes) -> bytes:
+    """Decrypt a transformed body. Raises like ``Keyring.open``."""
+    return keyring.open(sealed, context=("body", str(delivery_id)))
+
+
+def read_body(conn: Connection[Any], keyring: Keyring, delivery_id: UUID) -> Body | None:
+    """Return a delivery's transformed body, if it has one. The caller logs the access."""
+    rows = run(conn, _SQL.get_body, {"id": delivery_id}, tuple_row)
+    return Body(rows[0][0], open_body(keyring, delivery_id, rows[0][1])) if rows else None
+
+
+@dataclass(frozen=True, slots=True)
+class FilteredSubscription:
+    """A subscription that did not get an event, and the condition that was false."""
+
+    subscription_id: UUID
+    name: str
+    condition: str
+
+
+def list_filtered(
+    conn: Connection[Any], event_id: UUID, *, limit: int = 200
+) -> list[FilteredSubscription]:
+    """Return the subscriptions whose filters left an event out."""
+    return fetch_all(
+        conn, FilteredSubscription, _SQL.list_filtered, {"id": event_id, "limit": limit}
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """What a subscription would make of a past event.
+
+    Attributes:
+        outcome: ``sent``, ``filtered``, ``filter_failed``, ``transform_failed`` or ``not_tried``.
+        message: the condition that was false, or the error.
+        body: the result of the transformation, if there is one.
+    """
+
+    event_id: UUID
+    event_type: str
+    created_at: datetime
+    outcome: str
+    message: str | None = None
+    body: Body | None = None
+
+
+def try_samples(
+    samples: Sequence[Subject | Trial],
+    options: Sending,
+    *,
+    owner: str,
+) -> list[Trial]:
+    """Try expressions on what ``read_samples`` returned. This needs no connection."""
+    trials: list[Trial] = []
+    until = time.monotonic() + TRIAL_SECONDS
+    for one in samples:
+        if isinstance(one, Trial):
+            trials.append(one)
+        elif trials and time.monotonic() > until:
+            about = one.id, one.event_type, one.created_at
+            trials.append(Trial(*about, "not_tried", "the events before it took too long"))
+        else:
+            trials.append(try_event(one, options, owner=owner))
+    return trials
+
+
+def read_samples(
+    conn: Connection[Any],
+    keyring: Keyring,
+    *,
+    event_types: Sequence[str],
+    tenant: str | None,
+    limit: int,
+) -> list[Subject | Trial]:
+    """Return the newest events of these types, or for each why it cannot be tried."""
+    has_tenant = tenant not in (None, EVERY_TENANT)
+    query = _SQL.list_samples.format(
+        whose="e.tenant = %(tenant)s" if has_tenant else "true",
+        kind="e.tenant IS NULL" if tenant is None else "true",
+    )
+    params = {
+        "tenant": tenant,
+        "patterns": [to_like(glob) for glob in event_types],
+        "searched": SEARCHED,
+        "limit": min(limit, MOST_TRIED),
+    }
+    trials: list[Subject | Trial] = []
+    rows = conn.execute(query, params).fetchall()
+    stored = read_stored_refs(conn, [row[0] for row in rows])
+    for id_, type_, whose, at, content_type, sealed in rows:
+        try:
+            refs = stored[id_].open(keyring) if id_ in stored else {}
+            payload = keyring.open_payload(
+                sealed, event_id=id_, content_type=content_type, event_type=type_
+            )
+        except (KeyUnavailableError, UndecryptableError):
+            trials.append(Trial(id_, type_, at, "not_tried", "its payload cannot be decrypted"))
+        else:
+            trials.append(Subject(id_, type_, whose, at, payload, refs))
+    return trials
+
+
+def try_event(
+    subject: Subject,
+    options: Sending,
+    *,
+    owner: str,
+) -> Trial:
+    """Apply a filter and a transformation to one event, as a worker would."""
+    event = subject.id, subject.event_type, subject.created_at
+    jobs = [Job("filter", options.filter, subject, owner)] if options.filter else []
+    if options.transform:
+        text = chat.expression(options.transform)
+        jobs.append(Job("transform", text, subject, owner, options.transform_content_type))
+    for job, result in zip(jobs, lanes.shared.run(jobs), strict=True):
+        match result:
+            case Rejected(condition):
+                return Trial(*event, "filtered", condition)
+            case Failed(message):
+                return Trial(*event, f"{job.purpose}_failed", message)
+            case Postponed(why):
+                return Trial(*event, "not_tried", why)
+            case Body():
+                return Trial(*event, "sent", body=result)
+            case _:
+                pass
+    return Trial(*event, "sent")

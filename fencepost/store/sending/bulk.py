@@ -1,0 +1,1003 @@
+"""Bulk replays, backfills and discards: drafted with exact counts, started, then run in batches.
+
+Functions that write need the caller's transaction, and add their audit log entries to it. Functions
+that look up a bulk action by id raise NotFoundError if it does not exist.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from datetime import datetime, timedelta
+from functools import cache, partial
+from typing import Any, Final, Literal, LiteralString, TypeVar, cast
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection, sql
+from psycopg.rows import class_row, scalar_row, tuple_row
+from psycopg.types.json import Jsonb
+
+from fencepost.deliveries.filters import (
+    PARAMETERS,
+    DeliveryFilter,
+    Page,
+    Position,
+    moment,
+    moment_texts,
+)
+from fencepost.deliveries.states import State
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.events import to_like
+from fencepost.models import (
+    FASTEST_REPLAY,
+    BulkAction,
+    Discard,
+    Replay,
+    ReplayPart,
+    Subscription,
+)
+from fencepost.publish import time_of
+from fencepost.store.configuration.subscriptions import get_subscription
+from fencepost.store.history.audit import check_reason, log_action, need_transaction
+from fencepost.store.history.deliveries import count_capped, given_up
+from fencepost.store.lists import fetch_column, fetch_page, fetch_value, pin, read_clock, where
+from fencepost.store.queries import load
+from fencepost.store.sending import refused_rows
+
+_SQL = load("sending/bulk.sql")
+_MOVES = load("history/deliveries.sql")
+_PAGING = load("lists.sql")
+
+DRAFT_LIFE: Final = timedelta(minutes=15)
+
+MOST_SET_ASIDE: Final = 10_000
+"""Limit per bulk action. With more refusals than this, individual rows are not the problem."""
+
+MOST_PARTS: Final = 20
+"""How many parts of a replay are listed. It may have thousands."""
+
+LARGEST_BATCH: Final = 2000
+"""About 80 ms of requeueing, which a pause or a cancel has to wait for."""
+
+DISCARD_BATCH: Final = 500
+
+BACKFILL_STRETCH: Final = 1000
+"""How many events a batch of a backfill looks at."""
+
+FAILED_SINCE: Final = "failed_since"
+MISSED_SINCE: Final = "missed_since"
+"""Keys of a stored filter that lists do not have. The second makes a replay a backfill."""
+
+MOST_FAILED, RECENT = 40, 50
+"""A replay pauses itself when more than ``MOST_FAILED`` of its last ``RECENT`` attempts failed."""
+
+Move = Literal["pause", "resume", "cancel"]
+"""Only replays can be paused and resumed."""
+
+TRANSITIONS: Final[Mapping[Move, tuple[list[str], Mapping[str, object]]]] = {
+    "pause": (["RUNNING"], {"state": "PAUSED"}),
+    # Clearing "recent" keeps old failures from pausing the replay again.
+    "resume": (["PAUSED"], {"state": "RUNNING", "paused_reason": None, "recent": []}),
+    "cancel": (["DRAFT", "RUNNING", "PAUSED"], {"state": "CANCELLED"}),
+}
+"""The states that each move is allowed from, and the columns that it sets."""
+
+B = TypeVar("B", bound=BulkAction)
+
+
+@cache
+def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
+    """Return the column list for ``kind``, optionally qualified by a table name."""
+    of_table = () if table is None else (table,)
+    column = partial(sql.Identifier, *of_table)
+    if_own = partial(sql.SQL(_SQL.if_own).format, id=column("id"), started_at=column("started_at"))
+    hidden = {
+        "failure": sql.SQL(_SQL.failure).format(column("failure")),
+        "reason": if_own(column=column("reason"), other=None, name=sql.SQL("reason")),
+        "started_by": if_own(
+            column=column("started_by"), other="an operator", name=sql.SQL("started_by")
+        ),
+    }
+    names = (each.name for each in fields(kind) if each.name != "portions")
+    return sql.SQL(", ").join(hidden.get(name, column(name)) for name in names)
+
+
+def get(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
+    """Return a bulk action."""
+    return _find(conn, kind, id_, _SQL.get_one)
+
+
+def get_many(conn: Connection[Any], kind: type[B], ids: Sequence[UUID]) -> Sequence[B]:
+    """Return those of these bulk actions that exist."""
+    return _query(conn, kind, _SQL.get_many, {"ids": list(ids)})
+
+
+def list_running(conn: Connection[Any], kind: type[B], most: int) -> Sequence[B]:
+    """List the bulk actions that are running or have paused themselves, the oldest first."""
+    is_stuck = sql.SQL(_SQL.is_stuck if kind.thing == "replay" else "false")
+    return _query(conn, kind, _SQL.list_running, {"most": most}, is_stuck=is_stuck)
+
+
+def list_started(
+    conn: Connection[Any],
+    kind: type[B],
+    *,
+    limit: int = 50,
+    after: Position | None = None,
+    before: Position | None = None,
+) -> Page[B]:
+    """List the bulk actions of a kind, the newest first, without drafts."""
+    return fetch_page(
+        conn,
+        sql.SQL(_SQL.list_started),
+        {},
+        row_factory=class_row(kind),
+        position=lambda row: Position(row.id),
+        limit=limit,
+        after=after,
+        before=before,
+        parts={"columns": columns(kind), "table": _table(kind)},
+    )
+
+
+def lock(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
+    """Return a bulk action, locked against changes and batches until the transaction ends."""
+    need_transaction(conn)
+    return _find(conn, kind, id_, _SQL.lock_one)
+
+
+def draft(
+    conn: Connection[Any],
+    kind: type[B],
+    statement: LiteralString,
+    scope: DeliveryFilter,
+    *,
+    actor: str,
+    reason: str | None,
+    failed_since: datetime | None = None,
+    original: UUID | None = None,
+    portion_of: UUID | None = None,
+    **terms: object,
+) -> B:
+    """Count the deliveries in ``scope`` and store a draft, without changing any of them.
+
+    A scope without ``state`` means the DLQ. ``reason`` may be left until the start, and ``terms``
+    are extra parameters for ``statement``. ``original`` is the replay that a redraft comes from.
+    With ``portion_of``, this is a node's portion of the action with that id; see ``join_portion``.
+    """
+    need_transaction(conn)
+    _check_workers_know(conn, scope)
+    scope = _storable(conn, pin(conn, scope.of_dead_letters()))
+    period = moment_texts(failed_since) + moment_texts(scope.until) if failed_since else []
+    conditions, params = _where(scope, period)
+    if original is not None:
+        conditions = sql.SQL(_SQL.unmoved_since_original).format(conditions=conditions)
+    failed = {FAILED_SINCE: period} if period else {}
+    params |= {
+        "filter": Jsonb(scope.to_json() | failed),
+        "reason": check_reason(reason),
+        "actor": actor,
+        "original": original,
+        **terms,
+    }
+    return _store(conn, kind, statement, params, portion_of, conditions=conditions)
+
+
+def _check_workers_know(conn: Connection[Any], scope: DeliveryFilter) -> None:
+    for name in scope.to_params():
+        since = PARAMETERS[name].since
+        if since and since > (fetch_value(conn, _SQL.read_oldest_worker) or since):
+            raise ConflictError(
+                f"A worker that is still running does not know the filter {name}."
+                " Select by subscription and time until all workers are upgraded."
+            )
+
+
+def _store(
+    conn: Connection[Any],
+    kind: type[B],
+    statement: LiteralString,
+    params: Mapping[str, Any],
+    portion_of: UUID | None,
+    **parts: sql.Composable,
+) -> B:
+    life = DRAFT_LIFE if portion_of is None else timedelta(0)
+    params = {**params, "portion_of": portion_of, "life": life}
+    (action,) = _query(conn, kind, statement, params, **parts)
+    if portion_of is None:
+        log(conn, action, "draft", actor=params["actor"], affected=0)
+    else:
+        _check_not_moving(conn, action)
+    return action
+
+
+def _where(scope: DeliveryFilter, period: Sequence[str]) -> tuple[sql.Composed, dict[str, Any]]:
+    """Return the conditions of a scope and of the ``period`` stored under ``FAILED_SINCE``.
+
+    Its end repeats the scope's, and applies it to the time of publishing. A draft of 0.3.0 has none
+    and keeps the scope's own meaning, so that it sends no more than it counted.
+    """
+    if not period:
+        return where(scope)
+    since, *end = map(datetime.fromisoformat, period)
+    conditions, params = where(replace(scope, until=None) if end else scope)
+    conditions = sql.SQL(_SQL.failed_since).format(conditions=conditions)
+    if end:
+        conditions = sql.SQL(_SQL.published_before).format(conditions=conditions)
+    return conditions, params | {FAILED_SINCE: since, "published_before": scope.until}
+
+
+def time_in(stored: Mapping[str, list[str]], name: str) -> datetime | None:
+    """Return a time from a bulk action's filter."""
+    return datetime.fromisoformat(stored[name][0]) if name in stored else None
+
+
+def read_past(conn: Connection[Any], name: str, text: str) -> datetime:
+    """Parse a timestamp or a relative time, or raise InvalidInputError if it is in the future."""
+    now, given = read_clock(conn), moment(name, text)
+    if isinstance(given, timedelta):
+        return now - given
+    if given is None or given > now:
+        raise InvalidInputError(name, f"{name} must not be in the future")
+    return given
+
+
+def _storable(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
+    """Drop a ``q`` that may be a reference, unless it matches an id or key: those are in clear."""
+    if scope.q is None:
+        return scope
+    by_text = replace(scope, ref_hash=())
+    by_hash = replace(scope, q=None, ref_hash=scope.ref_hash or (UUID(int=0),))  # or matches none
+    if not count_capped(conn, by_text, 0):
+        return by_hash
+    return scope if count_capped(conn, by_hash, 0) else by_text
+
+
+def _scope_of(action: BulkAction) -> DeliveryFilter:
+    """Return what a bulk action may touch. Unlike the tenant that drafted it, workers see all."""
+    scope = DeliveryFilter.from_json(
+        {name: values for name, values in action.filter.items() if name != FAILED_SINCE}
+    )
+    return scope if action.tenant is None else replace(scope, tenant=(action.tenant,))
+
+
+def start(
+    conn: Connection[Any],
+    kind: type[B],
+    id_: UUID,
+    *,
+    actor: str,
+    reason: str | None = None,
+    confirm: int | None = None,
+    cleared: Sequence[str] = (),
+    whole: B | None = None,
+    **terms: object,
+) -> B:
+    """Start a draft on its stored scope. Starting it again with the same values does nothing.
+
+    ``reason`` and the columns in ``terms`` override the draft's values unless they are None.
+    The columns in ``cleared`` are set to NULL. In a fleet, ``whole`` is what this is a portion of.
+
+    Raises:
+        ConflictError: the draft is expired, cancelled or empty, or was started with other values.
+        InvalidInputError: there is no reason, or ``confirm`` differs from the eligible count.
+    """
+    terms["reason"] = check_reason(reason)
+    action = lock(conn, kind, id_)
+    given: dict[str, Any] = {name: each for name, each in terms.items() if each is not None}
+    given |= dict.fromkeys(cleared)
+    wanted = replace(action, **given)
+    whole = whole or action
+    if confirm is not None and confirm != whole.eligible:
+        raise InvalidInputError("confirm", f"confirm must be {whole.eligible}, the eligible count")
+    if action.state != "DRAFT":
+        if wanted != action or action.state == "CANCELLED":
+            raise ConflictError(f"{_name(action)} is {action.state}; draft a new one.")
+        return action
+    if min(action.expires_at, whole.expires_at) <= read_clock(conn):
+        raise ConflictError(f"The draft {id_} has expired; draft a new one, with new counts.")
+    if not action.eligible:
+        raise ConflictError(
+            f"The draft {id_} has nothing to {kind.thing}: of {whole.matched} deliveries that"
+            " match its filter none is eligible."
+        )
+    if wanted.reason is None:
+        raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
+    _check_not_moving(conn, action)
+    started = _change(conn, action, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
+    started = replace(started, started_by=actor, reason=wanted.reason)  # hidden until it is logged
+    logged = replace(started, filter=whole.filter, eligible=whole.eligible, nodes=whole.nodes)
+    log(conn, logged, "start", actor=actor, affected=whole.eligible)
+    return started
+
+
+def move(conn: Connection[Any], kind: type[B], id_: UUID, verb: Move, *, actor: str) -> B:
+    """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
+
+    Raises:
+        ConflictError: its state does not allow the move.
+    """
+    from_states, values = TRANSITIONS[verb]
+    action = lock(conn, kind, id_)
+    if action.state == values["state"]:
+        return action
+    moved = _change(conn, action, _SQL.move, values, from_states=from_states)
+    log(conn, moved, verb, actor=actor, affected=moved.remaining)
+    return moved
+
+
+def unmoved_since_draft(kind: type[BulkAction]) -> sql.Composed:
+    """Return the condition that a delivery has not moved since the draft was made.
+
+    The statement has the parameter ``replay_id`` or ``discard_id``.
+    """
+    return sql.SQL(_SQL.unmoved_since_draft).format(
+        table=_table(kind), id=sql.Placeholder(f"{kind.thing}_id")
+    )
+
+
+def run_batch(
+    conn: Connection[Any],
+    run: B,
+    statement: LiteralString,
+    params: Mapping[str, object],
+    *,
+    picked: sql.Composable,
+    moves: sql.Composable,
+) -> B:
+    """Run a batch of a locked bulk action. If some deliveries make it fail, set those aside.
+
+    A refused delivery ends up counted as skipped; a locked one is picked again once it is free.
+    ``picked`` and ``moves`` are the parts of ``statement`` that select and update the deliveries.
+
+    Raises:
+        ConflictError: the action is no longer running.
+        psycopg.Error: the batch failed, and no delivery is to blame.
+    """
+    query = sql.SQL(statement).format(columns=columns(type(run), "r"), picked=picked, moves=moves)
+    try:
+        with conn.transaction(), conn.cursor(row_factory=class_row(type(run))) as cur:
+            after = cur.execute(query, params).fetchone()
+            if after is None:
+                raise ConflictError(f"{_name(run)} is not running any more.")
+            return after
+    except psycopg.errors.QueryCanceled:
+        raise
+    except psycopg.Error as error:
+        if refused_rows.is_about_no_row(conn, error) or not _set_aside(
+            conn, run, params, picked, moves
+        ):
+            raise
+    return run
+
+
+def _set_aside(
+    conn: Connection[Any],
+    run: BulkAction,
+    params: Mapping[str, object],
+    picked: sql.Composable,
+    moves: sql.Composable,
+) -> bool:
+    """Record the locked and refused deliveries of a batch, and return whether there are any."""
+    trial = sql.SQL(_SQL.try_moves).format(moves=moves)
+    with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
+        if (cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0) >= MOST_SET_ASIDE:
+            return False
+        refused_rows.limit_lock_waits(conn)
+        ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=picked), params).fetchall()
+        free = cur.execute(_SQL.lock_free, {"ids": ids}).fetchall()
+        _, failed = refused_rows.write_batch(
+            conn, free, lambda part: cur.execute(trial, {**params, "ids": list(part)}).fetchall()
+        )
+    locked = list(set(ids) - set(free))
+    errors = {id_: error for id_, error in failed if not refused_rows.is_transient(error)}
+    errors |= dict.fromkeys(locked, psycopg.Error("locked by another session"))
+    refused_rows.note_refused(conn, cast("refused_rows.Step", run.thing), errors)
+    conn.execute(
+        _SQL.pass_over, {"id": run.id, "step": run.thing, "ids": list(errors), "locked": locked}
+    )
+    return bool(errors)
+
+
+def fail(conn: Connection[Any], action: BulkAction, failure: str) -> None:
+    """Mark a running bulk action as FAILED."""
+    query = sql.SQL(_SQL.fail).format(table=_table(type(action)))
+    conn.execute(query, {"id": action.id, "failure": failure})
+
+
+def _find(conn: Connection[Any], kind: type[B], id_: UUID, statement: LiteralString) -> B:
+    for action in _query(conn, kind, statement, {"id": id_}):
+        return action
+    raise NotFoundError(f"There is no {kind.thing} {id_}.")
+
+
+def _change(
+    conn: Connection[Any],
+    was: B,
+    statement: LiteralString,
+    values: Mapping[str, object],
+    **params: object,
+) -> B:
+    assignments = sql.SQL(", ").join(
+        sql.SQL("{} = {}").format(sql.Identifier(name), sql.Placeholder(name)) for name in values
+    )
+    params |= {"id": was.id, **values}
+    for changed in _query(conn, type(was), statement, params, values=assignments):
+        return changed
+    raise not_available(was)
+
+
+def not_available(action: BulkAction) -> ConflictError:
+    """Return the error for a move that the action's state does not allow."""
+    state = "still a draft" if action.state == "DRAFT" else action.state.lower()
+    rest = " Start a new one for the rest." if action.state == "CANCELLED" else ""
+    return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{rest}")
+
+
+def _query(
+    conn: Connection[Any],
+    kind: type[B],
+    statement: LiteralString,
+    params: Mapping[str, object],
+    **parts: sql.Composable,
+) -> Sequence[B]:
+    query = sql.SQL(statement).format(table=_table(kind), columns=columns(kind), **parts)
+    with conn.cursor(row_factory=class_row(kind)) as cur:
+        return cur.execute(query, params).fetchall()
+
+
+def _table(kind: type[BulkAction]) -> sql.Identifier:
+    return sql.Identifier(f"webhook_{kind.thing}s")
+
+
+def _name(action: BulkAction) -> str:
+    return f"{action.thing.capitalize()} {action.id}"
+
+
+def log(
+    conn: Connection[Any],
+    action: BulkAction,
+    verb: str,
+    *,
+    actor: str,
+    affected: int,
+    nodes: Sequence[str] = (),
+) -> None:
+    """Add an audit log entry. ``nodes`` are those affected, if not all that have a portion."""
+    params = {"filter": action.filter, "reason": action.reason, **action.terms}
+    if action.nodes and action.tenant is None:  # a tenant can read its own entries
+        params["nodes"] = list(nodes) or sorted(name for name, n in action.nodes.items() if n)
+        params |= {"nodes_left_out": action.left_out} if action.left_out else {}
+    log_action(
+        conn,
+        actor=actor,
+        action=f"{action.thing}.{verb}",
+        target=str(action.id),
+        params={**params, "eligible": action.eligible},
+        affected=affected,
+    )
+
+
+# Drafting and starting replays
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """Summary of a replay's parts, of which there is one per subscription.
+
+    Attributes:
+        count: a part that several nodes portion counts with this node's fraction.
+        largest: the most eligible deliveries in any part.
+        longest: the most deliveries left to requeue in any part, which determines the end time.
+    """
+
+    count: float
+    largest: int
+    longest: int
+
+
+def draft_replay(
+    conn: Connection[Any],
+    scope: DeliveryFilter,
+    *,
+    reason: str | None = None,
+    rate: float | None = None,
+    newest_first: bool = False,
+    actor: str,
+    failed_since: datetime | None = None,
+    portion_of: UUID | None = None,
+) -> Replay:
+    """Draft a replay. ``rate`` is per second and subscription; None means full speed.
+
+    A delivery is eligible if its state allows a replay, its subscription and payload still exist,
+    and it is not already waiting to be replayed. Discarded ones need ``discarded=1`` in the scope.
+    The order is by time of entering the DLQ, or else of creation. ``failed_since`` selects the dead
+    letters and waiting retries whose last failure is that recent, however old they are.
+
+    Raises:
+        InvalidInputError: the reason or the rate is invalid.
+    """
+    if failed_since is not None:
+        scope = replace(scope, state=(State.DLQ, State.RETRIED), discarded=False)
+    return draft(
+        conn,
+        Replay,
+        _SQL.draft_replay,
+        scope,
+        actor=actor,
+        reason=reason,
+        failed_since=failed_since,
+        portion_of=portion_of,
+        rate=check_rate(rate),
+        is_newest_first=newest_first,
+        with_discarded=bool(scope.discarded),
+    )
+
+
+def redraft(
+    conn: Connection[Any],
+    replay_id: UUID,
+    *,
+    actor: str,
+    without_delivered: bool = False,
+    portion_of: UUID | None = None,
+) -> Replay:
+    """Draft the part of a stopped or unstarted replay that it has not reached, on the same terms.
+
+    The new draft keeps the original's snapshot. That excludes every delivery that was requeued,
+    even if it failed again, and every one that came to match later. But a first draft that only
+    drops its delivered rows is counted again, so that a retry that failed meanwhile stays in it.
+
+    Raises:
+        ConflictError: the replay is running, paused or done.
+    """
+    was = get(conn, Replay, replay_id)
+    check_stopped(was)
+    if MISSED_SINCE in was.filter:
+        return redraft_backfill(conn, was, actor=actor)
+    scope = _scope_of(was)
+    if without_delivered and State.DELIVERED in scope.state:
+        states = tuple(each for each in scope.state if each is not State.DELIVERED)
+        # No delivery rests in RECEIVED. Without it, no state would mean the DLQ, and the DLQ alone
+        # would apply the scope's times to the DLQ entry.
+        is_ambiguous = states in ((), (State.DLQ,))
+        scope = replace(scope, state=(State.RECEIVED, *states) if is_ambiguous else states)
+    is_first_draft = was.started_at is None and not is_redraft(was)
+    return draft(
+        conn,
+        Replay,
+        _SQL.draft_replay,
+        scope,
+        actor=actor,
+        reason=was.reason,
+        failed_since=time_in(was.filter, FAILED_SINCE),
+        original=None if without_delivered and is_first_draft else was.id,
+        portion_of=portion_of,
+        rate=was.rate_per_second,
+        is_newest_first=was.is_newest_first,
+        with_discarded=bool(scope.discarded),
+    )
+
+
+def check_stopped(replay: Replay) -> None:
+    """Raise ConflictError unless a replay can be redrafted."""
+    if replay.state not in ("DRAFT", "CANCELLED", "FAILED"):
+        raise ConflictError(
+            f"{_name(replay)} is {replay.state}; only a stopped replay can be continued."
+        )
+
+
+def is_redraft(action: BulkAction) -> bool:
+    """Return whether a replay has an earlier draft's snapshot, and so predates its own id."""
+    if action.nodes:  # the id may be from another node's clock
+        return action.expires_at - action.created_at > DRAFT_LIFE
+    return action.created_at < time_of(action.id)
+
+
+def list_parts(
+    conn: Connection[Any], replay_id: UUID, *, limit: int = MOST_PARTS
+) -> Sequence[ReplayPart]:
+    """List a replay's parts, largest first."""
+    with conn.cursor(row_factory=class_row(ReplayPart)) as cur:
+        return cur.execute(_SQL.list_parts, {"id": replay_id, "limit": limit}).fetchall()
+
+
+def measure_parts(conn: Connection[Any], replay_id: UUID) -> Parts:
+    """Return the number and size of a replay's parts."""
+    with conn.cursor(row_factory=class_row(Parts)) as cur:
+        return cur.execute(_SQL.measure_parts, {"id": replay_id}).fetchone() or Parts(0, 0, 0)
+
+
+def start_replay(
+    conn: Connection[Any],
+    replay_id: UUID,
+    *,
+    actor: str,
+    reason: str | None = None,
+    rate: float | None = None,
+    newest_first: bool | None = None,
+    confirm: int | None = None,
+    is_unlimited: bool = False,
+    whole: Replay | None = None,
+) -> Replay:
+    """Start a replay like ``start``, optionally overriding or lifting its rate, and its order."""
+    if newest_first and MISSED_SINCE in get(conn, Replay, replay_id).filter:
+        raise InvalidInputError("order", "order must be oldest_first for a backfill")
+    return start(
+        conn,
+        Replay,
+        replay_id,
+        actor=actor,
+        reason=reason,
+        confirm=confirm,
+        whole=whole,
+        cleared=["rate_per_second"] if is_unlimited else [],
+        rate_per_second=check_rate(rate),
+        is_newest_first=newest_first,
+    )
+
+
+def check_rate(rate: object) -> float | None:
+    """Validate an optional replay rate."""
+    if rate is None:
+        return None
+    if isinstance(rate, bool) or not isinstance(rate, int | float):
+        raise InvalidInputError("rate_per_second", "rate_per_second must be a number")
+    if not (math.isfinite(rate) and 0 < rate <= FASTEST_REPLAY):
+        raise InvalidInputError(
+            "rate_per_second", f"rate_per_second must be above 0 and at most {FASTEST_REPLAY:.0f}"
+        )
+    return float(rate)
+
+
+# Running replays
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """Pending replay work."""
+
+    due_in: float | None  # seconds until the next batch, or None if no replay is running
+    has_outcomes: bool  # there are outcomes that fold_outcomes has not counted yet
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    subscription_id: UUID
+    last_at: datetime | None
+    last_id: UUID | None
+    fraction: float
+
+
+def read_work(conn: Connection[Any]) -> Work:
+    """Return the pending replay work."""
+    with conn.cursor(row_factory=class_row(Work)) as cur:
+        return cur.execute(_SQL.read_work).fetchone() or Work(None, has_outcomes=False)
+
+
+def take_due(conn: Connection[Any]) -> Replay | None:
+    """Lock and return the most overdue running replay that is not locked already."""
+    query = sql.SQL(_SQL.take_due).format(columns=columns(Replay, "r"))
+    with conn.cursor(row_factory=class_row(Replay)) as cur:
+        return cur.execute(query).fetchone()
+
+
+def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = None) -> Replay:
+    """Requeue one subscription's next batch, in the transaction of ``take_due``.
+
+    Deliveries that have moved since the draft or can no longer be sent are skipped. Returns the
+    updated replay, which is unchanged if no part is due or ``run_batch`` set deliveries aside.
+    """
+    with conn.cursor(row_factory=class_row(_Part)) as cur:
+        part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
+    if part is None:
+        return replay
+    limit = limit or _batch_size(replay, part)
+    if MISSED_SINCE in replay.filter:
+        return _backfill_batch(conn, replay, part, limit)
+    of_part = {"replay_id": replay.id, "subscription_id": part.subscription_id}
+    if conn.execute(_SQL.rewind_replay, of_part).rowcount:
+        part = replace(part, last_at=None, last_id=None)
+    scope = _scope_of(replay)
+    period = replay.filter.get(FAILED_SINCE, ())
+    conditions, params = _where(scope, period)
+    # Failures have their own indexes, which spare a walk over everything that was delivered.
+    stretch = conditions if period else where(_index_range(scope))[0]
+    guard = unmoved_since_draft(Replay)
+    picked = sql.SQL(_SQL.pick_to_replay).format(
+        conditions=conditions,
+        stretch=stretch,
+        keyset=sql.SQL(_keyset(replay, part, scope)),
+        order=sql.SQL(_order(replay, scope)),
+        guard=guard,
+    )
+    params |= {
+        **of_part,
+        "key_at": part.last_at,
+        "key_id": part.last_id,
+        "actor": replay.started_by,
+        "reason": replay.reason,
+        "with_discarded": bool(scope.discarded),
+        "limit": limit,
+        "looks": max(limit, LARGEST_BATCH),
+    }
+    moves = sql.SQL(_MOVES.replay_moves).format(guard=guard)
+    statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
+    return run_batch(conn, replay, statement, params, picked=picked, moves=moves)
+
+
+def _batch_size(replay: Replay, part: _Part) -> int:
+    """Return about a second's worth of deliveries."""
+    if replay.rate_per_second is None:
+        return LARGEST_BATCH
+    return max(1, min(LARGEST_BATCH, int(replay.rate_per_second * part.fraction)))
+
+
+def _index_range(scope: DeliveryFilter) -> DeliveryFilter:
+    """Return the part of a scope that bounds the index scan. The rest is checked row by row."""
+    scope = scope.with_own_times()
+    states = scope.state if scope.is_by_entry else ()
+    return replace(
+        DeliveryFilter(), id=scope.id, state=states, since=scope.since, until=scope.until
+    )
+
+
+def _keyset(replay: Replay, part: _Part, scope: DeliveryFilter) -> str:
+    if part.last_id is None:
+        return _PAGING.from_the_start
+    if scope.is_by_entry:
+        return _PAGING.entered_before if replay.is_newest_first else _PAGING.entered_after
+    return _PAGING.older_than if replay.is_newest_first else _PAGING.newer_than
+
+
+def _order(replay: Replay, scope: DeliveryFilter) -> str:
+    if scope.is_by_entry:
+        return _PAGING.last_entered_first if replay.is_newest_first else _PAGING.first_entered_first
+    return _PAGING.newest_first if replay.is_newest_first else _PAGING.oldest_first
+
+
+def fold_outcomes(conn: Connection[Any]) -> None:
+    """Add the outcomes that a trigger has collected to their replays' counters."""
+    conn.execute(_SQL.fold_outcomes, {"recent": RECENT, "shown": Replay.most_failures})
+
+
+def pause_failing(conn: Connection[Any], *, worker_id: str) -> list[tuple[UUID, str]]:
+    """Pause replays whose recent attempts mostly failed. Return their ids and the reasons."""
+    params = {"recent": RECENT, "most": MOST_FAILED, "worker_id": worker_id}
+    with conn.cursor(row_factory=tuple_row) as cur:
+        rows = cur.execute(_SQL.pause_failing, params).fetchall()
+    return [(UUID(id_), reason) for id_, reason in rows]
+
+
+# Backfills
+
+
+def draft_backfill(
+    conn: Connection[Any],
+    subscription_id: UUID,
+    since: datetime,
+    until: datetime | None = None,
+    *,
+    reason: str | None = None,
+    rate: float | None = None,
+    actor: str,
+    portion_of: UUID | None = None,
+) -> Replay:
+    """Draft a replay of the events that a subscription would get today but has no delivery for."""
+    sub = get_subscription(conn, subscription_id)
+    if until is not None and until < since:
+        raise InvalidInputError("until", "the end of the period is before its start")
+    stored = {
+        "sub": [str(sub.id)],
+        "type": list(sub.event_types),
+        MISSED_SINCE: moment_texts(since),
+        "to": moment_texts(until or read_clock(conn)),
+    }
+    return _draft_backfill(conn, sub, stored, reason, rate, actor=actor, portion_of=portion_of)
+
+
+def redraft_backfill(
+    conn: Connection[Any], was: Replay, *, actor: str, portion_of: UUID | None = None
+) -> Replay:
+    """Draft what is still missing from a backfill's period, on the same terms."""
+    sub = get_subscription(conn, UUID(was.filter["sub"][0]))
+    return _draft_backfill(
+        conn, sub, was.filter, was.reason, was.rate_per_second, actor=actor, portion_of=portion_of
+    )
+
+
+def _draft_backfill(
+    conn: Connection[Any],
+    sub: Subscription,
+    stored: Mapping[str, list[str]],
+    reason: str | None,
+    rate: float | None,
+    *,
+    actor: str,
+    portion_of: UUID | None,
+) -> Replay:
+    need_transaction(conn)
+    params = _missed_by(sub, stored) | {
+        "filter": Jsonb(stored),
+        "reason": check_reason(reason),
+        "rate": check_rate(rate),
+        "actor": actor,
+    }
+    wanted = sql.SQL(_SQL.wanted).format(range=sql.SQL(_SQL.backfill_range))
+    return _store(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=wanted)
+
+
+def _missed_by(sub: Subscription, stored: Mapping[str, list[str]]) -> dict[str, object]:
+    return {
+        "subscription_id": sub.id,
+        "tenant": sub.tenant,
+        "patterns": [to_like(glob) for glob in sub.event_types],
+        "drafted_patterns": [to_like(glob) for glob in stored["type"]],
+        "since": time_in(stored, MISSED_SINCE),
+        "until": time_in(stored, "to"),
+    }
+
+
+def _backfill_batch(conn: Connection[Any], replay: Replay, part: _Part, limit: int) -> Replay:
+    """Create the next deliveries, never more than were confirmed. A locked row postpones them."""
+    query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
+        range=sql.SQL(_SQL.backfill_range),
+        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_MOVES.any_row)),
+        columns=columns(Replay, "r"),
+    )
+    params: dict[str, object] = {
+        "replay_id": replay.id,
+        "subscription_id": part.subscription_id,
+        "after": part.last_id or UUID(int=0),
+        "remaining": replay.remaining,
+        "limit": min(limit, replay.remaining),
+        "looks": BACKFILL_STRETCH,
+    }
+    try:
+        with conn.transaction(), conn.cursor(row_factory=class_row(Replay)) as cur:
+            conn.execute(_SQL.hold_retention)
+            conn.execute(_SQL.hold_subscription, params)
+            sub = get_subscription(conn, part.subscription_id, with_removed=True)
+            params |= _missed_by(sub, replay.filter)
+            # Not prepared: the right index depends on the tenant.
+            (after,) = cur.execute(query, params, prepare=False)
+            return after
+    except psycopg.errors.LockNotAvailable:
+        conn.execute(_SQL.postpone_backfill, params)
+        return replay
+
+
+# Discards
+
+
+def draft_discard(
+    conn: Connection[Any],
+    scope: DeliveryFilter,
+    *,
+    reason: str | None = None,
+    actor: str,
+    portion_of: UUID | None = None,
+) -> Discard:
+    """Draft a discard. Deliveries are eligible unless leased, delivered or already discarded."""
+    return draft(
+        conn, Discard, _SQL.draft_discard, scope, actor=actor, reason=reason, portion_of=portion_of
+    )
+
+
+def is_any_running(conn: Connection[Any]) -> bool:
+    """Return whether any discard is running."""
+    with conn.cursor(row_factory=scalar_row) as cur:
+        return bool(cur.execute(_SQL.is_any_running).fetchone())
+
+
+def take_running(conn: Connection[Any]) -> Discard | None:
+    """Lock and return the oldest running discard that is not locked already."""
+    return next(iter(_query(conn, Discard, _SQL.take_running, {})), None)
+
+
+def discard_batch(conn: Connection[Any], discard: Discard, limit: int = DISCARD_BATCH) -> Discard:
+    """Discard the next batch, skipping deliveries that have moved since the draft.
+
+    Returns the updated discard, which is unchanged if only locked deliveries remain or
+    ``run_batch`` set some aside.
+    """
+    conditions, params = where(_scope_of(discard))
+    guard = unmoved_since_draft(Discard)
+    picked = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
+    moves = sql.SQL(_MOVES.discard_moves).format(guard=guard)
+    params |= {"discard_id": discard.id, "limit": limit}
+    params |= given_up(discard.started_by, discard.reason)
+    conn.execute(_SQL.rewind_discard, params)
+    return run_batch(conn, discard, _SQL.discard_batch, params, picked=picked, moves=moves)
+
+
+# A node's portion of a bulk action in a fleet. The caller logs changes, once for all nodes.
+
+
+def count_parts(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
+    """Return a replay's eligible count for each subscription. A discard has no parts."""
+    return dict(conn.execute(_SQL.count_parts, {"id": id_}).fetchall())
+
+
+def sole_tenants(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str | None]:
+    """Return the tenant of each subscription, or None if it may have deliveries on any node."""
+    return fetch_column(conn, _SQL.sole_tenants, {"subs": list(subs)})
+
+
+def join_portion(
+    conn: Connection[Any],
+    portion: B,
+    nodes: Mapping[str, int | None],
+    fractions: Mapping[UUID, float],
+) -> B:
+    """Record the other portions in a drafted one, which can be started from then on."""
+    params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFE}
+    (joined,) = _query(conn, type(portion), _SQL.join_portion, params)
+    if fractions:
+        conn.execute(
+            _SQL.set_fractions,
+            {"id": portion.id, "subs": list(fractions), "fractions": list(fractions.values())},
+        )
+    return joined
+
+
+def follow(conn: Connection[Any], started: BulkAction) -> bool:
+    """Start a portion on the terms of one that was started, even if it has expired since.
+
+    Returns False if it is not a draft.
+    """
+    portion = lock(conn, type(started), started.id)
+    if portion.state != "DRAFT":
+        return False
+    _check_not_moving(conn, portion)
+    # A tenant cannot read the reason that an operator gave.
+    values: dict[str, object] = {"state": "RUNNING", "reason": started.reason or "resumed"}
+    if isinstance(started, Replay):
+        values["rate_per_second"] = started.rate_per_second
+        values["is_newest_first"] = started.is_newest_first
+    _change(conn, portion, _SQL.start, values, actor=started.started_by)
+    return True
+
+
+def move_portion(conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: Move) -> bool:
+    """Pause, resume or cancel a portion. Return False if its state does not allow that."""
+    from_states, values = TRANSITIONS[verb]
+    portion = lock(conn, kind, id_)
+    if portion.state not in from_states:
+        return False
+    _change(conn, portion, _SQL.move, values, from_states=from_states)
+    return True
+
+
+def release_tenant(conn: Connection[Any], tenant: str) -> None:
+    """Expire the drafts that cover a tenant, in the transaction that begins its move.
+
+    Raises:
+        ConflictError: a running or paused bulk action covers it.
+    """
+    need_transaction(conn)
+    for kind in (Replay, Discard):
+        covers, params = _covers(kind, sql.Placeholder("tenant")), {"tenant": tenant}
+        conn.execute(
+            sql.SQL(_SQL.expire_covering).format(table=_table(kind), covers=covers), params
+        )
+        for action in _query(conn, kind, _SQL.find_covering, params, covers=covers):
+            raise ConflictError(
+                f"{_name(action)} is {action.state} and may include deliveries of this tenant;"
+                " let it finish or cancel it, then move the tenant."
+            )
+
+
+def _check_not_moving(conn: Connection[Any], action: BulkAction) -> None:
+    covers = _covers(type(action), sql.Identifier("m", "tenant"))
+    query = sql.SQL(_SQL.find_moving).format(table=_table(type(action)), covers=covers)
+    if tenant := fetch_value(conn, query, {"id": action.id}):
+        whose = f"tenant {tenant}" if action.tenant is None else "this account"
+        raise ConflictError(f"The deliveries of {whose} are being moved; try again after that.")
+
+
+def _covers(kind: type[BulkAction], tenant: sql.Composable) -> sql.Composed:
+    has = _SQL.replay_has_subscription if kind is Replay else _SQL.discard_has_subscription
+    return sql.SQL(_SQL.covers).format(tenant=tenant, has_subscription=sql.SQL(has))

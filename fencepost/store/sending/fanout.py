@@ -1,0 +1,405 @@
+"""Turning outbox rows into deliveries, and the notifications that wake an idle worker."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from functools import cache
+from itertools import accumulate, takewhile
+from operator import itemgetter
+from typing import Any, Final, Literal, LiteralString, NamedTuple, cast
+from uuid import UUID
+
+from psycopg import Connection, sql
+from psycopg.rows import args_row, class_row, scalar_row, tuple_row
+
+from fencepost.models import Lease
+from fencepost.store.connections import GIVE_WAY
+from fencepost.store.history.events import RefsIndex, StoredRefs
+from fencepost.store.installation.environment import IS_OURS
+from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
+from fencepost.store.sending.leases import Claimed, Room, SealedPayload
+
+_SQL = load("sending/fanout.sql")
+_IS_READY: Final = _SQL.is_ready.format(tenant="o.tenant")
+_OUTBOXES: Final = {
+    "in_outbox": _SQL.waiting.format(
+        outbox="webhook_outbox", is_ready=_SQL.is_ready.format(tenant="NULL::text")
+    ),
+    "in_tenant_outbox": _SQL.waiting.format(outbox="webhook_tenant_outbox", is_ready=_IS_READY),
+}
+_LOOK = _SQL.look.format(held=_SQL.held, is_ready=_IS_READY)
+_FAN_OUT = _SQL.fan_out.format(is_our_environment=IS_OURS)
+
+TENANT_SHARE: Final = 1000
+"""Deliveries of one tenant in a batch. Events that arrive during a batch wait for it to end."""
+TENANTS_PER_TURN: Final = 50
+
+ROW_BYTES, BATCH_BYTES = 16 * 1024, 2 * 1024 * 1024
+"""The largest payload that is read with its row, and how much of larger ones a batch reads."""
+
+_FIRST_TOKEN: Final = 1
+_RECENT_SHARES: Final = 64
+"""Grown shares passed with each event. The others count as new, and the claim takes the rest."""
+
+
+@dataclass(slots=True)
+class OutboxRow:
+    """A committed event awaiting fan-out.
+
+    Its payload is in ``payload``, or in ``stored`` if the producer encrypted it. A large one is
+    empty until ``with_payloads`` has read it.
+    """
+
+    id: int
+    event_id: UUID
+    event_type: str
+    content_type: str
+    size: int  # of its payload
+    tenant: str | None
+    created_at: datetime
+    traceparent: str | None
+    payload: bytes | None = field(repr=False)
+    key_id: str | None
+    stored: bytes | None = field(repr=False)
+    stored_size: int | None
+    clear_refs: dict[str, str] | None = field(repr=False)
+    sealed_refs: bytes | None = field(repr=False)
+    is_keyed: bool  # has an idempotency key
+    is_for_one: bool  # names its subscription
+    was_refused: bool
+    is_checked: bool  # its type asks for a schema check
+    may_be_filtered: bool  # a subscription of its tenant, or for every tenant, has a filter
+
+    @property
+    def needs_large_read(self) -> bool:
+        """Whether its payload is large, and is to be encrypted or may be filtered."""
+        return self.size > ROW_BYTES and (self.payload is not None or self.may_be_filtered)
+
+    @property
+    def refs(self) -> StoredRefs | None:
+        """Its references, if it has any."""
+        if self.clear_refs is None and self.sealed_refs is None:
+            return None
+        return StoredRefs(self.event_id, self.clear_refs, self.sealed_refs)
+
+
+@dataclass(slots=True)
+class Sealed:
+    """A payload encrypted at fan-out. ``mac`` fingerprints it if it has an idempotency key."""
+
+    key_id: str
+    sealed: bytes = field(repr=False)
+    mac: bytes | None
+
+
+def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, most: int) -> list[OutboxRow]:
+    """Return the oldest rows that yield at most ``most`` deliveries, but at least one row.
+
+    Where order allows, each tenant gets a share, and those with few deliveries go first.
+    """
+    if len(rows) <= 1:
+        return list(rows)
+    sizes = _count_deliveries(conn, rows)
+    if any(row.tenant for row in rows) and not _keeps_one_order(conn):
+        rows = _in_turn(rows, sizes)
+    fitting = takewhile(lambda total: total <= most, accumulate(sizes[row.id] for row in rows))
+    read = accumulate(row.size if row.needs_large_read else 0 for row in rows)
+    count = min(sum(1 for _ in fitting), sum(total <= BATCH_BYTES for total in read))
+    return sorted(rows[: max(1, count)], key=lambda row: row.id)
+
+
+def with_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
+    """Return the rows with the large payloads that the fan-out needs."""
+    if not (large := {row.event_id: row for row in rows if row.needs_large_read}):
+        return rows
+    taken = set()  # by another worker, since the rows were read
+    for id_, payload, stored in run(conn, _SQL.read_payloads, {"ids": uuids(large)}, tuple_row):
+        row = large[id_]
+        if row.payload is None:
+            row.stored = stored
+        elif payload is None:
+            taken.add(id_)
+        else:
+            row.payload = payload
+    return [row for row in rows if row.event_id not in taken]
+
+
+def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
+    counts = {kind: count for kind, (count,) in _ask_by_kind(conn, _SQL.count_matches, rows)}
+    return {
+        row.id: 1 if row.is_for_one else counts.get((row.event_type, row.tenant), 0) for row in rows
+    }
+
+
+def _ask_by_kind(
+    conn: Connection[Any], query: LiteralString, rows: Sequence[OutboxRow]
+) -> list[tuple[tuple[str, str | None], Sequence[Any]]]:
+    """Run a query for the newest event of each type and tenant, and return its rows with those."""
+    newest = {(row.event_type, row.tenant): row.event_id for row in rows if not row.is_for_one}
+    kinds = list(newest)
+    found = run(conn, query, {"ids": uuids(newest.values())}, tuple_row)
+    return [(kinds[place - 1], rest) for place, *rest in found]
+
+
+def _in_turn(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> list[OutboxRow]:
+    """Sort each tenant's share by its running total. The oldest row stays first, so none starve."""
+    totals = Counter[str | None]()
+    turns = {}
+    for row in rows:
+        is_first = row.tenant not in totals
+        totals[row.tenant] += sizes[row.id]
+        if is_first or totals[row.tenant] <= TENANT_SHARE:
+            turns[row.id] = totals[row.tenant]
+    others = (row for row in rows[1:] if row.id in turns)
+    return [rows[0], *sorted(others, key=lambda row: turns[row.id])]
+
+
+def _keeps_one_order(conn: Connection[Any]) -> bool:
+    """Return whether an ordered subscription for every tenant forbids one to overtake another."""
+    return conn.execute(_SQL.keeps_one_order).fetchone() == (True,)
+
+
+def take_fan_out(conn: Connection[Any]) -> bool:
+    """Take the fan-out lock for this transaction. Return False if another worker holds it."""
+    row = conn.execute(_SQL.take_fan_out.format(give_way=GIVE_WAY)).fetchone()
+    return row is not None and bool(row[0])
+
+
+def read_outbox(
+    conn: Connection[Any], batch: int, *, max_bytes: int | None = None, lock: bool = False
+) -> list[OutboxRow]:
+    """Return the oldest outbox rows that are not set aside.
+
+    A payload above ``max_bytes`` is left for ``with_payloads``. With ``lock``, rows that
+    others have locked are passed over, which keeps the order only under the fan-out lock.
+    """
+    params = {"batch": batch, "max_bytes": max_bytes}
+    return run(conn, _describe(_SQL.oldest, lock=lock), params, args_row(OutboxRow))
+
+
+@cache
+def _describe(rows: LiteralString, *, lock: bool) -> LiteralString:
+    clause: LiteralString = "FOR UPDATE OF o SKIP LOCKED" if lock else ""
+    return _SQL.describe.format(held=_SQL.held, rows=rows.format(lock=clause, **_OUTBOXES))
+
+
+def add_turns(
+    conn: Connection[Any],
+    oldest: list[OutboxRow],
+    *,
+    after: str,
+    max_bytes: int | None = None,
+    lock: bool = False,
+) -> tuple[list[OutboxRow], str]:
+    """Read about as many rows again, shared among the next waiting tenants, so they pass a burst.
+
+    Return all rows in publishing order, and ``after`` for the next call. It starts out empty.
+    """
+    found = conn.execute(_SQL.waiting_tenants, {"after": after, "most": TENANTS_PER_TURN})
+    tenants = [tenant for (tenant,) in found]
+    if not tenants or _keeps_one_order(conn):
+        return oldest, ""
+    params = {
+        "tenants": texts(tenants),
+        "each": max(1, len(oldest) // len(tenants)),
+        "max_bytes": max_bytes,
+        "known": bigints(row.id for row in oldest),
+    }
+    others = run(conn, _describe(_SQL.turns, lock=lock), params, args_row(OutboxRow))
+    rows = sorted([*oldest, *others], key=lambda row: row.id)
+    return rows, tenants[-1] if len(tenants) == TENANTS_PER_TURN else ""
+
+
+class Filter(NamedTuple):
+    """A subscription's filter, and the tenant that owns the subscription."""
+
+    subscription_id: UUID
+    tenant: str | None
+    text: str
+
+
+class Filtered(NamedTuple):
+    """An event that a subscription does not get, and the condition that was false."""
+
+    event_id: UUID
+    subscription_id: UUID
+    condition: str
+
+
+def list_filters(
+    conn: Connection[Any], rows: Sequence[OutboxRow]
+) -> list[tuple[OutboxRow, list[Filter]]]:
+    """Return the events that match a subscription with a filter, each with those filters."""
+    filters = defaultdict(list)
+    for kind, one in _ask_by_kind(conn, _SQL.list_filters, rows):
+        filters[kind].append(Filter(*one))
+    return [(row, found) for row in rows if (found := filters.get((row.event_type, row.tenant)))]
+
+
+@dataclass(frozen=True, slots=True)
+class Leasing:
+    """What a worker has room to lease.
+
+    Its claims wait for a fan-out that leases, so one that ``is_bounded`` makes at most
+    ``TENANT_SHARE`` deliveries.
+    """
+
+    room: Room
+    lease: timedelta = timedelta()
+    environment: str | None = None
+    is_bounded: bool = True
+
+    def parameters(self) -> dict[str, object]:
+        """Return its part of the arguments of ``webhook_fan_out``."""
+        room = self.room
+        rooms = {id_: share for id_, share in room.shares.items() if share < room.share}
+        rooms.update(list(room.shares.items())[-_RECENT_SHARES:])
+        rooms |= {id_: room.shares.get(id_, room.share) - held for id_, held in room.held.items()}
+        return {
+            "max_deliveries": TENANT_SHARE if self.is_bounded else None,
+            "lease": self.lease,
+            "environment": self.environment,
+            "slots": room.slots,
+            "room": room.share,
+            "subscriptions": uuids(rooms),
+            "rooms": bigints(rooms.values()),
+            "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
+            "tenants": texts(room.tenant_rooms),
+            "tenant_rooms": bigints(room.tenant_rooms.values()),
+        }
+
+
+NO_LEASING: Final = Leasing(Room(slots=0, share=0), is_bounded=False)
+
+
+@dataclass(slots=True)
+class FannedOut:
+    """The result of ``fan_out``.
+
+    Nothing was written if another worker has ``taken`` one of the events or the fan-out lock,
+    another transaction has ``locked`` an outbox row, or the deliveries would be ``too_many``.
+    """
+
+    last_silent: int | None  # as in Look
+    outcome: Literal["done", "taken", "locked", "too_many"]
+    deliveries: int
+    now: datetime
+    claimed: list[Claimed] = field(default_factory=list)
+    payloads: dict[UUID, SealedPayload] = field(default_factory=dict)
+    endpoint_versions: dict[UUID, str] = field(default_factory=dict)
+
+
+def fan_out(
+    conn: Connection[Any],
+    rows: Sequence[tuple[OutboxRow, Sealed | None]],
+    *,
+    worker_id: str,
+    refs: RefsIndex | None = None,
+    filtered: Sequence[Filtered] = (),
+    leasing: Leasing = NO_LEASING,
+) -> FannedOut:
+    """Turn outbox rows into deliveries, and lease those that nothing holds back.
+
+    The rows are in publishing order, each plaintext paired with its encrypted payload. A commit
+    with leases is asynchronous: recording their attempts makes it durable.
+    """
+    params = {
+        "worker_id": worker_id,
+        "event_ids": uuids(row.event_id for row, _ in rows),
+        "positions": bigints(row.id for row, _ in rows),
+        "key_ids": texts((sealed or row).key_id for row, sealed in rows),
+        "payloads": byteas(sealed.sealed if sealed else None for _, sealed in rows),
+        "macs": byteas(sealed.mac if sealed else None for _, sealed in rows),
+        **(refs or RefsIndex()).parameters(),
+        "checked": uuids(row.event_id for row, _ in rows if row.is_checked),
+        "filtered_events": uuids(one.event_id for one in filtered),
+        "filtered_subscriptions": uuids(one.subscription_id for one in filtered),
+        "conditions": texts(one.condition for one in filtered),
+        **leasing.parameters(),
+    }
+    results = run(conn, _FAN_OUT, params, tuple_row)
+    made = FannedOut(*results[0][:4])
+    leases = sorted((result[4:-1] for result in results if result[4]), key=itemgetter(1))
+    for id_, place, subscription, attempts, tenant, version in leases:
+        row, sealed = rows[place - 1]
+        lease = Lease(id_, worker_id, _FIRST_TOKEN)
+        made.claimed.append(
+            Claimed(
+                lease, row.event_id, row.event_type, subscription, 0, 0, attempts, None,
+                is_suspect=False, tenant=tenant,
+            )
+        )  # fmt: skip
+        made.endpoint_versions[subscription] = version
+        made.payloads[row.event_id] = _to_send(row, sealed)
+    return made
+
+
+def _to_send(row: OutboxRow, sealed: Sealed | None) -> SealedPayload:
+    payload = SealedPayload(
+        row.event_id,
+        row.content_type,
+        is_erased=False,
+        traceparent=row.traceparent,
+        sealed=row.stored or None,
+        size=row.stored_size or 0,
+    )
+    if sealed is not None:
+        payload.sealed = b""
+        payload.size = len(sealed.sealed)
+        payload.opened = row.payload
+    return payload
+
+
+# Notifications: see IdleWait in worker/fanout.py for the protocol
+
+
+@dataclass(frozen=True, slots=True)
+class Look:
+    """One poll of the outbox, from a single snapshot."""
+
+    is_waiting: bool  # there are events to fan out
+    is_marked: bool  # a worker has set the sleep mark
+    oldest_running: int  # every transaction with a lower id has ended, and its result was visible
+    last_silent: int | None = None  # the last transaction that left the notifying to another
+
+
+def look(conn: Connection[Any]) -> Look:
+    """Poll the outbox."""
+    with conn.cursor(row_factory=class_row(Look)) as cur:
+        return cast("Look", cur.execute(_LOOK).fetchone())
+
+
+def fall_asleep(conn: Connection[Any], *, seconds: int) -> int:
+    """Set the sleep mark. Return a transaction id above that of any producer that missed it."""
+    with conn.cursor(row_factory=scalar_row) as cur:
+        return cast("int", cur.execute(_SQL.fall_asleep, {"seconds": seconds}).fetchone())
+
+
+def stay_asleep(conn: Connection[Any], *, seconds: int) -> None:
+    """Renew the sleep mark."""
+    conn.execute(_SQL.stay_asleep, {"seconds": seconds})
+
+
+def wake_up(conn: Connection[Any]) -> None:
+    """Clear the sleep mark, so that producers stop notifying."""
+    conn.execute(_SQL.wake_up)
+
+
+def ring(conn: Connection[Any]) -> None:
+    """Send a test notification."""
+    conn.execute(_SQL.ring)
+
+
+def listen(conn: Connection[Any]) -> None:
+    """Listen for notifications. The connection must not go through a pooler."""
+    with conn.cursor(row_factory=scalar_row) as cur:
+        name = cast("str", cur.execute(_SQL.bell).fetchone())
+        cur.execute(sql.SQL("LISTEN {}").format(sql.Identifier(name)))
+
+
+def unlisten(conn: Connection[Any]) -> None:
+    """Stop listening."""
+    conn.execute("UNLISTEN *")

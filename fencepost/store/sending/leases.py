@@ -1,0 +1,664 @@
+"""Leases: claiming deliveries, recording attempts, renewing and reaping.
+
+In autocommit, rows that the database refuses are set aside. In a transaction, one such row fails a
+claim. Records created for every delivery are not frozen, as that makes them slow to build.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from datetime import datetime, timedelta
+from functools import partial
+from random import Random
+from typing import Any, LiteralString, NamedTuple, TypeAlias, cast
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection, RawCursor
+from psycopg.pq import TransactionStatus
+from psycopg.rows import TupleRow, args_row, class_row, dict_row, tuple_row
+
+from fencepost.deliveries import crashes
+from fencepost.deliveries.retry import RetryPolicy
+from fencepost.models import Lease
+from fencepost.store.installation.environment import IS_OURS
+from fencepost.store.queries import (
+    bigints,
+    floats,
+    jsonbs,
+    load,
+    moments,
+    positional,
+    run,
+    texts,
+    uuids,
+)
+from fencepost.store.schema import head
+from fencepost.store.sending.refused_rows import (
+    is_about_no_row,
+    is_transient,
+    note_refused,
+    write_batch,
+)
+from fencepost.subscriptions.options import Sending
+
+_SQL = load("sending/leases.sql")
+_CLAIM = _SQL.claim_due.format(
+    visited=_SQL.visited_without_tenants,
+    able=_SQL.able_without_tenants,
+    summary=_SQL.summary_without_tenants,
+    by_key="",
+    is_open=_SQL.is_open,
+    is_our_environment=IS_OURS,
+)
+_CLAIM_WITH_TENANTS = _SQL.claim_due.format(
+    visited=_SQL.visited_with_tenants.format(
+        waits_with_tenant=_SQL.waits_with_tenant, by_due_time=_SQL.by_due_time, is_open=_SQL.is_open
+    ),
+    able=_SQL.able_with_tenants,
+    summary=_SQL.summary_with_tenants,
+    by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions
+    is_open=_SQL.is_open,
+    is_our_environment=IS_OURS,
+)
+_READ_ENDPOINTS = _SQL.read_endpoints.format(
+    options=", ".join(f"s.{each.name}" for each in fields(Sending))
+)
+
+Party = UUID | str
+"""What takes turns and has limits: a subscription, by its UUID, or a tenant."""
+
+FIRST, _LAST = UUID(int=0), UUID(int=2**128 - 1)
+
+_LATE = timedelta(seconds=1)
+"""A subscription is behind when one of its deliveries has been due for this long."""
+
+_DEPTH, _ANY_DEPTH = 16, 2**31 - 1
+"""How many subscriptions with due deliveries a tenant's turn visits, and if none starts. A short
+turn visits half as many: others wait for it, and each endpoint has to be read and decrypted."""
+
+_SKIPS = 32
+"""How many subscriptions with nothing due a tenant's turn passes before it searches by due time."""
+
+_SEARCHED_ROWS = 10_000
+"""How many deliveries one search for live ones reads, over all its subscriptions."""
+
+
+# Claiming
+
+
+class Interrupted(NamedTuple):
+    """A cursor among the tenants, while the subscriptions without one are only partly visited."""
+
+    tenant: str
+    subscription: UUID
+
+
+Cursor = Party | Interrupted
+"""Where a claim starts. A pass visits the subscriptions without a tenant, then the tenants."""
+
+
+@dataclass(frozen=True, slots=True)
+class LiveStart:
+    """Where the live deliveries of a subscription begin, behind its backlog."""
+
+    due_at: datetime | None = None  # no live delivery is due earlier; None before the first search
+    position: int | None = None  # outbox position of the first live delivery, if one was found
+
+
+@dataclass(slots=True)
+class Claimed:
+    """A delivery that this worker has just leased."""
+
+    lease: Lease
+    event_id: UUID
+    event_type: str
+    subscription_id: UUID
+    attempt_count: int
+    budget_start: int
+    max_attempts: int
+    first_attempt_at: datetime | None
+    """The start of the current retry budget, or None before its first attempt."""
+    is_suspect: bool
+    tenant: str | None = None
+    expiries: int = 0
+    """How many of its leases have expired since its last outcome."""
+
+
+@dataclass(frozen=True, slots=True)
+class Room:
+    """A worker's free capacity. Times are database times.
+
+    Attributes:
+        share: the slots allowed to a subscription that is not in ``shares``.
+        held: this worker's open requests by subscription.
+        waited: why (``slot``, ``rate`` or ``order``) and when each party last had to wait.
+        slots_full_at: when all slots were last in use, if ever.
+        free: all free slots, of which tenants leave a part. None lets them take all.
+        tenant_room: how many deliveries a tenant may start that has no open requests.
+        tenant_rooms: the same for each tenant that has some.
+        common_room: the same for all subscriptions without a tenant together, or None for no
+            limit. It applies only if there are tenants.
+    """
+
+    slots: int
+    share: int
+    shares: Mapping[UUID, int] = field(default_factory=dict)
+    held: Mapping[UUID, int] = field(default_factory=dict)
+    waited: Mapping[Party, tuple[str, datetime]] = field(default_factory=dict)
+    slots_full_at: datetime | None = None
+    takes_replays: bool = True
+    may_take_suspect: bool = True
+    free: int | None = None
+    tenant_room: int | None = None
+    tenant_rooms: Mapping[str, int] = field(default_factory=dict)
+    common_room: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Claims:
+    """The result of one claim.
+
+    Attributes:
+        visited: how many parties with waiting deliveries were examined.
+        cursor: the party after which the next claim starts, or ``FIRST`` after a full pass.
+        kept_back: parties held back by a global limit: ``slot``, ``rate`` or ``order``.
+        ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
+        due_in: seconds until the next delivery of a visited party, or a tenant's token, is due.
+        needed: how many turns it took to use up the room, if it was used up.
+        behind: subscriptions that had an overdue delivery, and so may have a backlog.
+        has_tenants: whether any tenant exists. Passing it to the next claim saves a statement.
+    """
+
+    claimed: tuple[Claimed, ...]
+    now: datetime
+    visited: int
+    cursor: Cursor
+    kept_back: Mapping[Party, str]
+    ready_in: float | None
+    due_in: float | None
+    needed: int | None = None
+    behind: frozenset[UUID] = frozenset()
+    has_tenants: bool = False
+
+
+def claim_due(
+    conn: Connection[Any],
+    *,
+    worker_id: str,
+    lease: timedelta,
+    room: Room,
+    cursor: Cursor = FIRST,
+    visits: int = 200,
+    turn: int = 0,
+    live: Mapping[UUID, LiveStart] | None = None,
+    has_tenants: bool = False,
+    environment: str | None = None,
+) -> Claims:
+    """Lease a share of the due deliveries of up to ``visits`` parties after ``cursor``.
+
+    ``turn``, from 0 to 4, decides whether live deliveries or replays get the odd slot. It must be
+    random: a counter could fall in step with the cursor and starve some subscriptions. ``live``
+    comes from ``find_live`` and marks the deliveries that overtake their subscription's backlog.
+    Nothing is leased for an ``environment`` that is not the database's.
+    """
+    live = live or {}
+    after, after_tenant = _split(cursor)
+    is_common_full = has_tenants and room.common_room == 0
+    known = list({**room.held, **room.shares, **live})
+    waited = dict(room.waited)
+    tenants = list({*room.tenant_rooms, *(party for party in waited if isinstance(party, str))})
+    tenant_waits = [waited.pop(tenant, (None, None)) for tenant in tenants]
+    # The many that have only waited come last. The statement fills shorter arrays with NULL.
+    waits = [waited.pop(id_, (None, None)) for id_ in known] + list(waited.values())
+    starts = [live.get(id_) for id_ in known] if live else []
+    params = {
+        "worker_id": worker_id,
+        "lease": lease,
+        "late": _LATE,
+        "cursor": after if after_tenant is None and not is_common_full else _LAST,
+        "tenant_cursor": after_tenant or "",
+        "common_room": room.common_room,
+        "depth": _DEPTH // 2 if room.tenant_room and room.tenant_room <= _DEPTH else _DEPTH,
+        "skips": _SKIPS,
+        "visits": visits,
+        "revision": head(),
+        "environment": environment,
+        "turn": turn,
+        "slots": room.slots,
+        "share": room.share,
+        "takes_replays": room.takes_replays,
+        "suspects": crashes.LARGEST_GROUP if room.may_take_suspect else 0,
+        "suspect_from": crashes.SUSPECT_FROM,
+        "slots_full_at": room.slots_full_at,
+        "known_subscriptions": uuids([*known, *cast("Iterable[UUID]", waited)]),
+        "known_held": bigints(room.held.get(id_, 0) for id_ in known),
+        "known_shares": bigints(room.shares.get(id_) for id_ in known),
+        "known_waited_for": texts(reason for reason, _ in waits),
+        "known_waited_at": moments(at for _, at in waits),
+        "known_live_at": moments(start.due_at if start else None for start in starts),
+        "known_live_positions": bigints(start.position if start else None for start in starts),
+        "free": room.free,
+        "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
+        "known_tenants": texts(tenants),
+        "tenant_rooms": bigints(room.tenant_rooms.get(tenant) for tenant in tenants),
+        "tenant_waited_for": texts(reason for reason, _ in tenant_waits),
+        "tenant_waited_at": moments(at for _, at in tenant_waits),
+    }
+
+    def claim(only: Sequence[UUID] | None) -> tuple[dict[str, Any], list[TupleRow]]:
+        nonlocal has_tenants
+        statement = _CLAIM_WITH_TENANTS if has_tenants else _CLAIM
+        params["only"] = None if only is None else uuids(only)
+        with RawCursor(conn, row_factory=tuple_row) as cur:
+            rows = cur.execute(*positional(statement, params), binary=True).fetchall()
+            summary = dict_row(cur)(rows.pop([row[0] is None for row in rows].index(True)))
+        if summary["has_tenants"] and not has_tenants:
+            has_tenants = True
+            return claim(only)
+        return summary, rows
+
+    try:
+        summary, rows = claim(None)
+        # An empty result lets the worker sleep, so search the rest of these tenants. Do it in steps
+        # if they have open requests: a thousand hanging endpoints would slow down every claim.
+        if not rows and (unsearched := summary.get("may_have_more")):
+            if room.tenant_rooms.keys() >= set(unsearched):
+                summary["due_in"] = 0.0
+            else:
+                params["depth"] = _ANY_DEPTH
+                summary, rows = claim(None)
+        return _claims((summary, rows), worker_id, room, cursor, visits)
+    except psycopg.Error as error:
+        if is_about_no_row(conn, error) or conn.info.transaction_status != TransactionStatus.IDLE:
+            raise
+        trial, _ = claim(())
+        picked: dict[UUID, UUID] = dict(trial["picked"])
+        if not picked:
+            raise
+    accepted = _set_aside_refused(conn, list(picked), claim)
+    claims = _claims(claim(accepted), worker_id, room, cursor, visits)
+    # The refused rows have used their subscription's turn, and others may be due behind them.
+    if tenant := trial.get("picked_tenant"):
+        return replace(claims, cursor=_join(_split(claims.cursor)[0], tenant), due_in=0.0)
+    return replace(claims, cursor=max(picked.values()), due_in=0.0)
+
+
+def find_live(
+    conn: Connection[Any], starts: Mapping[UUID, LiveStart], *, since: datetime
+) -> dict[UUID, LiveStart]:
+    """Find the first live delivery of each active, unordered subscription that is still behind.
+
+    ``starts`` holds the previous results and must not be empty. Events published before the
+    database time ``since`` count as backlog.
+    """
+    params = {
+        "subscriptions": uuids(starts),
+        "starts": moments(start.due_at for start in starts.values()),
+        "since": since,
+        "late": _LATE,
+        "rows": max(1, _SEARCHED_ROWS // len(starts)),
+    }
+    rows = conn.execute(_SQL.find_live, params)
+    return {id_: LiveStart(due_at, position) for id_, due_at, position in rows}
+
+
+def _set_aside_refused(
+    conn: Connection[Any], ids: Sequence[UUID], claim: Callable[[Sequence[UUID]], object]
+) -> list[UUID]:
+    """Record the deliveries that cannot be claimed, and return the others.
+
+    Each trial is rolled back, so that an error half-way leaves no orphaned lease.
+    """
+
+    def try_out(some: Sequence[UUID]) -> Sequence[UUID]:
+        with conn.transaction(force_rollback=True):
+            claim(some)
+            conn.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        return some
+
+    accepted, refused = write_batch(conn, ids, try_out)
+    note_refused(conn, "claim", dict(refused))
+    return accepted
+
+
+def _split(cursor: Cursor) -> tuple[UUID, str | None]:
+    """Return the subscription and the tenant to start after; no tenant before the tenants' turn."""
+    if isinstance(cursor, Interrupted):
+        return cursor.subscription, cursor.tenant
+    return (FIRST, cursor) if isinstance(cursor, str) else (cursor, None)
+
+
+def _join(subscription: UUID, tenant: str | None) -> Cursor:
+    if tenant is None:
+        return subscription
+    return tenant if subscription == FIRST else Interrupted(tenant, subscription)
+
+
+def _advance(
+    cursor: Cursor,
+    summary: Mapping[str, Any],
+    served: Mapping[int, Party],
+    *,
+    is_full: bool,
+    is_common_full: bool,
+    visits: int,
+) -> Cursor:
+    """Return where the next claim starts. ``served`` has the party of each turn that took any.
+
+    The subscriptions without a tenant are one party: once any of them is served, all tenants come
+    first, and their next turn goes on where this one ended.
+    """
+    last = served[max(served)] if served else None
+    if is_full and (last is None or not summary["has_tenants"]):
+        return last or cursor
+    is_over = summary["visited"] < visits
+    if not summary["has_tenants"]:
+        return FIRST if is_over else summary["last"]
+    after, tenant = _split(cursor)
+    common = max((party for party in served.values() if isinstance(party, UUID)), default=None)
+    if tenant is None:
+        is_cut_short = is_common_full or (is_full and last == common)
+        after = (common or after) if is_cut_short else summary["last"]
+        if summary["is_walk_over"] and (after == summary["last"]) and (common or not is_cut_short):
+            after = FIRST
+    if is_full:
+        return _join(after, last if isinstance(last, str) else "")
+    if is_over or not (common or summary["is_walk_over"]):
+        return after
+    return _join(after, summary["last_tenant"])
+
+
+def _claims(
+    result: tuple[Mapping[str, Any], Sequence[TupleRow]],
+    worker_id: str,
+    room: Room,
+    cursor: Cursor,
+    visits: int,
+) -> Claims:
+    summary, rows = result
+    claimed, behind = [], {}
+    served: dict[int, Party] = {}
+    for row in rows:
+        id_, token, turn, is_late = row[:4]
+        one = Claimed(Lease(id_, worker_id, token), *row[4:14])
+        claimed.append(one)
+        if is_late:
+            behind[one.subscription_id.int] = one.subscription_id  # a UUID is slow to hash
+        if not one.is_suspect:  # these are taken from any visited subscription
+            served[turn] = one.tenant or one.subscription_id
+    is_full = len(claimed) == room.slots
+    is_common_full = summary["has_tenants"] and room.common_room == sum(
+        one.tenant is None for one in claimed
+    )
+    # Further visits were in vain, unless they would have reached the tenants.
+    is_used_up = is_full or (is_common_full and not summary["is_walk_over"])
+    kept_back = dict(zip(summary["subscriptions"] or (), summary["reasons"] or (), strict=True))
+    kept_back.update(
+        zip(summary.get("tenants") or (), summary.get("tenant_reasons") or (), strict=True)
+    )
+    return Claims(
+        claimed=tuple(claimed),
+        now=summary["now"],
+        visited=summary["visited"],
+        cursor=_advance(
+            cursor, summary, served, is_full=is_full, is_common_full=is_common_full, visits=visits
+        ),
+        kept_back=kept_back,
+        ready_in=summary["ready_in"],
+        due_in=summary["due_in"],
+        needed=max(served, default=0) if is_used_up else None,
+        behind=frozenset(behind.values()),
+        has_tenants=summary["has_tenants"],
+    )
+
+
+# Attempting, renewing and reaping
+
+
+@dataclass(slots=True)
+class Attempted:
+    """The result of recording an attempt. If a flag is set, only ``id`` is valid: do not send.
+
+    Attributes:
+        attempt_count: includes this attempt.
+        first_attempt_at: the start of the current retry budget, moved forward by the waits
+            that do not count toward it.
+        now: database time of the ATTEMPTED row, used as the request's timestamp.
+        is_repeat: an earlier try wrote the row, but its result was lost. Refund the attempt.
+        is_locked: another session has locked the delivery. Release the lease.
+        is_refused: the database refused the row. Release the lease.
+        has_timed_out: it was refused only because of a lock on something else.
+    """
+
+    id: UUID
+    attempt_count: int
+    first_attempt_at: datetime
+    now: datetime
+    is_repeat: bool
+    is_locked: bool = False
+    is_refused: bool = False
+    has_timed_out: bool = False
+
+
+Attempt: TypeAlias = tuple[Lease, str, int] | tuple[Lease, str, int, str]
+"""A lease, the masked URL, the configuration's version, and the HTTP method if it is given."""
+
+
+def _attempt_detail(url: object, version: object, method: object = "POST") -> dict[str, object]:
+    detail = {"attempt": 1, "url": url, "config_version": version}
+    return detail if method == "POST" else detail | {"method": method}
+
+
+def attempt_many(
+    conn: Connection[Any],
+    attempts: Sequence[Attempt],
+    *,
+    worker_id: str,
+    lease: timedelta,
+) -> dict[UUID, Attempted]:
+    """Validate and renew leases, and count their attempts. Commit before sending.
+
+    A delivery missing from the result has lost its lease and must not be sent; the fenced write is
+    recorded.
+    """
+
+    def write(query: LiteralString, some: Sequence[Attempt]) -> list[Attempted]:
+        numbers: dict[tuple[object, ...], int] = {}
+        endpoints = [numbers.setdefault(one[1:], len(numbers) + 1) for one in some]
+        params = {
+            "worker_id": worker_id,
+            "lease": lease,
+            "ids": uuids([one[0].delivery_id for one in some]),
+            "tokens": bigints([one[0].fencing_token for one in some]),
+            "endpoints": bigints(endpoints),
+            "details": jsonbs(_attempt_detail(*target) for target in numbers),
+        }
+        return run(conn, query, params, args_row(Attempted))
+
+    rows, refused = write_batch(conn, attempts, partial(write, _SQL.attempt_many))
+    missed: list[Attempted] = []
+    if len(rows) + len(refused) < len(attempts):
+        missed, unchecked = write_batch(conn, attempts, partial(write, _SQL.check_attempts))
+        refused += unchecked
+    if refused:
+        errors = {lease_.delivery_id: error for (lease_, *_), error in refused}
+        note_refused(conn, "attempt", errors)
+        _, now = read_server_start(conn)
+        missed += [
+            Attempted(
+                id_,
+                0,
+                now,
+                now,
+                is_repeat=False,
+                is_refused=True,
+                has_timed_out=is_transient(error),
+            )
+            for id_, error in errors.items()
+        ]
+    return {row.id: row for row in missed + rows}  # the check takes written rows for repeats
+
+
+def renew_many(
+    conn: Connection[Any], leases: Sequence[Lease], *, worker_id: str, lease: timedelta
+) -> frozenset[Lease]:
+    """Renew leases and return the lost ones. Locked rows are left for the next heartbeat."""
+    missed = _select_leases(conn, _SQL.renew_many, leases, worker_id=worker_id, lease=lease)
+    return missed and _select_leases(conn, _SQL.list_lost, missed, worker_id=worker_id)
+
+
+def _select_leases(
+    conn: Connection[Any], query: LiteralString, leases: Collection[Lease], **params: object
+) -> frozenset[Lease]:
+    """Run a statement on leases and return those that it selects."""
+    params["ids"] = uuids(held.delivery_id for held in leases)
+    params["tokens"] = bigints(held.fencing_token for held in leases)
+    named = set(conn.execute(query, params).fetchall())
+    return frozenset(held for held in leases if (held.delivery_id, held.fencing_token) in named)
+
+
+@dataclass(frozen=True, slots=True)
+class Reaped:
+    """A delivery reclaimed after its lease expired."""
+
+    id: UUID
+    current_state: str
+    from_state: str
+    holder: str
+    reason: str | None
+
+
+class _Expired(NamedTuple):
+    id: UUID
+    token: int
+    expiries: int
+    crashes: int
+    max_attempts: int
+    base_seconds: float | None  # None if the subscription's row is gone
+    cap_seconds: float | None
+    preset: str | None
+
+    def delay(self, rng: Random) -> float | None:
+        policy = RetryPolicy()
+        if self.base_seconds is not None and self.cap_seconds is not None:
+            base, cap = timedelta(seconds=self.base_seconds), timedelta(seconds=self.cap_seconds)
+            policy = RetryPolicy(self.max_attempts, base, cap, self.preset)
+        wait = crashes.wait_after_expiry(
+            policy, expiries=self.expiries, crashes=self.crashes, random=rng
+        )
+        return None if wait is None else wait.total_seconds()
+
+
+def reap_expired(
+    conn: Connection[Any],
+    *,
+    worker_id: str,
+    kept: Collection[Lease] = (),
+    silence: timedelta = timedelta(),
+    batch: int = 200,
+    rng: Random | None = None,
+) -> list[Reaped]:
+    """Reclaim up to ``batch`` expired leases. ``deliveries.crashes`` decides what follows.
+
+    ``kept`` exempts the leases that this worker still renews, which can expire while their rows are
+    locked. Another worker's leases are reclaimed only if its heartbeat is older than ``silence``.
+    """
+    params = {
+        "worker_id": worker_id,
+        "kept_ids": uuids(lease.delivery_id for lease in kept),
+        "kept_tokens": bigints(lease.fencing_token for lease in kept),
+        "silence": silence,
+        "batch": batch,
+    }
+    if not (expired := run(conn, _SQL.find_expired, params, args_row(_Expired))):
+        return []
+    jitter = rng or Random()  # noqa: S311 - no secret
+
+    def reap(some: Sequence[_Expired]) -> list[Reaped]:
+        verdicts = {
+            "worker_id": worker_id,
+            "suspect_from": crashes.SUSPECT_FROM,
+            "ids": uuids(one.id for one in some),
+            "tokens": bigints(one.token for one in some),
+            "delays": floats(one.delay(jitter) for one in some),
+        }
+        return run(conn, _SQL.reap_expired, verdicts, args_row(Reaped))
+
+    reaped, refused = write_batch(conn, expired, reap)
+    note_refused(conn, "reap", {one.id: error for one, error in refused})
+    return reaped
+
+
+def read_server_start(conn: Connection[Any]) -> tuple[datetime, datetime]:
+    """Return the server's start time and its current time."""
+    row = conn.execute(_SQL.server_start).fetchone()
+    assert row is not None  # noqa: S101 - a SELECT without FROM has one row
+    return row[0], row[1]
+
+
+# Reading payloads and endpoints
+
+
+@dataclass(slots=True)
+class SealedPayload:
+    """An event's payload as it is stored.
+
+    Attributes:
+        sealed: None if it was erased or too large to be read, and empty once it is opened.
+        size: of the stored payload in bytes, or 0 if it was erased.
+        opened: the plaintext, which all of the event's deliveries share.
+    """
+
+    event_id: UUID
+    content_type: str
+    is_erased: bool
+    traceparent: str | None
+    sealed: bytes | None = field(repr=False)
+    size: int = 0
+    opened: bytes | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.sealed:
+            self.size = len(self.sealed)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SealedEndpoint(Sending):
+    """A subscription as the sender needs it, its secrets newest first."""
+
+    id: UUID
+    endpoint_sealed: bytes = field(repr=False)
+    endpoint_masked: str
+    headers_sealed: bytes | None = field(repr=False)
+    is_paused: bool
+    is_removed: bool
+    config_version: int
+    secret_ids: list[UUID]
+    secrets_sealed: list[bytes] = field(repr=False)
+    is_tenant_paused: bool = False
+    has_tenant: bool = False
+    keeps_bodies: bool = False
+    oauth2_sealed: bytes | None = field(default=None, repr=False)
+    certificate_sealed: bytes | None = field(default=None, repr=False)
+    is_for_every_tenant: bool = False
+    needs_revision: str | None = None
+
+
+def read_payloads(
+    conn: Connection[Any], event_ids: Collection[UUID], *, max_bytes: int | None = None
+) -> dict[UUID, SealedPayload]:
+    """Read the payloads of these events by event id, but only the size of those that are larger."""
+    params = {"event_ids": uuids(event_ids), "max_bytes": max_bytes}
+    rows = run(conn, _SQL.read_payloads, params, args_row(SealedPayload))
+    return {row.event_id: row for row in rows}
+
+
+def read_endpoints(
+    conn: Connection[Any], subscription_ids: Collection[UUID]
+) -> dict[UUID, SealedEndpoint]:
+    """Read the endpoint configuration of these subscriptions, by subscription id."""
+    with conn.cursor(row_factory=class_row(SealedEndpoint), binary=True) as cur:
+        cur.execute(_READ_ENDPOINTS, {"subscription_ids": uuids(subscription_ids)})
+        return {row.id: row for row in cur.fetchall()}

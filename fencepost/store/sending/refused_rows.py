@@ -1,0 +1,219 @@
+"""Writing batches in which the database refuses some rows.
+
+The cause may be a custom trigger or constraint, a corrupted page or a lock.
+``write_batch`` isolates such rows and ``note_refused`` records them, so that later batches skip
+them for a while. ``fencepost doctor`` and the dashboard show the records.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final, Literal, TypeVar, get_args
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection
+from psycopg.pq import TransactionStatus
+from psycopg.rows import class_row
+
+from fencepost.store.connections import is_outage
+from fencepost.store.queries import load
+
+log = logging.getLogger(__name__)
+
+_SQL = load("sending/refused_rows.sql")
+
+Row = TypeVar("Row")
+Done = TypeVar("Done")
+
+Step = Literal[
+    "claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard", "expire"
+]
+
+_VERBS: Final[Mapping[str, str]] = {
+    "attempt": "start the attempt of",
+    "renew": "renew the lease of",
+    "settle": "record the outcome of",
+    "reap": "take back the lease of",
+    "fan-out": "fan out",
+    "expire": "delete",
+}
+"""Wording for the steps whose names an operator would not understand."""
+
+SHORTEST_WAIT: Final = timedelta(seconds=5)
+LONGEST_WAIT: Final = timedelta(minutes=5)
+"""Bounds of a refused row's retry delay, which equals the time since its first refusal."""
+
+_MEMORY: Final = timedelta(minutes=2)
+"""How long a record outlives its retry time. Another refusal renews it."""
+
+_LOCK_LIMIT: Final = "100ms"
+"""How long a part of a refused batch waits for locks."""
+
+
+_MAX_REASONS: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """Rows that are set aside for the same reason.
+
+    Attributes:
+        example: the id of one delivery, or of one event for ``fan-out`` and ``expire``.
+        is_locked: a bulk action is waiting for another session to unlock them.
+    """
+
+    step: str
+    error: str
+    count: int
+    since: datetime
+    example: UUID
+    is_locked: bool = False
+
+    @property
+    def thing(self) -> str:
+        """Return what ``example`` is the id of."""
+        return "event" if self.step in {"fan-out", "expire"} else "delivery"
+
+    @property
+    def summary(self) -> str:
+        """Return what failed and why, without a capital or a full stop."""
+        plural = "events" if self.thing == "event" else "deliveries"
+        rows = f"{self.count:,} {self.thing if self.count == 1 else plural}"
+        return f"could not {_VERBS.get(self.step, self.step)} {rows}: {self.error}"
+
+    @property
+    def advice(self) -> str:
+        """Return what an operator should do, in the same form."""
+        if self.is_locked:
+            return f"end that session's transaction; a running {self.step} then continues"
+        if self.step in {"replay", "discard"}:
+            return f"fix the cause in the database, then {self.step} again"
+        return "fix the cause in the database; workers retry automatically"
+
+
+def is_about_no_row(conn: Connection[Any], error: psycopg.Error) -> bool:
+    """Return whether an error is due to the server or the connection rather than a row."""
+    return conn.closed or conn.broken or is_outage(error)
+
+
+def is_transient(error: psycopg.Error) -> bool:
+    """Return whether an error is a lock timeout, a cancellation, a deadlock or a conflict."""
+    return error.sqlstate in {"55P03", "57014", "40P01", "40001"}
+
+
+def wait_after_timeouts(count: int) -> timedelta:
+    """Return the delay after ``count`` transient errors: a second, doubling up to about 30.
+
+    Most locks are soon gone. One that lasts holds up its step at every try, so tries get rarer.
+    """
+    return timedelta(seconds=2 ** min(count - 1, 5))
+
+
+def limit_lock_waits(conn: Connection[Any]) -> None:
+    """Wait only briefly for locks until the transaction ends."""
+    conn.execute("SELECT set_config('lock_timeout', %s, true)", (_LOCK_LIMIT,))
+
+
+def write_batch(
+    conn: Connection[Any], rows: Sequence[Row], write: Callable[[Sequence[Row]], Iterable[Done]]
+) -> tuple[list[Done], list[tuple[Row, psycopg.Error]]]:
+    """Write rows in order with one statement, bisecting the batch if the database refuses it.
+
+    Returns the combined results of ``write``, which must accept an empty batch, and the rows that
+    are refused even on their own. In autocommit each part is committed; in a transaction a refused
+    part is rolled back to a savepoint.
+
+    Raises:
+        psycopg.Error: the server is unavailable, or the statement fails even without rows.
+    """
+    is_nested = conn.info.transaction_status != TransactionStatus.IDLE
+    try:
+        with conn.transaction() if is_nested else nullcontext():
+            return list(write(rows)), []
+    except psycopg.Error as error:
+        if is_about_no_row(conn, error):
+            raise
+        first_error = error
+    _write_part(conn, (), write)
+    if len(rows) == 1:
+        return [], [(rows[0], first_error)]
+    done: list[Done] = []
+    refused: list[tuple[Row, psycopg.Error]] = []
+    parts = _halves(rows)
+    while parts:
+        part = parts.pop()
+        try:
+            done += _write_part(conn, part, write)
+        except psycopg.Error as error:
+            if is_about_no_row(conn, error):
+                raise
+            if len(part) == 1:
+                refused.append((part[0], error))
+            else:
+                parts += _halves(part)
+    return done, refused
+
+
+def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycopg.Error]) -> None:
+    """Make ``step`` skip these deliveries or events for a while, and log why."""
+    if not errors:
+        return
+    reasons = {id_: reason_of(error) for id_, error in errors.items()}
+    params = {
+        "step": step,
+        "ids": list(reasons),
+        "errors": list(reasons.values()),
+        "shortest": SHORTEST_WAIT,
+        "longest": LONGEST_WAIT,
+    }
+    conn.execute(_SQL.note_refused, params)
+    for reason in dict.fromkeys(reasons.values()):
+        ids = [id_ for id_, each in reasons.items() if each == reason]
+        log.error("row.refused step=%s count=%d first=%s error=%r", step, len(ids), ids[0], reason)
+
+
+def read_refused(conn: Connection[Any]) -> Sequence[Refused]:
+    """Read what is set aside, by step and reason, the most frequent reasons first."""
+    with conn.cursor(row_factory=class_row(Refused)) as cur:
+        return cur.execute(_SQL.read_refused, {"few": _MAX_REASONS}).fetchall()
+
+
+def read_refusals(conn: Connection[Any], id_: UUID) -> Sequence[Refused]:
+    """Read why one delivery or event is set aside, if it is."""
+    with conn.cursor(row_factory=class_row(Refused)) as cur:
+        return cur.execute(_SQL.read_refusals, {"steps": [*get_args(Step)], "id": id_}).fetchall()
+
+
+def clear_refused(conn: Connection[Any], step: Step, ids: Sequence[UUID]) -> None:
+    """Delete the records of rows that have now been written."""
+    if ids:
+        conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
+
+
+def forget_refused(conn: Connection[Any]) -> None:
+    """Delete the records of rows that are no longer refused."""
+    conn.execute(_SQL.forget_refused, {"after": _MEMORY})
+
+
+def _halves(rows: Sequence[Row]) -> list[Sequence[Row]]:
+    """Split rows for a stack, with the first half on top."""
+    middle = len(rows) // 2
+    return [rows[middle:], rows[:middle]]
+
+
+def _write_part(
+    conn: Connection[Any], part: Sequence[Row], write: Callable[[Sequence[Row]], Iterable[Done]]
+) -> list[Done]:
+    with conn.transaction():
+        limit_lock_waits(conn)
+        return list(write(part))
+
+
+def reason_of(error: psycopg.Error) -> str:
+    """Return the first line of an error. Its details may quote the row."""
+    return error.diag.message_primary or str(error).partition("\n")[0] or type(error).__name__

@@ -1,0 +1,186 @@
+"""Recording how leases end, and which keys are missing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.rows import args_row, class_row, scalar_row
+from psycopg.types.json import Jsonb
+
+from fencepost.deliveries.states import Cause, Fact, State, move
+from fencepost.models import COUNT_CAP, ErrorClass, Keyless, Lease
+from fencepost.store import queries
+from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, run, texts, uuids
+from fencepost.store.sending.refused_rows import write_batch
+
+_SQL = queries.load("sending/settlements.sql")
+
+_OUTCOMES = frozenset({Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE})
+_PLAIN_SUCCESS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
+
+_MAX_REASONS: Final = 5
+_MEMORY: Final = timedelta(hours=1)
+"""How long a missing-key record is kept: much longer than a worker's retry delay."""
+
+
+@dataclass(slots=True)  # built for every delivery, and frozen dataclasses are slow to build
+class Settlement:
+    """How a lease ends.
+
+    Attributes:
+        state: the state that the holder expects, LEASED or ATTEMPTED.
+        cause: SUCCEED, RETRY, EXHAUST or REJECT after a request; REFUSE, FILTER or RELEASE before.
+        delay: time until the delivery is due again, for RETRY and RELEASE only.
+        detail: JSON stored with the outcome in the trail.
+        response: the encrypted response, if it is to be stored.
+        is_ours: the failure was local, so the attempt does not count.
+        pauses: the response pauses the subscription.
+        was_aborted: the lease was lost while the request was open, and no response arrived.
+    """
+
+    lease: Lease
+    state: State
+    cause: Cause
+    delay: timedelta | None = None
+    status: int | None = None
+    latency_ms: int | None = None
+    error: ErrorClass | None = None
+    message: str | None = None
+    detail: Mapping[str, object] = field(default_factory=dict)
+    reason: str | None = None
+    response: bytes | None = None
+    is_ours: bool = False
+    pauses: bool = False
+    was_aborted: bool = False
+
+
+@dataclass(slots=True)
+class Settled:
+    """The result of one settlement. If no flag is set, an earlier try had already written it.
+
+    Attributes:
+        locked: another session has locked the row, so the write must be retried.
+        fenced: the lease was lost, and the write was recorded as fenced.
+        still_to_pause: a subscription that was locked or already paused, for ``pause_gone``.
+    """
+
+    id: UUID
+    token: int
+    settled: bool = True
+    locked: bool = False
+    fenced: bool = False
+    paused: bool = False
+    still_to_pause: UUID | None = None
+
+
+def settle_many(
+    conn: Connection[Any], settlements: Sequence[Settlement], *, worker_id: str
+) -> list[Settled]:
+    """Record outcomes, refusals and releases, each guarded by its own lease.
+
+    State and trail are written by one idempotent statement that skips locked rows. A lost lease
+    only adds a fenced write. Pass each lease at most once; batches of 100 to 400 are cheapest.
+    """
+    if not settlements or not all(map(_is_plain_success, settlements)):
+        return _settle(conn, settlements, worker_id)
+    leases = [item.lease for item in settlements]
+    params = {
+        "worker_id": worker_id,
+        "numbers": bigints(range(len(leases))),
+        "ids": uuids([lease.delivery_id for lease in leases]),
+        "tokens": bigints([lease.fencing_token for lease in leases]),
+        "statuses": bigints([item.status for item in settlements]),
+        "latencies": bigints([item.latency_ms for item in settlements]),
+        "details": Jsonb([item.detail for item in settlements], queries.to_json),
+    }
+    (numbers,) = run(conn, _SQL.deliver_many, params, scalar_row)
+    settled = [Settled(lease.delivery_id, lease.fencing_token) for lease in leases]
+    if len(numbers) < len(leases):
+        written = {leases[n] for n in numbers}
+        missed = {n: item for n, item in enumerate(settlements) if item.lease not in written}
+        for n, row in zip(missed, _settle(conn, [*missed.values()], worker_id), strict=True):
+            settled[n] = row
+    return settled
+
+
+def _is_plain_success(item: Settlement) -> bool:
+    return (item.state, item.cause, item.response, item.message) == _PLAIN_SUCCESS
+
+
+def _settle(
+    conn: Connection[Any], settlements: Sequence[Settlement], worker_id: str
+) -> list[Settled]:
+    moves = [move(item.state, item.cause) for item in settlements]
+    params = {
+        "worker_id": worker_id,
+        "ids": uuids(item.lease.delivery_id for item in settlements),
+        "tokens": bigints(item.lease.fencing_token for item in settlements),
+        "from_states": texts(item.state for item in settlements),
+        "to_states": texts(step.to for step in moves),
+        "facts": texts(step.rows[0] if isinstance(step.rows[0], Fact) else None for step in moves),
+        "is_outcomes": bools(item.cause in _OUTCOMES for item in settlements),
+        "delays": floats(
+            None if item.delay is None else item.delay.total_seconds() for item in settlements
+        ),
+        "refunds": bigints(item.is_ours for item in settlements),
+        "statuses": bigints(item.status for item in settlements),
+        "latencies": bigints(item.latency_ms for item in settlements),
+        "errors": texts(item.error and item.error.stored for item in settlements),
+        "messages": texts(item.message for item in settlements),
+        "details": jsonbs(_detail(item) for item in settlements),
+        "reasons": texts(item.reason for item in settlements),
+        "responses": byteas(item.response for item in settlements),
+        "pauses": bools(item.pauses for item in settlements),
+        "notes": texts(
+            "heartbeat" if item.was_aborted else step.to
+            for item, step in zip(settlements, moves, strict=True)
+        ),
+    }
+    rows = run(conn, _SQL.settle_many, params, args_row(Settled))
+    by_lease = {(row.id, row.token): row for row in rows}
+    return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
+
+
+def _detail(item: Settlement) -> Mapping[str, object]:
+    detail: dict[str, object] = {}
+    if item.error is not None:
+        detail["class"] = detail["code"] = item.error
+    if item.cause is Cause.RELEASE:
+        detail["reason"] = item.reason
+    return {**detail, **item.detail} if detail else item.detail
+
+
+def pause_gone(conn: Connection[Any], ids: Collection[UUID], *, worker_id: str) -> set[UUID]:
+    """Pause subscriptions that returned 410 Gone. Return those that are still locked."""
+    with conn.cursor(row_factory=scalar_row) as cur:
+        rows = cur.execute(_SQL.pause_gone, {"worker_id": worker_id, "ids": list(ids)})
+        return set(rows.fetchall())
+
+
+def note_keyless(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
+    """Record which missing key each delivery was released for."""
+
+    def write(ids: Sequence[UUID]) -> Sequence[UUID]:
+        conn.execute(_SQL.note_keyless, {"ids": list(ids), "whys": [whys[id_] for id_ in ids]})
+        return ids
+
+    # A refused note is dropped: the delivery's trail has the same reason.
+    write_batch(conn, list(whys), write)
+
+
+def read_keyless(conn: Connection[Any]) -> Sequence[Keyless]:
+    """Return the few missing keys that block the most deliveries."""
+    with conn.cursor(row_factory=class_row(Keyless)) as cur:
+        return cur.execute(
+            _SQL.read_keyless, {"most": COUNT_CAP + 1, "few": _MAX_REASONS}
+        ).fetchall()
+
+
+def forget_keyless(conn: Connection[Any]) -> None:
+    """Delete old missing-key records, whose deliveries have since been sent or discarded."""
+    conn.execute(_SQL.forget_keyless, {"after": _MEMORY})

@@ -1,0 +1,176 @@
+"""The worker registry: heartbeats, health, and the keys that workers have."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from datetime import datetime, timedelta
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.types.json import Jsonb
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.kms import Purpose
+from fencepost.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value
+from fencepost.store.queries import load, uuids
+from fencepost.store.schema import head
+from fencepost.subscriptions.conventions import Conventions
+
+_SQL = load("sending/workers.sql")
+
+LATE_AFTER: Final = timedelta(seconds=15)
+"""Allows some delay beyond the heartbeat interval: a third of a lease, 10 s by default."""
+_MOST: Final = 500
+
+
+def list_workers(conn: Connection[Any]) -> Sequence[Worker]:
+    """List the workers, latest heartbeat first and stopped ones last."""
+    return fetch_all(conn, Worker, _SQL.list_workers, {"limit": _MOST})
+
+
+def list_fenced(conn: Connection[Any], *, limit: int = 50) -> Sequence[FencedWrite]:
+    """List the stale writes that fencing refused, newest first."""
+    return fetch_all(conn, FencedWrite, _SQL.list_fenced, {"limit": limit})
+
+
+def health_of(worker: Worker, now: datetime) -> str:
+    """Return ``alive``, ``late``, ``silent`` or ``stopped``. ``now`` is the database's time."""
+    if worker.state == "stopped" and not worker.leases:
+        return "stopped"
+    if worker.beat_at is None or now - worker.beat_at > SILENT_AFTER:
+        return "silent"
+    return "late" if now - worker.beat_at > LATE_AFTER else "alive"
+
+
+@dataclass(frozen=True, slots=True)
+class Beat:
+    """The status that a worker reports with each heartbeat.
+
+    Attributes:
+        state: running, draining or stopped.
+        attempts_per_minute: over the last five minutes, like ``p95_ms``.
+        trouble: the reason why it cannot claim work, if any.
+        clock: the Unix time on its machine.
+        key_checks: from ``Keyring.checks``. None means that it may have any key.
+        conventions: from ``Conventions.of_workers``.
+        failing_jobs: the last error of each background job that keeps failing.
+    """
+
+    worker_id: str
+    node: str
+    version: str
+    transport: str
+    concurrency: int
+    in_flight: int
+    state: str
+    attempts_per_minute: float
+    p95_ms: float | None
+    trouble: str | None
+    clock: float
+    key_checks: Sequence[str] | None = None
+    conventions: Mapping[str, object] = field(default_factory=dict)
+    environment: str = ""
+    failing_jobs: Mapping[str, str] = field(default_factory=dict)
+
+
+class FailingJob(NamedTuple):
+    """A background job that keeps failing on a running worker."""
+
+    name: str
+    error: str
+    worker_id: str
+
+
+def beat(conn: Connection[Any], what: Beat) -> Sequence[str]:
+    """Record a worker's heartbeat, and return the environments that the database belongs to."""
+    params = asdict(what) | {
+        "revision": head(),
+        "conventions": Jsonb(what.conventions),
+        "failing_jobs": Jsonb(what.failing_jobs),
+    }
+    return fetch_value(conn, _SQL.beat, params) or ()
+
+
+def has_work(conn: Connection[Any]) -> bool:
+    """Return whether anything is under way that workers must poll for."""
+    return bool(fetch_value(conn, _SQL.has_work))
+
+
+def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingJob]:
+    """List each job that keeps failing, with one of the workers where it does."""
+    return fetch_all(conn, FailingJob, _SQL.list_failing_jobs, {"silence": SILENT_AFTER})
+
+
+def find_unlike_workers(conn: Connection[Any], conventions: Conventions) -> dict[str, list[str]]:
+    """Return the running workers with other conventions, each with the settings that differ."""
+    ours = conventions.of_workers
+    params = {"ours": Jsonb(ours), "silence": SILENT_AFTER}
+    return {
+        id_: [f"FENCEPOST_{k.upper()}" for k in sorted(ours | its) if ours.get(k) != its.get(k)]
+        for id_, its in conn.execute(_SQL.find_unlike_workers, params)
+    }
+
+
+class Failure(NamedTuple):
+    """The outcome that halved a subscription's share."""
+
+    error: str
+    status: int | None
+    has_retry_after: bool
+
+
+class Slowed(NamedTuple):
+    """One worker's part of a ``Slowdown``. ``since`` is on that worker's clock."""
+
+    since: float
+    share: int
+    failure: Failure
+
+
+def write_slowdowns(
+    conn: Connection[Any],
+    changed: Mapping[UUID, Slowed],
+    *,
+    current: Collection[UUID],
+    worker_id: str,
+    now: float,
+) -> None:
+    """Record a worker's changed slowdowns, and delete those that are no longer ``current``."""
+    rows = [
+        {"id": str(id_), "age": now - one.since, "share": one.share, **one.failure._asdict()}
+        for id_, one in changed.items()
+    ]
+    params = {"changed": Jsonb(rows), "current": uuids(current), "worker_id": worker_id}
+    conn.execute(_SQL.write_slowdowns, params)
+
+
+def read_slowdowns(
+    conn: Connection[Any], subscription_ids: Collection[UUID]
+) -> dict[UUID, Slowdown]:
+    """Return those of the subscriptions that a running worker has slowed down."""
+    params = {"ids": uuids(subscription_ids), "silence": SILENT_AFTER}
+    found = fetch_all(conn, Slowdown, _SQL.read_slowdowns, params)
+    return {slowdown.subscription_id: slowdown for slowdown in found}
+
+
+def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:
+    """Delete workers whose last heartbeat is older than ``after``."""
+    conn.execute(_SQL.forget_workers, {"after": after})
+
+
+def find_workers_without_key(
+    conn: Connection[Any], keyring: Keyring, purpose: Purpose
+) -> list[str]:
+    """Return the running workers that lack the sealing key. They load KMS keys by themselves."""
+    if keyring.is_kms_first:
+        return []
+    params = {"check": keyring.checks(purpose)[0], "silence": SILENT_AFTER}
+    return fetch_column(conn, _SQL.find_workers_without_key, params)
+
+
+def keyring_for_workers(conn: Connection[Any], keyring: Keyring, purpose: Purpose) -> Keyring:
+    """Return a keyring that seals with the first key workers have, or raise KeyUnavailableError."""
+    return keyring.for_workers(conn.execute(_SQL.read_worker_keys).fetchall(), purpose)

@@ -1,0 +1,1 @@
+"""Statements that keep and read the rollups, and count the backlog."""

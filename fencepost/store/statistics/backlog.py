@@ -1,0 +1,508 @@
+"""Backlog counts, failing subscriptions and dead letter groups.
+
+Counts are capped or cached, so their cost does not grow with the number of deliveries. Where
+``sub`` is optional, None means all subscriptions.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from datetime import datetime, timedelta
+from operator import itemgetter
+from typing import Any, Final, cast
+from uuid import UUID
+
+from psycopg import Connection, sql
+from psycopg.rows import dict_row
+
+from fencepost.deliveries.causes import Causes, merge
+from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, Tally
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.states import State
+from fencepost.models import COUNT_CAP, SILENT_AFTER
+from fencepost.stats.figures import Window
+from fencepost.store import lists
+from fencepost.store.each_node import add_capped, earliest, latest, merge_by_key
+from fencepost.store.history.deliveries import count_capped, find_reach, rows_looked_at
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
+from fencepost.store.queries import load, uuids
+from fencepost.store.statistics.figures import COUNTERS, read_figures, read_sources
+
+_SQL = load("statistics/backlog.sql")
+
+CAP_OF_EACH: Final = 1_000
+"""Replaces ``COUNT_CAP`` when many subscriptions are counted separately."""
+
+PHASES: Final = ("waiting", "held", "sleeping", "in_flight")
+EXACT_UPTO: Final = 100_000
+SAMPLED_PAGES: Final = 4_000
+"""A larger backlog is estimated from this many pages of the table, which are 32 MB."""
+
+LATELY: Final = timedelta(hours=1)
+
+NEWEST: Final = 50
+"""How many of a subscription's deliveries are searched for its last failure or answer."""
+
+ANSWERED: Final = 2_000
+"""The sample size of ``count_answers``. Each row may cost a disk read."""
+
+_DISCARDED_SCAN_LIMIT: Final = 100
+
+FEW: Final = 10_000
+"""Up to this many dead letters are counted on request (about 10 ms). A worker counts more."""
+
+MOST_GROUPS: Final = 50
+
+MOST_TALLIES: Final = 1_000
+"""How many groups of dead letters are merged into causes."""
+
+FAILED: Final = 3_000
+"""How many failed deliveries are searched for those that are being retried."""
+
+_ROLLUPS_SEARCHED: Final = 1_000  # for a last success; that many hours are 41 days
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """Counts of undelivered deliveries.
+
+    Attributes:
+        waiting: due and not leased.
+        held: waiting on a paused subscription or tenant.
+        sleeping: not due yet.
+        dead: in the DLQ and not discarded.
+        dead_lately: the part of ``dead`` that entered within ``LATELY``.
+        oldest_due_at: ignores held deliveries.
+        oldest_dead_at: also None if too many discarded deliveries precede it.
+    """
+
+    waiting: int
+    held: int
+    sleeping: int
+    in_flight: int
+    dead: int
+    dead_lately: int
+    oldest_due_at: datetime | None
+    next_due_at: datetime | None
+    oldest_dead_at: datetime | None
+
+    @classmethod
+    def merged(cls, parts: Sequence[Backlog]) -> Backlog:
+        """Return the backlog of several nodes."""
+        counts = (*PHASES, "dead", "dead_lately")
+        return cls(
+            **_add_up(parts, counts, COUNT_CAP),
+            oldest_due_at=earliest(part.oldest_due_at for part in parts),
+            next_due_at=earliest(part.next_due_at for part in parts),
+            oldest_dead_at=earliest(part.oldest_dead_at for part in parts),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class StandingOfOne:
+    """The backlog of one subscription, with counts capped at ``CAP_OF_EACH``."""
+
+    id: UUID
+    waiting: int
+    sleeping: int
+    dead: int
+
+    @classmethod
+    def merged(cls, parts: Sequence[StandingOfOne]) -> StandingOfOne:
+        """Return its backlog on several nodes."""
+        return cls(parts[0].id, **_add_up(parts, ("waiting", "sleeping", "dead"), CAP_OF_EACH))
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """A subscription's due deliveries, capped at ``CAP_OF_EACH``, and since when the first is."""
+
+    id: UUID
+    count: int
+    since: datetime
+
+    @classmethod
+    def merged(cls, parts: Sequence[Sequence[Waiting]]) -> Sequence[Waiting]:
+        """Merge the lists of several nodes."""
+
+        def add(same: Sequence[Waiting]) -> Waiting:
+            since = min(each.since for each in same)
+            return replace(same[0], since=since, **_add_up(same, ("count",), CAP_OF_EACH))
+
+        rows = merge_by_key(add, ({row.id: row for row in part} for part in parts))
+        return sorted(rows.values(), key=lambda row: (-row.count, row.since, row.id))
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A subscription's last known failure. ``attempt`` is 0 if no request was sent."""
+
+    id: UUID
+    delivery_id: UUID
+    attempt: int
+    status: int | None
+    error: str
+    at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """Since when a subscription is paused or has only failed, and its last known answer."""
+
+    id: UUID
+    paused_at: datetime | None
+    tenant_paused_at: datetime | None
+    failing_since: datetime | None
+    delivery_id: UUID | None
+    status: int | None
+    error: str | None
+    at: datetime | None
+    changed_at: datetime | None = None  # its last edit
+
+    @classmethod
+    def merged(cls, parts: Sequence[Health]) -> Health:
+        """Return its health on several nodes, of which one may have paused it on its own."""
+        answered = [(part.at, place) for place, part in enumerate(parts) if part.at]
+        streaks = [
+            Streak(part.id, part.failing_since, None if part.failing_since else part.at, part.at)
+            for part in parts
+        ]
+        return replace(
+            parts[max(answered)[1] if answered else 0],
+            paused_at=earliest(part.paused_at for part in parts),
+            tenant_paused_at=parts[0].tenant_paused_at,
+            failing_since=Streak.merged(streaks).failing_since,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Streak:
+    """Since when a subscription has only failed, and its last known success."""
+
+    id: UUID
+    failing_since: datetime | None
+    last_success_at: datetime | None
+    last_failure_at: datetime | None  # known only while it fails
+
+    @classmethod
+    def merged(cls, parts: Sequence[Streak]) -> Streak:
+        """Return its streak on several nodes. A success on one ends the failures before it."""
+
+        def since(part: Streak) -> datetime | None:
+            success = latest(other.last_success_at for other in parts if other is not part)
+            is_over = success and part.last_failure_at and part.last_failure_at < success
+            return None if is_over else latest((part.failing_since, success))
+
+        return cls(
+            parts[0].id,
+            earliest(since(part) for part in parts if part.failing_since),
+            latest(part.last_success_at for part in parts),
+            latest(part.last_failure_at for part in parts),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Fenced:
+    """Recent stale writes that fencing refused, counted up to ``CAP_OF_EACH``."""
+
+    count: int
+    last_at: datetime | None
+    last_id: UUID | None = None  # the delivery of the latest
+
+    @classmethod
+    def merged(cls, parts: Sequence[Fenced]) -> Fenced:
+        """Return the count of several nodes."""
+        last_at = latest(part.last_at for part in parts)
+        last_id = next((part.last_id for part in parts if part.last_at == last_at), None)
+        return cls(last_at=last_at, last_id=last_id, **_add_up(parts, ("count",), CAP_OF_EACH))
+
+
+@dataclass(frozen=True, slots=True)
+class Answers:
+    """The number of deliveries with this last HTTP status, or without one, this error class."""
+
+    status: int | None
+    count: int
+    error: str | None = None
+
+    @classmethod
+    def merged(cls, parts: Sequence[Sequence[Answers]]) -> Sequence[Answers]:
+        """Add up the samples of several nodes."""
+        counts = Counter[tuple[int | None, str | None]]()
+        for part in parts:
+            counts.update({(row.status, row.error): row.count for row in part})
+        rows = [cls(status, count, error) for (status, error), count in counts.items()]
+        return sorted(
+            rows, key=lambda row: (-row.count, row.status or 1000, not row.error, row.error)
+        )
+
+
+def _add_up(parts: Sequence[object], names: Iterable[str], cap: int) -> dict[str, Any]:
+    return {name: add_capped((getattr(part, name) for part in parts), cap) for name in names}
+
+
+def read_backlog(
+    conn: Connection[Any],
+    sub: UUID | None = None,
+    *,
+    tenant: str | None = None,
+    counts_dead: bool = True,
+    cap: int | None = None,
+) -> Backlog:
+    """Return the backlog. Counts stop one above ``cap``, which is ``COUNT_CAP`` by default."""
+    most = (cap or COUNT_CAP) + 1
+    scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
+    lanes, lane = sql.SQL(_SQL.busy_lanes), sql.SQL("lane")
+    if tenant is not None:
+        lanes, lane = sql.SQL(_SQL.tenant_lanes), sql.SQL("tenant")
+        by_time = sql.SQL(_SQL.of_tenant).format(scope=scope)
+        scope = sql.SQL(_SQL.of_many).format()
+    query = sql.SQL(_SQL.read_backlog).format(
+        lanes=lanes.format(scope=scope), scope=scope, lane=lane, by_time=by_time
+    )
+    params = {
+        "sub": sub,
+        "tenant": tenant,
+        "subs": list(read_sources(conn, sub, tenant)),
+        "most": most,
+        "most_dead": most if counts_dead else 0,
+        "lately": LATELY,
+        "few": _DISCARDED_SCAN_LIMIT,
+    }
+    return cast("Backlog", fetch_one(conn, Backlog, query, params))
+
+
+def measure_backlog(conn: Connection[Any]) -> Backlog:
+    """Return the whole backlog, without dead letters. Above ``EXACT_UPTO`` it is estimated."""
+    counted = read_backlog(conn, counts_dead=False, cap=EXACT_UPTO)
+    if not (capped := [name for name in PHASES if getattr(counted, name) > EXACT_UPTO]):
+        return counted
+    percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": SAMPLED_PAGES}))
+    with conn.cursor(row_factory=dict_row) as cur:
+        (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
+    sizes: dict[str, Any] = {
+        name: max(EXACT_UPTO + 1, round(int(sample[name]) * 100 / percent)) for name in capped
+    }
+    return replace(counted, **sizes)
+
+
+def read_backlogs(
+    conn: Connection[Any], subs: Collection[UUID], *, tenant: str | None = None
+) -> Mapping[UUID, StandingOfOne]:
+    """Return the backlog of each of these subscriptions. ``tenant`` is that of a bound request."""
+    query = _in_lanes(_SQL.read_backlogs, tenant)
+    params = {"subs": uuids(subs), "tenant": tenant, "most": CAP_OF_EACH + 1}
+    rows = fetch_all(conn, StandingOfOne, query, params)
+    return {row.id: row for row in rows}
+
+
+def _in_lanes(statement: str, tenant: str | None) -> sql.Composed:
+    """Choose the index of due deliveries. A tenant's has the tenant in place of the lane."""
+    return sql.SQL(statement).format(
+        lane=sql.SQL("lane" if tenant is None else "tenant"),
+        lanes=sql.SQL("0, 1, 2" if tenant is None else "%(tenant)s::text"),
+    )
+
+
+def count_waiting(conn: Connection[Any], *, tenant: str | None = None) -> Sequence[Waiting]:
+    """Count due deliveries up to ``CAP_OF_EACH``, for the subscriptions with any, most first."""
+    lanes = _SQL.busy_lanes if tenant is None else _SQL.tenant_lanes
+    query = sql.SQL(_SQL.count_waiting).format(
+        lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.everything)),
+        lane=sql.SQL("lane" if tenant is None else "tenant"),
+    )
+    subs = list(read_sources(conn, None, tenant))
+    params = {"subs": subs, "tenant": tenant, "most": CAP_OF_EACH + 1}
+    return fetch_all(conn, Waiting, query, params)
+
+
+def read_streaks(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Streak]:
+    """Return since when each subscription fails. Its last success is never later than the truth."""
+    params = {"subs": uuids(subs), "newest": NEWEST, "rollups": _ROLLUPS_SEARCHED}
+    return {row.id: row for row in fetch_all(conn, Streak, _SQL.read_streaks, params)}
+
+
+def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Failure]:
+    """Return each subscription's last failure among its recent failures and dead letters."""
+    rows = fetch_all(
+        conn, Failure, _SQL.read_last_failures, {"subs": uuids(subs), "newest": NEWEST}
+    )
+    return {row.id: row for row in rows}
+
+
+def read_health(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Health]:
+    """Return the pauses and last answer of each subscription. See also ``read_diagnoses``."""
+    rows = fetch_all(conn, Health, _SQL.read_health, {"subs": uuids(subs), "newest": NEWEST})
+    return {row.id: row for row in rows}
+
+
+def has_workers(conn: Connection[Any]) -> bool:
+    """Return whether any worker runs. Bound requests may ask too."""
+    return bool(fetch_value(conn, _SQL.has_workers, {"silent_after": SILENT_AFTER}))
+
+
+def count_fenced(
+    conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
+) -> Fenced:
+    """Count the stale writes that fencing refused within ``LATELY``."""
+    params = {"sub": sub, "tenant": tenant, "most": CAP_OF_EACH + 1, "lately": LATELY}
+    found = cast("Fenced", fetch_one(conn, Fenced, _SQL.count_fenced, params))
+    if (sub or tenant) and count_fenced(conn).count > CAP_OF_EACH:  # those of others fill the cap
+        now = read_clock(conn)
+        rolled = read_figures(
+            conn, Window(now - LATELY, now), sub, of=COUNTERS, tenant=tenant
+        ).fenced
+        return replace(found, count=min(max(found.count, rolled), CAP_OF_EACH + 1))
+    return found
+
+
+def count_answers(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[Answers]:
+    """Count a window's newest ``ANSWERED`` deliveries by last status, most frequent first."""
+    params = {"sub": sub, "since": window.since, "until": window.until, "most": ANSWERED}
+    return fetch_all(conn, Answers, _SQL.count_answers, params)
+
+
+def list_affected(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
+    """Return the tenants of these subscriptions, once each and in the same order."""
+    return fetch_column(conn, _SQL.list_affected, {"subs": uuids(subs)}) if subs else []
+
+
+# Dead letter groups
+
+
+def is_due(conn: Connection[Any]) -> bool:
+    """Return whether the dead letters are due for a recount."""
+    return bool(fetch_value(conn, _SQL.is_due))
+
+
+def recount(conn: Connection[Any]) -> None:
+    """Recount all groups unless another worker is doing so. Needs a transaction of its own.
+
+    Unlike a running total, a full count cannot drift, and it only reads the dead letter index.
+    """
+    if not fetch_value(conn, _SQL.take_count) or not is_due(conn):
+        return
+    as_of = read_clock(conn)
+    conn.execute(_SQL.pin_plan)
+    conn.execute(_SQL.recount)
+    conn.execute(_SQL.note_counted, {"as_of": as_of})
+
+
+def read_groups(
+    conn: Connection[Any], scope: DeliveryFilter, *, most: int = MOST_GROUPS, tallies: int = 0
+) -> DeadGroups:
+    """Return up to ``most`` groups of the matching dead letters, excluding discarded ones.
+
+    Large sets come from a worker's last count if the filter uses only subscription, error and
+    status. Otherwise the newest are counted now, within the scan limit of a list's first page.
+    Up to ``tallies`` groups are also returned without a sample, for ``read_causes``.
+    """
+    scope = replace(lists.pin(conn, scope), state=(State.DLQ,), discarded=False)
+    as_of, is_all = None, True
+    conditions, params = _tallied(scope)
+    if _is_tallied(scope):
+        as_of = _read_counted(conn, conditions, params)
+    newest = None
+    if as_of is None:
+        conditions, params = lists.where(scope)
+        keyset, order = lists.from_the_start(is_by_entry=True)
+        reach = find_reach(conn, scope, keyset=keyset, order=order, place={})
+        if reach is not None:
+            newest = rows_looked_at(scope)
+            params |= {"reach_id": reach.id, "reach_at": reach.at}
+            bound = lists.bound_of(is_by_entry=True, ascending=False)
+            conditions = sql.SQL("{} AND {}").format(conditions, bound)
+    statement = _SQL.of_latest if as_of is None else _SQL.of_tally
+    query = sql.SQL(statement).format(conditions=conditions)
+    with conn.cursor(row_factory=dict_row) as cur:
+        params |= {"most": max(most + 1, tallies), "shown": most + 1, "newest": FEW}
+        rows = cur.execute(query, params, binary=True).fetchall()
+        for row in rows:
+            is_all = row.pop("is_all")
+        ids = [row["sample_id"] for row in rows[:most]]
+        samples = {
+            row.pop("id"): row for row in cur.execute(_SQL.describe, {"ids": ids}).fetchall()
+        }
+    groups = [
+        DeadGroup(**row, **samples[row["sample_id"]])
+        for row in rows[:most]
+        if row["sample_id"] in samples  # drop a group whose sample was just deleted
+    ]
+    newest = newest if is_all else FEW
+    columns = itemgetter(*(field.name for field in fields(Tally)))
+    counted = [Tally(*columns(row)) for row in rows[:tallies]]
+    return DeadGroups(groups, as_of=as_of, newest=newest, is_cut=len(rows) > most, tallies=counted)
+
+
+def read_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) -> Causes:
+    """Merge the tallies of ``dead`` and the failures that are being retried, by cause."""
+    scope = replace(lists.pin(conn, scope), state=(State.RETRIED,), discarded=None)
+    conditions, params = lists.where(scope)
+    one_of_each = DeliveryFilter(
+        sub=scope.sub if len(scope.sub) == 1 else (),
+        tenant=scope.tenant if len(scope.tenant) == 1 else (),
+    )
+    query = sql.SQL(_SQL.count_retrying).format(
+        indexed=lists.where(one_of_each)[0], conditions=conditions
+    )
+    rows = conn.execute(query, params | {"newest": FAILED}).fetchall()
+    oldest = uuids(id_ for *_, id_, _ in rows if id_)
+    began = dict(conn.execute(_SQL.read_first_attempts, {"ids": oldest}).fetchall())
+    retrying = [
+        Tally(sub, error, status, count, min(first_at, began.get(id_, first_at)), last_at)
+        for sub, error, status, count, first_at, last_at, id_, _ in rows
+    ]
+    subs = {each.subscription_id for each in (*dead.tallies, *retrying)}
+    about = conn.execute(_SQL.list_origins, {"subs": uuids(subs)}, binary=True).fetchall()
+    origins = {id_: origin for id_, origin, _ in about}
+    removed = {id_ for id_, _, is_removed in about if is_removed}
+    is_all_dead = not (dead.as_of or dead.newest) and len(dead.tallies) < MOST_TALLIES
+    is_exact = is_all_dead and all(row[-1] for row in rows)
+    return Causes(merge(dead.tallies, retrying, origins, removed)[:MOST_GROUPS], is_exact)
+
+
+def count_dead(conn: Connection[Any]) -> tuple[int, datetime | None]:
+    """Return the number of undiscarded dead letters, and when a worker counted them.
+
+    The time is None for a live count, which stops at ``FEW + 1``.
+    """
+    conditions, params = _tallied(DeliveryFilter())
+    as_of = _read_counted(conn, conditions, params)
+    if as_of is None:
+        return count_capped(conn, DeliveryFilter(state=(State.DLQ,), discarded=False), FEW), None
+    return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
+
+
+def read_last_entry(conn: Connection[Any], *, tenant: str | None = None) -> datetime | None:
+    """Return the minute (the hour, for old data) of the latest entry into the DLQ."""
+    return fetch_value(conn, _SQL.read_last_entry, {"subs": list(read_sources(conn, None, tenant))})
+
+
+def _is_tallied(scope: DeliveryFilter) -> bool:
+    """Return whether the cached group counts can answer this filter."""
+    plain = DeliveryFilter(state=(State.DLQ,), discarded=False)
+    return replace(scope, sub=(), err=(), code=()) == plain
+
+
+def _tallied(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
+    """Build the filter's conditions on the cached group counts."""
+    wanted = {_SQL.of_sub: scope.sub, _SQL.of_err: scope.err, _SQL.of_code: scope.code}
+    conditions = [_SQL.everything, *(each for each, values in wanted.items() if values)]
+    params = {
+        "f_sub": list(scope.sub),
+        "f_err": [str(error) for error in scope.stored_err],
+        "f_answered": scope.is_5xx_answered,
+        "f_code_low": [codes.low for codes in scope.code],
+        "f_code_high": [codes.high for codes in scope.code],
+    }
+    return sql.SQL("\n AND ").join(map(sql.SQL, conditions)), params
+
+
+def _read_counted(
+    conn: Connection[Any], conditions: sql.Composed, params: Mapping[str, Any]
+) -> datetime | None:
+    """Return the time of the cached count if it has more than ``FEW`` matches."""
+    query = sql.SQL(_SQL.read_counted).format(conditions=conditions)
+    return fetch_value(conn, query, {**params, "few": FEW})
