@@ -15,8 +15,8 @@ from psycopg import Connection
 from fencepost.bench.database import Database, own_database
 from fencepost.bench.figures import Plan
 from fencepost.bench.producer import publish_many
+from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
-from fencepost.schemas import compile_schema
 
 _BATCH: Final = 1000
 _LINE: Final = {

@@ -19,7 +19,7 @@ from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
-from fencepost.accounts import CUSTOMER, PORTAL_LINKS, SESSION_SECONDS
+from fencepost.access.accounts import CUSTOMER, PORTAL_LINKS, SESSION_SECONDS
 from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet

@@ -18,7 +18,7 @@ from werkzeug.exceptions import Forbidden, SecurityError
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.sansio.utils import host_is_trusted
 
-from fencepost.accounts import SESSION_SECONDS
+from fencepost.access.accounts import SESSION_SECONDS
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.runtime import (

@@ -16,7 +16,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
 from uuid import UUID
 
-from fencepost import connections, events, schemas
+from fencepost import connections, events
+from fencepost.catalogue import json_schemas
 from fencepost.connections import AnyConnection, Steps
 from fencepost.connections.server_errors import ServerError
 from fencepost.encryption.keyring import Keyring
@@ -439,7 +440,7 @@ class _Catalogue:
         """Raise PayloadMismatchError if the event is refused."""
         payload = bytes(event.payload)
         validator = yield from self.read(event.event_type)  # a refusal never relies on the cache
-        found = validator and schemas.find_mismatch(validator, payload, may_quote_keys=True)
+        found = validator and json_schemas.find_mismatch(validator, payload, may_quote_keys=True)
         if not found:
             return
         if event.idempotency_key:
@@ -456,7 +457,7 @@ class _Catalogue:
         ((version, text),) = yield _in_schema(_SQL.read_schema, self.schema), {"type": event_type}
         validator = None
         try:
-            validator = None if text is None else schemas.compile_text(text)
+            validator = None if text is None else json_schemas.compile_text(text)
         except ImportError:
             log.warning("Payloads of %s are not refused: install fencepost[schemas]", event_type)
         except InvalidInputError as error:

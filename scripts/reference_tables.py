@@ -15,7 +15,9 @@ from typing import Final
 import click
 from markdown_tables import table
 
-from fencepost import accounts, catalogue, events, importer, models, ndjson, shapes, text
+from fencepost import events, models, ndjson, shapes, text
+from fencepost.access import accounts
+from fencepost.catalogue import entries, importing
 from fencepost.cli import event as event_commands
 from fencepost.cli.root import cli
 from fencepost.dashboard.api import errors, requests
@@ -267,10 +269,10 @@ def limits() -> str:
             "Life of a token, if it has one": _time(timedelta(accounts.LONGEST_TOKEN_DAYS)),
         },
         "Event type": {
-            "Characters in a description": catalogue.LONGEST_DESCRIPTION,
-            "A schema or example": _size(catalogue._MAX_JSON_BYTES),
-            "Types in an import": importer._MOST_TYPES,
-            "Files of an import": _size(importer.MAX_BYTES),
+            "Characters in a description": entries.LONGEST_DESCRIPTION,
+            "A schema or example": _size(entries._MAX_JSON_BYTES),
+            "Types in an import": importing._MOST_TYPES,
+            "Files of an import": _size(importing.MAX_BYTES),
         },
         "Commands": {
             "File of `apply`": _size(reading.MAX_BYTES),

@@ -8,9 +8,10 @@ from urllib.parse import quote
 
 from flask import g, request
 
-from fencepost import importer, shapes
 from fencepost import operations as ops
-from fencepost.catalogue import Entry
+from fencepost import shapes
+from fencepost.catalogue import importing
+from fencepost.catalogue.entries import Entry
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
 from fencepost.dashboard.api.responses import Created, Done, location
@@ -66,12 +67,12 @@ def import_event_types() -> shapes.Imported:
         message = "Send the file itself as the body, as curl --data-binary @FILE does."
         raise ProblemError(415, message, field="Content-Type")
     try:
-        data = read_body(importer.MAX_BYTES)
+        data = read_body(importing.MAX_BYTES)
     except ProblemError as error:
         if error.problem.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            raise ProblemError(413, importer.TOO_LARGE, field="file") from None
+            raise ProblemError(413, importing.TOO_LARGE, field="file") from None
         raise
-    contents = importer.read_file(
+    contents = importing.read_file(
         data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
     )
     with ctx.acting("event_type.import") as (conn, actor):

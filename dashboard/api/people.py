@@ -12,7 +12,7 @@ from flask import g, request, url_for
 from psycopg import Connection
 
 from fencepost import shapes
-from fencepost.accounts import hash_nothing
+from fencepost.access.accounts import hash_nothing
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Created, location
 from fencepost.dashboard.api.routes import blueprint

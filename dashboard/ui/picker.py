@@ -9,7 +9,7 @@ from typing import Final
 
 from flask import g, request
 
-from fencepost.catalogue import EventType
+from fencepost.catalogue.entries import EventType
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.errors import InvalidInputError

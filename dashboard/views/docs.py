@@ -19,7 +19,8 @@ from flask import Blueprint, current_app, g, redirect, render_template, request
 from flask.blueprints import BlueprintSetupState
 from werkzeug.wrappers import Response
 
-from fencepost.catalogue import EventType
+from fencepost.catalogue.entries import EventType
+from fencepost.catalogue.examples import resolve
 from fencepost.dashboard.access import customers
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.db.database import connection
@@ -30,7 +31,6 @@ from fencepost.deliveries import retry
 from fencepost.errors import NotFoundError
 from fencepost.health.notices import MOST_TOLD, Notice
 from fencepost.resources import resource
-from fencepost.schema_examples import resolve
 from fencepost.store.configuration.event_types import get_event_type, get_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.subscriptions import signing, templates

@@ -10,9 +10,10 @@ from flask import Blueprint, Response, request, url_for
 from werkzeug.exceptions import RequestEntityTooLarge
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost import importer
 from fencepost import operations as ops
-from fencepost.catalogue import MOST_COUNTED, EventType, example_problem
+from fencepost.catalogue import importing
+from fencepost.catalogue.entries import MOST_COUNTED, EventType, example_problem
+from fencepost.catalogue.importing.parsing import parse
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
@@ -21,13 +22,12 @@ from fencepost.dashboard.ui.errors import answer, status_of
 from fencepost.dashboard.ui.htmx import go, render
 from fencepost.dashboard.ui.stale_forms import refuse_stale, stamp
 from fencepost.errors import ConflictError, InvalidInputError
-from fencepost.importer.parsing import parse
 from fencepost.store.configuration import event_types
 
 blueprint = Blueprint("event_types", __name__)
 
 _ROWS: Final = 100
-_MOST_READ: Final = importer.MAX_BYTES + 4_000_000
+_MOST_READ: Final = importing.MAX_BYTES + 4_000_000
 """Browsers may show no answer to an upload that was cut off, so more is read than is accepted."""
 
 
@@ -39,7 +39,7 @@ def _allow_large_forms(_endpoint: object, _values: object) -> None:
 
 @blueprint.errorhandler(RequestEntityTooLarge)
 def _too_large(_error: Exception) -> Response:
-    return answer(413, importer.TOO_LARGE)
+    return answer(413, importing.TOO_LARGE)
 
 
 @blueprint.get("/event-types")
@@ -151,10 +151,10 @@ def choose_file() -> Response:
 def import_file() -> Response:
     """Import a file, or show what that would change."""
     file = request.files.get("file")
-    data = file.read(importer.MAX_BYTES + 1) if file else b""
+    data = file.read(importing.MAX_BYTES + 1) if file else b""
     db.session.close()  # do not hold a connection while parsing
     try:
-        contents = importer.read_file(
+        contents = importing.read_file(
             data,
             validation=request.form.get("validation") or None,
             name_from=request.form.get("name_from", "").strip(),

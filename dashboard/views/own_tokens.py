@@ -10,7 +10,7 @@ from flask import Blueprint, Response, g, request, url_for
 from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.accounts import CUSTOMER
+from fencepost.access.accounts import CUSTOMER
 from fencepost.dashboard.auth import portal_only, requires
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection

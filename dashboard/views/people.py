@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.accounts import ROLES, hash_nothing
+from fencepost.access.accounts import ROLES, hash_nothing
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection

@@ -19,7 +19,7 @@ from flask_wtf.csrf import CSRFError
 from werkzeug.exceptions import NotFound
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.accounts import fold_name
+from fencepost.access.accounts import fold_name
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.auth import in_portal, public
@@ -39,7 +39,7 @@ from fencepost.store.access import accounts, logins
 from fencepost.store.history.audit import log_action
 
 if TYPE_CHECKING:
-    from fencepost.oidc import Identity
+    from fencepost.access.oidc import Identity
 
 log = logging.getLogger(__name__)
 
@@ -101,7 +101,7 @@ def start_sso() -> BaseResponse:
     if auth.by_session() is not None:
         return redirect(wanted, 303)
     fleet.use_owner()
-    from fencepost import oidc  # noqa: PLC0415  # only if it is configured
+    from fencepost.access import oidc  # noqa: PLC0415  # only if it is configured
 
     try:
         url, attempt = oidc.begin(settings, url_for(".finish_sso", _external=True))
@@ -223,7 +223,7 @@ def _sso_settings() -> Settings:
 
 
 def _redeem(settings: Settings, state: str, nonce: str, verifier: str, wanted: str) -> Response:
-    from fencepost import oidc  # noqa: PLC0415  # only if it is configured
+    from fencepost.access import oidc  # noqa: PLC0415  # only if it is configured
 
     if not (code := request.args.get("code")):
         reason = ": ".join(filter(None, map(request.args.get, ("error", "error_description"))))

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.accounts import hash_password
+from fencepost.access.accounts import hash_password
 from fencepost.dashboard import auth
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx

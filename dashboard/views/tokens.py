@@ -9,7 +9,7 @@ from typing import Final
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.accounts import SCOPES, TOKEN_ROLES
+from fencepost.access.accounts import SCOPES, TOKEN_ROLES
 from fencepost.dashboard.auth import own_tenant, requires
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection

@@ -586,7 +586,7 @@ def check_provider(settings: Settings) -> Iterator[Finding]:
     """Check that the OpenID provider publishes usable metadata and keys."""
     if not settings.oidc_issuer:
         return
-    from fencepost import oidc  # noqa: PLC0415  # only if it is configured
+    from fencepost.access import oidc  # noqa: PLC0415  # only if it is configured
 
     try:
         oidc.check(settings)

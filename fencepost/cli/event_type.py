@@ -8,9 +8,10 @@ from typing import BinaryIO
 
 import click
 
-from fencepost import importer, shapes
 from fencepost import operations as ops
-from fencepost.catalogue import MOST_COUNTED, VALIDATIONS, Entry
+from fencepost import shapes
+from fencepost.catalogue import importing
+from fencepost.catalogue.entries import MOST_COUNTED, VALIDATIONS, Entry
 from fencepost.cli.root import Group
 from fencepost.cli.session import connected, reading
 from fencepost.cli.terminal import (
@@ -73,8 +74,8 @@ def import_(
           feature: beta-exports
     """  # noqa: D301 - click's mark for a block that it must not wrap
     name = str(getattr(file, "name", ""))
-    contents = importer.read_file(
-        file.read(importer.MAX_BYTES + 1),
+    contents = importing.read_file(
+        file.read(importing.MAX_BYTES + 1),
         validation=validation,
         name_from=name_from,
         path=Path(name) if Path(name).is_file() else None,

@@ -8,7 +8,7 @@ from operator import attrgetter
 
 import click
 
-from fencepost.accounts import ROLES, SCOPES, SHORTEST, TOKEN_ROLES, hash_password
+from fencepost.access.accounts import ROLES, SCOPES, SHORTEST, TOKEN_ROLES, hash_password
 from fencepost.cli.root import Group
 from fencepost.cli.session import connected
 from fencepost.cli.terminal import (

@@ -21,7 +21,7 @@ from urllib.parse import quote
 import click
 from psycopg import Connection
 
-from fencepost.accounts import hash_nothing
+from fencepost.access.accounts import hash_nothing
 from fencepost.cli.migrate import prepare
 from fencepost.cli.root import Command
 from fencepost.cli.session import Session, actor, open_connection

@@ -13,7 +13,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost import operations as ops
-from fencepost.accounts import LONGEST_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
+from fencepost.access.accounts import LONGEST_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
 from fencepost.cli import health
 from fencepost.cli.root import Group
 from fencepost.cli.session import actor as actor_name

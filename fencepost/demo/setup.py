@@ -8,7 +8,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.catalogue import Contents
+from fencepost.catalogue.entries import Contents
 from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, SCHEDULE, Endpoint, Event
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.accounts import PORTAL_LINKS
+from fencepost.access.accounts import PORTAL_LINKS
 from fencepost.local.processes import Program
 from fencepost.resources import resource
 from fencepost.store.access.accounts import create_token, list_tokens, revoke_token

@@ -103,7 +103,7 @@ class Evaluator:
         self, purpose: str, text: str, content_type: str | None, spare: float
     ) -> Callable[[bytes], object]:
         if purpose == "schema":
-            from fencepost.schemas import compile_text, find_mismatch  # noqa: PLC0415 - large
+            from fencepost.catalogue.json_schemas import compile_text, find_mismatch  # noqa: PLC0415 - large
 
             validator = compile_text(text)
             return lambda payload: find_mismatch(validator, payload)

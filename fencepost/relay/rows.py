@@ -10,7 +10,8 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost import events, schemas
+from fencepost import events
+from fencepost.catalogue import json_schemas
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 
@@ -137,7 +138,9 @@ def check(row: Row, rules: Rules) -> Content:
     except InvalidInputError as error:
         raise RefusedError(Code.INVALID, str(error)) from None
     schema = rules.schemas.get(row.event_type)
-    if schema and (found := schemas.find_mismatch(schemas.compile_text(schema), content.payload)):
+    if schema and (
+        found := json_schemas.find_mismatch(json_schemas.compile_text(schema), content.payload)
+    ):
         reason = f"the payload does not match the schema of {row.event_type}: {found}"
         raise RefusedError(Code.SCHEMA_MISMATCH, reason)
     return content

@@ -32,7 +32,11 @@ _AUTHORITY: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5})?"
 _LOOPBACK: Final = r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9]{1,5})?"
 _YES: Final = frozenset({"1", "true", "t", "yes", "y", "on"})
 _NO: Final = frozenset({"0", "false", "f", "no", "n", "off"})
-_ROLES: Final = ("viewer", "operator", "admin")  # as in fencepost.accounts, which producers lack
+_ROLES: Final = (
+    "viewer",
+    "operator",
+    "admin",
+)  # as in fencepost.access.accounts, which producers lack
 
 IMAGE_TYPES: Final = {
     ".svg": "image/svg+xml",

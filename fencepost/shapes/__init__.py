@@ -20,8 +20,8 @@ from typing import (
 
 from msgspec import Meta
 
-from fencepost import catalogue, events
-from fencepost.accounts import (
+from fencepost import events
+from fencepost.access.accounts import (
     LONGEST_HOST_NAME,
     LONGEST_LINK_SECONDS,
     LONGEST_NAME,
@@ -31,6 +31,7 @@ from fencepost.accounts import (
     SESSION_SECONDS,
     TOKEN_ROLES,
 )
+from fencepost.catalogue import entries
 from fencepost.deliveries import filters, retry
 from fencepost.deliveries.filters import OUTCOMES
 from fencepost.deliveries.states import Fact, Phase, State
@@ -1288,9 +1289,9 @@ class PollResult(TypedDict):
 # The event catalogue
 
 Validation: TypeAlias = Annotated[
-    catalogue.Validation, Meta(description="what happens to a payload that breaks the schema")
+    entries.Validation, Meta(description="what happens to a payload that breaks the schema")
 ]
-Feature: TypeAlias = Annotated[str, Meta(pattern=catalogue.FEATURE, examples=["beta-exports"])]
+Feature: TypeAlias = Annotated[str, Meta(pattern=entries.FEATURE, examples=["beta-exports"])]
 CatalogueFile: TypeAlias = Annotated[
     Any, Meta(description="OpenAPI with `webhooks`, AsyncAPI 2 or 3, or a list of `event_types`")
 ]
@@ -1299,7 +1300,7 @@ CatalogueFile: TypeAlias = Annotated[
 TypeLabel: TypeAlias = Annotated[
     str,
     Meta(
-        max_length=catalogue.LONGEST_GROUP,
+        max_length=entries.LONGEST_GROUP,
         pattern=headers.VALUE,
         description="what a header template's `{event.label}` says for it; empty for its name",
     ),
@@ -1309,8 +1310,8 @@ TypeLabel: TypeAlias = Annotated[
 class EventTypeChange(TypedDict, total=False):
     """The fields to set. Null removes an example or a schema."""
 
-    description: Annotated[str, Meta(max_length=catalogue.LONGEST_DESCRIPTION)]
-    group: Annotated[str, Meta(max_length=catalogue.LONGEST_GROUP, examples=["Billing"])]
+    description: Annotated[str, Meta(max_length=entries.LONGEST_DESCRIPTION)]
+    group: Annotated[str, Meta(max_length=entries.LONGEST_GROUP, examples=["Billing"])]
     label: TypeLabel
     example: Annotated[Any, Meta(description="a payload, for documentation and test events")]
     schema: Annotated[Detail | bool | None, Meta(description="a self-contained JSON Schema")]
@@ -1366,7 +1367,7 @@ class ImportQuery(TypedDict, total=False):
     """Parameters for importing event types."""
 
     dry_run: Annotated[Literal["0", "1", "false", "true"], Meta(description="save nothing")]
-    validation: Annotated[catalogue.Validation, Meta(description="for each type with a schema")]
+    validation: Annotated[entries.Validation, Meta(description="for each type with a schema")]
     name_from: Annotated[
         str, Meta(min_length=1, description="the payloads' field that has their type's name")
     ]

@@ -16,7 +16,7 @@ from uuid import UUID
 import msgspec
 
 from fencepost import models, shapes
-from fencepost.catalogue import Entry
+from fencepost.catalogue.entries import Entry
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.timeline import Timeline

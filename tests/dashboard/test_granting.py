@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.accounts import SCOPES
+from fencepost.access.accounts import SCOPES
 from support import factories
 from support.caller import Caller, furnish
 from support.dashboard import Api

@@ -11,7 +11,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from fencepost import accounts
+from fencepost.access import accounts
 from fencepost.dashboard.ui.errors import safe_next
 from support.factories import stop_time
 from support.records import PASSWORD, Records

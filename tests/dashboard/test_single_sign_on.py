@@ -11,8 +11,8 @@ from urllib.parse import parse_qsl, urlsplit
 import psycopg
 import pytest
 
-from fencepost import oidc
-from fencepost.accounts import hash_password, is_password
+from fencepost.access import oidc
+from fencepost.access.accounts import hash_password, is_password
 from fencepost.cli import doctor
 from fencepost.errors import ConflictError
 from fencepost.store.access import accounts, logins

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argon2 import PasswordHasher
 
-from fencepost import accounts
+from fencepost.access import accounts
 
 DEAR = accounts._HASHER  # noqa: SLF001 - its cost is what a test looks at
 accounts._HASHER = PasswordHasher(time_cost=1, memory_cost=64, parallelism=1)  # type: ignore[misc]  # noqa: SLF001

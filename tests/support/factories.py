@@ -10,7 +10,7 @@ from uuid import UUID, uuid4
 
 from psycopg import Connection
 
-from fencepost import accounts
+from fencepost.access import accounts
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import User
 from fencepost.store.access import accounts as people

@@ -14,7 +14,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from fencepost import oidc, trust
+from fencepost import trust
+from fencepost.access import oidc
 from fencepost.client import Fencepost
 from fencepost.errors import FencepostError
 from fencepost.worker import smtp

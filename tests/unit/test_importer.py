@@ -6,9 +6,9 @@ import re
 import pytest
 import yaml
 
+from fencepost.catalogue.importing import read_file
+from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
-from fencepost.importer import read_file
-from fencepost.schemas import compile_schema
 
 OPENAPI = """
 openapi: 3.1.0

@@ -5,10 +5,10 @@ import re
 
 import pytest
 
-from fencepost.catalogue import check_fields
+from fencepost.catalogue.entries import check_fields
+from fencepost.catalogue.importing import read_file
+from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
-from fencepost.importer import read_file
-from fencepost.schemas import compile_schema
 
 
 def sends(schema, **more):

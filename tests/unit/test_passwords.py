@@ -7,7 +7,7 @@ import threading
 import pytest
 from argon2 import Type
 
-from fencepost import accounts
+from fencepost.access import accounts
 from fencepost.errors import InvalidInputError, OverloadedError
 from support.cheap_hashes import DEAR
 from support.factories import HASH, PASSWORD

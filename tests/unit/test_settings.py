@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.accounts import ROLES
+from fencepost.access.accounts import ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SettingsError
 from fencepost.settings import SETTINGS, Settings, as_markdown

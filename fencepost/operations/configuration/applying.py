@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from fencepost.catalogue import Contents, EventType, check_fields
+from fencepost.catalogue.entries import Contents, EventType, check_fields
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.models import Subscription

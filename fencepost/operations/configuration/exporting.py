@@ -9,9 +9,9 @@ from typing import Any
 
 import yaml
 
-from fencepost.catalogue import EventType
+from fencepost.catalogue.entries import EventType
+from fencepost.catalogue.importing.parsing import Scalar, typed
 from fencepost.encryption.transfer import Recipient
-from fencepost.importer.parsing import Scalar, typed
 from fencepost.models import Subscription
 from fencepost.operations.configuration.applying import ALERTS, NO_SETTINGS, section_of
 from fencepost.operations.configuration.reading import SECTIONS

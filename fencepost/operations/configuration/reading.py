@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from fencepost.catalogue.importing.parsing import ParseError, Scalar, decode, parse_located, typed
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.files import read_at_most
-from fencepost.importer.parsing import ParseError, Scalar, decode, parse_located, typed
 from fencepost.settings import table
 from fencepost.subscriptions.credentials import LARGEST_FILE, MASK
 from fencepost.subscriptions.options import OPTIONS

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from fencepost.catalogue import check_fields
+from fencepost.catalogue.entries import check_fields
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON, check_tenant
 from fencepost.operations.configuration.exporting import dump

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from itertools import zip_longest
 from typing import Final
 
+from fencepost.catalogue.importing.parsing import ParseError, decode
 from fencepost.errors import SettingsError
-from fencepost.importer.parsing import ParseError, decode
 
 _NULLS: Final = frozenset({"\\N", "NULL"})
 _RULE: Final = re.compile(r"^-+(\+-+)+\r?$", re.MULTILINE)

@@ -19,7 +19,7 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.accounts import (
+from fencepost.access.accounts import (
     CUSTOMER,
     CUSTOMER_SCOPES,
     LONGEST_HOST_NAME,

@@ -21,7 +21,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.accounts import SESSION_SECONDS, fold_name, is_password
+from fencepost.access.accounts import SESSION_SECONDS, fold_name, is_password
 from fencepost.deliveries.retry import clean_text
 from fencepost.errors import NotFoundError
 from fencepost.models import Session, User

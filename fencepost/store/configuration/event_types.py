@@ -14,7 +14,14 @@ from psycopg import Connection
 from psycopg.errors import UntranslatableCharacter
 from psycopg.rows import class_row
 
-from fencepost.catalogue import MOST_COUNTED, Contents, Entry, EventType, Imported, check_fields
+from fencepost.catalogue.entries import (
+    MOST_COUNTED,
+    Contents,
+    Entry,
+    EventType,
+    Imported,
+    check_fields,
+)
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import EVENT_TYPE, MAX_EVENT_TYPE
 from fencepost.store.each_node import Each, add_capped, each_of, latest, merge_by_key

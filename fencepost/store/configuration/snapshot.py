@@ -7,7 +7,7 @@ from typing import Any
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.catalogue import EventType
+from fencepost.catalogue.entries import EventType
 from fencepost.models import Subscription
 from fencepost.store.configuration.event_types import get_event_types, list_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions

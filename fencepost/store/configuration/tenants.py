@@ -14,7 +14,7 @@ import psycopg
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.catalogue import check_feature
+from fencepost.catalogue.entries import check_feature
 from fencepost.deliveries.filters import Page, Position
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant

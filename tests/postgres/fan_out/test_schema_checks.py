@@ -19,9 +19,9 @@ from fencepost import (
     connections,
     publish,
 )
+from fencepost.catalogue.json_schemas import compile_schema, find_mismatch
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
-from fencepost.schemas import compile_schema, find_mismatch
 from fencepost.store.history.events import get_event, list_findings, read_finding
 from fencepost.store.history.retention import expire_events
 from fencepost.store.publishing.publish import publish_test

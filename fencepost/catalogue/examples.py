@@ -11,8 +11,8 @@ from importlib import import_module
 from typing import Any, Final
 from urllib.parse import unquote
 
+from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
-from fencepost.schemas import compile_schema
 
 _DEEPEST: Final = 8  # optional fields end here; required ones go on
 _MOST_STEPS: Final = 20_000  # schemas visited and characters made

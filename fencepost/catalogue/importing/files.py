@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fencepost.importer.parsing import decode, parse
+from fencepost.catalogue.importing.parsing import decode, parse
 
 LARGEST: Final = 16_000_000
 """The bytes of a file, together with those that it refers to."""

@@ -10,9 +10,9 @@ from pathlib import PurePath
 from typing import Any, Final
 from urllib.parse import unquote
 
+from fencepost.catalogue.importing.files import Document
+from fencepost.catalogue.schema_repairs import HOLD_SCHEMAS, NAME_SCHEMAS
 from fencepost.errors import InvalidInputError
-from fencepost.importer.files import Document
-from fencepost.schema_repairs import HOLD_SCHEMAS, NAME_SCHEMAS
 from fencepost.text import one_line
 
 _LONGEST_CHAIN: Final = 50

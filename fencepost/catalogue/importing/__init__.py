@@ -10,13 +10,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from fencepost.catalogue import Contents, check_fields, example_problem
+from fencepost.catalogue.entries import Contents, check_fields, example_problem
+from fencepost.catalogue.importing.files import LARGEST, Files
+from fencepost.catalogue.importing.payloads import fixed_value, given_example, made_example
+from fencepost.catalogue.importing.references import Node, bundle
+from fencepost.catalogue.schema_repairs import repair
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVENT_TYPE
-from fencepost.importer.files import LARGEST, Files
-from fencepost.importer.payloads import fixed_value, given_example, made_example
-from fencepost.importer.references import Node, bundle
-from fencepost.schema_repairs import repair
 
 MAX_BYTES: Final = LARGEST
 TOO_LARGE: Final = (

@@ -23,7 +23,7 @@ from authlib.integrations.requests_client import OAuth2Session
 from joserfc.errors import JoseError
 from joserfc.jwk import KeySet
 
-from fencepost.accounts import ROLES
+from fencepost.access.accounts import ROLES
 from fencepost.deliveries.retry import clean_text
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings

@@ -11,8 +11,8 @@ from copy import deepcopy
 from functools import lru_cache
 from typing import Any, Final
 
+from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
-from fencepost.schemas import compile_schema
 
 HOLD_SCHEMAS: Final = frozenset({
     "allOf", "anyOf", "oneOf", "not", "if", "then", "else", "items", "prefixItems", "contains",

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from fencepost.importer.parsing import parse
+from fencepost.catalogue.importing.parsing import parse
 
 _DEEPEST: Final = 6
 _MOST_VISITS: Final = 2000

@@ -10,11 +10,11 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
+from fencepost.catalogue.examples import make_example
+from fencepost.catalogue.json_schemas import compile_schema, find_mismatch
+from fencepost.catalogue.schema_repairs import repair
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON, MAX_DEPTH, check_event_type, encode
-from fencepost.schema_examples import make_example
-from fencepost.schema_repairs import repair
-from fencepost.schemas import compile_schema, find_mismatch
 from fencepost.text import check_line, keep_lines, one_line
 
 Validation = Literal["off", "note", "refuse"]
