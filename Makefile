@@ -170,7 +170,7 @@ test-pg15: needs.pg15 needs.slow setup ## the tests on PostgreSQL again, on the 
 	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(OF_THE_SERVER)
 
 test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
-	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(REPEATED) $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py tests/api/test_short_path.py
+	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(REPEATED) $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py tests/api/test_fast_path.py
 
 $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt

@@ -15,8 +15,8 @@ from disturbances import subscribe
 from psycopg import Connection
 
 from fencepost.bench.database import Database, Processes, own_database, workers
-from fencepost.bench.figures import HANGING, WELL, Plan
 from fencepost.bench.receivers import receivers
+from fencepost.bench.results import HANGING, WELL, Plan
 from fencepost.publish import Producer, publish
 from fencepost.store.sending import fanout
 from fencepost.store.statistics import rollups

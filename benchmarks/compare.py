@@ -24,7 +24,9 @@ from typing import Any
 
 from fencepost.bench.api import measure_api
 from fencepost.bench.database import make_log_files, own_database, run_command
-from fencepost.bench.figures import (
+from fencepost.bench.overload import measure_overload
+from fencepost.bench.receivers import receivers
+from fencepost.bench.results import (
     AGED_EVENTS,
     API_PARTS,
     TRAFFIC_PARTS,
@@ -33,8 +35,6 @@ from fencepost.bench.figures import (
     Plan,
     machine,
 )
-from fencepost.bench.overload import measure_overload
-from fencepost.bench.receivers import receivers
 from fencepost.bench.traffic import measure_traffic
 from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError

@@ -18,8 +18,8 @@ from portal import Portal
 from psycopg import Connection
 
 from fencepost.bench.database import Database, Processes
-from fencepost.bench.figures import WELL
 from fencepost.bench.receivers import Arrivals, Receivers
+from fencepost.bench.results import WELL
 from fencepost.publish import Producer, publish
 from fencepost.store.access.accounts import create_token, make_portal_link
 from fencepost.store.configuration.subscriptions import add_subscription, pause_subscription

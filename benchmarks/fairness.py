@@ -21,8 +21,8 @@ from bystanders import Bystanders, Delays
 from disturbances import Disturbance, Installation
 
 from fencepost.bench.database import own_database, services
-from fencepost.bench.figures import Plan
 from fencepost.bench.receivers import free_port, is_listening, receivers
+from fencepost.bench.results import Plan
 
 PARTS = ("expressions", "subscriptions", "tenant-subscriptions", "flood")
 BOUND = 5.0

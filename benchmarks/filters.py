@@ -10,7 +10,7 @@ from contextlib import closing
 from typing import Final
 
 from fencepost.bench.database import Database, own_database
-from fencepost.bench.figures import Plan
+from fencepost.bench.results import Plan
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.worker.fanout import FanOut, IdleWait
 from fencepost.worker.loop import StepConnection

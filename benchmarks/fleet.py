@@ -19,8 +19,8 @@ from history import BenchmarkError, fetch_row, log, wait_for_copies
 from nodes import own_fleet
 
 from fencepost.bench.database import Database, Processes, workers
-from fencepost.bench.figures import Plan, cpu_seconds, cpu_seconds_of_all, postmaster
 from fencepost.bench.receivers import Arrivals, Receivers, receivers
+from fencepost.bench.results import Plan, cpu_seconds, cpu_seconds_of_all, postmaster
 from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.configuration.tenants import create_tenant

@@ -10,7 +10,7 @@ from pathlib import Path
 from string import ascii_lowercase
 
 from fencepost.bench.database import Database, environ_for
-from fencepost.bench.figures import Plan
+from fencepost.bench.results import Plan
 from fencepost.local.postgres import Embedded
 from fencepost.settings import Settings
 from fencepost.store.fleet import membership

@@ -53,7 +53,7 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.routing import Rule
 
 from fencepost.bench.database import own_database
-from fencepost.bench.figures import Plan
+from fencepost.bench.results import Plan
 from fencepost.dashboard import create_app
 from fencepost.dashboard.auth import is_only_in_portal
 from fencepost.dashboard.db.models import db

@@ -13,8 +13,8 @@ from jsonschema import Draft202012Validator
 from psycopg import Connection
 
 from fencepost.bench.database import Database, own_database
-from fencepost.bench.figures import Plan
 from fencepost.bench.producer import publish_many
+from fencepost.bench.results import Plan
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
 

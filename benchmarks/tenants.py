@@ -21,7 +21,7 @@ from portal import ID, PAGES, URLS, Portal
 from psycopg import Connection
 
 from fencepost.bench.database import Database, own_database, workers
-from fencepost.bench.figures import Plan
+from fencepost.bench.results import Plan
 from fencepost.demo.customers import DOWN
 from fencepost.demo.receivers import receivers
 from fencepost.publish import Producer, publish

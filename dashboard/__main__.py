@@ -31,7 +31,7 @@ from fencepost import logs
 from fencepost.dashboard import create_app
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import memory, processes
-from fencepost.service import Service
+from fencepost.systemd import Service
 
 if TYPE_CHECKING:
     from flask import Flask
@@ -113,7 +113,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def run(self) -> None:
         """Serve until told to stop."""
-        from fencepost.dashboard.server.short_path import ShortPath
+        from fencepost.dashboard.server.fast_path import ShortPath
 
         # Idle and waiting connections must leave room to accept others, so each get half of those
         # that threads cannot take.

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar, cast
 from flask import flash, g, request
 from psycopg import Connection
 
-from fencepost.dashboard import repeats
+from fencepost.dashboard import idempotency
 from fencepost.dashboard.db import database, fleet
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import OutageError, Pools, current_node, pools, refresh_fleet
@@ -61,7 +61,7 @@ class RequestContext(Context):
         db.session.close()
 
     def refuse_repeat(self, conn: Connection[Any]) -> None:
-        repeats.claim(conn)
+        idempotency.claim(conn)
 
     @property
     def fleet(self) -> Fleet:

@@ -28,7 +28,7 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.views.health import Numbers
+from fencepost.dashboard.views.probes import Numbers
 from fencepost.deliveries import reasons, states
 from fencepost.local.postgres import database
 from fencepost.receiver import Inbox

@@ -54,7 +54,7 @@ TEMPLATE = "fencepost_template"
 SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "guest", "kms"}
 # Their slow tests, too, run again on other versions of PostgreSQL, Python and the libraries.
 DEPEND_ON_VERSIONS = (
-    "api/test_short_path.py",
+    "api/test_fast_path.py",
     "encrypted/*",
     "fleet/test_holds.py",
     "fleet/test_membership.py",

@@ -15,8 +15,8 @@ from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import memory, processes
 from fencepost.local.postgres import database
 from fencepost.local.signals import on_hang_up
-from fencepost.service import Service
 from fencepost.settings import Settings
+from fencepost.systemd import Service
 from fencepost.worker.worker import Worker
 
 

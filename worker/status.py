@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.service import Service
+from fencepost.systemd import Service
 from fencepost.worker.loop import Loop
 
 _EVERY_SECONDS: Final = 1.0

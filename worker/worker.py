@@ -20,13 +20,13 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.expressions.lanes import Lanes
 from fencepost.publish import Producer
-from fencepost.service import Service
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import STATEMENT_LIMIT
 from fencepost.store.installation import environment
 from fencepost.store.schema import check_revision
 from fencepost.store.sending.workers import Beat, beat
+from fencepost.systemd import Service
 from fencepost.worker import health, metrics, upkeep
 from fencepost.worker.bulk import DiscardStep, ReplayStep
 from fencepost.worker.claim import Claim, ReplayThrottle
@@ -34,16 +34,16 @@ from fencepost.worker.expressions import Expressions
 from fencepost.worker.fanout import FanOut, IdleWait, NotifyListener
 from fencepost.worker.fleet import EndMoves, Report
 from fencepost.worker.heartbeat import Heartbeat, Reaper, ReportSlowdowns
+from fencepost.worker.idle import CHECK_SECONDS, Quiet
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.jobs import Jobs
 from fencepost.worker.loop import LONGEST_PAUSE, Loop, RoundRobin, Step, StepConnection, pause_after
 from fencepost.worker.oauth import Tokens
+from fencepost.worker.payload_checks import SchemaChecks
 from fencepost.worker.payloads import Payloads
 from fencepost.worker.prepare import Preparer
-from fencepost.worker.quiet import CHECK_SECONDS, Quiet
 from fencepost.worker.relay.intake import Installation
 from fencepost.worker.relay.leases import SourceLeases
-from fencepost.worker.schema_checks import SchemaChecks
 from fencepost.worker.send import AttemptLog, Sender
 from fencepost.worker.settle import Settle
 from fencepost.worker.stalls import Stalls

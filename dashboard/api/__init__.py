@@ -1,6 +1,7 @@
 """Version 1 of the HTTP API, which covers everything the dashboard can do."""
 
 from fencepost.dashboard.api import (  # noqa: F401  # importing them adds their routes
+    accounts,
     bulk,
     deliveries,
     event_types,
@@ -8,9 +9,8 @@ from fencepost.dashboard.api import (  # noqa: F401  # importing them adds their
     incidents,
     listen,
     mail,
+    monitoring,
     nodes,
-    operations,
-    people,
     sources,
     subscriptions,
     tenants,

@@ -33,7 +33,7 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
     Up to 1,000 types that were published but are not described come last, except for bound tokens.
     """
     if g.actor.tenant is None:
-        entries = ops.figures.read(ctx, event_types.list_entries)
+        entries = ops.statistics.read(ctx, event_types.list_entries)
     else:
         entries = event_types.list_entries(connection())
     data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
@@ -114,5 +114,5 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
 
 def _read_entry(name: str) -> Entry:
     if g.actor.tenant is None:
-        return event_types.get_entry(connection(), name, ops.figures.on_nodes(ctx))
+        return event_types.get_entry(connection(), name, ops.statistics.on_nodes(ctx))
     return event_types.get_entry(connection(), name)  # nothing counts as published for it

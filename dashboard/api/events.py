@@ -13,7 +13,7 @@ from werkzeug.datastructures import MultiDict
 from fencepost import events as payloads
 from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.dashboard import repeats
+from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
 from fencepost.dashboard.api.responses import Accepted, Listed, as_page, read_positions
@@ -112,7 +112,7 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     refuse_own_deliveries()
     producer = runtime().producer()
     check_type_in_path(event_type)
-    content_type, key, address = _content_type(), repeats.read_key(), _address_in_query()
+    content_type, key, address = _content_type(), idempotency.read_key(), _address_in_query()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")

@@ -15,7 +15,7 @@ from flask import Blueprint, Flask, Response, current_app, jsonify, request
 from werkzeug.routing import Rule
 
 from fencepost import __version__, events
-from fencepost.dashboard import repeats
+from fencepost.dashboard import idempotency
 from fencepost.dashboard.access import customers
 from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
 from fencepost.dashboard.api.requests import parameters_of
@@ -176,7 +176,7 @@ def _query(view: View) -> Iterator[Document]:
 
 
 def _headers_sent(rule: Rule, view: View) -> Iterator[Document]:
-    key = {repeats.HEADER: _RequestKey} if rule.endpoint in repeats.CREATING else {}
+    key = {idempotency.HEADER: _RequestKey} if rule.endpoint in idempotency.CREATING else {}
     for name, shape in getattr(view, "headers_read", key).items():
         schema = msgspec.json.schema(shape)
         yield {

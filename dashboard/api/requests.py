@@ -16,7 +16,7 @@ from flask import current_app, g, request
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 
-from fencepost.dashboard import repeats
+from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
@@ -307,7 +307,7 @@ def takes(shape: type[Any]) -> Callable[[View], View]:
 
 def parameters_of(view: Callable[..., Any]) -> Mapping[str, Parameter]:
     """Return a route's declared query parameters by name."""
-    is_creating = f"api.{view.__name__}" in repeats.CREATING
+    is_creating = f"api.{view.__name__}" in idempotency.CREATING
     return _parameters_of(getattr(view, "query_shape", Creating if is_creating else NoParameters))
 
 

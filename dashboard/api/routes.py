@@ -8,7 +8,7 @@ from typing import Final
 from flask import Blueprint, Response, g
 from werkzeug.routing import PathConverter
 
-from fencepost.dashboard import repeats
+from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError, answer, install
 from fencepost.dashboard.api.requests import refuse_unknown
 from fencepost.dashboard.context import ctx
@@ -33,7 +33,7 @@ blueprint: Final = Blueprint("api", __name__, url_prefix="/api/v1")
 blueprint.record_once(lambda state: state.app.url_map.converters.update(type=EventTypeConverter))
 install(blueprint)
 blueprint.before_request(refuse_unknown)
-blueprint.after_request(repeats.keep_answer)
+blueprint.after_request(idempotency.keep_answer)
 
 
 @blueprint.after_request
@@ -48,11 +48,11 @@ def _rename_own_types(response: Response) -> Response:
     return response
 
 
-@blueprint.errorhandler(repeats.RepeatError)
+@blueprint.errorhandler(idempotency.RepeatError)
 def _answer_again(_error: Exception) -> Response:
     try:
-        first = repeats.first_answer()
-    except repeats.AnswerLostError as error:
+        first = idempotency.first_answer()
+    except idempotency.AnswerLostError as error:
         return answer(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # Flask calls no second handler
         return answer(error)

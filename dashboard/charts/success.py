@@ -44,7 +44,7 @@ def read_success(ids: Sequence[UUID]) -> Mapping[UUID, Success]:
     """Read the bars of these endpoints of the caller."""
     until = floor(g.now, HALF_HOUR) + HALF_HOUR
     day = Window(until - STEPS * HALF_HOUR, until)
-    sums = ops.figures.read(ctx, read_steps_of_each, day, HALF_HOUR, ids, tenant=g.actor.tenant)
+    sums = ops.statistics.read(ctx, read_steps_of_each, day, HALF_HOUR, ids, tenant=g.actor.tenant)
 
     def bar(place: int, of: Figures) -> Bar:
         return Bar(place, day.since + place * HALF_HOUR, of.delivered, of.delivered + of.failed)

@@ -13,7 +13,7 @@ from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
 from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.presentation import Look
-from fencepost.deliveries import explanation, plain
+from fencepost.deliveries import customer_wording, explanation
 from fencepost.deliveries.explanation import FENCED_OUT, describe, describe_fenced, format_offset
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
@@ -258,7 +258,7 @@ def stages(timeline: Timeline) -> list[Stage]:
         if ending is None:
             continue
         lease = (ending.worker_id or "", ending.fencing_token or 0)
-        if ending.state in _OPERATOR_FACTS and not plain.condition_of(ending):
+        if ending.state in _OPERATOR_FACTS and not customer_wording.condition_of(ending):
             result.append(_operator_stage(timeline, ending))
         elif ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in late:
             result.append(_lost_worker(segment))
@@ -337,14 +337,14 @@ def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]
             said = "lease lost"
         case Fact.RELEASED:
             said = f"released: {str(detail.get('reason')).replace('_', ' ')}"
-        case Fact.DISCARDED if plain.condition_of(ending):
+        case Fact.DISCARDED if customer_wording.condition_of(ending):
             said = look.label
         case Fact.REPLAYED | Fact.DISCARDED:
             title, said = f"Before attempt {segment.attempt}", "ended by an operator"
         case _:
             look, said = presentation.segment_look(segment.kind), ""
     if said and is_portal():
-        said = plain.describe(ending)
+        said = customer_wording.describe(ending)
     if segment.kind is SegmentKind.PREPARING and said:
         title = f"Before attempt {segment.attempt}"
     return title, look, said
@@ -354,7 +354,7 @@ def _operator_stage(timeline: Timeline, row: TrailRow) -> Stage:
     title = "Replayed" if row.state == Fact.REPLAYED else "Discarded"
     at = timeline.offset_ms(row.created_at)
     if is_portal():
-        return Stage(plain.describe(row), presentation.STATES[row.state], act_ms=at)
+        return Stage(customer_wording.describe(row), presentation.STATES[row.state], act_ms=at)
     return Stage(title, presentation.STATES[row.state], note=describe(row), act_ms=at)
 
 
@@ -470,7 +470,7 @@ def lines(timeline: Timeline) -> Iterator[Line]:
             look=presentation.row_look(row),
             offset=format_offset(row.created_at - timeline.origin),
             at=row.created_at,
-            text=plain.describe(row) if is_portal() else describe(row, before=before),
+            text=customer_wording.describe(row) if is_portal() else describe(row, before=before),
             worker_id=row.worker_id,
             fencing_token=row.fencing_token,
             row=row,

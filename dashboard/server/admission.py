@@ -17,7 +17,7 @@ from fencepost.dashboard.access import tabs
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import IS_PAGE
 from fencepost.dashboard.runtime import is_portal
-from fencepost.dashboard.server.shares import Limits, Shares, ShareUsedError
+from fencepost.dashboard.server.tenant_quotas import Limits, Shares, ShareUsedError
 from fencepost.errors import OverloadedError
 
 PUBLISHING: Final = frozenset({"api.publish_event", "api.publish_batch"})

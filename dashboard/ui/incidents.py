@@ -16,7 +16,7 @@ from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import to_params
 from fencepost.dashboard.ui.presentation import Look
 from fencepost.dashboard.ui.revealing import read_excerpt
-from fencepost.deliveries import filters, plain
+from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import reason_of
 from fencepost.errors import InvalidInputError
@@ -90,7 +90,7 @@ def stage_look(incident: Incident) -> Look:
 def cause_of(incident: Incident) -> str:
     """Describe an incident's last failure, without a full stop."""
     if is_portal():
-        return plain.outcome(incident.status, incident.cause)
+        return customer_wording.outcome(incident.status, incident.cause)
     cause = presentation.cause(incident.cause)
     return f"{cause} ({incident.status})" if incident.status else cause
 
@@ -170,7 +170,7 @@ def _after_the_repair(story: Story, send: str | None) -> NextStep:
 def _repair(story: Story) -> str:
     incident, failure = story.incident, story.last_failure
     if is_portal():
-        return plain.hint(incident.status, incident.cause, failure and failure.message)
+        return customer_wording.hint(incident.status, incident.cause, failure and failure.message)
     reason = reason_of(incident.cause)
     return f"{reason.detail[0].upper()}{reason.detail[1:]}: {reason.operators_advice}."
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.ui import zones
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_duration, wait_reason
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
@@ -34,12 +34,12 @@ _OUTCOME_ROWS: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIR
 
 milliseconds: Final = format_duration
 zone: Final = zones.zone
-outcome: Final = plain.outcome
-hint: Final = plain.hint
-describe: Final = plain.describe
-describe_with_message: Final = plain.describe_with_message
-waits: Final = plain.WAITS
-expression_errors: Final = plain.EXPRESSION_ERRORS
+outcome: Final = customer_wording.outcome
+hint: Final = customer_wording.hint
+describe: Final = customer_wording.describe
+describe_with_message: Final = customer_wording.describe_with_message
+waits: Final = customer_wording.WAITS
+expression_errors: Final = customer_wording.EXPRESSION_ERRORS
 tested: Final = tested_type
 
 
@@ -390,7 +390,7 @@ def status(delivery: Delivery) -> Look:
 def result(delivery: Delivery) -> str:
     """Describe a delivery's last outcome to a customer, or return "" if it has none."""
     if delivery.dead_reason == "filtered":
-        return plain.FILTERED
+        return customer_wording.FILTERED
     return outcome(delivery.last_status, delivery.last_error)
 
 
@@ -428,7 +428,7 @@ def segment_look(kind: SegmentKind) -> Look:
 def row_look(row: TrailRow) -> Look:
     """Return how a trail row is shown. To a customer, an expired lease is one more failure."""
     is_end = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
-    if is_end or plain.condition_of(row):
+    if is_end or customer_wording.condition_of(row):
         return FILTERED
     return STATES[Fact.FAILED if is_portal() and row.state == Fact.LEASE_EXPIRED else row.state]
 

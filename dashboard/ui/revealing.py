@@ -17,7 +17,7 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.ui.exchange import Encoding, encoding_of, quote, read_content
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.deliveries.states import Fact
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
@@ -117,7 +117,7 @@ def _hint(id_: UUID, attempt: int, status: int | None, error: str | None, said: 
     """A redirect's target comes from the answer, so it reaches only those who may read that."""
     answer = read_answer(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
     targets = (v for name, v in (answer.headers if answer else ()) if name.lower() == "location")
-    return plain.hint(status, error, said, next(map(mask_url, targets), None))
+    return customer_wording.hint(status, error, said, next(map(mask_url, targets), None))
 
 
 def _read_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:
@@ -131,7 +131,7 @@ def _read_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | No
 
 def _plainly(status: int | None, error: str | None, said: str | None) -> str:
     answer = f": {said}" if said and error == ErrorClass.TOKEN_UNAVAILABLE else ""
-    return plain.outcome(status, error) + answer
+    return customer_wording.outcome(status, error) + answer
 
 
 def read_answer(delivery_id: UUID, attempt: int) -> tuple[Response | None, str | None]:

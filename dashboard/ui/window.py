@@ -170,10 +170,10 @@ def _last_success(subs: Sequence[str], tenants: Sequence[str]) -> str:
     chosen = ids("sub", filter(None, subs))
     tenants = [check_tenant(each) for each in tenants if each] or [g.actor.tenant]
     if len(chosen) == 1:
-        start = find_start(connection(), chosen[0], ops.figures.on_nodes(ctx))
+        start = find_start(connection(), chosen[0], ops.statistics.on_nodes(ctx))
     elif not chosen and len(tenants) == 1 and tenants[0]:
         start = find_start_of_tenant(
-            connection(), tenants[0], ops.figures.on_nodes(ctx, tenants[0])
+            connection(), tenants[0], ops.statistics.on_nodes(ctx, tenants[0])
         )
     else:
         what = word("subscription") + ("" if g.actor.tenant else " or tenant")

@@ -38,7 +38,7 @@ from fencepost.dashboard.ui.revealing import (
     read_own_payload,
 )
 from fencepost.dashboard.views.deliveries import blueprint
-from fencepost.deliveries import explanation, plain
+from fencepost.deliveries import customer_wording, explanation
 from fencepost.deliveries.filters import ActionFilter
 from fencepost.errors import (
     ConflictError,
@@ -203,7 +203,7 @@ def _read_causes(story: Story) -> Sequence[str]:
     delivery, causes = story.delivery, story.explanation.causes
     if delivery.last_error != ErrorClass.REDIRECT:
         return causes
-    general = plain.hint(delivery.last_status, delivery.last_error)
+    general = customer_wording.hint(delivery.last_status, delivery.last_error)
     return [read_hint(delivery) if cause == general else cause for cause in causes]
 
 

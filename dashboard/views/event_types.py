@@ -49,7 +49,7 @@ def index() -> Response:
     wanted = request.args.get("find", "").strip()
     entries = [
         each
-        for each in ops.figures.read(ctx, event_types.list_entries)
+        for each in ops.statistics.read(ctx, event_types.list_entries)
         if wanted.casefold() in f"{each.name} {each.group} {each.description}".casefold()
     ]
     entries.sort(key=lambda each: each.described)
@@ -70,7 +70,7 @@ def index() -> Response:
 @requires("viewer")
 def show(event_type: str) -> Response:
     """Show one type, with the events that last broke its schema."""
-    entry = event_types.get_entry(connection(), event_type, ops.figures.on_nodes(ctx))
+    entry = event_types.get_entry(connection(), event_type, ops.statistics.on_nodes(ctx))
     return render(
         "event_types/show.html",
         entry=entry,

@@ -17,7 +17,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, public, requires
 from fencepost.dashboard.charts.comparison import Comparison
-from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
+from fencepost.dashboard.charts.panels import CHART_CONTEXT, Charts
 from fencepost.dashboard.charts.retries import Retries, read_retries
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -96,7 +96,7 @@ def index() -> Response:
 def waiting() -> Response:
     """List the deliveries that have been due the longest, except those that are held."""
     period, is_live = read_period(), bool(names.one_of("live", ("", "1")))
-    reads, sub, tenant = ops.figures.Reads(ctx, period.whose), period.sub, period.whose
+    reads, sub, tenant = ops.statistics.Reads(ctx, period.whose), period.sub, period.whose
     outbox = None if sub or tenant else reads.add(read_outbox_head)
     rows = reads.add(list_overdue, sub, tenant=tenant, is_live=is_live, limit=_OVERDUE_ROWS + 1)()
     return render(
@@ -130,7 +130,7 @@ def charts() -> Response:
     """Refresh the charts and the percentiles."""
     period = read_period()
     frame = _frame(period)
-    pulse = ops.figures.Reads(ctx, period.whose).add(
+    pulse = ops.statistics.Reads(ctx, period.whose).add(
         read_pulse, period.drawn, period.sub, tenant=period.whose
     )()
     charts = Charts(period)
@@ -146,7 +146,7 @@ def tables() -> Response:
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
-    pulse = ops.figures.read(ctx, read_pulse, period.window, period.sub, tenant=period.whose)
+    pulse = ops.statistics.read(ctx, read_pulse, period.window, period.sub, tenant=period.whose)
     version = (period.params(), pulse, rows, _ticks(_MOMENT))
     return render_region(
         "overview/index.html", "tables", version=version, **_frame(period), **context
@@ -390,8 +390,8 @@ class Overview:
 def read_overview(period: Period, now: datetime, figures: Figures | None = None) -> Overview:
     """Load the data for the tiles. Pass the period's ``figures`` if they are already loaded."""
     sub, tenant, is_bound = period.sub, period.whose, g.actor.tenant is not None
-    reads = ops.figures.Reads(ctx, tenant)
-    everywhere = ops.figures.Reads(ctx) if tenant else reads
+    reads = ops.statistics.Reads(ctx, tenant)
+    everywhere = ops.statistics.Reads(ctx) if tenant else reads
     is_filtered = bool(sub or tenant)  # its own health says if keys or refused rows concern it
     keyless = tuple if is_filtered else reads.add(read_keyless)
     refused = tuple if is_filtered else reads.add(read_refused)

@@ -144,7 +144,7 @@ def _confirmation(id_: UUID, name: str, *, fault: InvalidInputError | None = Non
     if not g.actor.role.may(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     found = subscriptions.get_subscription(connection(), id_)
-    standing = ops.figures.read(
+    standing = ops.statistics.read(
         ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
     )
     waiting = None

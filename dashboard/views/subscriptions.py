@@ -14,7 +14,7 @@ from sqlalchemy import ColumnElement, Select, select
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, requires
-from fencepost.dashboard.charts.figures import CHART_CONTEXT, Charts
+from fencepost.dashboard.charts.panels import CHART_CONTEXT, Charts
 from fencepost.dashboard.charts.success import read_success
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -37,7 +37,7 @@ from fencepost.dashboard.ui.revealing import (
     whole_url,
 )
 from fencepost.dashboard.ui.rows import Rows
-from fencepost.deliveries import filters, plain
+from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, Page
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
@@ -128,7 +128,7 @@ def charts_region(subscription_id: str) -> Response:
     frame = _frame(subscription_id)
     id_, period = frame["id"], frame["period"]
     subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
-    pulse = ops.figures.Reads(ctx, period.whose).add(
+    pulse = ops.statistics.Reads(ctx, period.whose).add(
         read_pulse, period.drawn, id_, tenant=period.whose
     )()
     charts = Charts(period)
@@ -203,10 +203,10 @@ def _list_endpoints() -> dict[str, Any]:
     """Load the portal's list."""
     page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    answers = _completed(ops.figures.read(ctx, backlog.read_health, ids), ids)
+    answers = _completed(ops.statistics.read(ctx, backlog.read_health, ids), ids)
     healths = ops.health.of_subscriptions(ctx, ids)
     success = read_success(ids)
-    standing = ops.figures.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
+    standing = ops.statistics.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
     is_paused = any(each.tenant_paused_at for each in answers.values())
     return links | {
         "table": [
@@ -303,7 +303,8 @@ def read_table(
     query = _select(period, state, name, worst)
     if sort == "waiting":
         worst = [
-            each.id for each in ops.figures.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
+            each.id
+            for each in ops.statistics.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
         ]
     if sort == "failing" and not name and state != Health.PAUSED:  # all of the worst match
         worst = worst[:limit]
@@ -355,12 +356,12 @@ def _sorted(
         case "failing" | "waiting":
             scores = {id_: len(worst) - rank for rank, id_ in enumerate(worst)}
         case "retry_rate":
-            figures = ops.figures.read(
+            figures = ops.statistics.read(
                 ctx, read_figures_of_each, period.window, ids, of=COUNTERS, tenant=period.whose
             )
             scores = {id_: each.retry_rate for id_, each in figures.items()}
         case "p95":
-            figures = ops.figures.read(
+            figures = ops.statistics.read(
                 ctx,
                 read_figures_of_each,
                 period.window,
@@ -371,7 +372,7 @@ def _sorted(
             totals = {id_: each.percentiles_of(TOTAL) for id_, each in figures.items()}
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
-            standing = ops.figures.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
+            standing = ops.statistics.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
             scores = {id_: each.dead for id_, each in standing.items()}
         case _:
             return ids
@@ -379,7 +380,7 @@ def _sorted(
 
 
 def _read_rows(ids: Sequence[UUID], period: Period, survey: Survey | None) -> Sequence[Row]:
-    reads = ops.figures.Reads(ctx)
+    reads = ops.statistics.Reads(ctx)
     asked = (
         reads.add(
             read_figures_of_each, period.window, ids, of=MEASURES[TOTAL], tenant=period.whose
@@ -431,7 +432,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
     conn = connection()
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
-    reads, tenant = ops.figures.Reads(ctx), subscription.tenant
+    reads, tenant = ops.statistics.Reads(ctx), subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
     healths, streaks = reads.add(backlog.read_health, [id_]), reads.add(backlog.read_streaks, [id_])
     slowdowns = reads.add(read_slowdowns, [id_])
@@ -447,7 +448,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
         for each in (subscription, owner or subscription)
     )
     is_limited = (
-        is_behind and has_limits and ops.figures.Reads(ctx, tenant).add(backlog.has_workers)()
+        is_behind and has_limits and ops.statistics.Reads(ctx, tenant).add(backlog.has_workers)()
     )
     newest: Sequence[Delivery] = ()
     if subscription.oauth2 or subscription.filter or subscription.transform:
@@ -460,7 +461,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "health": health,
         "last_success_at": streaks()[id_].last_success_at,
         "slowdown": slowdown,
-        "backlog_in_words": ops.figures.read(
+        "backlog_in_words": ops.statistics.read(
             ctx, read_trend, id_, tenant=g.actor.tenant
         ).in_sentences
         if slowdown or is_limited
@@ -502,7 +503,7 @@ def read_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
     if tab != "activity":
         rows = ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows
         return context | {"rows": rows, "drawn": Rows.of(rows)}
-    samples = ops.figures.on_nodes(ctx)(
+    samples = ops.statistics.on_nodes(ctx)(
         lambda node: backlog.count_answers(node, id_, period.window)
     )
     sizes = [sum(each.count for each in sample) for sample in samples]
@@ -531,7 +532,7 @@ def _find_release(rows: Sequence[Delivery]) -> Release | None:
         story = read_story(connection(), waiting.id, limit=2)
     for row in story.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
-        if row.state == Fact.RELEASED and reason in plain.WAITS:
+        if row.state == Fact.RELEASED and reason in customer_wording.WAITS:
             return Release(waiting.id, reason, row.error_message)
     return None
 

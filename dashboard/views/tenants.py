@@ -15,7 +15,7 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires
-from fencepost.dashboard.charts.figures import CHART_CONTEXT
+from fencepost.dashboard.charts.panels import CHART_CONTEXT
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
@@ -71,7 +71,7 @@ def index() -> Response:
         )
     owners = _owners(Subscription.tenant.in_([row.id for row in page.rows]))
     streaks: dict[str, list[backlog.Streak]] = {row.id: [] for row in page.rows}
-    for id_, streak in ops.figures.read(ctx, backlog.read_streaks, owners).items():
+    for id_, streak in ops.statistics.read(ctx, backlog.read_streaks, owners).items():
         streaks[owners[id_]].append(streak)
     return render_list(
         "tenants/list.html",
@@ -102,7 +102,7 @@ def _count_waiting() -> Counter[str]:
     """Count the due deliveries of each tenant's own subscriptions."""
     counts = {
         each.id: each.count
-        for each in ops.figures.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
+        for each in ops.statistics.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
     }
     waiting: Counter[str] = Counter()
     for id_, tenant in _owners(Subscription.id.in_(list(counts)[:COUNT_CAP])).items():
@@ -134,7 +134,9 @@ def region(tenant: str) -> Response:
 
 def _read_page(id_: str) -> dict[str, Any]:
     tenant, period = ops.tenants.read(ctx, id_), replace(read_period(), tenant=id_, sub=None)
-    reads = ops.figures.Reads(ctx)  # of all nodes, so that it can be paused while its own is away
+    reads = ops.statistics.Reads(
+        ctx
+    )  # of all nodes, so that it can be paused while its own is away
     standing = reads.add(backlog.read_backlog, tenant=id_)()
     dead = dead_letters(DeliveryFilter(tenant=(id_,)))
     try:

@@ -14,11 +14,11 @@ from typing import Any, Final
 
 from psycopg import Connection, sql
 
-from fencepost.bench import figures
+from fencepost.bench import results
 from fencepost.bench.caller import Caller
 from fencepost.bench.database import Database, Processes, services
-from fencepost.bench.figures import API_PARTS, WELL, Called, Part, Plan, Waits
 from fencepost.bench.receivers import Arrivals, Receivers, free_port, is_listening
+from fencepost.bench.results import API_PARTS, WELL, Called, Part, Plan, Waits
 from fencepost.store.queries import load
 
 _SQL: Final = load("bench.sql")
@@ -67,14 +67,14 @@ class _Run:
             f"the records of {total} events",
             lambda: self.conn.execute(_SQL.count_recorded, params).fetchone() == expected,
         )
-        pids = [pid for parent in self.programs.pids.values() for pid in figures.family(parent)]
+        pids = [pid for parent in self.programs.pids.values() for pid in results.family(parent)]
         return Called(
             events=count,
             per_second=count / took,
             latency_ms=Waits.of(latencies) if latencies else None,
-            cpu_seconds_per_1000=figures.per_1000(before, after, count),
-            rss_mb=figures.total_memory_mb(pids, "Rss"),
-            pss_mb=figures.total_memory_mb(pids, "Pss"),
+            cpu_seconds_per_1000=results.per_1000(before, after, count),
+            rss_mb=results.total_memory_mb(pids, "Rss"),
+            pss_mb=results.total_memory_mb(pids, "Pss"),
         )
 
     def _publish(self, part: Part, seconds: float, *, start: int) -> tuple[int, Sequence[float]]:
@@ -108,9 +108,9 @@ def cpu_by_program(
     conn: Connection[Any], programs: Processes, others: Mapping[str, int]
 ) -> dict[str, float]:
     """Return the CPU seconds that each program has used so far, this one included."""
-    if not figures.is_measurable():
+    if not results.is_measurable():
         return {}
-    server = figures.postmaster(conn.info.backend_pid)
+    server = results.postmaster(conn.info.backend_pid)
     pids = {**programs.pids, "PostgreSQL": server, **others}
-    used = {name: figures.cpu_seconds_of_all(pid) for name, pid in pids.items() if pid}
+    used = {name: results.cpu_seconds_of_all(pid) for name, pid in pids.items() if pid}
     return used | {"caller": time.process_time()}

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from psycopg import Connection, sql
 
-from fencepost.bench import figures
-from fencepost.bench.figures import Plan
+from fencepost.bench import results
+from fencepost.bench.results import Plan
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
 from fencepost.local.postgres import Embedded
@@ -198,11 +198,11 @@ class Processes:
 
     def cpu_seconds(self) -> float:
         """Return the total CPU time used so far."""
-        return sum(figures.cpu_seconds(process.pid) for process in self._processes.values())
+        return sum(results.cpu_seconds(process.pid) for process in self._processes.values())
 
     def memory_mb(self, *, peak: bool = False) -> float | None:
         """Return the current or peak RSS of the largest process, or None if unknown."""
-        return figures.memory_mb((process.pid for process in self._processes.values()), peak=peak)
+        return results.memory_mb((process.pid for process in self._processes.values()), peak=peak)
 
     def stop(self, timeout: float) -> None:
         """Terminate the processes, and kill any still running after ``timeout`` seconds."""

@@ -16,8 +16,8 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.bench.database import Database
-from fencepost.bench.figures import Plan
 from fencepost.bench.receivers import Receivers
+from fencepost.bench.results import Plan
 from fencepost.errors import FencepostError
 from fencepost.local.processes import bound_to_parent, module_argv
 from fencepost.store.configuration.subscriptions import add_subscription

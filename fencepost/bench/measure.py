@@ -15,10 +15,14 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.bench import figures, load
+from fencepost.bench import load, results
 from fencepost.bench.api import measure_api
 from fencepost.bench.database import Database, Processes, workers
-from fencepost.bench.figures import (
+from fencepost.bench.load import Running, producing
+from fencepost.bench.overload import measure_overload
+from fencepost.bench.receivers import Arrivals, Receivers
+from fencepost.bench.relay import measure_relay
+from fencepost.bench.results import (
     DEFAULT_PARTS,
     WELL,
     Drained,
@@ -28,10 +32,6 @@ from fencepost.bench.figures import (
     Series,
     Steady,
 )
-from fencepost.bench.load import Running, producing
-from fencepost.bench.overload import measure_overload
-from fencepost.bench.receivers import Arrivals, Receivers
-from fencepost.bench.relay import measure_relay
 from fencepost.bench.traffic import measure_traffic
 from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError
@@ -56,7 +56,7 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
     with db.connect("owner") as conn:
         server = _server(conn)
         server.pop("now")
-        run = _Run(db, plan, to, watch, subscriptions, conn, figures.postmaster(server.pop("pid")))
+        run = _Run(db, plan, to, watch, subscriptions, conn, results.postmaster(server.pop("pid")))
         run.prepare()
         began = run.now()  # excludes the sleeping backlog, which has no payloads to verify
         drained, published, steady, peak = run.default_parts()
@@ -86,7 +86,7 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
             receiver_per_second=to.alone_per_second,
             server=server,
             broken=verify(conn, since=began).rows,
-            timeline=figures.sample_timeline(conn, plan, random.SystemRandom()),
+            timeline=results.sample_timeline(conn, plan, random.SystemRandom()),
         )
 
 
@@ -157,7 +157,7 @@ class _Run:
     def _figures_of(self, series: Series, since: object) -> Drained:
         even = series.steady()
         return Drained(
-            per_second=figures.drained_per_second(self.conn, since) or series.per_second,
+            per_second=results.drained_per_second(self.conn, since) or series.per_second,
             worker_cpu_us=even.cpu_us(WORKER),
             postgres_cpu_us=even.cpu_us(STORE),
             receiver_cpu_us=even.cpu_us(RECEIVER),
@@ -171,12 +171,12 @@ class _Run:
     def _publish_and_deliver(self, follow: Follower) -> float | None:
         since, count = self.now(), max(1, self.plan.deliveries // 2)
         self._publish("Publishing and delivering", count, None, follow)
-        return figures.arrived_per_second(self.conn, since)
+        return results.arrived_per_second(self.conn, since)
 
     def _deliver_steadily(self, follow: Follower, rate: float) -> Steady:
         since, count = self.now(), max(1, int(rate * self.plan.seconds))
         self._publish("Delivering at a steady rate", count, rate, follow)
-        wait, ingest = figures.waits(self.conn, since, follow.well) or (None, None)
+        wait, ingest = results.waits(self.conn, since, follow.well) or (None, None)
         return Steady(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
     def _publish(self, what: str, count: int, rate: float | None, follow: Follower) -> None:
@@ -217,8 +217,8 @@ class Sampler:
         """Record and return a sample."""
         cpu = {RECEIVER: self.to.cpu_seconds()}
         if self.server is not None:
-            cpu[STORE] = figures.cpu_seconds_of_all(self.server)
-        if figures.is_measurable():
+            cpu[STORE] = results.cpu_seconds_of_all(self.server)
+        if results.is_measurable():
             cpu[WORKER] = 0.0 if self.pool is None else self.pool.cpu_seconds()
         memory = None if self.pool is None else self.pool.memory_mb()
         now = time.monotonic()

@@ -19,7 +19,7 @@ from psycopg.rows import tuple_row
 from fencepost.bench.application import payload
 from fencepost.bench.customers import OVER_HTTPS, Customers, customers
 from fencepost.bench.database import Database, Processes, workers
-from fencepost.bench.figures import Overload, Plan
+from fencepost.bench.results import Overload, Plan
 from fencepost.publish import NewEvent, Producer
 from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
 

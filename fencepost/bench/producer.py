@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench.figures import Plan
+from fencepost.bench.results import Plan
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.settings import Settings
 from fencepost.store.connections import connect

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, cast
 
-from fencepost.bench import figures, responder
-from fencepost.bench.figures import FAILING, HANGING, Plan
+from fencepost.bench import responder, results
+from fencepost.bench.results import FAILING, HANGING, Plan
 from fencepost.errors import FencepostError
 from fencepost.local.processes import bound_to_parent
 
@@ -68,7 +68,7 @@ class Receivers:
 
     def cpu_seconds(self) -> float:
         """Return the healthy receiver's CPU time so far."""
-        return figures.cpu_seconds_of_all(self.pid)
+        return results.cpu_seconds_of_all(self.pid)
 
     def count(self) -> int:
         """Return the healthy receiver's request count, including this request."""

@@ -16,7 +16,7 @@ from psycopg import Connection
 
 from fencepost.bench.customers import OVER_HTTPS, customers
 from fencepost.bench.database import Database, Processes, make_log_files, workers
-from fencepost.bench.figures import Backlog, Called, Plan, Relayed
+from fencepost.bench.results import Backlog, Called, Plan, Relayed
 from fencepost.bench.transaction import Run, Way, measure_producers, running_application
 from fencepost.local.postgres import Embedded
 from fencepost.store.connections import connect_as_login

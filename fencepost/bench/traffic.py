@@ -13,13 +13,13 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, count
 from typing import Final
 
-from fencepost.bench import figures
+from fencepost.bench import results
 from fencepost.bench.api import cpu_by_program
 from fencepost.bench.caller import Caller
 from fencepost.bench.customers import OVER_HTTPS, Customers, Traffic, customers
 from fencepost.bench.database import Database, Processes, services
-from fencepost.bench.figures import TRAFFIC_PARTS, Called, Part, Plan, Waits
 from fencepost.bench.receivers import free_port, is_listening
+from fencepost.bench.results import TRAFFIC_PARTS, Called, Part, Plan, Waits
 
 _WARM_UP: Final = 0.25  # as a fraction of the measured time
 
@@ -81,16 +81,16 @@ class _Run:
             after = cpu_by_program(conn, self.programs, receiver)
             end = self.to.report(since=warm_up)
             self.programs.wait_for_records(conn, f"bench.{self.part}", warm_up + events)
-        families = {name: figures.family(pid) for name, pid in self.programs.pids.items()}
+        families = {name: results.family(pid) for name, pid in self.programs.pids.items()}
         pids = [pid for family in families.values() for pid in family]
         return Called(
             events=events,
             per_second=events / (end["last_at"] - began),
             latency_ms=Waits.of(end["delays_ms"].values()),
-            cpu_seconds_per_1000=figures.per_1000(before, after, events),
-            rss_mb=figures.total_memory_mb(pids, "Rss"),
-            pss_mb=figures.total_memory_mb(pids, "Pss"),
-            worker_mb=figures.memory_mb(families["workers"], peak=True),
+            cpu_seconds_per_1000=results.per_1000(before, after, events),
+            rss_mb=results.total_memory_mb(pids, "Rss"),
+            pss_mb=results.total_memory_mb(pids, "Pss"),
+            worker_mb=results.memory_mb(families["workers"], peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
         )
 

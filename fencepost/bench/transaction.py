@@ -19,11 +19,11 @@ from typing import Any, Final, Literal
 
 from psycopg import Connection
 
-from fencepost.bench import application, figures
+from fencepost.bench import application, results
 from fencepost.bench.api import cpu_by_program
 from fencepost.bench.customers import OVER_HTTPS, Customers, customers
 from fencepost.bench.database import Database, ProcessError, Processes, workers
-from fencepost.bench.figures import Called, Plan, Producers, Waits
+from fencepost.bench.results import Called, Plan, Producers, Waits
 from fencepost.local.processes import bound_to_parent
 from fencepost.store.connections import connect_as_login
 from fencepost.store.queries import load
@@ -177,7 +177,7 @@ class Run:
             events=events,
             per_second=events / (end["last_at"] - began),
             latency_ms=Waits.of(ms - 1000 * before_commit[int(number)] for number, ms in delays),
-            cpu_seconds_per_1000=figures.per_1000(cpu_before, cpu, events),
+            cpu_seconds_per_1000=results.per_1000(cpu_before, cpu, events),
             worker_mb=self.programs.memory_mb(peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
             wal_kb=(self.wal_bytes() - wal_before) / events / 1000,
@@ -209,7 +209,7 @@ class Run:
     def _cpu_seconds(self) -> dict[str, float]:
         others = {"receiver": self.to.process.pid, "application": self.app.process.pid}
         if self.admin.info.host != self.conn.info.host:
-            others["source"] = figures.postmaster(self.admin.info.backend_pid) or 0
+            others["source"] = results.postmaster(self.admin.info.backend_pid) or 0
         used = cpu_by_program(self.conn, self.programs, others)
         used.pop("caller", None)  # this process only waits
         return used

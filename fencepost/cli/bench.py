@@ -8,7 +8,9 @@ import click
 from click.core import ParameterSource
 
 from fencepost.bench.database import own_database
-from fencepost.bench.figures import (
+from fencepost.bench.measure import measure
+from fencepost.bench.receivers import receivers
+from fencepost.bench.results import (
     AGED_EVENTS,
     API_PARTS,
     CUSTOMER_PARTS,
@@ -25,8 +27,6 @@ from fencepost.bench.figures import (
     machine,
     versions,
 )
-from fencepost.bench.measure import measure
-from fencepost.bench.receivers import receivers
 from fencepost.cli.root import Command
 from fencepost.cli.terminal import json_option, print_facts, print_json, progress, say
 

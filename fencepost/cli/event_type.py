@@ -98,7 +98,7 @@ def import_(
 def list_(*, as_json: bool) -> None:
     """List the described types by group, and then those that were only published."""
     with reading() as db:
-        entries = ops.figures.read(db, store.list_entries)
+        entries = ops.statistics.read(db, store.list_entries)
     if as_json:
         data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
         print_json({"data": data, "next": None, "prev": None})
@@ -125,7 +125,7 @@ def _about(entry: Entry) -> str:
 def show(name: str, *, as_json: bool) -> None:
     """Show a type with its example and schema."""
     with reading() as db:
-        entry = store.get_entry(db.conn, name, ops.figures.on_nodes(db))
+        entry = store.get_entry(db.conn, name, ops.statistics.on_nodes(db))
     _print(entry, as_json=as_json)
     for field, value in (("example", entry.example), ("schema", entry.schema)):
         if value is not None and not as_json:

@@ -23,7 +23,7 @@ from fencepost import shapes
 from fencepost.cli.root import Command
 from fencepost.cli.terminal import say, tenant_option
 from fencepost.client import ApiError, Fencepost, NoAnswerError
-from fencepost.deliveries.plain import UNREAD
+from fencepost.deliveries.customer_wording import UNREAD
 from fencepost.deliveries.retry import SUCCESSES, Success
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT

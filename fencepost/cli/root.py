@@ -12,9 +12,9 @@ import click
 import psycopg
 
 from fencepost import __version__
-from fencepost.cli.blanks import refuse_blank_options
+from fencepost.cli.blank_options import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
-from fencepost.service import Service
+from fencepost.systemd import Service
 
 _NO_LOG: Final = logging.NullHandler()
 
@@ -43,8 +43,8 @@ COMMANDS: Final = {
     "search": ("delivery", "Find events and deliveries by reference, id, key or name."),
     "stats": ("stats", "Show counts, latencies and retry rates."),
     "verify": ("verify", "Check that nothing was lost or written by a stale worker."),
-    "user": ("people", "Manage dashboard users."),
-    "token": ("people", "Manage API tokens."),
+    "user": ("accounts", "Manage dashboard users."),
+    "token": ("accounts", "Manage API tokens."),
     "keys": ("keys", "Generate, list and rotate encryption keys."),
     "node": ("node", "Spread Fencepost over several databases."),
     "bench": ("bench", "Measure delivery throughput and latency on this machine."),

@@ -65,7 +65,7 @@ def stats_command(
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
     with reading() as db:
-        each = ops.figures.on_nodes(db, tenant)
+        each = ops.statistics.on_nodes(db, tenant)
         sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
         stats = add_up_stats(each, read_window(db.conn, window.since, window.until), sub, tenant)
     if as_json:

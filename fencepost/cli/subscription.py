@@ -13,7 +13,7 @@ from uuid import UUID
 import click
 
 from fencepost import operations as ops
-from fencepost.cli import health
+from fencepost.cli import health_words
 from fencepost.cli.dlq import backfill
 from fencepost.cli.root import Group
 from fencepost.cli.session import Session, connected, reading, require_own_name
@@ -308,7 +308,7 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
         data = [subscription_json(sub, diagnosis=healths.get(sub.id)) for sub in subs]
         print_json({"data": data, "next": None, "prev": None})
         return
-    words = {sub.id: health.word(sub, healths.get(sub.id)) for sub in subs}
+    words = {sub.id: health_words.word(sub, healths.get(sub.id)) for sub in subs}
     print_with_tenants(
         ("name", "health", "event types", "url", "id", "uses"),
         [
@@ -352,7 +352,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         more = {"deliveries": deliveries, "public_keys": public_keys}
         print_json({**shown, **more})
         return
-    facts = health.in_words(shown, diagnosis) | {
+    facts = health_words.in_words(shown, diagnosis) | {
         "headers": sub.header_names or None,
         "header_templates": "; ".join(sub.header_templates) or None,
         "created_at": sub.created_at,

@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from fencepost import operations as ops
 from fencepost.access.accounts import LONGEST_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
-from fencepost.cli import health
+from fencepost.cli import health_words
 from fencepost.cli.root import Group
 from fencepost.cli.session import actor as actor_name
 from fencepost.cli.session import connected, reading
@@ -120,7 +120,7 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
         return
     columns = ["tenant", "health", "max in flight", "per second"]
     columns += ["node"] if any(each.node for each in tenants) else []
-    words = {each.id: health.word(each, healths.get(each.id)) for each in tenants}
+    words = {each.id: health_words.word(each, healths.get(each.id)) for each in tenants}
     rows = [(t.id, words[t.id], t.max_in_flight, t.rate_limit_per_second, t.node) for t in tenants]
     print_table(columns, [row[: len(columns)] for row in rows])
 
@@ -157,7 +157,7 @@ def show(tenant: str, *, as_json: bool) -> None:
     if subs.rows:
         click.echo()
         rows = [
-            (sub.name, health.word(sub, healths.get(sub.id)), sub.endpoint_masked, sub.id)
+            (sub.name, health_words.word(sub, healths.get(sub.id)), sub.endpoint_masked, sub.id)
             for sub in subs.rows
         ]
         print_table(("name", "health", "url", "id"), rows)
@@ -219,7 +219,7 @@ def _given(limits: Mapping[str, object]) -> dict[str, object]:
 
 def _in_words(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
     lists = {name: ", ".join(facts[name]) or None for name in ("contacts", "features")}
-    return health.in_words({**facts, **lists}, diagnosis)
+    return health_words.in_words({**facts, **lists}, diagnosis)
 
 
 def _print(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> None:

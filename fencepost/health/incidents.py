@@ -14,7 +14,7 @@ from itertools import groupby
 from typing import Final, NamedTuple, cast
 from uuid import UUID
 
-from fencepost.deliveries.plain import EXPRESSION_ERRORS
+from fencepost.deliveries.customer_wording import EXPRESSION_ERRORS
 
 RECENT: Final = timedelta(minutes=5)
 """The attempts that make up a share of failures, from the start of that minute."""

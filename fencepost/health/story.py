@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import reason_of
@@ -231,7 +231,7 @@ class _Teller:
 
     def _failure(self, failure: Failure, kind: EntryKind, label: str) -> Entry:
         if self._for_customer:
-            what = plain.outcome(failure.status, failure.error)
+            what = customer_wording.outcome(failure.status, failure.error)
             what = what[:1].lower() + what[1:]
         else:
             what = failure.message or reason_of(failure.error or "failed").detail

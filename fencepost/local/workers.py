@@ -9,7 +9,7 @@ import sys
 
 from fencepost import logs
 from fencepost.local.processes import Program, StopSignal, Supervisor
-from fencepost.service import Service
+from fencepost.systemd import Service
 
 
 def main(

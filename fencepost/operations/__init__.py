@@ -11,7 +11,6 @@ from fencepost.operations import (
     dead_letters,
     deliveries,
     event_log,
-    figures,
     health,
     incidents,
     mail,
@@ -20,13 +19,14 @@ from fencepost.operations import (
     payloads,
     publishing,
     sources,
+    statistics,
     subscriptions,
     tenants,
     workers,
 )
 
 __all__ = [
-    "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "figures", "health",
-    "incidents", "mail", "nodes", "pauses", "payloads", "publishing", "sources", "subscriptions",
-    "tenants", "workers",
+    "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "health",
+    "incidents", "mail", "nodes", "pauses", "payloads", "publishing", "sources", "statistics",
+    "subscriptions", "tenants", "workers",
 ]  # fmt: skip

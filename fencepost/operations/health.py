@@ -16,7 +16,7 @@ from fencepost.health.diagnosis import Diagnosis, Survey, diagnose_tenants
 from fencepost.health.incidents import Health
 from fencepost.models import Subscription, Tenant
 from fencepost.operations.context import Context
-from fencepost.operations.figures import Reads
+from fencepost.operations.statistics import Reads
 from fencepost.operations.tenants import find_away
 from fencepost.store.health import diagnoses
 

@@ -13,7 +13,7 @@ from fencepost.errors import NodeAwayError, NotFoundError
 from fencepost.events import EVERY_TENANT
 from fencepost.models import Tenant, TenantActivity
 from fencepost.operations.context import Context
-from fencepost.operations.figures import Reads
+from fencepost.operations.statistics import Reads
 from fencepost.store.configuration import tenants
 from fencepost.store.each_node import latest
 from fencepost.store.fleet import read_homes

@@ -6,7 +6,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from fencepost.cli.blanks import MAY_BE_BLANK
+from fencepost.cli.blank_options import MAY_BE_BLANK
 from fencepost.cli.root import Command, cli
 from fencepost.client import Fencepost
 from fencepost.dashboard.api.openapi import describe_api

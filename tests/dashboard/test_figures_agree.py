@@ -12,7 +12,7 @@ from uuid import UUID
 
 import pytest
 
-from fencepost.dashboard.charts.figures import ENOUGH
+from fencepost.dashboard.charts.panels import ENOUGH
 from fencepost.dashboard.ui import presentation
 from fencepost.stats.figures import Window
 from fencepost.stats.histograms import RELATIVE_ERROR, SMALLEST_MS

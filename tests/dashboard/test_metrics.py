@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.views.health import OF_SOURCES
+from fencepost.dashboard.views.probes import OF_SOURCES
 from fencepost.store.statistics.rollups import fold, read_progress
 from fencepost.worker import metrics as worker_metrics
 from support.factories import pass_time

@@ -9,7 +9,7 @@ import pytest
 
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.views import delivery
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
 from fencepost.store.configuration import subscriptions, tenants
@@ -138,7 +138,9 @@ def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, records, su
         end(records, id_, Cause.RELEASE, reason=reason, message="set FENCEPOST_KEYS")
     check()
     for error in ErrorClass:
-        is_shown = error in plain.EXPRESSION_ERRORS  # it is about the customer's own expression
+        is_shown = (
+            error in customer_wording.EXPRESSION_ERRORS
+        )  # it is about the customer's own expression
         message = "there is no field total" if is_shown else f"{INSIDE} port 80: refused"
         end(records, id_, error=error, message=message, detail={"ip": INSIDE})
     end(records, id_, Cause.REFUSE, error=ErrorClass.INVALID_URL, reason="invalid_url")
@@ -152,8 +154,10 @@ def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, records, su
 
 def test_an_expired_lease_is_our_problem_and_may_cause_a_duplicate():
     trail = trails.fenced_out()
-    told = plain.explain(trails.delivery(trail.rows), trail.build(10**5), trails.circumstances(0))
-    assert "our side" in plain.describe(trail.rows[4])
+    told = customer_wording.explain(
+        trails.delivery(trail.rows), trail.build(10**5), trails.circumstances(0)
+    )
+    assert "our side" in customer_wording.describe(trail.rows[4])
     assert "more than once" in told.causes[0]
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import requests
 
-from fencepost.bench.figures import family
+from fencepost.bench.results import family
 from fencepost.dashboard.server.admission import Admission, Party, credential
 from fencepost.dashboard.server.waiting_room import WaitingRoom
 from support.dashboard import start, stop

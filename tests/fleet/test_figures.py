@@ -12,7 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.views.health import OF_NODES
+from fencepost.dashboard.views.probes import OF_NODES
 from fencepost.deliveries.states import State
 from fencepost.operations.tenants import read as read_tenant
 from fencepost.stats.figures import WIDTH, Measure, Window

@@ -11,7 +11,7 @@ import requests
 
 from fencepost.store.sending import fanout
 from fencepost.worker import fanout as fan_out_step
-from fencepost.worker import quiet, worker
+from fencepost.worker import idle, worker
 from support.dashboard import start, stop
 from support.host import PAY, pay, run
 from support.ports import free_port
@@ -35,8 +35,8 @@ def wait_until_quiet(thread):
 
 @pytest.fixture
 def _without_safety_nets(monkeypatch):
-    monkeypatch.setattr(quiet, "AFTER_SECONDS", 1)
-    monkeypatch.setattr(quiet, "CHECK_SECONDS", 1)
+    monkeypatch.setattr(idle, "AFTER_SECONDS", 1)
+    monkeypatch.setattr(idle, "CHECK_SECONDS", 1)
     monkeypatch.setattr(worker, "CHECK_SECONDS", NEVER)
     monkeypatch.setattr(fan_out_step, "QUIET_SECONDS", NEVER)
     monkeypatch.setattr(fan_out_step, "SLEEPING_SECONDS", NEVER)

@@ -32,7 +32,7 @@ FAULTS: Final = [
         "migrations/sql/0058_publish_calls.sql",
         "WHEN is_allowed IS NOT TRUE",
         "WHEN false",
-        ("tests/api/test_short_path.py",),
+        ("tests/api/test_fast_path.py",),
     ),
     *(
         Fault(

@@ -163,7 +163,7 @@ _WATCHES: Final = {
     "webhook_subscriptions_off": ("tests/dashboard/test_off.py",),
     "webhook_sequence": ("tests/guest/test_catalogue.py",),
     "webhook_operator_actions_doorbell": ("tests/guest/test_costs.py",),
-    "webhook_tenants_forget_answers": ("tests/api/test_repeats.py",),
+    "webhook_tenants_forget_answers": ("tests/api/test_idempotency_keys.py",),
 }
 
 

@@ -11,7 +11,7 @@ import certifi
 import pytest
 import trustme
 
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass, Lease, Outgoing
 from fencepost.subscriptions.credentials import read_certificate
@@ -100,7 +100,9 @@ def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client,
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
     own = serve(naming(), tls=context)
-    assert "is self-signed" in plain.hint(None, ErrorClass.TLS, post(client, own.url).message)
+    assert "is self-signed" in customer_wording.hint(
+        None, ErrorClass.TLS, post(client, own.url).message
+    )
     assert post(client, own.url, authority=certificate.read_text()).status == 200
 
     def plain_http(peer):
@@ -108,7 +110,7 @@ def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client,
         peer.read_request()
 
     reply = post(client, serve(plain_http).url.replace("http:", "https:"))
-    assert "plain HTTP" in plain.hint(None, reply.error, reply.detail["summary"])
+    assert "plain HTTP" in customer_wording.hint(None, reply.error, reply.detail["summary"])
 
 
 @pytest.fixture
@@ -181,7 +183,7 @@ def test_a_silent_hang_up_may_be_about_the_certificate(
     client = make_client(trust=trusted)
     url = serve(lambda peer: peer.close(), tls=valid).url
     reply = post(client, url, pem(authority.issue_cert("a.test")))
-    assert "client certificate" in plain.hint(None, reply.error, reply.detail["summary"])
+    assert "client certificate" in customer_wording.hint(None, reply.error, reply.detail["summary"])
     assert "certificate" not in post(client, url).message
 
 

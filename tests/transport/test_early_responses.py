@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.models import CLOSED_EARLY, ErrorClass
 from support.transports import OK
 from support.waiting import eventually
@@ -95,7 +95,7 @@ def test_a_success_without_reading_or_hanging_up_is_a_timeout(client, receiver, 
     assert (reply.status, reply.error) == (None, ErrorClass.TIMEOUT)
     if body is QUEUED or client.transport.name == "native":  # requests reads only after writing
         assert "answered 200 but had not read the whole request" in reply.message
-        assert "to its end" in plain.hint(None, reply.error, reply.message)
+        assert "to its end" in customer_wording.hint(None, reply.error, reply.message)
 
 
 @pytest.mark.parametrize("why", ["lease lost", "the worker stopped"])

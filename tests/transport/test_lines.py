@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from fencepost.worker.transport import lines, pool
+from fencepost.worker.transport import connection_queues, pool
 from support.transports import OK, answering
 from support.waiting import eventually
 
@@ -12,8 +12,8 @@ from support.waiting import eventually
 @pytest.fixture(autouse=True)
 def _crowded(monkeypatch):
     monkeypatch.setattr(pool, "CROWDED", 0)
-    monkeypatch.setattr(lines, "EXPECTED_SECONDS", 600)
-    monkeypatch.setattr(lines, "LONGEST_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "EXPECTED_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "LONGEST_SECONDS", 600)
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_nothing_waits_while_few_connections_are_idle(client, server, monkeypatc
 
 
 def test_nothing_waits_long_for_a_request_that_hangs(client, server, monkeypatch):
-    monkeypatch.setattr(lines, "LONGEST_SECONDS", 0.05)
+    monkeypatch.setattr(connection_queues, "LONGEST_SECONDS", 0.05)
     first, others = line_up(client, server, "/held", 3)
     assert ([one.reply().status for one in others], first.is_done) == ([200] * 3, False)
 
@@ -97,8 +97,8 @@ def test_a_host_that_closes_every_connection_is_not_waited_for(client, serve):
 
 
 def test_a_line_is_as_long_as_the_host_is_quick(monkeypatch):
-    monkeypatch.setattr(lines, "EXPECTED_SECONDS", 0.25)
-    waiting = lines.Lines()
+    monkeypatch.setattr(connection_queues, "EXPECTED_SECONDS", 0.25)
+    waiting = connection_queues.Lines()
     for _ in range(4):
         waiting.start("host")
     waiting.end("host", 0.1)

@@ -17,8 +17,8 @@ import pytest
 from fencepost.models import ErrorClass, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport import base, tls
+from fencepost.worker.transport.handshake_limit import HandshakePace
 from fencepost.worker.transport.native import NativeTransport
-from fencepost.worker.transport.pace import HandshakePace
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import (
     OK,

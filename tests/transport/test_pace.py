@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from fencepost.worker.transport import lines, pace
+from fencepost.worker.transport import connection_queues, handshake_limit
 from support.transports import OK
 from support.waiting import eventually
 
@@ -33,8 +33,8 @@ def host(serve, valid, go):
 @pytest.fixture
 def client(make_client, trusted, monkeypatch):
     """A client that has just spent ten minutes on a handshake."""
-    monkeypatch.setattr(lines, "LONGEST_SECONDS", 0.01)
-    monkeypatch.setattr(pace, "LONGEST_WAIT_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "LONGEST_SECONDS", 0.01)
+    monkeypatch.setattr(handshake_limit, "LONGEST_WAIT_SECONDS", 600)
     client = make_client(trust=trusted)
     client.transport.pace.note(600)
     assert client.transport.pace.admit(time.monotonic())
@@ -61,12 +61,12 @@ def test_a_waiting_request_connects_once_there_is_time(client, host):
     busy = host()
     held, waiting = hold(client, busy), client.start(busy.url)
     assert client.post(host().url).status == 200
-    client.transport.pace = pace.HandshakePace()
+    client.transport.pace = handshake_limit.HandshakePace()
     assert (waiting.reply().status, held.is_done) == (200, False)
 
 
 def test_no_request_waits_longer_than_the_limit(client, host, monkeypatch):
-    monkeypatch.setattr(pace, "LONGEST_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(handshake_limit, "LONGEST_WAIT_SECONDS", 0.05)
     busy = host()
     held = hold(client, busy)
     assert (client.post(busy.url).status, held.is_done) == (200, False)
@@ -80,8 +80,10 @@ def test_plain_http_never_waits(client, host):
 
 @pytest.mark.parametrize("cost", [0.001, 0.01])
 def test_handshakes_get_their_share_of_the_time(cost):
-    bucket = pace.HandshakePace()
+    bucket = handshake_limit.HandshakePace()
     for _ in range(200):
         bucket.note(cost)
     admitted = sum(bucket.admit(1 + tick / 10_000) for tick in range(100_000))
-    assert admitted * cost == pytest.approx(10 * pace.SHARE + pace.BURST_SECONDS, rel=0.01)
+    assert admitted * cost == pytest.approx(
+        10 * handshake_limit.SHARE + handshake_limit.BURST_SECONDS, rel=0.01
+    )

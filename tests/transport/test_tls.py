@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.models import ErrorClass, Reply
 from support.transports import (
     OK,
@@ -252,5 +252,5 @@ def test_rsa_key_exchange_takes_a_setting_which_the_failure_names(
     assert "FENCEPOST_LEGACY_CIPHERS=1" in refused(reply)
     assert "certificate" not in reply.message
     assert "FENCEPOST" not in reply.detail["summary"]
-    assert "ECDHE" in plain.hint(None, reply.error, reply.detail["summary"])
+    assert "ECDHE" in customer_wording.hint(None, reply.error, reply.detail["summary"])
     assert make_client(trust=trusted, legacy_ciphers=True).post(server.url).status == 200

@@ -11,8 +11,8 @@ import pytest
 from compare import cells
 
 from fencepost.bench.caller import Caller, CallError
-from fencepost.bench.figures import Plan, Waits
 from fencepost.bench.responder import split_messages
+from fencepost.bench.results import Plan, Waits
 
 ACCEPTED = b"HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}"
 

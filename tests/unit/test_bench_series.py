@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.bench.figures import Sample, Series
+from fencepost.bench.results import Sample, Series
 
 
 def samples(*points: tuple[float, int, float]) -> list[Sample]:

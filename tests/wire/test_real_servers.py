@@ -8,7 +8,7 @@ from math import inf
 
 import pytest
 
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.models import CLOSED_EARLY, ErrorClass
 from support.senders import AT_THE_LIMIT, NAMES, SMALL
 from support.slow_link import SlowLink
@@ -182,6 +182,8 @@ def test_a_response_with_150_headers(web_server, sender, name):
     with web_server("nginx", "", extra="add_header A b;" * 150) as server, sender(name) as client:
         reply = client.post(server).reply
     if differs(name, "takes 100 headers at most"):
-        assert plain.hint(None, reply.error, reply.message) == "Answer with fewer headers."
+        assert (
+            customer_wording.hint(None, reply.error, reply.message) == "Answer with fewer headers."
+        )
     else:
         assert reply.status == 200

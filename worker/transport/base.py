@@ -28,7 +28,7 @@ from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.headers import is_name, is_value
 from fencepost.subscriptions.urls import Endpoint, known_addresses
-from fencepost.worker.transport import errors, lines, pace, proxy
+from fencepost.worker.transport import connection_queues, errors, handshake_limit, proxy
 from fencepost.worker.transport.call import Call, Client, Connection, Done, Key, Phase, Upload, Zone
 from fencepost.worker.transport.dial import Dial, interleave
 from fencepost.worker.transport.errors import TransportError
@@ -90,8 +90,8 @@ class Transport(ABC):
         self._lost: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
         self._pool: Pool[Connection] = Pool()
-        self._lines: lines.Lines[Call] = lines.Lines()
-        self.pace = pace.HandshakePace()
+        self._lines: connection_queues.Lines[Call] = connection_queues.Lines()
+        self.pace = handshake_limit.HandshakePace()
         self._freed: deque[Key] = deque()  # one for each ended request that others waited for
         self._scans_at = self._stops_at = inf
         self._is_closed = self._is_woken = False
@@ -264,7 +264,7 @@ class Transport(ABC):
         call.key = call.zone, to.origin, to.host, request.certificate, request.authority
         if self._join_line(call):
             call.enter(Phase.IN_LINE)
-            self._limit_phase(call, call.phase_at + lines.LONGEST_SECONDS)
+            self._limit_phase(call, call.phase_at + connection_queues.LONGEST_SECONDS)
         else:
             self._find_connection(call)
 
@@ -283,10 +283,13 @@ class Transport(ABC):
         return call.endpoint.scheme != "https" or self.pace.admit(now)
 
     def _reconsider_line(self, call: Call, now: float) -> None:
-        if self._may_connect(call, now) or now - call.phase_at >= pace.LONGEST_WAIT_SECONDS:
+        if (
+            self._may_connect(call, now)
+            or now - call.phase_at >= handshake_limit.LONGEST_WAIT_SECONDS
+        ):
             self._leave_line(call)
         else:
-            self._limit_phase(call, now + lines.LONGEST_SECONDS)
+            self._limit_phase(call, now + connection_queues.LONGEST_SECONDS)
 
     def _leave_line(self, call: Call) -> None:
         self._lines.leave(call.key, call)

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
-from fencepost.deliveries.plain import MAYBE_OUR_CERTIFICATE, UNREAD
+from fencepost.deliveries.customer_wording import MAYBE_OUR_CERTIFICATE, UNREAD
 from fencepost.deliveries.retry import SUCCESSES, clean_text
 from fencepost.models import CLOSED_EARLY, MAX_BODY_KEPT, ErrorClass, Outgoing, Reply
 from fencepost.subscriptions.egress import EndpointRules

@@ -9,7 +9,7 @@ import traceback
 from functools import partial
 from typing import Final
 
-from fencepost.deliveries.plain import NO_CIPHER, NO_TLS, OLD_TLS
+from fencepost.deliveries.customer_wording import NO_CIPHER, NO_TLS, OLD_TLS
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.models import ErrorClass, FailureCode
 from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules

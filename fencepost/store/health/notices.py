@@ -14,7 +14,7 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.deliveries import plain
+from fencepost.deliveries.customer_wording import hint, outcome
 from fencepost.events import JSON, encode
 from fencepost.health import incidents
 from fencepost.health.incidents import PauseCause, Step, StepKind
@@ -142,7 +142,7 @@ def _read_causes(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID | None
     """Describe each incident's last failure. Its message only selects a hint."""
     rows = conn.execute(_SQL.read_causes, {"ids": uuids(ids)})
     return {
-        id_: f"{plain.outcome(status, error)}. {plain.hint(status, error, message)}"
+        id_: f"{outcome(status, error)}. {hint(status, error, message)}"
         for id_, status, error, message in rows
     }
 

@@ -13,7 +13,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.deliveries import plain
+from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain
 from fencepost.deliveries.states import WAITING, Fact
 from fencepost.deliveries.timeline import Excerpt, Timeline, build
@@ -87,7 +87,7 @@ def read_story(
         is_tenant_paused=context.tenant_paused_reason is not None,
         excerpt=excerpt,
     )
-    tell = plain.explain if context.is_bound else explain
+    tell = customer_wording.explain if context.is_bound else explain
     return Story(delivery, timeline, context, tell(delivery, timeline, context))
 
 

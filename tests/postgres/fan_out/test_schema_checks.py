@@ -26,7 +26,7 @@ from fencepost.store.history.events import get_event, list_findings, read_findin
 from fencepost.store.history.retention import expire_events
 from fencepost.store.publishing.publish import publish_test
 from fencepost.store.statistics import rollups
-from fencepost.worker import fanout, schema_checks
+from fencepost.worker import fanout, payload_checks
 from fencepost.worker.worker import Worker
 from support import doors, factories
 from support.factories import describe, make_subscription
@@ -51,7 +51,7 @@ def fan_out(db, keyring):
     db.execute("SET ROLE fencepost_worker")
     link = Mock(opened=0, use=lambda: nullcontext(db))
     fanout.FanOut(link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock())()
-    check = schema_checks.SchemaChecks(link, keyring=keyring, clock=time.monotonic)
+    check = payload_checks.SchemaChecks(link, keyring=keyring, clock=time.monotonic)
     while check() == 0:
         pass
     check.close()
@@ -223,7 +223,7 @@ def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
     describe(db, schema=schema, validation="note" if lacking == "time" else "refuse")
     payload = ["a" * 16] * 10_000 if lacking == "time" else GOOD
     event_id = publish(db, TYPE, payload, producer=producer)
-    monkeypatch.setattr(schema_checks, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(payload_checks, "CHECK_SECONDS", 0.01)
     fan_out(db, Keyring([("other", bytes(range(32)))]) if lacking == "key" else keyring)
     assert read_finding(db, event_id).startswith("not checked: ")
     assert get_event(db, event_id).is_fanned_out
@@ -235,7 +235,7 @@ def test_a_slow_check_goes_after_the_others(db, producer, keyring, monkeypatch, 
         db, schema={"type": "array", "items": {"not": {"pattern": BACKTRACKING}}}, validation="note"
     )
     slow, quick = (publish(db, TYPE, each, producer=producer) for each in (["a" * 16] * 10_000, {}))
-    monkeypatch.setattr(schema_checks, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(payload_checks, "CHECK_SECONDS", 0.01)
     fan_out(db, keyring)
     assert [each.args[1] for each in caplog.records if "findings" in each.msg] == [quick, slow]
 

@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from fencepost.bench import figures
+from fencepost.bench import results
 from support.factories import make_subscription
 
 TRAIL = """
@@ -55,19 +55,19 @@ def since(superuser: Connection[Any], subscription: UUID) -> object:
 def test_a_drain_counts_neither_its_start_nor_its_end(
     superuser: Connection[Any], since: object
 ) -> None:
-    assert figures.drained_per_second(superuser, since) == pytest.approx(100)
+    assert results.drained_per_second(superuser, since) == pytest.approx(100)
 
 
 def test_an_arrival_counts_from_the_first_event_to_the_last_outcome(
     superuser: Connection[Any], since: object
 ) -> None:
-    assert figures.arrived_per_second(superuser, since) == pytest.approx(101 / 4.8)
+    assert results.arrived_per_second(superuser, since) == pytest.approx(101 / 4.8)
 
 
 def test_waits_begin_when_a_delivery_could_be_sent(
     superuser: Connection[Any], since: object, subscription: UUID
 ) -> None:
-    found = figures.waits(superuser, since, [subscription])
+    found = results.waits(superuser, since, [subscription])
     assert found is not None
     wait, ingest = map(asdict, found)
     assert wait == pytest.approx({"p50": 50, "p95": 95, "p99": 99})
@@ -76,6 +76,6 @@ def test_waits_begin_when_a_delivery_could_be_sent(
 
 def test_where_nothing_happened_there_is_no_figure(superuser: Connection[Any]) -> None:
     subscription = make_subscription(superuser)
-    assert figures.drained_per_second(superuser, "infinity") is None
-    assert figures.arrived_per_second(superuser, "infinity") is None
-    assert figures.waits(superuser, "-infinity", [subscription]) is None
+    assert results.drained_per_second(superuser, "infinity") is None
+    assert results.arrived_per_second(superuser, "infinity") is None
+    assert results.waits(superuser, "-infinity", [subscription]) is None

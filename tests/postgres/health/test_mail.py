@@ -19,7 +19,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
 from fencepost.cli.doctor import check_mail, check_mail_tried
-from fencepost.deliveries.plain import NO_TLS
+from fencepost.deliveries.customer_wording import NO_TLS
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.health.alerts import AlertKind, Reading
 from fencepost.models import ErrorClass

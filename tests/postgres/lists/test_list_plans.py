@@ -19,7 +19,7 @@ from psycopg.types.numeric import Int8Dumper
 from conftest import MakeSettings, _create
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.views import health
+from fencepost.dashboard.views import probes
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
@@ -274,14 +274,14 @@ def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
 ) -> None:
     conn = explained.conn
     backlog.recount(conn)  # as a worker does by itself
-    monkeypatch.setattr(health, "connection", lambda: conn)
+    monkeypatch.setattr(probes, "connection", lambda: conn)
 
     def scrape():
         conn.execute("SELECT 1")  # a plan is told with the statement after
         explained.plans.clear()
         with create_app(settings(db_url)).test_request_context():
             g.now = read_clock(conn)
-            told = {sample.name for one in health.Numbers().collect() for sample in one.samples}
+            told = {sample.name for one in probes.Numbers().collect() for sample in one.samples}
             db.engine.dispose()
         conn.execute("SELECT 1")
         assert "fencepost_dead_letters" in told

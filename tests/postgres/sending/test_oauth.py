@@ -14,7 +14,7 @@ from authlib.oauth2.rfc6749 import ClientMixin, grants
 from flask import Flask, request
 from werkzeug.serving import make_server
 
-from fencepost.deliveries import explanation, plain
+from fencepost.deliveries import customer_wording, explanation
 from fencepost.store.connections import confine
 from fencepost.store.history.timelines import read_story
 from fencepost.worker import oauth
@@ -222,7 +222,7 @@ def test_operator_and_tenant_are_told_why_and_that_nothing_was_sent(sending):
         with sending.db.transaction(force_rollback=True):
             confine(sending.db, "acme")
             story = read_story(sending.db, id_)
-        told = plain.explain(story.delivery, story.timeline, story.about)
+        told = customer_wording.explain(story.delivery, story.timeline, story.about)
         assert told.state.startswith("Nothing was sent")
         assert told.state.rstrip(".").endswith(ids[subscription_id].rstrip("."))
 

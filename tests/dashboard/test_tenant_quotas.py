@@ -15,7 +15,7 @@ from fencepost.dashboard.db.database import POOL_SIZE
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import IS_PAGE
 from fencepost.dashboard.server import admission
-from fencepost.dashboard.server.shares import Limits, Shares, ShareUsedError
+from fencepost.dashboard.server.tenant_quotas import Limits, Shares, ShareUsedError
 from fencepost.expressions.sandbox import Sandbox
 from support.caller import Caller, furnish
 from support.dashboard import Api, start, stop

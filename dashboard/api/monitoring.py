@@ -69,7 +69,7 @@ def read_steps() -> shapes.TimeSeries:
 def _nodes(conn: Connection[Any], tenant: str | None) -> Each:
     """Return the nodes to read from with the longer timeout, or on a single database ``conn``."""
     return (
-        ops.figures.on_nodes(ctx, tenant, timeout=PREVIEW_TIMEOUT)
+        ops.statistics.on_nodes(ctx, tenant, timeout=PREVIEW_TIMEOUT)
         if fleet.fleet()
         else each_of(conn)
     )
@@ -103,7 +103,7 @@ def list_workers() -> shapes.Workers:
 def list_alerts() -> shapes.Alerts:
     """List open and recently closed alerts."""
     return {
-        "data": [convert.alert_json(each) for each in ops.figures.read(ctx, alerts.list_alerts)]
+        "data": [convert.alert_json(each) for each in ops.statistics.read(ctx, alerts.list_alerts)]
     }
 
 
@@ -126,7 +126,7 @@ def list_audit() -> Listed[shapes.Action]:
 @requires("viewer")
 def list_keys() -> shapes.Keys:
     """List this server's encryption key ids and the deliveries waiting for a key."""
-    waiting = ops.figures.read(ctx, read_keyless)
+    waiting = ops.statistics.read(ctx, read_keyless)
     return {
         "data": revealing.list_keys(),
         "unavailable": revealing.list_troubles(),

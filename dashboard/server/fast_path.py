@@ -49,7 +49,7 @@ from fencepost.dashboard.auth import Actor
 from fencepost.dashboard.db.pools import Pools
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.server import admission
-from fencepost.dashboard.server.shared_commits import Committer
+from fencepost.dashboard.server.group_commit import Committer
 from fencepost.dashboard.server.waiting_room import WaitingRoom
 from fencepost.errors import ForbiddenError, InvalidInputError
 from fencepost.publish import NewEvent

@@ -124,7 +124,7 @@ class Charts:
     def __init__(self, period: Period) -> None:
         self._period = period
         self.comparison = Comparison(period)
-        self._reads = ops.figures.Reads(ctx, period.whose)
+        self._reads = ops.statistics.Reads(ctx, period.whose)
 
     @cached_property
     def course(self) -> TimeSeries:

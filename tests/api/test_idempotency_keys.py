@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from fencepost.client import Fencepost
-from fencepost.dashboard import repeats
+from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.upkeep import Upkeep
@@ -92,11 +92,11 @@ def test_every_post_takes_a_key_or_makes_nothing(app):
     posts = [path["post"] for path in describe_api(app)["paths"].values() if "post" in path]
     for post in posts:
         if post["operationId"] not in MAKE_NOTHING:
-            assert f"api.{post['operationId']}" in repeats.CREATING
+            assert f"api.{post['operationId']}" in idempotency.CREATING
             assert "Idempotency-Key" in [each["name"] for each in post["parameters"]]
 
 
-@pytest.mark.parametrize("endpoint", sorted(repeats.CREATING))
+@pytest.mark.parametrize("endpoint", sorted(idempotency.CREATING))
 def test_a_repeat_gets_the_first_answer_and_does_nothing(endpoint, api, records, owner):
     path, body = CALLS[endpoint.removeprefix("api.")](api, records)
     key = name()

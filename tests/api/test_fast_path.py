@@ -11,8 +11,8 @@ import pytest
 from werkzeug.test import EnvironBuilder, run_wsgi_app
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.server.shared_commits import Committer
-from fencepost.dashboard.server.short_path import COMPARED, UNUSUAL, read_head
+from fencepost.dashboard.server.fast_path import COMPARED, UNUSUAL, read_head
+from fencepost.dashboard.server.group_commit import Committer
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent
 from fencepost.settings import Settings
