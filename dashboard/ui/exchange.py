@@ -23,8 +23,8 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
 from fencepost.store.history.timelines import Response
 from fencepost.store.sending.bodies import read_body
+from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.request import request_headers
-from fencepost.subscriptions.spec import MASK
 from fencepost.text import keep_lines, one_line
 
 _OUTCOMES: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED})

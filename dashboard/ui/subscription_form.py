@@ -19,8 +19,9 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import Subscription
 from fencepost.store.configuration.subscriptions import read_secret_marks
 from fencepost.subscriptions.chat import TEMPLATES
+from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.options import OPTIONS, Option
-from fencepost.subscriptions.spec import BACKOFF, MASK
+from fencepost.subscriptions.spec import BACKOFF
 
 _IN_FORM: Final = {name: option for name, option in OPTIONS.items() if option.form}
 _OF_OPERATORS: Final = tuple(name for name, option in _IN_FORM.items() if not option.by_customers)

@@ -47,8 +47,9 @@ from fencepost.store.configuration.subscriptions import open_urls, revoke_secret
 from fencepost.store.history.deliveries import count_by_state
 from fencepost.store.sending.bodies import MOST_TRIED, TRIED
 from fencepost.subscriptions import signing
+from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.options import Terms
-from fencepost.subscriptions.spec import FIELDS, MASK
+from fencepost.subscriptions.spec import FIELDS
 from fencepost.text import format_moment
 
 _CLEARABLE: Final = [

@@ -29,7 +29,7 @@ from fencepost.health.story import timeline as tell
 from fencepost.relay.rows import Refusal
 from fencepost.relay.sources import Source
 from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, Window
-from fencepost.subscriptions.spec import MASK
+from fencepost.subscriptions.credentials import MASK
 
 Shape = TypeVar("Shape")
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from fencepost.subscriptions.spec import MASK
+from fencepost.subscriptions.credentials import MASK
 from support import factories
 
 

@@ -10,8 +10,9 @@ from cryptography.hazmat.primitives import serialization
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration import subscriptions
 from fencepost.subscriptions import signing
+from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.spec import MASK, read_change, read_spec
+from fencepost.subscriptions.spec import read_change, read_spec
 
 RULES = EndpointRules(allow_http=True)
 OAUTH2 = {

@@ -23,8 +23,9 @@ from fencepost.store.publishing.publish import publish_test
 from fencepost.store.sending.fanout import fan_out, read_outbox
 from fencepost.store.sending.leases import SealedEndpoint, read_endpoints
 from fencepost.subscriptions import signing
+from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.spec import MASK, read_change, read_spec
+from fencepost.subscriptions.spec import read_change, read_spec
 from support.factories import make_subscription, pass_time
 from support.moves import acting_as
 

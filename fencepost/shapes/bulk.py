@@ -1,0 +1,136 @@
+"""The shapes of bulk replays, backfills and discards."""
+
+from __future__ import annotations
+
+from typing import (
+    Annotated,
+    Literal,
+    TypeAlias,
+    TypedDict,
+)
+
+from msgspec import Meta
+
+from fencepost.models import FASTEST_REPLAY
+from fencepost.shapes.common import BULK_STATES, Count, Id, Moment, ReasonText
+from fencepost.shapes.queries import Bound, DeliveryFilter
+
+ReplayRate: TypeAlias = Annotated[
+    float, Meta(gt=0, le=FASTEST_REPLAY, description="per subscription; null means no limit")
+]
+Order: TypeAlias = Literal["oldest_first", "newest_first"]
+Filter: TypeAlias = dict[str, list[str]]
+
+
+class Reason(TypedDict, total=False):
+    """The reason for an action."""
+
+    reason: ReasonText | None
+
+
+class Draft(Reason):
+    """The deliveries to act on. Without `state`, the filter selects dead letters."""
+
+    filter: DeliveryFilter
+
+
+class Start(Reason, total=False):
+    """A request to start a draft."""
+
+    confirm: Annotated[
+        Annotated[int, Meta(ge=0, le=2**53 - 1)] | None,
+        Meta(description="if set, must equal `eligible`"),
+    ]
+
+
+class Pace(TypedDict, total=False):
+    """The rate and order of a bulk replay."""
+
+    rate_per_second: ReplayRate | None
+    order: Order | None
+
+
+class ReplayDraft(Draft, Pace):
+    """A request to draft a bulk replay."""
+
+
+class ReplayStart(Start, Pace):
+    """A request to start a replay. Omitted fields keep their drafted values."""
+
+
+class BackfillTerms(Reason, total=False):
+    """The end and rate of a backfill."""
+
+    until: Bound
+    rate_per_second: ReplayRate | None
+
+
+class Backfill(BackfillTerms):
+    """A request to draft a backfill of the events published in a period."""
+
+    since: Bound
+
+
+class Bulk(TypedDict):
+    """Fields common to replays and discards."""
+
+    id: Id
+    state: Annotated[
+        str,
+        Meta(
+            description="`UNKNOWN` while a node of a fleet that has part of it is away",
+            extra_json_schema={"enum": [*BULK_STATES, "UNKNOWN"]},
+        ),
+    ]
+    filter: Annotated[
+        Filter,
+        Meta(description="as for listing deliveries, or with `failed_since` or `missed_since`"),
+    ]
+    reason: str | None
+    matched: Annotated[int, Meta(description="deliveries in the filter when it was drafted")]
+    eligible: Annotated[int, Meta(description="matching deliveries that can be acted on")]
+    skipped: Annotated[int, Meta(description="eligible deliveries that changed or were refused")]
+    remaining: Count
+    failure: str | None
+    created_by: str
+    created_at: Moment
+    expires_at: Annotated[Moment, Meta(description="when the draft expires")]
+    started_by: str | None
+    started_at: Moment | None
+    finished_at: Moment | None
+
+
+class Discard(Bulk):
+    """A bulk discard or its draft."""
+
+    discarded: Count
+
+
+class ReplayPart(TypedDict):
+    """A bulk replay's counts for one subscription."""
+
+    subscription_id: Id
+    eligible: Count
+    requeued: Count
+
+
+class Replay(Bulk):
+    """A bulk replay or its draft."""
+
+    order: Order
+    rate_per_second: float | None
+    already_delivered: Annotated[int, Meta(description="eligible and delivered when drafted")]
+    not_eligible: Annotated[dict[str, int], Meta(description="ineligible deliveries by reason")]
+    requeued: Count
+    delivered: Count
+    failed: Count
+    passed_on: Annotated[int, Meta(description="taken over by another replay, or filtered out")]
+    in_flight: Count
+    first_failures: Annotated[list[Id], Meta(description="deliveries that failed again")]
+    paused_reason: str | None
+
+
+class DetailedReplay(Replay):
+    """A bulk replay, with counts for its largest subscriptions."""
+
+    subscriptions: list[ReplayPart]

@@ -1,0 +1,139 @@
+"""The types and limits that the other shapes share, and errors."""
+
+from __future__ import annotations
+
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Generic,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+)
+
+from msgspec import Meta
+
+from fencepost import events
+from fencepost.deliveries.states import State
+from fencepost.text import LONGEST_REASON
+
+Item = TypeVar("Item")
+
+DEFAULT_LIMIT: Final = 50
+MAX_LIMIT: Final = 100
+MAX_CURSOR: Final = 1024
+SEARCH_KINDS: Final = ("delivery", "event", "replay", "subscription", "tenant", "worker")
+BULK_STATES: Final = ("DRAFT", "RUNNING", "PAUSED", "CANCELLED", "DONE", "FAILED")
+LINE: Final = {"format": "line"}
+"""Non-blank text without control characters, as accepted by ``check_line``."""
+
+MOMENT: Final = "RFC 3339, in UTC"
+
+Id: TypeAlias = Annotated[
+    str,
+    Meta(examples=["01936b2c-7a10-7000-8000-5f0c1f2a9b3d"], extra_json_schema={"format": "uuid"}),
+]
+Moment: TypeAlias = Annotated[
+    str,
+    Meta(
+        description=MOMENT,
+        examples=["2026-11-30T16:55:01.250000Z"],
+        extra_json_schema={"format": "date-time"},
+    ),
+]
+Count: TypeAlias = Annotated[int, Meta(ge=0)]
+StateName: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*State]})]
+ReasonText: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="one line for the timeline; a bulk action needs it in its draft or its start",
+        max_length=LONGEST_REASON,
+        examples=["the endpoint has been fixed"],
+        extra_json_schema=LINE,
+    ),
+]
+EventType: TypeAlias = Annotated[
+    str,
+    Meta(max_length=events.MAX_EVENT_TYPE, pattern=events.EVENT_TYPE, examples=["invoice.paid"]),
+]
+_TENANT: Final = Meta(
+    min_length=1,
+    max_length=events.MAX_TENANT,
+    examples=["acme"],
+    extra_json_schema={"format": "tenant"},
+)
+"""Non-blank text without control characters, as accepted by ``check_tenant``."""
+TenantId: TypeAlias = Annotated[str, _TENANT, Meta(description="your id for a customer; not `*`")]
+TenantOrAll: TypeAlias = Annotated[str, _TENANT, Meta(description="a tenant's id, or `*`")]
+Reference: TypeAlias = Annotated[
+    str,
+    Meta(pattern=f"{events.REF_NAME[:-1]}:.{{1,{events.MAX_REF_VALUE}}}$", examples=["order:4711"]),
+]
+IdempotencyKey: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="makes retries safe for as long as the event is retained",
+        pattern=events.KEY,
+        examples=["invoice-1-paid"],
+    ),
+]
+TraceParent: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="the W3C Trace Context to propagate; ignored if invalid",
+        examples=["00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"],
+    ),
+]
+Opaque: TypeAlias = Annotated[str, Meta(description="arbitrary bytes", min_length=1)]
+Batch: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="one JSON object per line: `event_type`, `payload` (or `payload_base64` and"
+        " `content_type`), and optionally `idempotency_key`, `tenant`, `subscription` and `refs`",
+        examples=['{"event_type": "invoice.paid", "payload": {"invoice": 1}}\n'],
+    ),
+]
+Number: TypeAlias = Annotated[int, Meta(ge=1, le=999_999_999)]
+Detail: TypeAlias = dict[str, Any]
+
+
+NODES_AWAY: Final = "Fencepost-Nodes-Away"
+"""The response header that names the nodes of a fleet whose data an answer lacks."""
+NOT_IN_FORCE: Final = "Fencepost-Not-In-Force"
+"""The response header that names the nodes of a fleet that do not obey an edit yet."""
+
+
+class FromNode(TypedDict, total=False):
+    """Names the database of a fleet that has this."""
+
+    fleet_node: Annotated[str, Meta(description="its node; only in a fleet, and not for tenants")]
+
+
+class Problem(TypedDict):
+    """An RFC 9457 problem document."""
+
+    type: str
+    title: str
+    status: int
+    code: Annotated[str, Meta(description="a stable, machine-readable error code")]
+    detail: Annotated[str, Meta(description="a human-readable explanation")]
+    request_id: Annotated[str, Meta(description="identifies the request in the server log")]
+
+
+class Fault(Problem, total=False):
+    """A problem document, with the location of the error in the request."""
+
+    field: Annotated[str, Meta(description="the invalid field, parameter or header")]
+    line: Annotated[int, Meta(description="line number in an NDJSON body, starting at 1")]
+    lines: Annotated[
+        list[int], Meta(description="with `partly_published`: the lines that may be missing")
+    ]
+
+
+class Listing(TypedDict, Generic[Item]):
+    """One page of a list."""
+
+    data: list[Item]
+    next: Annotated[str | None, Meta(description="cursor for `after`; null at the end")]
+    prev: Annotated[str | None, Meta(description="cursor for `before`; null at the start")]

@@ -1,0 +1,111 @@
+"""The shapes of the event catalogue."""
+
+from __future__ import annotations
+
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    TypeAlias,
+    TypedDict,
+)
+
+from msgspec import Meta
+
+from fencepost.catalogue import entries
+from fencepost.shapes.common import Detail, EventType, Id, Moment
+from fencepost.subscriptions import headers
+
+Validation: TypeAlias = Annotated[
+    entries.Validation, Meta(description="what happens to a payload that breaks the schema")
+]
+Feature: TypeAlias = Annotated[str, Meta(pattern=entries.FEATURE, examples=["beta-exports"])]
+CatalogueFile: TypeAlias = Annotated[
+    Any, Meta(description="OpenAPI with `webhooks`, AsyncAPI 2 or 3, or a list of `event_types`")
+]
+
+
+TypeLabel: TypeAlias = Annotated[
+    str,
+    Meta(
+        max_length=entries.LONGEST_GROUP,
+        pattern=headers.VALUE,
+        description="what a header template's `{event.label}` says for it; empty for its name",
+    ),
+]
+
+
+class EventTypeChange(TypedDict, total=False):
+    """The fields to set. Null removes an example or a schema."""
+
+    description: Annotated[str, Meta(max_length=entries.LONGEST_DESCRIPTION)]
+    group: Annotated[str, Meta(max_length=entries.LONGEST_GROUP, examples=["Billing"])]
+    label: TypeLabel
+    example: Annotated[Any, Meta(description="a payload, for documentation and test events")]
+    schema: Annotated[Detail | bool | None, Meta(description="a self-contained JSON Schema")]
+    validation: Validation
+    deprecated: bool
+    internal: Annotated[bool, Meta(description="no tenant sees or receives it")]
+    feature: Annotated[Feature | None, Meta(description="only tenants with this one do")]
+
+
+class NewEventType(EventTypeChange):
+    """A request to describe an event type."""
+
+    name: EventType
+
+
+class CatalogueEntry(TypedDict):
+    """An event type that is described or was published."""
+
+    name: str
+    described: bool
+    description: str
+    group: str
+    label: TypeLabel
+    has_schema: bool
+    validation: Validation
+    deprecated: bool
+    internal: bool
+    feature: Annotated[str | None, Meta(description="what a tenant needs; null for bound tokens")]
+    updated_at: Moment | None
+    last_published_at: Annotated[Moment | None, Meta(description="null for bound tokens")]
+    mismatches: Annotated[
+        int, Meta(description="retained events that broke the schema, up to 1,001; 0 if bound")
+    ]
+
+
+class Finding(TypedDict):
+    """An event whose payload does not match its type's schema."""
+
+    event_id: Id
+    message: str
+    created_at: Moment
+
+
+class DetailedCatalogueEntry(CatalogueEntry):
+    """An event type with its example and schema."""
+
+    example: Any
+    schema: Detail | bool | None
+    findings: Annotated[list[Finding], Meta(description="the newest ten mismatches")]
+
+
+class ImportQuery(TypedDict, total=False):
+    """Parameters for importing event types."""
+
+    dry_run: Annotated[Literal["0", "1", "false", "true"], Meta(description="save nothing")]
+    validation: Annotated[entries.Validation, Meta(description="for each type with a schema")]
+    name_from: Annotated[
+        str, Meta(min_length=1, description="the payloads' field that has their type's name")
+    ]
+
+
+class Imported(TypedDict):
+    """The names of a file's types, by what its import did or would do."""
+
+    added: list[str]
+    updated: list[str]
+    unchanged: list[str]
+    warnings: list[str]
+    dry_run: bool

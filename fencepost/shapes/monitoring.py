@@ -1,0 +1,209 @@
+"""The shapes of statistics, workers, nodes, keys, the audit log and alerts."""
+
+from __future__ import annotations
+
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    NotRequired,
+    TypeAlias,
+    TypedDict,
+)
+
+from msgspec import Meta
+
+from fencepost.deliveries.filters import OUTCOMES
+from fencepost.health.alerts import AlertKind
+from fencepost.shapes.common import Count, FromNode, Id, Moment
+from fencepost.shapes.deliveries import FencedWrite
+
+Rate: TypeAlias = Annotated[float | None, Meta(description="0 to 1; null if there is no data")]
+
+
+class Percentiles(TypedDict):
+    """Percentiles of a duration, in milliseconds."""
+
+    count: Count
+    p50_ms: float
+    p95_ms: float
+    p99_ms: float
+    max_ms: float
+
+
+Period = TypedDict("Period", {"from": Moment, "to": Moment})
+
+
+class Figures(TypedDict):
+    """Counts and durations for a period."""
+
+    retry_rate: Rate
+    first_try_rate: Rate
+    tries_per_delivery: float | None
+    segments: Annotated[dict[str, Percentiles], Meta(description="durations by segment kind")]
+    waits: Annotated[dict[str, Percentiles], Meta(description="waiting times by cause")]
+    attempts: Count
+    delivered: Count
+    failed: Count
+    lease_expiries: Count
+    dead_lettered: Count
+    dead_letter_reasons: dict[str, int]
+    replayed: Count
+    discarded: Count
+    fenced_writes: Count
+
+
+class Stats(Period, Figures):
+    """Statistics for a time window."""
+
+    as_of: Annotated[Moment, Meta(description="includes everything committed by this time")]
+    subscription_id: Id | None
+    tenant: str | None
+    received: Annotated[int, Meta(description="deliveries created")]
+    states: Annotated[dict[str, int], Meta(description="current states of those deliveries")]
+
+
+class Step(Figures):
+    """Statistics for one step of a time series."""
+
+    at: Annotated[Moment, Meta(description="start of the step")]
+    received: Count
+
+
+class TimeSeries(Period):
+    """Statistics for a time window, as a time series."""
+
+    subscription_id: Id | None
+    tenant: str | None
+    step_seconds: Annotated[float, Meta(description="step length; the last step is incomplete")]
+    data: list[Step]
+
+
+class Worker(FromNode):
+    """A worker's last report and current leases."""
+
+    worker_id: str
+    health: Annotated[str, Meta(extra_json_schema={"enum": ["alive", "late", "silent", "stopped"]})]
+    node: str | None
+    version: str | None
+    transport: str | None
+    concurrency: int | None
+    started_at: Moment | None
+    beat_at: Moment | None
+    attempts_per_minute: float | None
+    p95_ms: float | None
+    trouble: Annotated[str | None, Meta(description="the problem blocking the worker, if any")]
+    trouble_since: Moment | None
+    leases: Count
+    oldest_lease_at: Moment | None
+    overdue_leases: Count
+    fenced_last_hour: Count
+    fenced_last_day: Count
+
+
+class FencedDelivery(FencedWrite):
+    """A fenced write with its delivery id."""
+
+    delivery_id: Id
+
+
+class Workers(TypedDict):
+    """Workers seen in the last few days, and the latest fenced writes."""
+
+    data: list[Worker]
+    fenced: list[FencedDelivery]
+
+
+class NodeProblem(TypedDict):
+    """Something that is wrong with a node."""
+
+    code: Annotated[
+        str, Meta(description="away, slot_lost, stale, move_stalled, no_workers or wal_held")
+    ]
+    detail: str
+    advice: Annotated[str, Meta(description="what to do about it")]
+
+
+class Node(TypedDict):
+    """One database of a fleet. Its figures are null while it is away."""
+
+    name: str
+    role: Literal["owner", "copy"]
+    address: str
+    tenants: Count | None
+    workers: Count | None
+    copy_age_seconds: Annotated[
+        float | None, Meta(description="since its copies were last confirmed; null on the owner")
+    ]
+    problems: Annotated[list[NodeProblem], Meta(description="worst first; empty if it is healthy")]
+
+
+class Nodes(TypedDict):
+    """The nodes of a fleet, the owner first."""
+
+    data: list[Node]
+
+
+class Key(TypedDict):
+    """An encryption key's id and role."""
+
+    setting: Annotated[str, Meta(description="the setting that configures the key")]
+    id: str
+    role: Literal["seals", "opens"]
+
+
+class Keyless(TypedDict):
+    """Deliveries waiting for a key. Waiting uses no attempts."""
+
+    why: Annotated[str, Meta(description="what is missing, and what to do about it")]
+    count: Annotated[int, Meta(description="estimated above 10,000")]
+    since: Moment
+
+
+class Keys(TypedDict):
+    """The server's keys, and the deliveries waiting for a key that no worker has."""
+
+    data: list[Key]
+    unavailable: Annotated[dict[str, str], Meta(description="AWS KMS errors by setting")]
+    waiting: list[Keyless]
+
+
+class Action(FromNode):
+    """An audit log entry."""
+
+    id: int
+    actor: str
+    tenant: Annotated[str | None, Meta(description="the tenant that the actor is bound to")]
+    action: str
+    target: str
+    params: dict[str, Any] | None
+    affected: int | None
+    outcome: Annotated[str, Meta(extra_json_schema={"enum": [*OUTCOMES]})]
+    request_id: str | None
+    address: Annotated[str | None, Meta(description="the client's address; admins only")]
+    at: Moment
+
+
+class Alert(TypedDict):
+    """An alert. Also the payload of alert events."""
+
+    id: Annotated[Id, Meta(description="shared by the opening and closing events")]
+    kind: Annotated[str, Meta(extra_json_schema={"enum": [*AlertKind]})]
+    state: Literal["open", "closed"]
+    summary: Annotated[str, Meta(description="a human-readable description of the problem")]
+    subscription_id: Id | None
+    tenant: Annotated[str | None, Meta(description="the subscription's")]
+    incident_id: Annotated[Id | None, Meta(description="the incident that it is about, if any")]
+    node: NotRequired[Annotated[str, Meta(description="the node it is about; only in a fleet")]]
+    value: Annotated[
+        float, Meta(description="last measurement: seconds, bytes, a count or a fraction")
+    ]
+    since: Annotated[Moment, Meta(description="when the problem began")]
+    opened_at: Moment
+    closed_at: Moment | None
+
+
+class Alerts(TypedDict):
+    """Open alerts followed by closed ones, newest first."""
+
+    data: list[Alert]

@@ -1,0 +1,193 @@
+"""The shapes of filters and query strings."""
+
+from __future__ import annotations
+
+from typing import (
+    Annotated,
+    Literal,
+    TypeAlias,
+    TypedDict,
+)
+
+from msgspec import Meta
+
+from fencepost import events
+from fencepost.deliveries import filters
+from fencepost.deliveries.filters import OUTCOMES
+from fencepost.deliveries.states import Phase, State
+from fencepost.models import ErrorClass
+from fencepost.shapes.common import (
+    DEFAULT_LIMIT,
+    LINE,
+    MAX_CURSOR,
+    MAX_LIMIT,
+    Id,
+    Item,
+    Reference,
+    TenantId,
+    TenantOrAll,
+)
+
+Many: TypeAlias = Item | Annotated[list[Item], Meta(min_length=1, max_length=filters.MOST_VALUES)]
+"""One value, or a list of alternatives. In a query string, repeat the parameter."""
+
+Text: TypeAlias = Annotated[
+    str, Meta(min_length=1, max_length=filters.LONGEST_TEXT, extra_json_schema=LINE)
+]
+Flag: TypeAlias = Literal["0", "1"]
+Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MOST_ATTEMPTS)]
+Cursor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)]
+Glob: TypeAlias = Annotated[
+    str, Meta(max_length=events.LONGEST, pattern=events.GLOB, examples=["invoice.*"])
+]
+Bound: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="an RFC 3339 timestamp, or a relative time such as -15m",
+        examples=["-24h"],
+        extra_json_schema={"format": "time-or-ago"},
+    ),
+]
+
+Range = TypedDict("Range", {"from": Bound, "to": Bound}, total=False)
+"""``from`` is inclusive, ``to`` is not."""
+
+
+class Window(TypedDict, total=False):
+    """Pagination parameters. Omit both cursors to get the first page."""
+
+    limit: Annotated[int, Meta(ge=1, le=MAX_LIMIT, extra_json_schema={"default": DEFAULT_LIMIT})]
+    after: Annotated[Cursor, Meta(description="`next` from an earlier response")]
+    before: Annotated[Cursor, Meta(description="`prev` from an earlier response")]
+
+
+class DeadTraits(TypedDict, total=False):
+    """Conditions on dead letters. All must match."""
+
+    id: Annotated[Many[Id], Meta(description="delivery ids")]
+    sub: Annotated[Many[Id], Meta(description="subscription ids")]
+    tenant: Annotated[Many[TenantId], Meta(description="tenant ids")]
+    type: Annotated[Many[Glob], Meta(description="event type patterns")]
+    code: Annotated[
+        Many[Annotated[str, Meta(pattern=filters.CODE, examples=["5xx"])]],
+        Meta(description="last response status: 503, 5xx, 400-499, or none"),
+    ]
+    err: Annotated[
+        Many[Annotated[str, Meta(extra_json_schema={"enum": [*ErrorClass]})]],
+        Meta(description="error class of the last failure"),
+    ]
+    min_attempts: Attempts
+    max_attempts: Attempts
+    min_ms: Annotated[
+        int,
+        Meta(ge=0, le=filters.MOST_ATTEMPTS, description="minimum time from received to finished"),
+    ]
+    q: Annotated[
+        Text, Meta(description="delivery or event id prefix, or exact idempotency key or reference")
+    ]
+    replay: Annotated[Id, Meta(description="last touched by this replay")]
+    incident: Annotated[Id, Meta(description="delayed or lost by this incident")]
+    worker: Annotated[Text, Meta(description="leased by this worker at any time")]
+    fenced: Annotated[Flag, Meta(description="whether the delivery has a fenced write")]
+
+
+class DeliveryTraits(DeadTraits, total=False):
+    """Conditions on deliveries. All must match."""
+
+    state: Many[Annotated[str, Meta(extra_json_schema={"enum": [*map(str.lower, State), *State]})]]
+    phase: Annotated[str, Meta(description="current phase", extra_json_schema={"enum": [*Phase]})]
+    discarded: Annotated[Flag, Meta(description="whether an operator discarded the delivery")]
+    counted: Annotated[
+        str,
+        Meta(
+            description="counted in this figure between `from` and `to`",
+            extra_json_schema={"enum": [*filters.FIGURES]},
+        ),
+    ]
+
+
+class DeliveryFilter(DeliveryTraits, Range, total=False):
+    """Selects deliveries. All conditions must match.
+
+    ``from`` and ``to`` apply to the creation time or, if ``state`` is only ``dlq``, to the time the
+    delivery was dead-lettered.
+    """
+
+
+class DeliveryQuery(DeliveryFilter, Window, total=False):
+    """Parameters for listing deliveries."""
+
+    sort: Annotated[Literal["newest", "oldest"], Meta(description="sort order")]
+
+
+class DeadQuery(DeadTraits, Range, total=False):
+    """Parameters for grouping dead letters. `from` and `to` apply to when they entered the DLQ."""
+
+
+class OfTenant(TypedDict, total=False):
+    """Restricts a request to one tenant."""
+
+    tenant: TenantId
+
+
+class SearchQuery(OfTenant):
+    """Search parameters."""
+
+    q: Annotated[
+        Text, Meta(description="a reference; or an id, idempotency key or name, or its prefix")
+    ]
+
+
+class StatsQuery(Range, total=False):
+    """Parameters for statistics. The default window is the last 24 hours."""
+
+    sub: Annotated[Id, Meta(description="subscription id")]
+    tenant: TenantId
+
+
+class EventQuery(Window, Range, total=False):
+    """Parameters for listing events. `from` and `to` apply to when they were published."""
+
+    tenant: TenantId
+    q: Annotated[Text, Meta(description="a reference, idempotency key or id")]
+    type: Annotated[Glob, Meta(description="an event type or pattern")]
+
+
+class IncidentQuery(Window, Range, total=False):
+    """Parameters for listing incidents. `from` and `to` apply to their first failure."""
+
+    tenant: TenantId
+    sub: Annotated[Id, Meta(description="subscription id")]
+    unsettled: Annotated[
+        Flag, Meta(description="`1` lists only those that go on, or have events missing")
+    ]
+
+
+class SubscriptionQuery(Window, total=False):
+    """Parameters for listing subscriptions."""
+
+    tenant: TenantOrAll
+
+
+class PublishQuery(TypedDict, total=False):
+    """Parameters for publishing."""
+
+    tenant: TenantId
+    subscription: Annotated[Id, Meta(description="send to this subscription only")]
+    ref: Annotated[
+        Reference | Annotated[list[Reference], Meta(max_length=events.MAX_REFS)],
+        Meta(description="references to find the event by, each with its own name"),
+    ]
+
+
+class ActionTraits(TypedDict, total=False):
+    """Conditions on audit log entries. All must match."""
+
+    actor: Annotated[Text, Meta(examples=["token ci"])]
+    action: Annotated[Text, Meta(description="an action (delivery.replay) or group (delivery)")]
+    target: Annotated[Text, Meta(description="id of the affected object")]
+    outcome: Annotated[str, Meta(extra_json_schema={"enum": [*OUTCOMES]})]
+
+
+class ActionQuery(ActionTraits, Range, Window, total=False):
+    """Parameters for listing the audit log."""

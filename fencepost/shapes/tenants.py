@@ -1,0 +1,112 @@
+"""The shapes of tenants and their portal links."""
+
+from __future__ import annotations
+
+from typing import (
+    Annotated,
+    Literal,
+    NotRequired,
+    TypeAlias,
+    TypedDict,
+)
+
+from msgspec import Meta
+
+from fencepost.access.accounts import (
+    LONGEST_HOST_NAME,
+    LONGEST_LINK_SECONDS,
+    SESSION_SECONDS,
+)
+from fencepost.models import MOST_CONTACTS, MOST_FEATURES
+from fencepost.shapes.common import LINE, Count, Moment, TenantId
+from fencepost.shapes.event_types import Feature
+from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWord, Limits
+
+Address: TypeAlias = Annotated[
+    str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})
+]
+HostName: TypeAlias = Annotated[str, Meta(max_length=LONGEST_HOST_NAME, extra_json_schema=LINE)]
+
+
+class OnNode(TypedDict, total=False):
+    """Where a tenant lives in a fleet."""
+
+    node: Annotated[str, Meta(description="only in a fleet; by default the owner")]
+
+
+class TenantChange(Limits, total=False):
+    """The settings to change. Null clears one."""
+
+    contacts: Annotated[
+        Annotated[list[Address], Meta(max_length=MOST_CONTACTS)] | None,
+        Meta(description="who is told by e-mail when an endpoint fails; replaces the list"),
+    ]
+    features: Annotated[
+        Annotated[list[Feature], Meta(max_length=MOST_FEATURES)] | None,
+        Meta(description="open the event types that name one of them; replaces the list"),
+    ]
+
+
+class NewTenant(TenantChange, OnNode):
+    """A request to create a tenant."""
+
+    tenant: TenantId
+
+
+class Tenant(OnNode):
+    """A customer of your application. Its subscriptions share the limits."""
+
+    tenant: str
+    state: Literal["active", "paused", "removing", "removed"]
+    waiting: NotRequired[Backlogged]
+    health: HealthWord
+    problems: HealthProblems
+    max_in_flight: int | None
+    rate_limit_per_second: float | None
+    contacts: list[str]
+    features: list[str]
+    paused_reason: str | None
+    created_at: Annotated[Moment | None, Meta(description="null if it has only events")]
+    removed_at: Moment | None
+    erased_at: Moment | None
+
+
+class DetailedTenant(Tenant):
+    """A tenant and how it is doing. For deliveries and events, 10,001 means more than 10,000."""
+
+    endpoints: Count
+    backlog: Annotated[int, Meta(description="unfinished deliveries")]
+    dead_letters: Count
+    failing_since: Annotated[Moment | None, Meta(description="of its longest failing endpoint")]
+    last_success_at: Moment | None
+    events_to_erase: Annotated[int | None, Meta(description="null unless it was removed")]
+
+
+class PortalUser(TypedDict, total=False):
+    """A person who uses the portal."""
+
+    user: Annotated[HostName, Meta(description="your id for them", examples=["u17"])]
+
+
+class PortalTerms(PortalUser, total=False):
+    """Whom a portal link is for, and its rights and lifetimes."""
+
+    user_name: Annotated[HostName, Meta(description="for the audit log; needs `user`")]
+    tenant_name: Annotated[HostName, Meta(description="shown in place of the tenant's id")]
+    return_url: Annotated[
+        str, Meta(description="where the portal leads back to; on one of its listed origins")
+    ]
+    read_only: bool
+    expires_in: Annotated[
+        int, Meta(ge=1, le=LONGEST_LINK_SECONDS, description="seconds to use it; default an hour")
+    ]
+    session_expires_in: Annotated[
+        int, Meta(ge=1, le=SESSION_SECONDS, description="seconds from login; default 12 hours")
+    ]
+
+
+class PortalLink(TypedDict):
+    """A link that logs in to a tenant's portal once. It cannot be retrieved later."""
+
+    url: str
+    expires_at: Moment
