@@ -45,13 +45,21 @@
   const clocks = {};
   function absolute(moment, unit) {
     const timeZone = root.dataset.zone;
-    clocks[timeZone] ??= new Intl.DateTimeFormat("sv-SE", { timeZone, dateStyle: "short", timeStyle: "medium" });
+    clocks[timeZone] ??= new Intl.DateTimeFormat("sv-SE", {
+      timeZone,
+      dateStyle: "short",
+      timeStyle: "medium",
+    });
     const text = clocks[timeZone].format(moment);
     if (unit === "minute") return text.slice(0, -3) + (timeZone === "UTC" ? "Z" : "");
     const shift = Math.round((Date.parse(`${text.replace(" ", "T")}Z`) - moment) / 60_000);
     const size = Math.abs(shift);
-    const zone = shift ? `${shift < 0 ? "-" : "+"}${pad(Math.floor(size / 60))}:${pad(size % 60)}` : "Z";
-    return unit === "second" ? text + zone : `${text}.${pad(moment.getUTCMilliseconds(), 3)}${zone}`;
+    const zone = shift
+      ? `${shift < 0 ? "-" : "+"}${pad(Math.floor(size / 60))}:${pad(size % 60)}`
+      : "Z";
+    return unit === "second"
+      ? text + zone
+      : `${text}.${pad(moment.getUTCMilliseconds(), 3)}${zone}`;
   }
 
   function relative(moment, isDue) {
@@ -60,7 +68,8 @@
     if (s >= 86400) return absolute(moment, "minute");
     if (s < 1) return gap >= 0 && !isDue ? "just now" : "now";
     const [h, m] = [Math.floor(s / 3600), Math.floor(s / 60) % 60];
-    const words = s < 60 ? `${Math.floor(s)} s` : [h && `${h} h`, m && `${m} min`].filter(Boolean).join(" ");
+    const words =
+      s < 60 ? `${Math.floor(s)} s` : [h && `${h} h`, m && `${m} min`].filter(Boolean).join(" ");
     return gap > 0 ? `${words} ago` : `in ${words}`;
   }
 
@@ -204,7 +213,9 @@
   }
 
   document.addEventListener("click", (event) => {
-    const button = event.target.closest?.("[data-copy], [data-close], #theme, #time-form, #help-open");
+    const button = event.target.closest?.(
+      "[data-copy], [data-close], #theme, #time-form, #help-open",
+    );
     if (!button) return;
     if (button.dataset.copy) copy(button);
     else if ("close" in button.dataset) {
@@ -224,7 +235,10 @@
   document.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {
     const modal = byId("modal");
     const target = ctx.target?.id ?? ctx.target;
-    if ((target === "modal-body" || target === "#modal-body") && byId("modal-body").childElementCount) {
+    if (
+      (target === "modal-body" || target === "#modal-body") &&
+      byId("modal-body").childElementCount
+    ) {
       if (!modal.open) modal.showModal();
       (modal.querySelector("[aria-invalid=true]") ?? modal.querySelector("[autofocus]"))?.focus();
     }
@@ -244,7 +258,15 @@
 
   /* ---- shortcuts: optional, and ignored while typing ---- */
 
-  const GO = { o: "/overview", d: "/deliveries", q: "/dlq", s: "/subscriptions", r: "/replays", w: "/workers", a: "/audit" };
+  const GO = {
+    o: "/overview",
+    d: "/deliveries",
+    q: "/dlq",
+    s: "/subscriptions",
+    r: "/replays",
+    w: "/workers",
+    a: "/audit",
+  };
   let wantsPlace = 0;
 
   const click = (selector) => document.querySelector(selector)?.click();
@@ -273,12 +295,16 @@
     c: copyId,
     i: () => click("[data-rescale]"),
     Escape: () => click("[data-whole]"),
-    r: () => click(document.querySelector("#panel:not([hidden])") ? "#panel [data-replay]" : "[data-replay]"),
+    r: () =>
+      click(
+        document.querySelector("#panel:not([hidden])") ? "#panel [data-replay]" : "[data-replay]",
+      ),
     ".": () => click("#new-rows button, #new-rows a"),
   };
 
   const isTyping = (element) =>
-    element.isContentEditable || element.matches("input:not([type=checkbox], [type=radio]), textarea, select");
+    element.isContentEditable ||
+    element.matches("input:not([type=checkbox], [type=radio]), textarea, select");
 
   document.addEventListener("keydown", (event) => {
     if (event.ctrlKey || event.metaKey || event.altKey || event.defaultPrevented) return;

@@ -12,12 +12,14 @@ window.WebhookPortal = {
     let origin, page, font, silence;
     let failures = 0;
 
-    const send = (type, data) => frame.contentWindow?.postMessage({ portal: type, ...data }, origin);
+    const send = (type, data) =>
+      frame.contentWindow?.postMessage({ portal: type, ...data }, origin);
 
     function look() {
       const around = getComputedStyle(element);
       const only = /^(?:only )?(light|dark)(?: only)?$/.exec(around.colorScheme)?.[1];
-      const theme = options.theme ?? only ?? (around.colorScheme.includes("dark") ? "system" : "light");
+      const theme =
+        options.theme ?? only ?? (around.colorScheme.includes("dark") ? "system" : "light");
       return { theme, font: around.fontFamily, ...options.look };
     }
 
@@ -25,7 +27,8 @@ window.WebhookPortal = {
       send("look", { look: look() });
       const url = options.look?.fontUrl;
       if (!url) return;
-      if (font?.url !== url) font = { url, bytes: fetch(url).then((response) => response.arrayBuffer()) };
+      if (font?.url !== url)
+        font = { url, bytes: fetch(url).then((response) => response.arrayBuffer()) };
       send("font", { bytes: await font.bytes });
     }
 
@@ -36,7 +39,8 @@ window.WebhookPortal = {
 
     async function newLink() {
       asked.push(Date.now());
-      if (asked.filter((at) => at > Date.now() - 10_000).length > MOST_LINKS) throw new Error("The portal's links do not log in.");
+      if (asked.filter((at) => at > Date.now() - 10_000).length > MOST_LINKS)
+        throw new Error("The portal's links do not log in.");
       const url = new URL(await options.link());
       if (!/^https?:$/.test(url.protocol)) throw new Error("This is no portal link.");
       if (failures) url.searchParams.set("next", page);
@@ -66,7 +70,8 @@ window.WebhookPortal = {
       }
     }
 
-    const listen = (type, action) => addEventListener(type, action, { capture: true, passive: true, signal });
+    const listen = (type, action) =>
+      addEventListener(type, action, { capture: true, passive: true, signal });
     listen("message", hear);
     listen("scroll", sendView);
     listen("resize", sendView);
@@ -80,7 +85,10 @@ window.WebhookPortal = {
 
     function recover() {
       if (!frame.isConnected) return;
-      if (!page) return console.error(`The portal does not answer. Is ${location.origin} among its portal origins, exactly so?`);
+      if (!page)
+        return console.error(
+          `The portal does not answer. Is ${location.origin} among its portal origins, exactly so?`,
+        );
       if (!failures++) frame.before(away);
       frame.style.opacity = 0;
       newLink().then((url) => failures && frame.contentWindow?.location.replace(url), ping);
@@ -101,7 +109,8 @@ window.WebhookPortal = {
         element.append(frame);
       },
       (error) => {
-        if (!options.onError && !signal.aborted) element.textContent = "Webhooks cannot be shown right now. Reload to try again.";
+        if (!options.onError && !signal.aborted)
+          element.textContent = "Webhooks cannot be shown right now. Reload to try again.";
         report(error);
       },
     );

@@ -9,7 +9,11 @@
     form.querySelector("button").disabled = true;
     try {
       const body = new URLSearchParams(new FormData(form));
-      const response = await fetch(location.href, { method: "POST", body, headers: { Accept: "application/json" } });
+      const response = await fetch(location.href, {
+        method: "POST",
+        body,
+        headers: { Accept: "application/json" },
+      });
       location.replace(response.redirected ? response.url : (await response.json()).url);
     } catch {
       form.submit(); // the server's page says what is wrong

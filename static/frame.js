@@ -6,7 +6,8 @@
   const root = document.documentElement;
   const NAME = "portal ";
   /* Back onto the answer to a form would leave the frame blank, so it leads to the form's page. */
-  if (root.dataset.framed === "POST" && document.referrer.startsWith(`${location.origin}/`)) history.replaceState(null, "", document.referrer);
+  if (root.dataset.framed === "POST" && document.referrer.startsWith(`${location.origin}/`))
+    history.replaceState(null, "", document.referrer);
   if (!window.name.startsWith(NAME)) return; // a plain frame, without that script
   root.dataset.hosted = "";
 
@@ -20,7 +21,8 @@
     const { accent, background, text, font } = look;
     const mixed = (percent) => `color-mix(in srgb, var(--text) ${percent}%, ${background})`;
     const set = (isGiven, tokens) => {
-      for (const [name, value] of Object.entries(tokens)) root.style.setProperty(`--${name}`, isGiven ? value : "");
+      for (const [name, value] of Object.entries(tokens))
+        root.style.setProperty(`--${name}`, isGiven ? value : "");
     };
     set(isColour(accent), {
       brand: accent,
@@ -28,7 +30,13 @@
       accent: `light-dark(oklch(from ${accent} min(l, 0.48) c h), oklch(from ${accent} max(l, 0.76) c h))`,
     });
     set(isColour(background), {
-      surface: background, raised: background, sunken: mixed(3), canvas: mixed(5), hover: mixed(9), hair: mixed(11), edge: mixed(19),
+      surface: background,
+      raised: background,
+      sunken: mixed(3),
+      canvas: mixed(5),
+      hover: mixed(9),
+      hair: mixed(11),
+      edge: mixed(19),
     });
     set(isColour(text), { text });
     set(typeof font === "string", { sans: `${look.fontUrl ? "Host, " : ""}${font}` });
@@ -46,8 +54,10 @@
     if (source !== parent) return;
     if (data?.portal === "look") wear(data.look);
     else if (data?.portal === "ping") send("pong");
-    else if (data?.portal === "font") document.fonts.add(new FontFace("Host", data.bytes, { weight: "100 900" }));
-    else if (data?.portal === "link") document.dispatchEvent(new CustomEvent("webhooks:link", { detail: data.url }));
+    else if (data?.portal === "font")
+      document.fonts.add(new FontFace("Host", data.bytes, { weight: "100 900" }));
+    else if (data?.portal === "link")
+      document.dispatchEvent(new CustomEvent("webhooks:link", { detail: data.url }));
     else if (data?.portal === "view" && !document.querySelector("dialog[open]")) {
       root.style.setProperty("--seen-top", `${Number(data.top)}px`);
       root.style.setProperty("--seen-height", `${Number(data.height)}px`);

@@ -8,7 +8,8 @@
 
   function mark() {
     const row = rowOf(panel.dataset.open);
-    for (const other of document.querySelectorAll("tr[aria-current]")) other.removeAttribute("aria-current");
+    for (const other of document.querySelectorAll("tr[aria-current]"))
+      other.removeAttribute("aria-current");
     row?.setAttribute("aria-current", "true");
   }
 
@@ -41,22 +42,30 @@
     const { target } = event;
     const step = target.closest("#panel [data-step]")?.dataset.step;
     const here = rowOf(panel.dataset.open); // a shared address may name one that the list does not show
-    if (step) return (here ? here[`${step}ElementSibling`] : document.querySelector(".rows tbody tr"))?.querySelector("[data-main]")?.click();
+    if (step)
+      return (here ? here[`${step}ElementSibling`] : document.querySelector(".rows tbody tr"))
+        ?.querySelector("[data-main]")
+        ?.click();
     if (target.closest("#panel [data-shut]")) return close();
     if (event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
     const row = target.closest(".rows tbody tr");
     if (!row || target.closest("input, a:not([data-main])")) return;
     // On a phone it would cover the list, and Back should lead there.
-    if (panel.hidden && innerWidth < 720) return target.closest("a") || row.querySelector("[data-main]").click();
+    if (panel.hidden && innerWidth < 720)
+      return target.closest("a") || row.querySelector("[data-main]").click();
     event.preventDefault();
     row.scrollIntoView({ block: "nearest" });
     open(row.id.slice("row-".length));
   });
 
-  document.addEventListener("keydown", (event) => {
-    if (event.key !== "Escape" || panel.hidden || event.defaultPrevented) return;
-    if (!document.querySelector("dialog[open]")) close();
-  }, true);
+  document.addEventListener(
+    "keydown",
+    (event) => {
+      if (event.key !== "Escape" || panel.hidden || event.defaultPrevented) return;
+      if (!document.querySelector("dialog[open]")) close();
+    },
+    true,
+  );
 
   /* A refresh of the rows drops the mark, and another filter or page replaces the address. */
   document.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {

@@ -17,7 +17,8 @@
       setTimeout(reject, PATIENCE);
     }).then((text) => {
       const url = new URL(text);
-      if (!url.href.startsWith(`${location.origin}${root.dataset.site}/login/`)) throw new Error("not a portal link");
+      if (!url.href.startsWith(`${location.origin}${root.dataset.site}/login/`))
+        throw new Error("not a portal link");
       return url;
     });
   }
@@ -26,12 +27,17 @@
     const old = root.dataset.prefix;
     const moved = (url) => (url?.startsWith(old) ? login.root + url.slice(old.length) : url);
     for (const name of ADDRESSES) {
-      for (const each of document.querySelectorAll(`[${name}^="${old}"]`)) each.setAttribute(name, moved(each.getAttribute(name)));
+      for (const each of document.querySelectorAll(`[${name}^="${old}"]`))
+        each.setAttribute(name, moved(each.getAttribute(name)));
     }
     for (const each of document.querySelectorAll("[name=csrf_token]")) each.value = login.token;
     const headers = document.body.getAttributeNode("hx-headers:inherited");
     headers.value = JSON.stringify({ ...JSON.parse(headers.value), "X-CSRF-Token": login.token });
-    history.replaceState(history.state, "", moved(location.pathname) + location.search + location.hash);
+    history.replaceState(
+      history.state,
+      "",
+      moved(location.pathname) + location.search + location.hash,
+    );
     root.dataset.prefix = login.root;
     document.dispatchEvent(new CustomEvent("webhooks:renewed"));
   }
@@ -39,7 +45,9 @@
   async function logIn() {
     const url = await askForLink();
     await fetch(url); // sets the cookie that shows that cookies work
-    const login = await (await fetch(url, { method: "POST", headers: { Accept: "application/json" } })).json();
+    const login = await (
+      await fetch(url, { method: "POST", headers: { Accept: "application/json" } })
+    ).json();
     if (login.tenant === root.dataset.tenant) return moveTo(login);
     location.replace(login.url); // what was typed for one customer must not be saved for another
     return new Promise(() => {});
@@ -49,11 +57,16 @@
   function renew() {
     const alerts = document.getElementById("alerts");
     renewal ??= logIn()
-      .then(() => true, () => false)
+      .then(
+        () => true,
+        () => false,
+      )
       .then((isBack) => {
         renewal = null;
         hasFailed = !isBack;
-        alerts.textContent = isBack ? "" : "Your session has ended, and could not be renewed. Try again, or copy what you typed and reload.";
+        alerts.textContent = isBack
+          ? ""
+          : "Your session has ended, and could not be renewed. Try again, or copy what you typed and reload.";
         return isBack;
       });
     return renewal;
@@ -65,7 +78,8 @@
     entrance.hidden = true;
     askForLink().then(
       (url) => {
-        if (!/\/login(\/|$)/.test(location.pathname) && entrance.dataset.method === "GET") url.searchParams.set("next", location.pathname + location.search);
+        if (!/\/login(\/|$)/.test(location.pathname) && entrance.dataset.method === "GET")
+          url.searchParams.set("next", location.pathname + location.search);
         location.replace(url);
       },
       () => (entrance.hidden = false),
@@ -99,9 +113,13 @@
     event.preventDefault();
     if (checking.has(form)) return;
     checking.add(form);
-    const answer = await fetch(`${root.dataset.prefix}/login`, { redirect: "manual" }).catch(() => null);
+    const answer = await fetch(`${root.dataset.prefix}/login`, { redirect: "manual" }).catch(
+      () => null,
+    );
     const isAway = !answer || answer.status >= 500; // the browser's error page would replace the form
-    if (isAway) document.getElementById("alerts").textContent = "The server cannot be reached, so nothing was saved. Try again.";
+    if (isAway)
+      document.getElementById("alerts").textContent =
+        "The server cannot be reached, so nothing was saved. Try again.";
     const maySend = !isAway && (!answer.ok || (await renew()));
     checking.delete(form);
     if (!maySend) return;

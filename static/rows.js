@@ -6,7 +6,11 @@ document.addEventListener("webhooks:tick", ({ detail: now }) => {
   const place = (seconds) => Math.log1p(Math.max(0, seconds) / 0.25);
   for (const strip of document.querySelectorAll("[data-received]")) {
     const seconds = (now - Date.parse(strip.dataset.received)) / 1000;
-    const x = Math.min(100, (100 * place(seconds)) / place(strip.closest("[data-end]").dataset.end));
-    for (const part of strip.querySelectorAll("[data-now]")) part.setAttribute(part.dataset.now, `${x}%`);
+    const x = Math.min(
+      100,
+      (100 * place(seconds)) / place(strip.closest("[data-end]").dataset.end),
+    );
+    for (const part of strip.querySelectorAll("[data-now]"))
+      part.setAttribute(part.dataset.now, `${x}%`);
   }
 });

@@ -22,8 +22,12 @@
   for (const type of ["input", "change"]) document.addEventListener(type, onWindowEdit, true);
 
   /* A half-typed time in a closed menu would keep the whole form from being submitted. */
-  document.addEventListener("toggle", ({ target }) => {
-    if (!target.matches?.(".range:not([open])")) return;
-    target.querySelectorAll("[type=datetime-local]:invalid").forEach(clear);
-  }, true);
+  document.addEventListener(
+    "toggle",
+    ({ target }) => {
+      if (!target.matches?.(".range:not([open])")) return;
+      target.querySelectorAll("[type=datetime-local]:invalid").forEach(clear);
+    },
+    true,
+  );
 })();

@@ -67,7 +67,9 @@ def test_every_vendored_file_is_declared() -> None:
 
 @pytest.mark.parametrize("name", BUDGETS)
 def test_our_files_stay_small(name: str) -> None:
-    content, (plain, packed) = (STATIC / name).read_bytes(), BUDGETS[name]
+    """Layout does not count, so that nobody writes dense code to fit."""
+    content = b" ".join((STATIC / name).read_bytes().split())
+    plain, packed = BUDGETS[name]
     assert len(content) <= plain
     assert len(gzip.compress(content, 9)) <= packed
 
