@@ -14,6 +14,8 @@ PG15_BIN ?= /usr/lib/postgresql/15/bin
 PYTEST := $(BIN)/python -m pytest
 # Each file stays in one process, so that its large fixtures are built once.
 BY_FILE := --dist loadfile --no-loadscope-reorder
+PRETTIER := PATH="$$PATH:$(BIN)" $(VENV)/node/node_modules/.bin/prettier --print-width 100
+STATIC := static/*.css static/*.js
 CODE := fencepost worker dashboard migrations tests scripts benchmarks examples
 # What `make test` runs; `make test-slow` runs the rest.
 QUICK := (quick or not (slow or programs or linux))
@@ -128,7 +130,7 @@ test-slow.hosts: needs.slow setup
 test-slow.requests: needs.slow setup
 	TEST_TRANSPORT=requests $(PYTEST) -n 4 $(ALSO_WITH_REQUESTS)
 
-$(NODE_PACKAGES): examples/receivers/package.json | setup
+$(NODE_PACKAGES): examples/receivers/package.json scripts/node.sh | setup
 	@sh scripts/node.sh $(VENV)/node
 	@touch $@
 
@@ -235,7 +237,7 @@ screenshots: needs.browser setup ## every page in both themes, 1280 and 320 pixe
 pictures: needs.browser setup ## the manual's pictures, from a fresh demo
 	$(BIN)/python scripts/pictures.py
 
-lint: lint.ruff lint.format lint.mypy lint.imports lint.spelling lint.templates ## ruff, mypy, import contracts, spelling, templates
+lint: lint.ruff lint.format lint.mypy lint.imports lint.spelling lint.templates lint.static ## ruff, mypy, import contracts, spelling, templates, CSS and JavaScript
 lint.ruff: setup
 	$(BIN)/ruff check $(CODE)
 lint.format: setup
@@ -247,7 +249,9 @@ lint.imports: setup
 lint.spelling: setup
 	$(BIN)/codespell $(CODE) templates static Makefile .ci .github/workflows *.md docs
 lint.templates: setup
-	$(BIN)/djlint --quiet --lint templates
+	$(BIN)/djlint --quiet --lint --check templates
+lint.static: $(NODE_PACKAGES)
+	$(PRETTIER) --check $(STATIC)
 
 workflows: workflows.actionlint workflows.shellcheck ## check the GitHub workflows and the shell scripts; needs micromamba
 workflows.actionlint: needs.conda $(TOOLS)/actionlint
@@ -255,7 +259,9 @@ workflows.actionlint: needs.conda $(TOOLS)/actionlint
 workflows.shellcheck: needs.conda $(TOOLS)/actionlint
 	$(TOOLS)/shellcheck .ci/run scripts/*.sh
 
-format: setup ## fix and format with ruff
+format: setup $(NODE_PACKAGES) ## format Python, templates, CSS and JavaScript
+	$(BIN)/djlint --quiet --reformat --warn templates
+	$(PRETTIER) --write --log-level warn $(STATIC)
 	$(BIN)/ruff check --fix $(CODE)
 	$(BIN)/ruff format $(CODE)
 

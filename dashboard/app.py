@@ -21,6 +21,7 @@ from fencepost.dashboard.live import FleetSource, Hub
 from fencepost.dashboard.runtime import Coalescer, Runtime
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.ui import branding, errors, layout, window
+from fencepost.dashboard.ui.indentation import CollapseWhitespace
 from fencepost.encryption.kms import Purpose, WrappedKey
 from fencepost.resources import resource
 from fencepost.settings import Settings
@@ -86,6 +87,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     app.json.sort_keys = False  # type: ignore[attr-defined]  # keep the declared field order
     app.jinja_env.trim_blocks = True
     app.jinja_env.lstrip_blocks = True
+    app.jinja_env.add_extension(CollapseWhitespace)
     app.url_map.strict_slashes = False
     security.mount_portal(app, settings.conventions.portal_cookie_prefix)
     if settings.proxy_hops:

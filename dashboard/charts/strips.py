@@ -9,6 +9,7 @@ from typing import Final
 from uuid import UUID
 
 from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
+from fencepost.dashboard.charts.waterfall import closed_tone
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.presentation import Look
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
@@ -29,6 +30,11 @@ class Mark:
     duration_ms: int
     title: str
     end: Look | None  # the outcome icon
+
+    @property
+    def tone(self) -> str:
+        """The mark's colour: that of its outcome, if it has one."""
+        return self.end.tone if self.end else closed_tone(self.look, None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,6 +51,18 @@ class Bar:
     since: datetime | None  # start time, if the segment is still open
     growth: float  # percent per second
 
+    @property
+    def tone(self) -> str:
+        """The bar's colour. An open segment keeps its own."""
+        return self.look.tone if self.since else closed_tone(self.look, self.end)
+
+
+def closed_tone(look: Look, outcome: Look | None) -> str:
+    """Return the colour of a segment that has ended: work takes that of its outcome."""
+    if look.tone != "busy":
+        return look.tone
+    return outcome.tone if outcome else "quiet"
+
 
 @dataclass(frozen=True, slots=True)
 class Group:

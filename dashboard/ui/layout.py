@@ -7,9 +7,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any, Final, cast
+from urllib.parse import quote, urlencode
 
 from flask import (
     Blueprint,
@@ -134,6 +136,9 @@ def init_app(app: Flask) -> None:
     )
     app.jinja_env.filters["type_name"] = type_name
     app.jinja_env.globals["asset"] = _asset_url
+    app.jinja_env.globals["query_string"] = partial(
+        urlencode, doseq=True, safe="/", quote_via=quote
+    )
     for name, template in _MACROS.items():  # last, because each sees only the globals before it
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module
     app.register_blueprint(choices.blueprint)
