@@ -295,13 +295,18 @@ def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
         if is_portal():
             return "Your access is read-only."
         return f"This needs the role {needed or '(none declared)'}; yours is {actor.role}."
-    makes_link = request.endpoint == "api.create_portal_link"
-    needs_one_of = {_required_scope(), PORTAL_LINKS} if makes_link else {_required_scope()}
-    if actor.scopes is not None and needs_one_of.isdisjoint(actor.scopes):
+    if actor.scopes is not None and _sufficient_scopes().isdisjoint(actor.scopes):
         return f"This token is limited to {', '.join(actor.scopes)}."
     if actor.tenant is not None and (named not in {None, actor.tenant} or _is_for_operators()):
         return NOT_YOUR_TENANT
     return _deny_stronger(actor.token) if actor.token and needed is Role.ADMIN else None
+
+
+def _sufficient_scopes() -> set[str]:
+    """Return the scopes of which a limited token needs one for this route."""
+    if request.endpoint == "api.create_portal_link":
+        return {_required_scope(), PORTAL_LINKS}
+    return {_required_scope()}
 
 
 def _deny_stronger(token: ApiToken) -> str | None:

@@ -367,14 +367,7 @@ class FleetSource:
         }
         if not fleet:
             return replace(self._single.look(wanted), has_gap=bool(before))
-        wanted = replace(wanted, since=None)
-        begun: list[Future[Poll]] = []
-        for follower in self._followers.values():
-            if follower.rests_until < time.monotonic():
-                begun += filter(None, [follower.begin(wanted)])
-                wanted = replace(wanted, sessions=frozenset())  # the first node checks them
-        wait(begun, timeout=_GRACE_SECONDS)
-        fresh = [one.result() for one in begun if one.done() and not one.exception()]
+        fresh = self._poll_nodes(replace(wanted, since=None))
         polls = [poll for follower in self._followers.values() if (poll := follower.collect())]
         return Poll(
             now=fresh[0].now if fresh else None,
@@ -385,6 +378,16 @@ class FleetSource:
             over=frozenset(session for poll in polls for session in poll.over),
             has_gap=self.followed != before,
         )
+
+    def _poll_nodes(self, wanted: Wanted) -> list[Poll]:
+        """Start a poll on each node that is due, and return those that succeed in time."""
+        begun: list[Future[Poll]] = []
+        for follower in self._followers.values():
+            if follower.rests_until < time.monotonic():
+                begun += filter(None, [follower.begin(wanted)])
+                wanted = replace(wanted, sessions=frozenset())  # the first node checks them
+        wait(begun, timeout=_GRACE_SECONDS)
+        return [one.result() for one in begun if one.done() and not one.exception()]
 
 
 def _merge_watched(same: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:

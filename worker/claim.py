@@ -237,9 +237,7 @@ class Claim:
         # Subscriptions without a tenant keep their place while they have no room.
         is_stuck = self._has_tenants and room.common_room == 0
         if self._is_new_pass:
-            self._looks, self._due_at, self._pass_is_tight = 0, math.inf, False
-            self._is_rate_limited = False
-            self._pass_is_idle = self._cursor == FIRST or is_stuck
+            self._begin_pass(is_stuck=is_stuck)
         self._pass_is_tight |= is_stuck
         is_among_tenants = not isinstance(self._cursor, UUID)
         is_searching = self._looks > 0 and self._pass_is_idle
@@ -267,15 +265,26 @@ class Claim:
         if claims.due_in is not None:
             self._due_at = min(self._due_at, self._clock() + claims.due_in)
         if not claims.claimed:
-            # The worker is idle only if a whole pass found nothing.
-            is_over = self._is_new_pass and self._pass_is_idle
-            self._pass_is_tight |= bool(claims.kept_back) or _is_tight(room)
-            self._is_satisfied = is_over and not self._pass_is_tight
-            self._in_flight.take(claims, until=0)
-            idle = min(LONGEST_IDLE_SECONDS, self._looks * LOOK_SECONDS)
-            return (), self._next_wait(claims, idle if is_over else 0)
+            return (), self._wait_after_nothing(claims, room)
         self._pass_is_idle = False
         return self._in_flight.take(claims, until=self._starter.until), self._next_wait(claims, 0)
+
+    def _begin_pass(self, *, is_stuck: bool) -> None:
+        """Forget what the last pass over all subscriptions and tenants has found."""
+        self._looks = 0
+        self._due_at = math.inf
+        self._pass_is_tight = False
+        self._is_rate_limited = False
+        self._pass_is_idle = self._cursor == FIRST or is_stuck
+
+    def _wait_after_nothing(self, claims: Claims, room: Room) -> float:
+        """Return the seconds until the next claim. Only a whole empty pass lets the worker idle."""
+        is_over = self._is_new_pass and self._pass_is_idle
+        self._pass_is_tight |= bool(claims.kept_back) or _is_tight(room)
+        self._is_satisfied = is_over and not self._pass_is_tight
+        self._in_flight.take(claims, until=0)
+        idle = min(LONGEST_IDLE_SECONDS, self._looks * LOOK_SECONDS)
+        return self._next_wait(claims, idle if is_over else 0)
 
     def _room(self, at_most: int, *, takes_replays: bool = True) -> Room:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""

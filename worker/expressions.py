@@ -187,18 +187,28 @@ class Expressions:
         stale = {
             t: held.prepared for t, held in finished.items() if now - held.since > STALE_SECONDS
         }
-        if not (stale or made):
-            return outcomes
+        if stale or made:
+            outcomes |= self._recheck_and_store(db, finished, stale, made)
+        return outcomes
+
+    def _recheck_and_store(
+        self,
+        db: StepConnection,
+        finished: dict[Task, _Held],
+        stale: dict[Task, Prepared],
+        made: dict[Task, _Held],
+    ) -> dict[Task, Prepared | Settlement]:
+        """Give back deliveries whose subscription has changed meanwhile, and store new bodies."""
         try:
             with db.use() as conn:
                 changed = _changed(conn, stale) if stale else {}
                 made = {task: one for task, one in made.items() if task not in changed}
-                return outcomes | changed | self._store(conn, made)
+                return {**changed, **self._store(conn, made)}
         except Exception as error:
             failed = {*stale, *made}
             if not isinstance(error, DatabaseUnavailableError):
                 log.exception("expressions.unfinished count=%d", len(failed))
-            return outcomes | {task: _unstored(finished[task].prepared, error) for task in failed}
+            return {task: _unstored(finished[task].prepared, error) for task in failed}
 
     def _store(
         self, conn: Connection[Any], made: dict[Task, _Held]

@@ -73,14 +73,26 @@ class Payloads:
                     self.waiting[claimed.lease] = need
                     continue
             admitted.append(claimed)
+        self._share_copies(conn, admitted, large, payloads)
+        return admitted
+
+    def _share_copies(
+        self,
+        conn: Connection[Any],
+        admitted: Sequence[Claimed],
+        large: Mapping[UUID, int],
+        payloads: dict[UUID, SealedPayload],
+    ) -> None:
+        """Read each large payload once, and let all of its deliveries use that copy."""
         copies = {id_: copy for id_ in large if (copy := self._copies.get(id_))}
         wanted = {claimed.event_id for claimed in admitted} & copies.keys()
         unread = {id_ for id_ in wanted if not copies[id_].payload and payloads[id_].sealed is None}
         for part in _in_parts({id_: large[id_] for id_ in unread}):
             payloads |= read_payloads(conn, part)
         for id_ in wanted:
-            payloads[id_] = copies[id_].payload = copies[id_].payload or payloads[id_]
-        return admitted
+            copy = copies[id_]
+            copy.payload = copy.payload or payloads[id_]
+            payloads[id_] = copy.payload
 
     def take_fitting(self, *, until: float) -> list[Claimed]:
         """Free what has ended, and return the waiting deliveries that fit, for ``admit``.

@@ -22,7 +22,7 @@ from fencepost.models import ErrorClass, Lease, Reply
 from fencepost.settings import Settings
 from fencepost.store.configuration.event_types import read_type_labels
 from fencepost.store.configuration.subscriptions import open_certificate, open_headers, open_oauth2
-from fencepost.store.history.events import read_stored_refs
+from fencepost.store.history.events import StoredRefs, read_stored_refs
 from fencepost.store.schema import head
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import (
@@ -305,14 +305,7 @@ class Preparer:
             stored = refs.get(claimed.event_id) if _needs_refs(one) else None
             is_retry = claimed.first_attempt_at is not None
             try:
-                subject = Subject(
-                    claimed.event_id,
-                    self._conventions.sent_type(claimed.event_type, to_tenant=sealed.has_tenant),
-                    event.tenant,
-                    event.created_at,
-                    one.body,
-                    stored.open(self._keyring) if stored else {},
-                )
+                subject = self._subject(one, event, stored)
                 if is_retry and event.sealed is not None:
                     one.body = bodies.open_body(self._keyring, event.delivery_id, event.sealed)
                     one.content_type = event.content_type
@@ -331,6 +324,19 @@ class Preparer:
         if dropped:
             bodies.drop_bodies(conn, dropped)
         return ended
+
+    def _subject(self, one: Prepared, event: bodies.Context, refs: StoredRefs | None) -> Subject:
+        """Return the event as an expression sees it."""
+        claimed = one.claimed
+        to_tenant = one.endpoint.sealed.has_tenant
+        return Subject(
+            claimed.event_id,
+            self._conventions.sent_type(claimed.event_type, to_tenant=to_tenant),
+            event.tenant,
+            event.created_at,
+            one.body,
+            refs.open(self._keyring) if refs else {},
+        )
 
     def _unopened(
         self, claimed: Claimed, error: KeyUnavailableError | UndecryptableError

@@ -85,22 +85,30 @@ def draw(row: Delivery, marks: Sequence[Mark], scale: Scale, now: datetime) -> L
 
     is_open = row.current_state not in FINISHED
     trail = [mark for mark in marks if mark.state != FENCED]
-    is_sending = (
-        row.current_state is State.ATTEMPTED and trail and trail[-1].state == State.ATTEMPTED
-    )
-    due = row.next_attempt_at if is_open and row.current_state not in HELD else None
+    last = trail[-1] if trail else None
+    last_at = last.at if last else row.updated_at
+    is_sending = last is not None and last.state == row.current_state == State.ATTEMPTED
+    due = _next_attempt(row, now)
     return Line(
-        stop=x(now if is_open else trail[-1].at if trail else row.updated_at),
+        stop=x(now if is_open else last_at),
         is_open=is_open,
         requests=[
             Request(x(sent.at), x(end.at), end.state == Fact.LEASE_EXPIRED)
             for sent, end in itertools.pairwise(trail)
             if sent.state == State.ATTEMPTED
         ],
-        sending=x(trail[-1].at) if is_sending else None,
+        sending=x(last_at) if is_sending else None,
         points=[(x(mark.at), _ENDS[mark.state]) for mark in marks if mark.state in _ENDS],
-        due=x(due) if due and due > now else None,
+        due=x(due) if due else None,
     )
+
+
+def _next_attempt(row: Delivery, now: datetime) -> datetime | None:
+    """Return when a waiting delivery is due, if that is in the future."""
+    if row.current_state in FINISHED or row.current_state in HELD:
+        return None
+    due = row.next_attempt_at
+    return due if due and due > now else None
 
 
 def _end(row: Delivery, now: datetime) -> datetime:

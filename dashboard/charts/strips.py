@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
@@ -74,10 +74,7 @@ def draw(timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False) -> 
         if segment.kind is not SegmentKind.PARKED
     ]
     end = max((stop for _, stop, _ in shown), default=1)
-    alive = [(start, stop) for start, stop, _ in shown]
-    active = [(start, stop) for start, stop, segment in shown if segment.kind not in _IDLE]
-    parked = list(without([(0, end)], alive)) if shown else []
-    idle = list(_long(without([(0, end)], active), end)) if active else []
+    parked, idle = _gaps(shown, end)
     axis = Axis(0, end, idle if is_compressed else parked)
     return Strips(
         of={id_: _strip(timelines[id_], segments, axis) for id_, segments in placed.items()},
@@ -86,6 +83,17 @@ def draw(timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False) -> 
         can_compress=idle != parked,
         is_open=any(segment.is_open for *_, segment in shown),
     )
+
+
+def _gaps(
+    shown: Sequence[tuple[int, int, Segment]], end: int
+) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
+    """Return when all deliveries are parked, and the long periods in which all wait."""
+    alive = [(start, stop) for start, stop, _ in shown]
+    active = [(start, stop) for start, stop, segment in shown if segment.kind not in _IDLE]
+    parked = list(without([(0, end)], alive)) if alive else []
+    idle = list(_long(without([(0, end)], active), end)) if active else []
+    return parked, idle
 
 
 def _after(timeline: Timeline, origin: datetime | None) -> int:

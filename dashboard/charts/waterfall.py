@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final
@@ -119,21 +119,24 @@ def draw(
         shown = of_attempt(shown, attempt)
     segments = [segment for stage in shown for _, segment in stage.segments]
     axis = _axis(segments, is_compressed=is_compressed)
-    # Offer compression only if an active bar is too narrow and there is something to cut.
-    would_cut = is_compressed or (any(
-        segment.kind not in _IDLE and 100 * segment.duration_ms < _SLIVER * (axis.end - axis.start)
-        for segment in segments
-    ) and bool(_cuts(segments, is_compressed=True)))  # fmt: skip
     growing = [each.end_ms for each in segments if each.is_open and each.end_ms < axis.end]
     return Waterfall(
         rows=tuple(_rows(timeline, shown if is_whole else list(fold(shown)), axis)),
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.cuts),
-        can_compress=would_cut,
+        can_compress=is_compressed or _would_gain_by_cuts(segments, axis),
         now_x=axis.x(growing[0]) if growing else None,
         room_ms=axis.end - growing[0] if growing else None,
         attempts=tuple(attempts),
     )
+
+
+def _would_gain_by_cuts(segments: Sequence[Segment], axis: Axis) -> bool:
+    """Return whether an active bar is too narrow to read, and an idle period could be cut."""
+    narrowest = _SLIVER * (axis.end - axis.start)
+    active = (each for each in segments if each.kind not in _IDLE)
+    has_sliver = any(100 * each.duration_ms < narrowest for each in active)
+    return has_sliver and bool(_cuts(segments, is_compressed=True))
 
 
 def _axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axis:
@@ -180,7 +183,7 @@ def _rows(timeline: Timeline, shown: Sequence[Stage | Folded], axis: Axis) -> It
             continue
         at = stage.act_ms
         first = stage.segments[0][1] if stage.segments else None
-        begin = at if at is not None else first.start_ms if first else None
+        begin = first.start_ms if at is None and first else at
         yield Group(
             key=f"stage-{first.seq if first else f'act-{number}'}-{number}",
             stage=stage,
@@ -257,24 +260,30 @@ def stages(timeline: Timeline) -> list[Stage]:
     late = {(each.worker_id, each.fencing_token) for each in timeline.fenced}
     for index, segment in enumerate(timeline.segments):
         ending = timeline.ended_by(segment)
-        stage = result[-1] if result and _continues(result[-1], segment) else None
-        if stage is None:
-            stage = _open(timeline, segment)
-            result.append(stage)
+        if not result or not _continues(result[-1], segment):
+            result.append(_open(timeline, segment))
+        stage = result[-1]
         stage.segments.append((index, segment))
         if segment.kind in _LEASED_KINDS:
             stage.worker_id, stage.fencing_token = segment.worker_id, segment.fencing_token
             stage.was_sent |= segment.kind is SegmentKind.IN_FLIGHT
         if segment.kind in _LEASED_KINDS | _WAITS:
             stage.title, stage.look, stage.outcome = _outcome(segment, ending)
-        if ending is None:
-            continue
-        lease = (ending.worker_id or "", ending.fencing_token or 0)
-        if ending.state in _OPERATOR_FACTS and not customer_wording.condition_of(ending):
-            result.append(_operator_stage(timeline, ending))
-        elif ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in late:
-            result.append(_lost_worker(segment))
+        if ending and (extra := _stage_after(timeline, segment, ending, late)):
+            result.append(extra)
     return result
+
+
+def _stage_after(
+    timeline: Timeline, segment: Segment, ending: TrailRow, late: Collection[tuple[str, int]]
+) -> Stage | None:
+    """Return the stage for an operator's action, or for a worker that was never heard of again."""
+    if ending.state in _OPERATOR_FACTS and not customer_wording.condition_of(ending):
+        return _operator_stage(timeline, ending)
+    lease = (ending.worker_id or "", ending.fencing_token or 0)
+    if ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in late:
+        return _lost_worker(segment)
+    return None
 
 
 def _continues(stage: Stage, segment: Segment) -> bool:
@@ -335,20 +344,18 @@ def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]
     if ending is None:
         look = presentation.segment_look(segment.kind)
         return title, look, look.label
-    look, detail = presentation.row_look(ending), ending.detail or {}
-    failed_as = str(detail.get("class") or "failed").removesuffix("_failed").replace("_", " ")
-    code = ending.http_status_code
+    look = presentation.row_look(ending)
     match ending.state:
         case State.DELIVERED:
             remark = ", not read to its end" if ending.is_closed_early else ""
-            said = f"delivered {code or ''}{remark}".strip()
+            said = f"delivered {ending.http_status_code or ''}{remark}".strip()
         case Fact.FAILED:
-            is_refused = code and detail.get("class") == ErrorClass.BAD_RESPONSE
-            said = f"failed: {code or failed_as}{', not a success' if is_refused else ''}"
+            said = f"failed: {_failure(ending)}"
         case Fact.LEASE_EXPIRED:
             said = "lease lost"
         case Fact.RELEASED:
-            said = f"released: {str(detail.get('reason')).replace('_', ' ')}"
+            reason = str((ending.detail or {}).get("reason"))
+            said = f"released: {reason.replace('_', ' ')}"
         case Fact.DISCARDED if customer_wording.condition_of(ending):
             said = look.label
         case Fact.REPLAYED | Fact.DISCARDED:
@@ -360,6 +367,16 @@ def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]
     if segment.kind is SegmentKind.PREPARING and said:
         title = f"Before attempt {segment.attempt}"
     return title, look, said
+
+
+def _failure(row: TrailRow) -> str:
+    """Return the status of a failed attempt, or else its class in words."""
+    error = (row.detail or {}).get("class")
+    if not row.http_status_code:
+        return str(error or "failed").removesuffix("_failed").replace("_", " ")
+    if error == ErrorClass.BAD_RESPONSE:
+        return f"{row.http_status_code}, not a success"
+    return str(row.http_status_code)
 
 
 def _operator_stage(timeline: Timeline, row: TrailRow) -> Stage:

@@ -75,18 +75,24 @@ def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
     among = nodes() if among is None else among
     if not among:
         return [work()]
-    own = current_node()
-    there = [node for node in among if node == own or not pools().is_away(node)]
-    started = {node: _start(node, work) for node in there if node != own}
-    results: dict[Node, T] = {}
-    for node in sorted(there, key=lambda node: node != own):
-        with suppress(NodeAwayError), _watching(node):
-            results[node] = work() if node == own else started[node].result()
+    results = _run_on_reachable(work, among)
     absent = [node for node in among if node not in results]
     note_missing(*absent)
     if not results:
         raise node_away(*(node.name for node in absent))
     return [results[node] for node in among if node in results]
+
+
+def _run_on_reachable(work: Callable[[], T], among: Sequence[Node]) -> dict[Node, T]:
+    """Run ``work`` on the request's own node in this thread, and on the others in theirs."""
+    own = current_node()
+    reachable = [node for node in among if node == own or not pools().is_away(node)]
+    started = {node: _start(node, work) for node in reachable if node != own}
+    results: dict[Node, T] = {}
+    for node in sorted(reachable, key=lambda node: node != own):
+        with suppress(NodeAwayError), _watching(node):
+            results[node] = work() if node == own else started[node].result()
+    return results
 
 
 @contextmanager

@@ -58,12 +58,9 @@ def read_log(limit: int = ROWS, *, is_paged: bool = True) -> dict[str, Any]:
     cursors, scope = runtime().cursors(), f"log {show} {q}"
     cursor = (request.args.get("after") or None) if is_paged else None
     after = cursors.read(cursor, scope=scope, field="after")
-    loaded = filters.moment("loaded", request.args.get("loaded") or None)
-    until = loaded if isinstance(loaded, datetime) else None
+    until = _loaded_at()
     lines, onwards = _read(show, q, limit, after, until)
-    has_news = False
-    if until and not after:
-        has_news = any(line.at >= until for line in _read(show, q, 1, None, None)[0])
+    has_news = until is not None and not after and _has_lines_since(until, show, q)
     params: dict[str, Any] = {"show": None if show == "all" else show, "q": q}
     pinned = presentation.rfc3339(until or g.now) if lines else None
     following = cursors.write(onwards, scope=scope)
@@ -83,6 +80,17 @@ def read_log(limit: int = ROWS, *, is_paged: bool = True) -> dict[str, Any]:
             short=None if limit == ROWS else 1,
         ),
     }  # fmt: skip
+
+
+def _loaded_at() -> datetime | None:
+    """Return when the page that is being refreshed was loaded."""
+    loaded = filters.moment("loaded", request.args.get("loaded") or None)
+    return loaded if isinstance(loaded, datetime) else None
+
+
+def _has_lines_since(since: datetime, show: str, q: str | None) -> bool:
+    newest, _ = _read(show, q, 1, None, None)
+    return any(line.at >= since for line in newest)
 
 
 def _read(

@@ -7,6 +7,7 @@ import io
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import chain
 from typing import Any, Final, cast
 from uuid import UUID
@@ -110,58 +111,91 @@ def read_listing(
     ``usual`` is the time window if there is no filter at all; ``from=`` means all time. ``kept``
     holds parameters other than filters that every link preserves.
     """
-    wanted = read_filter()
-    if usual is not None and wanted == DeliveryFilter() and "from" not in request.args:
-        wanted = replace(wanted, since=usual)
+    wanted = _read_filter_or_usual(usual)
     scope = dead_letters(wanted) if is_dlq else wanted
     chosen = replace(wanted, state=(), discarded=None) if is_dlq else wanted
     limit = _limit()
-    cursors = runtime().cursors()
     mark = scope.fingerprint()
-    after, before = request.args.get("after"), request.args.get("before")
-    if after and before:
-        raise InvalidInputError("before", "give either after or before")
-    is_from_end = before == END
-    params, kept = to_params(chosen), kept or {}
+    after, before = _read_cursors()
+    params = to_params(chosen)
+    kept = kept or {}
     to_share = pinned_url(conn, endpoint, chosen, kept)
-    page = ops.deliveries.list_page(
-        ctx,
-        scope,
-        limit=limit,
-        after=cursors.read(after or None, scope=mark, field="after"),
-        before=None if is_from_end else cursors.read(before or None, scope=mark, field="before"),
-        is_from_end=is_from_end,
-    )
+    page = _read_page(scope, limit, after=after, before=before)
     is_usual = usual is not None and chosen == DeliveryFilter(since=usual)
-    named = {} if is_usual else params or ({"from": [""]} if usual else {})
-    query: dict[str, Any] = {**named, **kept}
+    query = {**({} if is_usual else _explicit(params, usual)), **kept}
     if limit != rows_per_page():
         query["limit"] = limit
 
     def address(**cursor: str | None) -> str:
         return url_for(endpoint, **{**query, **cursor})
 
+    def cursor_of(position: Position | None) -> str | None:
+        return runtime().cursors().write(position, scope=mark)
+
     names = names_of({*scope.sub, *(row.subscription_id for row in page.rows)})
-    stop = page.next if len(page.rows) < limit else None
-    is_counted = stop and not (after or before)  # a count would scan the same rows again
+    is_first_page = not (after or before)
+    stopped_at = _scanned_to(page, limit)
+    is_counted = stopped_at and is_first_page  # a count would scan the same rows again
     return Listing(
         scope=scope,
         params=params,
         chips=[] if is_usual else chips(endpoint, params, names, kept),
         rows=page.rows,
         matched=ListCount(len(page.rows), False) if is_counted else count_list(scope),
-        looked_to=(stop.at or time_of(cast("UUID", stop.id))) if stop else None,
-        url=address(after=after or None, before=before or None),
+        looked_to=stopped_at,
+        url=address(after=after, before=before),
         clear_url=url_for(endpoint, **kept),
-        newest_url=address() if after or before else None,
-        prev_url=address(before=cursors.write(page.prev, scope=mark)) if page.prev else None,
-        next_url=address(after=cursors.write(page.next, scope=mark)) if page.next else None,
+        newest_url=None if is_first_page else address(),
+        prev_url=address(before=cursor_of(page.prev)) if page.prev else None,
+        next_url=address(after=cursor_of(page.next)) if page.next else None,
         oldest_url=address(before=END) if page.next else None,
         pinned_url=to_share,
         mark=mark,
-        top=cursors.write(scope.position_of(page.rows[0]) if page.rows else None, scope=mark),
+        top=cursor_of(scope.position_of(page.rows[0])) if page.rows else None,
         names=names,
     )
+
+
+def _read_filter_or_usual(usual: timedelta | None) -> DeliveryFilter:
+    wanted = read_filter()
+    if usual is not None and wanted == DeliveryFilter() and "from" not in request.args:
+        return replace(wanted, since=usual)
+    return wanted
+
+
+def _read_cursors() -> tuple[str | None, str | None]:
+    after = request.args.get("after") or None
+    before = request.args.get("before") or None
+    if after and before:
+        raise InvalidInputError("before", "give either after or before")
+    return after, before
+
+
+def _read_page(
+    scope: DeliveryFilter, limit: int, *, after: str | None, before: str | None
+) -> Page[Delivery]:
+    read = partial(runtime().cursors().read, scope=scope.fingerprint())
+    is_from_end = before == END
+    return ops.deliveries.list_page(
+        ctx,
+        scope,
+        limit=limit,
+        after=read(after, field="after"),
+        before=None if is_from_end else read(before, field="before"),
+        is_from_end=is_from_end,
+    )
+
+
+def _explicit(params: Mapping[str, list[str]], usual: timedelta | None) -> Mapping[str, Any]:
+    """Return a filter's parameters. An empty one says ``from=``, or it would mean ``usual``."""
+    return {"from": [""]} if usual and not params else params
+
+
+def _scanned_to(page: Page[Delivery], limit: int) -> datetime | None:
+    """Return how far back the scan went, if it stopped before the page was full."""
+    if page.next is None or len(page.rows) >= limit:
+        return None
+    return page.next.at or time_of(cast("UUID", page.next.id))
 
 
 @dataclass(frozen=True, slots=True)

@@ -141,9 +141,7 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
 
     ``allow_every`` accepts the tenant ``*``, which only subscriptions have.
     """
-    tenant = request.args.get("tenant") or None
-    if tenant is not None and not (allow_every and tenant == EVERY_TENANT):
-        check_tenant(tenant)
+    tenant = _read_tenant(allow_every=allow_every)
     if sub is None and (given := request.args.get("sub")):
         (sub,) = read.ids("sub", [given])
     asked = read.moment("from", request.args.get("from") or None)
@@ -159,6 +157,13 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     step = max(step_of(window), resolution(window.since))
     vs, is_default = one_of("vs", tuple(COMPARISONS)), since == default == DEFAULT
     return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
+
+
+def _read_tenant(*, allow_every: bool) -> str | None:
+    tenant = request.args.get("tenant") or None
+    if tenant is not None and not (allow_every and tenant == EVERY_TENANT):
+        check_tenant(tenant)
+    return tenant
 
 
 def _fit(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:

@@ -196,7 +196,9 @@ def change(percentage: float) -> str:
 def points(change: float) -> str:
     """Format a change in percentage points, with its sign: ``+0.3 pp``."""
     shown = round(change, 1)
-    sign = "+" if shown > 0 else "\N{MINUS SIGN}" if shown < 0 else "±"
+    sign = "±"
+    if shown:
+        sign = "+" if shown > 0 else "\N{MINUS SIGN}"
     return f"{sign}{abs(shown):.1f} pp"
 
 

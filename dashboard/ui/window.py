@@ -109,18 +109,25 @@ def read(
     elif chosen == LAST_SUCCESS:
         subs = [str(sub)] if sub else form.getlist("sub")
         since = _last_success(subs, [tenant] if tenant else form.getlist("tenant"))
+    elif chosen == CUSTOM:
+        since = was_since if from_at else ""
     else:
-        since = chosen if chosen != CUSTOM else was_since if from_at else ""
+        since = chosen
     if to_at != was_to_at:
         until = to_at and _instant("to", to_at, _zone_of(form))
     elif chosen == YESTERDAY:
         until = _midnight(_zone_of(form), days_ago=0)
     else:
         until = form.get("to", "" if is_new_choice else was_until)
-    first, last = moment("from", since or None), moment("to", until or None)
+    _check_period(since, until)
+    return since, until
+
+
+def _check_period(since: str, until: str) -> None:
+    first = moment("from", since or None)
+    last = moment("to", until or None)
     if first is not None and last is not None:
         check_order(_pin(first), _pin(last))
-    return since, until
 
 
 def check_order(since: datetime, until: datetime) -> None:

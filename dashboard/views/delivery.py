@@ -296,6 +296,7 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     story = read_story(conn, delivery_id, before=view.before, limit=ROWS_AT_ONCE)
     delivery, about = story.delivery, story.about
     obstacle = explanation.why_not_sendable(about)
+    shows_excerpt = delivery.last_error and not is_portal()
     context: dict[str, Any] = {
         "view": view,
         "node": shown_node(),
@@ -306,9 +307,7 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
         "obstacle": obstacle,
         "refusals": read_refusals(conn, delivery.id),
         "is_held": explanation.is_held(delivery, about),
-        "words": read_excerpt(delivery.id, delivery.attempt_count)
-        if delivery.last_error and not is_portal()
-        else None,
+        "words": read_excerpt(delivery.id, delivery.attempt_count) if shows_excerpt else None,
         "actions": _available_actions(story),
         "causes": _read_causes(story) if is_portal() else (),
         "tabs": TABS,
@@ -319,23 +318,7 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     }
     match view.tab:
         case "timeline":
-            drawn = waterfall.draw(
-                story.timeline,
-                is_compressed=view.scale == "compressed",
-                attempt=None if is_portal() else view.attempt,
-                is_whole=view.all,
-            )
-            context |= {
-                "fall": drawn,
-                "until": None
-                if drawn.room_ms is None
-                else _milliseconds(about.now) + drawn.room_ms,
-                "shares": waterfall.shares(story.timeline),
-                "lines": list(waterfall.lines(story.timeline)),
-                "text": explanation.as_text(story.timeline.rows, story.timeline.fenced),
-            }
-            if is_portal() and (which := view.attempt or delivery.attempt_count):
-                context |= _read_attempt(story, which)
+            context |= _read_timeline_tab(story, view)
         case "attempts":
             stages = waterfall.stages(story.timeline)
             context["sent"] = [
@@ -350,6 +333,28 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
             context["as_json"] = waterfall.as_json
             logged = ops.audit.list_logged(ctx, ActionFilter(target=str(delivery.id)))
             context["acts"] = [each.row for each in logged.rows]
+    return context
+
+
+def _read_timeline_tab(story: Story, view: ViewOptions) -> dict[str, Any]:
+    """Draw the waterfall. The portal shows one attempt's exchange below the whole of it."""
+    timeline = story.timeline
+    drawn = waterfall.draw(
+        timeline,
+        is_compressed=view.scale == "compressed",
+        attempt=None if is_portal() else view.attempt,
+        is_whole=view.all,
+    )
+    until = None if drawn.room_ms is None else _milliseconds(story.about.now) + drawn.room_ms
+    context: dict[str, Any] = {
+        "fall": drawn,
+        "until": until,
+        "shares": waterfall.shares(timeline),
+        "lines": list(waterfall.lines(timeline)),
+        "text": explanation.as_text(timeline.rows, timeline.fenced),
+    }
+    if is_portal() and (number := view.attempt or story.delivery.attempt_count):
+        context |= _read_attempt(story, number)
     return context
 
 

@@ -12,6 +12,7 @@ from uuid import UUID
 from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import ColumnElement, Select, select
 
+from fencepost import models
 from fencepost import operations as ops
 from fencepost.dashboard.auth import in_portal, requires
 from fencepost.dashboard.charts.panels import CHART_CONTEXT, Charts
@@ -442,18 +443,12 @@ def read_state(id_: UUID) -> dict[str, Any]:
     )()
     health, slowdown = _completed(healths(), [id_])[id_], slowdowns().get(id_)
     diagnosis = ops.health.of_subscriptions(ctx, [id_]).get(id_)
-    is_behind = g.now - (standing.oldest_due_at or g.now) > _BEHIND_AFTER
-    has_limits = subscription.ordered or any(
-        each.rate_limit_per_second or each.max_in_flight
-        for each in (subscription, owner or subscription)
-    )
-    is_limited = (
-        is_behind and has_limits and ops.statistics.Reads(ctx, tenant).add(backlog.has_workers)()
-    )
-    newest: Sequence[Delivery] = ()
-    if subscription.oauth2 or subscription.filter or subscription.transform:
-        own = DeliveryFilter(sub=(id_,))
-        newest = ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows
+    is_limited = _is_held_up_by_limits(subscription, owner, standing.oldest_due_at)
+    backlog_in_words = ""
+    if slowdown or is_limited:
+        trend = ops.statistics.read(ctx, read_trend, id_, tenant=g.actor.tenant)
+        backlog_in_words = trend.in_sentences
+    has_key_pair = subscription.signature_scheme == "ed25519"
     return {
         "subscription": subscription,
         "owner": owner,
@@ -461,11 +456,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "health": health,
         "last_success_at": streaks()[id_].last_success_at,
         "slowdown": slowdown,
-        "backlog_in_words": ops.statistics.read(
-            ctx, read_trend, id_, tenant=g.actor.tenant
-        ).in_sentences
-        if slowdown or is_limited
-        else "",
+        "backlog_in_words": backlog_in_words,
         "whole_url": whole_url(id_),
         "paused_by": _who_paused(health) if subscription.state == "paused" else None,
         "knows_pauser": not fleet.fleet() or fleet.fleet().owner.name not in fleet.away(),
@@ -475,10 +466,8 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "failure": read_last_failure(id_),
         "last_error": next((each.error for each in failures().values()), None),
         "standing": standing,
-        "release": _find_release(newest),
-        "public_keys": subscriptions.list_public_keys(conn, id_)
-        if subscription.signature_scheme == "ed25519"
-        else [],
+        "release": _read_recent_release(subscription),
+        "public_keys": subscriptions.list_public_keys(conn, id_) if has_key_pair else [],
         "strip": draw_strip(subscription),
         "unknown_types": picker.find_unknown(subscription.event_types),
         "success": read_success([id_])[id_] if is_portal() else None,
@@ -487,6 +476,27 @@ def read_state(id_: UUID) -> dict[str, Any]:
             subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
         ),
     }
+
+
+def _is_held_up_by_limits(
+    subscription: Subscription, owner: models.Tenant | None, oldest_due_at: datetime | None
+) -> bool:
+    """Return whether deliveries are late although workers run, and a limit can explain that."""
+    if oldest_due_at is None or g.now - oldest_due_at <= _BEHIND_AFTER:
+        return False
+    has_limits = subscription.ordered or any(
+        each.rate_limit_per_second or each.max_in_flight
+        for each in (subscription, owner or subscription)
+    )
+    return has_limits and ops.statistics.Reads(ctx, subscription.tenant).add(backlog.has_workers)()
+
+
+def _read_recent_release(subscription: Subscription) -> Release | None:
+    """Return why a recent delivery waits for a token or an expression, if one does."""
+    if not (subscription.oauth2 or subscription.filter or subscription.transform):
+        return None
+    own = DeliveryFilter(sub=(subscription.id,))
+    return _find_release(ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows)
 
 
 def read_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
@@ -607,14 +617,7 @@ def test_result(subscription_id: str, event_id: str) -> Response:
         "delivery": delivery,
     }
     if delivery and (delivery.last_status or delivery.last_error or delivery.dead_at):
-        answer, _ = read_answer(delivery.id, delivery.attempt_count)
-        context |= {
-            "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
-            "said": read_outcome(delivery),
-            "hint": read_hint(delivery),
-            "content": answer and read_content(answer.body, encoding_of(answer)),
-            "is_cut": answer and answer.is_truncated,
-        }
+        context |= _read_test_outcome(delivery)
     else:
         release = _find_release([delivery] if delivery else [])
         delay = _find_delay(sub, event.created_at, release.reason if release else "")
@@ -622,6 +625,17 @@ def test_result(subscription_id: str, event_id: str) -> Response:
             return Response(status=204)  # or screen readers would repeat it
         context |= {"outcome": "held" if delay else "pending", "delay": delay}
     return render("subscriptions/test.html", **context)
+
+
+def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
+    response, _ = read_answer(delivery.id, delivery.attempt_count)
+    return {
+        "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
+        "said": read_outcome(delivery),
+        "hint": read_hint(delivery),
+        "content": response and read_content(response.body, encoding_of(response)),
+        "is_cut": response and response.is_truncated,
+    }
 
 
 def _find_delay(sub: Subscription, published_at: datetime, postponed: str) -> str:

@@ -233,23 +233,11 @@ class Figures:
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of ``--json``."""
-        drained, steady = self.drained, self.steady
-        values = {
-            "deliveries_per_second": drained.per_second if drained else None,
-            "published_to_delivered_per_second": self.published_to_delivered_per_second,
-            "steady_rate": steady.rate if steady else None,
-            "worker_cpu_us": drained.worker_cpu_us if drained else None,
-            "postgres_cpu_us": drained.postgres_cpu_us if drained else None,
-            "receiver_cpu_us": drained.receiver_cpu_us if drained else None,
-            "worker_rss_mb": self.worker_rss_mb,
-            "receiver_per_second": self.receiver_per_second,
-        }
+        steady = self.steady
+        memory_mb = self.drained.memory_mb if self.drained else {}
         return {
-            **{name: _rounded(value) for name, value in values.items()},
-            "memory_mb": {
-                str(share): _rounded(memory)
-                for share, memory in (drained.memory_mb if drained else {}).items()
-            },
+            **{name: _rounded(value) for name, value in self._headline().items()},
+            "memory_mb": {str(share): _rounded(memory) for share, memory in memory_mb.items()},
             "queue_wait_ms": _waits(steady.queue_wait_ms if steady else None),
             "ingest_ms": _waits(steady.ingest_ms if steady else None),
             "parts": {
@@ -267,6 +255,19 @@ class Figures:
             "versions": {**versions(), "postgresql": self.server["version"]},
             "server": dict(self.server),
             "timeline": list(self.timeline),
+        }
+
+    def _headline(self) -> dict[str, float | None]:
+        drained = self.drained
+        return {
+            "deliveries_per_second": drained.per_second if drained else None,
+            "published_to_delivered_per_second": self.published_to_delivered_per_second,
+            "steady_rate": self.steady.rate if self.steady else None,
+            "worker_cpu_us": drained.worker_cpu_us if drained else None,
+            "postgres_cpu_us": drained.postgres_cpu_us if drained else None,
+            "receiver_cpu_us": drained.receiver_cpu_us if drained else None,
+            "worker_rss_mb": self.worker_rss_mb,
+            "receiver_per_second": self.receiver_per_second,
         }
 
 

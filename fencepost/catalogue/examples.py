@@ -159,7 +159,7 @@ def _number(schema: dict[str, Any], *, is_whole: bool) -> float:
     near = round(min(max(1, low), high) / step)
     for value in (near * step, (near + 1) * step, (near - 1) * step):
         if low <= value <= high and above < value < below:
-            return int(value) if is_whole else float(value) if value % 1 else int(value)
+            return float(value) if not is_whole and value % 1 else int(value)
     return float(low + high) / 2
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from datetime import timedelta
 from operator import attrgetter
 
@@ -290,16 +291,7 @@ def revoke(which: str, tenant: str | None) -> None:
     Tokens that a revoked one has made stay valid, and are listed.
     """
     with connected() as db, db.acting("token.revoke", which) as (conn, actor):
-        listed = list_tokens(db.conn, tenant=tenant)
-        named = [token for token in listed if token.id == parse_id(which)]
-        named = named or [token for token in listed if token.name == which]
-        tokens = [token for token in named if token.revoked_at is None]
-        if any(token.tenant is None for token in named):  # even if revoked, as by a repeat
-            tokens = [token for token in tokens if token.tenant is None]
-        if len({token.tenant for token in tokens}) > 1:
-            raise ConflictError(f"Several tenants have a token {which!r}; give --tenant or its id.")
-        if not tokens:
-            raise NotFoundError(f"There is no token {which!r} to revoke.")
+        tokens = _choose_tokens(list_tokens(db.conn, tenant=tenant), which)
         for token in tokens:
             revoke_token(conn, token.id, actor=actor)
         children = {
@@ -309,3 +301,17 @@ def revoke(which: str, tenant: str | None) -> None:
     if children:
         click.echo("These tokens were made with it, and are still valid:")
         _print_tokens(list(children.values()))
+
+
+def _choose_tokens(listed: Sequence[ApiToken], which: str) -> list[ApiToken]:
+    """Return the valid tokens that an id or a name means. They all have one tenant, or none."""
+    named = [token for token in listed if token.id == parse_id(which)]
+    named = named or [token for token in listed if token.name == which]
+    # An unbound token wins even if it is revoked, so that a repeated command hits no tenant's.
+    unbound = [token for token in named if token.tenant is None]
+    tokens = [token for token in unbound or named if token.revoked_at is None]
+    if len({token.tenant for token in tokens}) > 1:
+        raise ConflictError(f"Several tenants have a token {which!r}; give --tenant or its id.")
+    if not tokens:
+        raise NotFoundError(f"There is no token {which!r} to revoke.")
+    return tokens

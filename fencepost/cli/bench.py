@@ -188,6 +188,11 @@ def _check(plan: Plan) -> None:
         raise click.UsageError(
             f"--part {min(others)}: cannot run with --failing, --hanging or a due --backlog"
         )
+    _check_options_of_parts(plan)
+
+
+def _check_options_of_parts(plan: Plan) -> None:
+    parts = set(plan.parts)
     if plan.aged and "transaction" not in parts:
         raise click.UsageError("--aged: needs --part transaction")
     if plan.has_tenant and parts.isdisjoint(API_PARTS):

@@ -41,7 +41,10 @@ def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
             " whole database fails for it",
             f"if it takes backups: GRANT pg_read_all_data TO {role}",
         )
-    logins = grants.list_logins(conn, schema, objects)
+    yield from _describe_logins(grants.list_logins(conn, schema, objects))
+
+
+def _describe_logins(logins: Sequence[grants.Login]) -> Iterator[Finding]:
     readers = ", ".join(login.name for login in logins if login.can_read) or "none"
     producers = ", ".join(login.name for login in logins if login.can_publish) or "none"
     yield Finding("ok", "rights", f"logins besides superusers that can read events: {readers}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 from uuid import UUID
@@ -87,18 +87,22 @@ def read_scope(
     except InvalidInputError as error:
         hint = _flags(PARAMETERS[error.field])[0] if error.field in PARAMETERS else None
         raise click.BadParameter(str(error), param_hint=hint) from error
+    _check_tenants(db, scope.tenant, is_strict=is_strict)
+    cover(db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"])
+    return ops.deliveries.for_caller(db, scope)
+
+
+def _check_tenants(db: Session, tenants: Sequence[str], *, is_strict: bool) -> None:
     unknown = []
-    for tenant in scope.tenant:
+    for tenant in tenants:
         try:
             get_tenant(db.conn, tenant)
         except NotFoundError as error:
             unknown.append(error)
-    if is_strict and unknown and len(unknown) == len(scope.tenant):
+    if is_strict and unknown and len(unknown) == len(tenants):
         raise unknown[0]
     for each in unknown:
         say(str(each))
-    cover(db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"])
-    return ops.deliveries.for_caller(db, scope)
 
 
 def cover(db: Session, tenants: Collection[str | None], *, all_nodes: bool) -> None:

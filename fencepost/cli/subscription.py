@@ -353,13 +353,21 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         more = {"deliveries": deliveries, "public_keys": public_keys}
         print_json({**shown, **more})
         return
-    facts = health_words.in_words(shown, diagnosis) | {
+    facts = health_words.in_words(shown, diagnosis) | _facts_for_people(sub, public_keys)
+    print_facts({name.replace("_", " "): value for name, value in facts.items()})
+    states = (f"{count} {state}" for state, count in counts.items() if count)
+    click.echo(f"deliveries: {', '.join(states) or 'none'}")
+
+
+def _facts_for_people(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
+    """Return the fields that the terminal shows differently from the JSON."""
+    oauth2 = [f"{name}={value}" for name, value in (sub.oauth2 or {}).items() if value]
+    facts: dict[str, object] = {
         "headers": sub.header_names or None,
         "header_templates": "; ".join(sub.header_templates) or None,
         "created_at": sub.created_at,
         "removed_at": sub.removed_at,
-        "oauth2": [f"{name}={value}" for name, value in (sub.oauth2 or {}).items() if value]
-        or None,
+        "oauth2": oauth2 or None,
         "client_certificate": sub.certificate_subject,
         "certificate_expires_at": sub.certificate_expires_at,
         "public_key": public_keys or None,
@@ -367,9 +375,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     if sub.retry_preset:
         for name in ("backoff_base_seconds", "backoff_cap_seconds"):
             facts[name] = f"{getattr(sub, name):g} (ignored: the preset has its own delays)"
-    print_facts({name.replace("_", " "): value for name, value in facts.items()})
-    states = (f"{count} {state}" for state, count in counts.items() if count)
-    click.echo(f"deliveries: {', '.join(states) or 'none'}")
+    return facts
 
 
 def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:

@@ -360,24 +360,32 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
     mover = moves.Mover(settings.database_url, in_schema=settings.schema, actor=actor_name())
     with closing(mover), errors_as_ours():
         mover.fleet.named(to)
-        for tenant in ids:
-            try:
-                store.get_tenant(mover.owner, tenant)
-            except NotFoundError as error:
-                raise NotFoundError(
-                    f"{error} Nothing was moved. Place a new one with `tenant create --node`."
-                ) from None
+        _require_tenants(mover, ids)
         if all_from is not None:
-            mover.fleet.named(all_from)
-            ids += [
-                each.tenant for each in moves.list_moves(mover.owner) if each.source == all_from
-            ]
-            ids += [t.id for t in _list_all(mover.owner, with_removed=True) if t.node == all_from]
+            ids += _tenants_on(mover, all_from)
         left = [tenant for tenant in dict.fromkeys(ids) if not _move(mover, tenant, to)]
     if not ids:
         say("There is no tenant to move.")
     if left:
         raise ConflictError(f"tenants not moved: {len(left):,}; run this again for them")
+
+
+def _require_tenants(mover: moves.Mover, ids: Sequence[str]) -> None:
+    for tenant in ids:
+        try:
+            store.get_tenant(mover.owner, tenant)
+        except NotFoundError as error:
+            raise NotFoundError(
+                f"{error} Nothing was moved. Place a new one with `tenant create --node`."
+            ) from None
+
+
+def _tenants_on(mover: moves.Mover, node: str) -> list[str]:
+    """Return the tenants that are leaving a node, then those that live on it."""
+    mover.fleet.named(node)
+    leaving = [each.tenant for each in moves.list_moves(mover.owner) if each.source == node]
+    staying = [each.id for each in _list_all(mover.owner, with_removed=True) if each.node == node]
+    return leaving + staying
 
 
 def _read_ids(file: BinaryIO) -> list[str]:

@@ -95,9 +95,12 @@ class Connection:
                 retry_after = parse_retry_after(
                     response.headers.get("Retry-After"), datetime.now(UTC)
                 )
-            wait = max(self._policy.delay(attempt, self._random), retry_after or timedelta())
-            threading.Event().wait(min(wait, _LONGEST_WAIT).total_seconds())
+            self._back_off(attempt, retry_after)
             attempt += 1
+
+    def _back_off(self, attempt: int, retry_after: timedelta | None) -> None:
+        wait = max(self._policy.delay(attempt, self._random), retry_after or timedelta())
+        threading.Event().wait(min(wait, _LONGEST_WAIT).total_seconds())
 
     def _request(self, method: str, path: str, options: dict[str, Any]) -> requests.Response:
         for name, value in options.get("headers", {}).items():

@@ -26,35 +26,56 @@ def merge_portions(found: Mapping[str, B], fleet: Container[str]) -> B:
     """
     nodes = next((each.nodes for each in found.values() if each.nodes), None)
     counts = nodes or {name: each.eligible for name, each in found.items()}
-    # A node that was left out may have drafted its portion too late.
+    # A node that was left out of the counts may have drafted its portion too late.
     parts = [each for name, each in sorted(found.items()) if counts.get(name) is not None]
-    unread = {name: n for name, n in counts.items() if n and name not in found and name in fleet}
-    needed = [name for name, n in counts.items() if n and name in found]
-    portions = {name: found.get(name) for name in sorted([*needed, *unread] or found)}
-    starts = [each.started_at for each in parts if each.started_at]
-    states = {each.state if each else "UNKNOWN" for each in portions.values()}
-    if starts and "DRAFT" in states:  # the start did not reach every node
-        states.add("PAUSED")
-    state = min(states, key=_PRECEDENCE.index)
-    ends = [each.finished_at for each in parts if each.finished_at]
-    # A tenant can read the reason only on the node that logged the start.
-    first = min(parts, key=lambda each: (each.started_at is None, each.reason is None))
-    sums: dict[str, Any] = {
-        name: sum(getattr(each, name) for each in parts) for name in _COUNTS[first.thing]
-    }
+    portions = _portions_with_work(found, counts, fleet)
+    unread = sum(counts[name] or 0 for name, portion in portions.items() if portion is None)
+    state = _overall_state(portions.values(), parts)
+    whole = _add_up(parts)
     return replace(
-        first,
+        whole,
         state=state,
-        filter={name: values for each in parts for name, values in each.filter.items()},
-        matched=sum(each.matched for each in parts) + sum(unread.values()),
-        eligible=sum(each.eligible for each in parts) + sum(unread.values()),
-        failure=next((each.failure for each in parts if each.failure), None),
-        created_at=min(each.created_at for each in parts),
-        expires_at=min(each.expires_at for each in parts),
-        started_at=min(starts, default=None),
-        finished_at=max(ends, default=None) if state in {"FAILED", "CANCELLED", "DONE"} else None,
+        matched=whole.matched + unread,
+        eligible=whole.eligible + unread,
+        finished_at=whole.finished_at if state in {"FAILED", "CANCELLED", "DONE"} else None,
         nodes=nodes,
         portions=portions,
+    )
+
+
+def _portions_with_work(
+    found: Mapping[str, B], counts: Mapping[str, int | None], fleet: Container[str]
+) -> dict[str, B | None]:
+    """Return the portion of each node that has deliveries, or None if it did not answer."""
+    busy = [name for name, count in counts.items() if count and (name in found or name in fleet)]
+    return {name: found.get(name) for name in sorted(busy or found)}
+
+
+def _overall_state(portions: Iterable[B | None], parts: Sequence[B]) -> str:
+    states = {each.state if each else "UNKNOWN" for each in portions}
+    if "DRAFT" in states and any(each.started_at for each in parts):
+        states.add("PAUSED")  # the start did not reach every node
+    return min(states, key=_PRECEDENCE.index)
+
+
+def _add_up(parts: Sequence[B]) -> B:
+    """Return one portion with the counts, filters and times of all."""
+    # A tenant can read the reason only on the node that logged the start.
+    first = min(parts, key=lambda each: (each.started_at is None, each.reason is None))
+
+    def values(name: str) -> list[Any]:
+        return [value for each in parts if (value := getattr(each, name))]
+
+    counts = ("matched", "eligible", *_COUNTS[first.thing])
+    sums: dict[str, Any] = {name: sum(values(name)) for name in counts}
+    return replace(
+        first,
+        filter={name: texts for each in parts for name, texts in each.filter.items()},
+        failure=next(iter(values("failure")), None),
+        created_at=min(values("created_at")),
+        expires_at=min(values("expires_at")),
+        started_at=min(values("started_at"), default=None),
+        finished_at=max(values("finished_at"), default=None),
         **sums,
         **_of_replays([each for each in parts if isinstance(each, Replay)]),
     )

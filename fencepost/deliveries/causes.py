@@ -123,26 +123,37 @@ def merge(
     removed: Container[UUID] = (),
 ) -> list[SharedCause]:
     """Add up tallies by cause, leaving out the subscriptions that are not in ``origins``."""
-    by_cause: dict[tuple[str, int], list[tuple[Tally, bool]]] = defaultdict(list)
-    for is_dead, tallies in ((True, dead), (False, retrying)):
-        for each in tallies:
-            if each.error and each.subscription_id in origins:
-                by_cause[each.error, each.status].append((each, is_dead))
+    dead_by_cause = _by_cause(dead, origins)
+    retrying_by_cause = _by_cause(retrying, origins)
     hosts = {origin: urlsplit(origin).hostname for origin in set(origins.values())}
-    return _ranked(
-        SharedCause(
+    causes = []
+    for error, status in dead_by_cause | retrying_by_cause:
+        its_dead = dead_by_cause[error, status]
+        its_retrying = retrying_by_cause[error, status]
+        both = its_dead + its_retrying
+        has_endpoint = any(each.subscription_id not in removed for each in its_dead)
+        cause = SharedCause(
             error,
             status,
-            dead=sum(each.count for each, is_dead in rows if is_dead),
-            retrying=sum(each.count for each, is_dead in rows if not is_dead),
-            subscription_ids=frozenset(each.subscription_id for each, _ in rows),
-            began=_earliest((hosts[origins[one.subscription_id]], one.first_at) for one, _ in rows),
-            last_at=max(each.last_at for each, _ in rows),
-            is_replayable=error != ErrorClass.PAYLOAD_ERASED
-            and any(is_dead and each.subscription_id not in removed for each, is_dead in rows),
+            dead=sum(each.count for each in its_dead),
+            retrying=sum(each.count for each in its_retrying),
+            subscription_ids=frozenset(each.subscription_id for each in both),
+            began=_earliest((hosts[origins[each.subscription_id]], each.first_at) for each in both),
+            last_at=max(each.last_at for each in both),
+            is_replayable=has_endpoint and error != ErrorClass.PAYLOAD_ERASED,
         )
-        for (error, status), rows in by_cause.items()
-    )
+        causes.append(cause)
+    return _ranked(causes)
+
+
+def _by_cause(
+    tallies: Iterable[Tally], subscriptions: Container[UUID]
+) -> defaultdict[tuple[str, int], list[Tally]]:
+    grouped = defaultdict(list)
+    for each in tallies:
+        if each.error and each.subscription_id in subscriptions:
+            grouped[each.error, each.status].append(each)
+    return grouped
 
 
 def merge_causes(of_nodes: Sequence[Causes], most: int) -> Causes:

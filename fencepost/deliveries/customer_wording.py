@@ -257,24 +257,31 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
     elif last is None or timeline.rows[-1].seq < delivery.seq:  # or a page of older rows
         state, advice = outcome(*result) or "It has not been sent yet", hint(*result)
     else:
-        has_failed = last.state in {Fact.FAILED, Fact.LEASE_EXPIRED}
-        state = describe(last)
-        advice = hint(*result_of(last), last.error_message) if has_failed else ""
-        if last.state == Fact.RELEASED:
-            _, advice = WAITS.get((last.detail or {}).get("reason"), ("", ""))
-        # A tenant's view of the trail passes only the messages that are about its own endpoint.
-        explained = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
-        is_explained = last.state == Fact.RELEASED or result_of(last)[1] in explained
-        if last.error_message and is_explained:
-            state = f"{state}: {one_line(last.error_message)}"
-        if result_of(last)[1] == ErrorClass.TOKEN_UNAVAILABLE:
-            state = f"Nothing was sent. {state}"
+        state, advice = _state_and_advice(last)
     hints = [advice] if advice else []
     if last and last.is_closed_early:
         hints.append("It may lack a part of the payload. Read the body first.")
     if unanswered(timeline):
         hints.append("It may have arrived more than once. Ignore a webhook-id that you have seen.")
     return Explanation(f"{state}.", *_next(delivery, context), tuple(hints))
+
+
+def _state_and_advice(last: TrailRow) -> tuple[str, str]:
+    """Return what a delivery's last outcome was, and what the customer can do about it."""
+    status, error = result_of(last)
+    advice = ""
+    if last.state in {Fact.FAILED, Fact.LEASE_EXPIRED}:
+        advice = hint(status, error, last.error_message)
+    elif last.state == Fact.RELEASED:
+        _, advice = WAITS.get((last.detail or {}).get("reason"), ("", ""))
+    state = describe(last)
+    # A tenant's view of the trail passes only the messages that are about its own endpoint.
+    explained = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
+    if last.error_message and (last.state == Fact.RELEASED or error in explained):
+        state = f"{state}: {one_line(last.error_message)}"
+    if error == ErrorClass.TOKEN_UNAVAILABLE:
+        state = f"Nothing was sent. {state}"
+    return state, advice
 
 
 def _next(delivery: Delivery, context: DeliveryContext) -> tuple[str, datetime | None]:

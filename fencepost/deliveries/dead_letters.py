@@ -80,20 +80,22 @@ def merge_groups(of_nodes: Sequence[DeadGroups], most: int) -> DeadGroups:
     for tally in (tally for each in of_nodes for tally in each.tallies):
         tallies[_key(tally)].append(tally)
     by_age = sorted((row for each in of_nodes for row in each.rows), key=lambda row: row.last_at)
-    rows = [
-        replace(
-            latest,
-            count=sum(tally.count for tally in tallies[key]),
-            first_at=min(tally.first_at for tally in tallies[key]),
-            last_at=max(tally.last_at for tally in tallies[key]),
-        )
-        for key, latest in {_key(row): row for row in by_age}.items()
-    ]
+    latest = {_key(row): row for row in by_age}
+    rows = [_with_totals(row, tallies[key]) for key, row in latest.items()]
     return DeadGroups(
         sorted(rows, key=lambda row: (-row.count, _key(row)))[:most],
         as_of=min((each.as_of for each in of_nodes if each.as_of), default=None),
         newest=min((each.newest for each in of_nodes if each.newest), default=None),
         is_cut=len(rows) > most or any(each.is_cut for each in of_nodes),
+    )
+
+
+def _with_totals(group: DeadGroup, tallies: Sequence[Tally]) -> DeadGroup:
+    return replace(
+        group,
+        count=sum(tally.count for tally in tallies),
+        first_at=min(tally.first_at for tally in tallies),
+        last_at=max(tally.last_at for tally in tallies),
     )
 
 

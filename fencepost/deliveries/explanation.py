@@ -393,15 +393,20 @@ def _failures(timeline: Timeline) -> Iterator[str]:
         attempts[name].append(segment.attempt or 0)
         newest[name] = ending
     for name, numbers in attempts.items():
-        row = newest[name]
-        is_plain = row.http_status_code and (row.detail or {}).get("class") != "bad_response"
-        why = f": {row.error_message}" if row.error_message and not is_plain else ""
-        why = re.sub(f"^: {row.http_status_code}(?= )", "", why)  # the name has the status
-        without = ", without a request to the endpoint" * (name == ErrorClass.TOKEN_UNAVAILABLE)
-        yield f"{_which(numbers)} ended with {name}{without}{why}."
+        is_unsent = name == ErrorClass.TOKEN_UNAVAILABLE
+        without = ", without a request to the endpoint" if is_unsent else ""
+        yield f"{_which(numbers)} ended with {name}{without}{_added_detail(newest[name])}."
     for name, row in unsent.items():
         why = f": {row.error_message}" if row.error_message else ""
         yield f"No request was sent because of {name}{why}."
+
+
+def _added_detail(row: TrailRow) -> str:
+    """Return a failure's message after a colon, unless its status says it all."""
+    is_plain = row.http_status_code and (row.detail or {}).get("class") != "bad_response"
+    if is_plain or not row.error_message:
+        return ""
+    return re.sub(f"^: {row.http_status_code}(?= )", "", f": {row.error_message}")
 
 
 def _which(numbers: list[int]) -> str:

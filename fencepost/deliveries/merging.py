@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -24,21 +25,36 @@ def merge_pages(
     """
     if len(pages) == 1:
         return pages[0]
-    is_descending = is_oldest_first is is_backwards
-    step = -1 if is_backwards else 1
-    sides = [(page.next, page.prev)[::step] for page in pages]
-    stops = [stop for stop, _ in sides if stop is not None]
-    stop = (max if is_descending else min)(stops, key=_key, default=None)
+    if is_backwards:
+        turned = [_turned(page) for page in pages]
+        return _turned(_merge_forwards(turned, position, limit, is_descending=is_oldest_first))
+    return _merge_forwards(pages, position, limit, is_descending=not is_oldest_first)
+
+
+def _turned(page: Page[Row]) -> Page[Row]:
+    return Page(page.rows[::-1], page.prev, page.next)
+
+
+def _merge_forwards(
+    pages: Sequence[Page[Row]],
+    position: Callable[[Row], Position],
+    limit: int,
+    *,
+    is_descending: bool,
+) -> Page[Row]:
+    stops = [page.next for page in pages if page.next is not None]
+    earliest = max if is_descending else min
+    stop = earliest(stops, key=_key, default=None)
     unique = {position(row).id: row for page in reversed(pages) for row in page.rows}
     rows = sorted(unique.values(), key=lambda row: _key(position(row)), reverse=is_descending)
     if stop is not None:
-        end = _key(stop)
-        keyed = ((_key(position(row)), row) for row in rows)
-        rows = [row for key, row in keyed if (key >= end if is_descending else key <= end)]
+        is_before = operator.ge if is_descending else operator.le
+        rows = [row for row in rows if is_before(_key(position(row)), _key(stop))]
     if len(rows) > limit:
-        rows, stop = rows[:limit], position(rows[limit - 1])
-    back = position(rows[0]) if rows and any(back for _, back in sides) else None
-    return Page(rows[::step], *(stop, back)[::step])
+        rows = rows[:limit]
+        stop = position(rows[-1])
+    has_previous = rows and any(page.prev for page in pages)
+    return Page(rows, stop, position(rows[0]) if has_previous else None)
 
 
 def _key(position: Position) -> tuple[Any, ...]:

@@ -236,11 +236,8 @@ def classify(
             return Outcome(Verdict.RETRY, kind, message, status, _retry_after(reply))
         return Outcome(Verdict.DELIVERED, None, reply.message, status)
     error = _class_of(status)
-    if preset is not None and PRESETS[preset].retries_all_but_gone:
-        retried = status != HTTPStatus.GONE
-    else:
-        retried = status in DEFAULT_RETRY_STATUSES or error is ErrorClass.BAD_RESPONSE
-    retried = (retried or status in retry_statuses) and status not in no_retry_statuses
+    retried = _is_retried_by_default(status, error, preset) or status in retry_statuses
+    retried = retried and status not in no_retry_statuses
     return Outcome(
         verdict=Verdict.RETRY if retried else Verdict.REJECT,
         error=error,
@@ -250,6 +247,12 @@ def classify(
         # A subscription that retries 410 does not treat it as permanent.
         pauses=status == HTTPStatus.GONE and not retried,
     )
+
+
+def _is_retried_by_default(status: int, error: ErrorClass, preset: str | None) -> bool:
+    if preset is not None and PRESETS[preset].retries_all_but_gone:
+        return status != HTTPStatus.GONE
+    return status in DEFAULT_RETRY_STATUSES or error is ErrorClass.BAD_RESPONSE
 
 
 def _class_of(status: int) -> ErrorClass:

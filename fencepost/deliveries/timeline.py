@@ -189,8 +189,7 @@ def build(
     late = tuple(sorted(fenced, key=lambda write: write.noted_at))
     if not rows:
         return Timeline(None, (), (), late, 0)
-    whole = Excerpt(rows[0].created_at, attempts=0, is_last=True)
-    at = excerpt or whole
+    at = excerpt or Excerpt(rows[0].created_at, attempts=0, is_last=True)
     chain = _SegmentList(at.origin, begins=rows[0].created_at)
     attempts = at.attempts
     for row, ending in zip_longest(rows, rows[1:]):
@@ -210,18 +209,33 @@ def build(
         for span in before:
             chain.add_until(_begin(row, span.kind, attempts), span.end)
         segment = _begin(row, last.kind, attempts)
-        of_tenant = is_tenant_paused if ending is None else "tenant_wait" in (ending.detail or {})
-        if of_tenant and last.kind in _WAITS:
-            segment = replace(segment, is_tenant_wait=True)
         if ending is None:
-            chain.add_until(segment, now, is_open=True)
+            chain.add_until(_blame_tenant(segment, is_held=is_tenant_paused), now, is_open=True)
         else:
-            reason = waited_for if last.kind in _WAITS else None
-            chain.add_until(segment, ending.created_at, outcome=ending.state, waited_for=reason)
+            _add_ended(chain, segment, ending, waited_for)
     if excerpt is not None:
-        leases = {(row.worker_id, row.fencing_token) for row in rows}
-        late = tuple(each for each in late if (each.worker_id, each.fencing_token) in leases)
+        late = _of_leases_in(rows, late)
     return Timeline(at.origin, tuple(rows), _with_fenced(chain, late), late, chain.total_ms)
+
+
+def _add_ended(
+    chain: _SegmentList, segment: Segment, ending: TrailRow, waited_for: str | None
+) -> None:
+    segment = _blame_tenant(segment, is_held="tenant_wait" in (ending.detail or {}))
+    reason = waited_for if segment.kind in _WAITS else None
+    chain.add_until(segment, ending.created_at, outcome=ending.state, waited_for=reason)
+
+
+def _blame_tenant(segment: Segment, *, is_held: bool) -> Segment:
+    """Mark a wait that the tenant's pause or limits caused, rather than the subscription's."""
+    if is_held and segment.kind in _WAITS:
+        return replace(segment, is_tenant_wait=True)
+    return segment
+
+
+def _of_leases_in(rows: Sequence[TrailRow], late: Sequence[FencedWrite]) -> tuple[FencedWrite, ...]:
+    leases = {(row.worker_id, row.fencing_token) for row in rows}
+    return tuple(each for each in late if (each.worker_id, each.fencing_token) in leases)
 
 
 class _SegmentList:

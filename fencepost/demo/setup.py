@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 from urllib.parse import urlsplit
 from uuid import UUID
@@ -56,14 +57,7 @@ def subscribe(
     ours = {endpoint: one for one in existing if (endpoint := _endpoint_of(one))}
     retired = [one for one in existing if one.name in _RETIRED]
     others = [one for one in existing if one not in retired and one not in ours.values()]
-    if ours or retired:  # keep what was added in an earlier run, unless it gets every event
-        others = [one for one in others if one.tenant == EVERY_TENANT]
-    if others:
-        raise ConflictError(
-            f"this database has a subscription of its own ({others[0].name}), which would get"
-            " the demo's events; remove it, or give the demo another folder:"
-            " FENCEPOST_HOME=/tmp/demo"
-        )
+    _refuse_others(others, has_run_before=bool(ours or retired))
     for one in retired:
         store.remove_subscription(conn, one.id, actor=actor)
     ids = {}
@@ -76,6 +70,17 @@ def subscribe(
             continue
         ids[endpoint] = store.add_subscription(conn, keyring, spec, actor=actor)[0].id
     return ids
+
+
+def _refuse_others(others: Sequence[Subscription], *, has_run_before: bool) -> None:
+    if has_run_before:  # keep what was added in an earlier run, unless it gets every event
+        others = [one for one in others if one.tenant == EVERY_TENANT]
+    if others:
+        raise ConflictError(
+            f"this database has a subscription of its own ({others[0].name}), which would get"
+            " the demo's events; remove it, or give the demo another folder:"
+            " FENCEPOST_HOME=/tmp/demo"
+        )
 
 
 def _endpoint_of(subscription: Subscription) -> Endpoint | None:

@@ -367,16 +367,7 @@ class WrappedKeys:
 
     def _unwrap(self, stored: Sequence[WrappedKey], missing: str | None) -> None:
         """Unwrap newer keys and the missing one, then choose the sealing key."""
-        known = 0 if self._newest is None else self._newest.number
-        refused: dict[str, KmsRefusedError] = {}
-        for entry in stored:
-            if entry.id not in self._opened and (entry.number > known or entry.id == missing):
-                try:
-                    self._open(entry)
-                except KmsRefusedError as error:
-                    refused[entry.kms_key] = error
-                    if entry.id == missing:
-                        raise
+        refused = self._open_wanted(stored, missing)
         if missing is not None and missing not in self._opened:
             raise KeyUnavailableError("it is neither in the settings nor in the database")
         self._newest = next((entry for entry in stored if entry.id in self._primary), None)
@@ -387,6 +378,22 @@ class WrappedKeys:
                     detail or "no key was made yet: start a worker, which makes one"
                 )
             self._make(self._store, stored, refused)
+
+    def _open_wanted(
+        self, stored: Sequence[WrappedKey], missing: str | None
+    ) -> dict[str, KmsRefusedError]:
+        """Return the refusals by KMS key. A refusal of the missing key is raised."""
+        known = 0 if self._newest is None else self._newest.number
+        refused: dict[str, KmsRefusedError] = {}
+        for entry in stored:
+            if entry.id not in self._opened and (entry.number > known or entry.id == missing):
+                try:
+                    self._open(entry)
+                except KmsRefusedError as error:
+                    refused[entry.kms_key] = error
+                    if entry.id == missing:
+                        raise
+        return refused
 
     def _open(self, entry: WrappedKey) -> None:
         refusals = []

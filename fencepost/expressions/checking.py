@@ -54,7 +54,7 @@ def check(purpose: str, text: str) -> None:
     _try_constants(tree)
 
 
-def _infer(node: Node, variables: Mapping[str, Types]) -> Types:  # noqa: C901, PLR0911, PLR0912
+def _infer(node: Node, variables: Mapping[str, Types]) -> Types:
     """Return the types that a node may have."""
     if node.kind == "loop":
         return _loop(node, variables)
@@ -68,6 +68,12 @@ def _infer(node: Node, variables: Mapping[str, Types]) -> Types:  # noqa: C901, 
         return _BOOL  # whatever the other operands are
     keys = uint_keys(node)
     types = tuple(Types({"int"}) if p in keys else _infer(p, variables) for p in node.parts)
+    return _infer_from_parts(node, types, variables)
+
+
+def _infer_from_parts(  # noqa: PLR0911 - one for each kind of node
+    node: Node, types: tuple[Types, ...], variables: Mapping[str, Types]
+) -> Types:
     match node.kind:
         case "literal":
             return Types({node.name})
@@ -132,15 +138,28 @@ def _map(node: Node, types: tuple[Types, ...]) -> Types:
 
 def _call(node: Node, types: tuple[Types, ...]) -> Types:
     if node.name in {"&&", "||", "!", "?"}:
-        for part, one in zip(
-            node.parts[:1] if node.name == "?" else node.parts, types, strict=False
-        ):
-            _require_condition(part, one)
-        return types[1] | types[2] if node.name == "?" else _BOOL
+        return _logical(node, types)
     if not (result := result_of(node.name, types)):
         raise advice.misfit(node, types)
     if node.name in {"==", "!="} and not _may_be_equal(*types):
         raise advice.misfit(node, types)
+    _refuse_pitfalls(node, types, result)
+    if node.name == "[]":
+        return _items(types[0])
+    return types[0] if node.name == "dyn" else result
+
+
+def _logical(node: Node, types: tuple[Types, ...]) -> Types:
+    if node.name == "?":
+        _require_condition(node.parts[0], types[0])
+        return types[1] | types[2]
+    for part, one in zip(node.parts, types, strict=True):
+        _require_condition(part, one)
+    return _BOOL
+
+
+def _refuse_pitfalls(node: Node, types: tuple[Types, ...], result: Types) -> None:
+    """Refuse calls whose types fit, but that cannot do what their author expects."""
     if node.name in _ROUNDING and types[0] == {"int"}:
         raise ExpressionError("an int is whole already; use double() before dividing", node.at)
     if node.name == "getMilliseconds" and types[0] == {"duration"}:
@@ -150,9 +169,6 @@ def _call(node: Node, types: tuple[Types, ...]) -> Types:
         raise ExpressionError("a duration is at most 292 years long", node.at)
     if node.name in {"/", "%"} and node.parts[1].text == "0":
         raise advice.refused(node)
-    if node.name == "[]":
-        return _items(types[0])
-    return types[0] if node.name == "dyn" else result
 
 
 def _may_be_equal(one: Types, other: Types) -> bool:

@@ -135,7 +135,11 @@ def _compare(one: object, other: object) -> float:
     """Return a number with the sign of ``one - other``, which may be wrapped integers."""
     _require(result_of("<", (Types({type_name(one)}), Types({type_name(other)}))))
     left, right = unwrapped(one), unwrapped(other)
-    return 0.0 if left == right else 1.0 if left > right else -1.0 if left < right else float("nan")
+    if left == right:
+        return 0.0
+    if left > right:
+        return 1.0
+    return -1.0 if left < right else float("nan")
 
 
 def _checked(name: str, function: Callable[..., object]) -> Callable[..., object]:

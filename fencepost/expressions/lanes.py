@@ -162,17 +162,23 @@ class Lanes:
             done = self._evaluate([task.job for task in tasks], is_slow=is_slow)
         finally:
             with self._changed:
-                for task, (result, seconds) in zip(tasks, done, strict=False):
-                    lane.used[task.job.owner] += seconds
-                    task.result = result
-                    if result is None:
-                        task.is_slow = True
-                        self.submit([task])
-                for task in reversed(tasks[len(done) :]):
-                    lane.queue(task.job.owner).appendleft(task)
+                self._note_results(lane, tasks, done)
                 lane.is_busy = False
                 self._changed.notify_all()
         return [task for task in tasks if task.result is not None]
+
+    def _note_results(
+        self, lane: _Lane, tasks: Sequence[Task], done: Sequence[tuple[Result | None, float]]
+    ) -> None:
+        """Move tasks that ran out of time to the slow lane, and requeue those not reached."""
+        for task, (result, seconds) in zip(tasks, done, strict=False):
+            lane.used[task.job.owner] += seconds
+            task.result = result
+            if result is None:
+                task.is_slow = True
+                self.submit([task])
+        for task in reversed(tasks[len(done) :]):
+            lane.queue(task.job.owner).appendleft(task)
 
     def run(self, jobs: Sequence[Job]) -> list[Result]:
         """Return the result of each job. The threads that wait here evaluate for each other."""

@@ -430,6 +430,9 @@ class Incident:
             return Health.FAILING if is_stopped else Health.DEGRADED
         if is_broken and self.opened_at:  # until its dead letters are replayed or discarded
             return Health.DEGRADED
+        return self._health_while_not_open()
+
+    def _health_while_not_open(self) -> Health:
         if self.closed_at:
             return Health.HEALTHY
         if self.recovered_at:

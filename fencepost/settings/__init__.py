@@ -371,15 +371,13 @@ class Settings:
         unless the embedded database generates them. SettingsError reports all problems together.
         With ``program``, the secrets that it does not use are left unset.
         """
-        secrets = [entry for entry in SETTINGS if entry.is_secret]
-        used = {*_SECRETS_OF[program], *require} if program else {each.field for each in secrets}
         # The others only keep endpoints away from the standby's address.
         uses_replica = program in {None, "dashboard"}
         gathered = gather(
             os.environ if environ is None else environ,
             names=[entry.name for entry in SETTINGS],
-            secrets=[entry.name for entry in secrets],
-            unused=[entry.name for entry in secrets if entry.field not in used],
+            secrets=[entry.name for entry in SETTINGS if entry.is_secret],
+            unused=_unused_secrets(program, require),
             optional=() if uses_replica else (PREFIX + "REPLICA_URL",),
         )
         texts, errors = gathered.texts, gathered.errors
@@ -390,14 +388,11 @@ class Settings:
         if not values["is_embedded"]:
             unset = (name for name in sorted(require) if PREFIX + name.upper() not in texts)
             errors += [not_set(name, values["home"], is_embedded=False) for name in unset]
-        errors += _conflicts(values) + ([] if errors else _unfit_conventions(values))
-        for name in ("database_url", "replica_url") if uses_replica else ("database_url",):
-            for fault in database_files.faults(values[name]) if values[name] else ():
-                message = f"{PREFIX}{name.upper()}: {fault.message}"
-                if fault.is_fatal and name == "database_url":  # the primary covers for a standby
-                    errors.append(message)
-                else:
-                    values["warnings"] += (message,)
+        are_all_readable = not errors
+        errors += _conflicts(values)
+        if are_all_readable:
+            errors += _unfit_conventions(values)
+        _check_database_files(values, errors, uses_replica=uses_replica)
         if "secret_key" in require:  # by the dashboard, which alone needs these
             errors += _missing_logo(values["portal_logo"]) + _missing_for_oidc(texts)
         if errors:
@@ -502,6 +497,25 @@ def _missing_for_oidc(texts: Collection[str]) -> list[str]:
             f" or set {oidc}DEFAULT_ROLE"
         )
     return errors
+
+
+def _unused_secrets(program: Program | None, require: Collection[str]) -> list[str]:
+    if program is None:
+        return []
+    used = {*_SECRETS_OF[program], *require}
+    return [entry.name for entry in SETTINGS if entry.is_secret and entry.field not in used]
+
+
+def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_replica: bool) -> None:
+    """Add what is wrong with the files that the database URLs name, as errors or warnings."""
+    names = ("database_url", "replica_url") if uses_replica else ("database_url",)
+    for name in filter(values.get, names):
+        for fault in database_files.faults(values[name]):
+            message = f"{PREFIX}{name.upper()}: {fault.message}"
+            if fault.is_fatal and name == "database_url":  # the primary covers for a standby
+                errors.append(message)
+            else:
+                values["warnings"] += (message,)
 
 
 def _conflicts(values: Mapping[str, Any]) -> list[str]:

@@ -133,11 +133,7 @@ def gather(
     gathered = Gathered()
     known = {*names, *(name + _FILE for name in secrets)}
     skipped = {*unused, *(name + _FILE for name in unused)}
-    ours = {
-        name: text.strip()
-        for name, text in environ.items()
-        if name.startswith(PREFIX) and text.strip() and name not in _OF_CLIENTS
-    }
+    ours = _our_variables(environ)
     sources = [(ours, gathered.warnings, "")]
     if config := ours.pop(CONFIG, None):
         values = _read_config(config, gathered.errors)
@@ -158,6 +154,14 @@ def gather(
         if name not in optional or os.access(path, os.R_OK, effective_ids=True):
             gathered.texts[name] = _read_secret(path, f"{where}{name}{_FILE}", gathered, environ)
     return gathered
+
+
+def _our_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    return {
+        name: text.strip()
+        for name, text in environ.items()
+        if name.startswith(PREFIX) and text.strip() and name not in _OF_CLIENTS
+    }
 
 
 def _of_source(

@@ -71,9 +71,8 @@ class Trend:
         text = f"{self.direction} by {abs(self.per_minute):,.9g} a minute"
         if (left := self.clears_in) is None:
             return text
-        unit, name = (
-            (DAY, "d") if left > 2 * DAY else (HOUR, "h") if left > 2 * HOUR else (MINUTE, "min")
-        )
+        fitting = (each for each in ((DAY, "d"), (HOUR, "h")) if left > 2 * each[0])
+        unit, name = next(fitting, (MINUTE, "min"))
         how = "more than" if self.is_capped else "about"
         return f"{text}, empty in {how} {max(1, round(left / unit)):,} {name}"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, LiteralString, Protocol, TypeAlias, TypeVar, cast
 from uuid import UUID
@@ -110,16 +110,22 @@ def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
     elif scope.sub:
         yield sql.SQL(_SQL.sub_many), {"f_sub": list(scope.sub)}
     if scope.state:
-        implied = [clause for group, clause in _IMPLIED if group.issuperset(scope.state)]
-        yield from ((sql.SQL(clause), {}) for clause in implied)
-        if set(scope.state) not in (group for group, _ in _IMPLIED):
-            states = sql.SQL(", ").join(sql.Literal(str(state)) for state in scope.state)
-            yield sql.SQL(_SQL.state).format(states=states), {}
+        yield from _states(scope.state)
     if scope.phase is not None:
         yield sql.SQL(_PHASES[scope.phase]), {}
     if scope.type:
         condition = _TYPE_AS_SENT if scope.as_sent else sql.SQL(_SQL.type)
         yield condition, {"f_type": [to_like(glob) for glob in scope.type]}
+
+
+def _states(states: Sequence[State]) -> Iterator[_Part]:
+    """Yield the predicate of each partial index that covers them, and the list if it says more."""
+    for group, clause in _IMPLIED:
+        if group.issuperset(states):
+            yield sql.SQL(clause), {}
+    if set(states) not in (group for group, _ in _IMPLIED):
+        listed = sql.SQL(", ").join(sql.Literal(str(state)) for state in states)
+        yield sql.SQL(_SQL.state).format(states=listed), {}
 
 
 def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
@@ -138,6 +144,10 @@ def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_err]}
     if scope.is_5xx_answered is not None:
         yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.is_5xx_answered}
+    yield from _effort(scope)
+
+
+def _effort(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.min_attempts is not None:
         yield sql.SQL(_SQL.min_attempts), {"f_min_attempts": scope.min_attempts}
     if scope.max_attempts is not None:

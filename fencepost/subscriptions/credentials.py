@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointRules
@@ -174,14 +175,7 @@ def read_certificate(value: object) -> ClientCertificate | None:
         chain = x509.load_pem_x509_certificates(pem)
     except (ValueError, x509.InvalidVersion):
         raise _bad_certificate(f"certificate must be PEM, from {ssl.PEM_HEADER}") from None
-    try:
-        key = serialization.load_pem_private_key(key_pem, None)
-    except TypeError:
-        raise _bad_key("the key has a password; remove it with: openssl pkey") from None
-    except (ValueError, UnsupportedAlgorithm):
-        raise _bad_key("the certificate's private key is missing; add it as PEM") from None
-    if isinstance(key, rsa.RSAPrivateKey) and key.key_size < _FEWEST_RSA_BITS:
-        raise _bad_key(f"an RSA key needs at least {_FEWEST_RSA_BITS} bits")
+    key = _read_private_key(key_pem)
     chain.sort(key=lambda one: one.public_key() != key.public_key())
     if chain[0].public_key() != key.public_key():
         raise _bad_key("the key does not belong to the certificate; use its own")
@@ -197,6 +191,18 @@ def read_certificate(value: object) -> ClientCertificate | None:
         read = replace(read, key="\n".join(blocks))
     _check_usable(read, chain[0].not_valid_before_utc)
     return read
+
+
+def _read_private_key(pem: bytes) -> PrivateKeyTypes:
+    try:
+        key = serialization.load_pem_private_key(pem, None)
+    except TypeError:
+        raise _bad_key("the key has a password; remove it with: openssl pkey") from None
+    except (ValueError, UnsupportedAlgorithm):
+        raise _bad_key("the certificate's private key is missing; add it as PEM") from None
+    if isinstance(key, rsa.RSAPrivateKey) and key.key_size < _FEWEST_RSA_BITS:
+        raise _bad_key(f"an RSA key needs at least {_FEWEST_RSA_BITS} bits")
+    return key
 
 
 def _check_usable(read: ClientCertificate, valid_from: datetime) -> None:

@@ -84,16 +84,21 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     if scheme == "http" and not (rules.allow_http or is_practice):
         raise _invalid(_plain_http_message(split.hostname or "", rules))
     host, port = _check_authority(split.netloc)
-    if host != (split.hostname or "") or host != (parsed.host or "").strip("[]").lower():
-        raise _invalid("the host can be read in two ways")
-    if split.username is not None or parsed.auth is not None:
-        raise _invalid("a user name or password does not belong here; use a custom header")
+    _check_parsers_agree(host, split, parsed)
     if port is None:
         port = _DEFAULT_PORTS[scheme]
     _check_host(host, port, rules)
     if port in _FORBIDDEN_PORTS:
         raise _invalid(f"port {port} belongs to another service, not to a webhook receiver")
     return _endpoint(parsed, scheme, host, port)
+
+
+def _check_parsers_agree(host: str, split: SplitResult, parsed: Url) -> None:
+    """Refuse a host that a parser reads differently, and credentials that any parser finds."""
+    if host != (split.hostname or "") or host != (parsed.host or "").strip("[]").lower():
+        raise _invalid("the host can be read in two ways")
+    if split.username is not None or parsed.auth is not None:
+        raise _invalid("a user name or password does not belong here; use a custom header")
 
 
 def check_new_url(text: object, rules: EndpointRules) -> Endpoint:

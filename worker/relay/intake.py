@@ -203,20 +203,25 @@ class Intake:
         except NodeAwayError:
             self.held |= {each.row.tenant or "": name for each in batch}
         except psycopg.Error as error:
-            is_elsewhere = wrong_node(error) is not None
-            if not is_elsewhere and not isinstance(error, _ABOUT_A_ROW):
+            if wrong_node(error) is None and not isinstance(error, _ABOUT_A_ROW):
                 raise
-            if len(batch) > 1:
-                self._publish(name, batch[: len(batch) // 2], outcome)
-                self._publish(name, batch[len(batch) // 2 :], outcome)
-            elif is_elsewhere:
-                self.held[batch[0].row.tenant or ""] = name
-            else:
-                outcome.refused.append((batch[0].row, RefusedError(Code.INVALID, reason_of(error))))
+            self._isolate(name, batch, error, outcome)
         else:
             refused = {row.event_id for row, _ in written.refused}
             outcome.refused += written.refused
             outcome.done[written.at] += [e.row for e in batch if e.row.event_id not in refused]
+
+    def _isolate(
+        self, name: str | None, batch: Sequence[Accepted], error: psycopg.Error, outcome: Outcome
+    ) -> None:
+        """Try each half of a rejected batch. A single row waits for its tenant, or is refused."""
+        if len(batch) > 1:
+            self._publish(name, batch[: len(batch) // 2], outcome)
+            self._publish(name, batch[len(batch) // 2 :], outcome)
+        elif wrong_node(error) is not None:
+            self.held[batch[0].row.tenant or ""] = name
+        else:
+            outcome.refused.append((batch[0].row, RefusedError(Code.INVALID, reason_of(error))))
 
     def _write_batch(self, name: str | None, batch: Sequence[Accepted]) -> intake.Written:
         while True:

@@ -188,12 +188,7 @@ def _operations(item: Node) -> list[Node]:
 
 def _webhooks(link: Node, names: _Names, warnings: list[str]) -> Iterator[dict[str, Any]]:
     """Yield the fields of a path item, or of a callback, which has path items by their URLs."""
-    items = [link.followed()]
-    if not _operations(items[0]):
-        urls = (each for each in items[0].children() if isinstance(each.value, dict))
-        items = [item for url in urls if _operations(item := url.followed())]
-    if not items:
-        raise link.error("has no operation, such as `post`")
+    items = _path_items(link)
     for item in items:
         operation = _operations(item)[0]
         body = operation["requestBody"].followed()
@@ -204,7 +199,9 @@ def _webhooks(link: Node, names: _Names, warnings: list[str]) -> Iterator[dict[s
             why = "is not JSON" if content and not media else "has no schema in a requestBody"
             warnings.append(f"{link}: {why}, so it gets no schema")
         keys = [link.name.strip("/"), operation["operationId"].text()]
-        if not (name := names.choose(operation, keys[:: 1 if len(items) == 1 else -1], schema)):
+        if len(items) > 1:  # they share the callback's name
+            keys.reverse()
+        if not (name := names.choose(operation, keys, schema)):
             raise link.error(f"{_NO_NAME}; give it an operationId or x-fencepost: {{name: ...}}")
         example = media["example"] or media["examples"].first().followed()["value"]
         yield {
@@ -216,6 +213,17 @@ def _webhooks(link: Node, names: _Names, warnings: list[str]) -> Iterator[dict[s
             **_deprecation(operation),
             **operation["x-fencepost"].mapping(),
         }
+
+
+def _path_items(link: Node) -> list[Node]:
+    """Return the path item itself, or those of a callback. Each has an operation."""
+    if _operations(item := link.followed()):
+        return [item]
+    urls = (each for each in item.children() if isinstance(each.value, dict))
+    items = [each for url in urls if _operations(each := url.followed())]
+    if not items:
+        raise link.error("has no operation, such as `post`")
+    return items
 
 
 @dataclass(frozen=True, slots=True)

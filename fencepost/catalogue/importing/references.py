@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import PurePath
@@ -150,10 +151,7 @@ class _Bundler:
         if not isinstance(node.value, dict):
             return node.value
         schema = dict(node.value)
-        # An inner $id would change what "#" means, so references to it become pointers.
-        for each in (node, *node["$defs"].children(), *node["definitions"].children()):
-            if isinstance(each.value, dict) and each["$id"]:
-                self._ids[each["$id"].text().rstrip("#")] = each
+        self._note_ids(node)
         if node is not self._root and not node["$id"].text().startswith("#"):
             schema.pop("$schema", None)
             scope = node if schema.pop("$id", None) else scope
@@ -166,6 +164,12 @@ class _Bundler:
                 schema[key] = {name: self._copy(node[key][name], scope) for name in value}
         return schema if self._is_draft_4 else _standardize(self._discriminate(node, schema, scope))
 
+    def _note_ids(self, node: Node) -> None:
+        """Remember each ``$id``. It would change what "#" means, so references become pointers."""
+        for each in (node, *node["$defs"].children(), *node["definitions"].children()):
+            if isinstance(each.value, dict) and each["$id"]:
+                self._ids[each["$id"].text().rstrip("#")] = each
+
     def _discriminate(self, node: Node, schema: dict[str, Any], scope: Node) -> dict[str, Any]:
         """Let OpenAPI's ``discriminator`` choose the alternative, since they often overlap."""
         if not (rule := node["discriminator"]):
@@ -174,18 +178,8 @@ class _Bundler:
         field = rule.text() if is_plain else rule["propertyName"].text()
         keyword = "oneOf" if node["oneOf"] else "anyOf"
         mapped = {} if is_plain else self._mapping(rule["mapping"], scope)
-        choices = {value: [target] for value, target in mapped.items()}
-        is_complete = bool(node[keyword])
-        for option, copy in zip(node[keyword].children(), _listed(schema, keyword), strict=False):
-            if not isinstance(copy, dict):
-                continue
-            target = option.followed() if self._is_pointer(option, scope) else option
-            values = _allowed(target, field)
-            if not values and {"$ref": copy.get("$ref")} not in mapped.values():
-                is_complete = False  # a schema's name is only a guess at the value
-                values = [] if target is option else [target.name]
-            for value in (each for each in values if each not in mapped):
-                choices.setdefault(value, []).append(copy)
+        options = zip(node[keyword].children(), _listed(schema, keyword), strict=False)
+        choices, are_all_known = self._choices(options, field, mapped, scope)
         if not (field and choices):
             return schema
 
@@ -197,16 +191,39 @@ class _Bundler:
             }
 
         rules: list[object] = [
-            {"if": has(value), "then": options[0] if len(options) == 1 else {"anyOf": options}}
-            for value, options in choices.items()
+            {"if": has(value), "then": schemas[0] if len(schemas) == 1 else {"anyOf": schemas}}
+            for value, schemas in choices.items()
         ]
         if node[keyword]:
             rules.append({"if": has(*choices), "else": {"anyOf": schema.pop(keyword)}})
-        if is_complete:
+        if node[keyword] and are_all_known:
             rules.append({"properties": {field: {"enum": [*choices]}}})
         schema["allOf"] = [*_listed(schema, "allOf"), *rules]
         del schema["discriminator"]
         return schema
+
+    def _choices(
+        self,
+        options: Iterable[tuple[Node, object]],
+        field: str,
+        mapped: Mapping[str, object],
+        scope: Node,
+    ) -> tuple[dict[str, list[object]], bool]:
+        """Return the alternatives for each value of ``field``, and whether no value is a guess."""
+        choices = {value: [target] for value, target in mapped.items()}
+        are_all_known = True
+        for option, copy in options:
+            if not isinstance(copy, dict):
+                continue
+            target = option.followed() if self._is_pointer(option, scope) else option
+            values = _allowed(target, field)
+            if not values and {"$ref": copy.get("$ref")} not in mapped.values():
+                are_all_known = False  # a schema's name is only a guess at the value
+                values = [] if target is option else [target.name]
+            for value in values:
+                if value not in mapped:
+                    choices.setdefault(value, []).append(copy)
+        return choices, are_all_known
 
     def _mapping(self, links: Node, scope: Node) -> dict[str, object]:
         """Return a reference for each value. A link is a ``$ref`` or the name of a schema."""
@@ -282,8 +299,12 @@ def _standardize(schema: dict[str, Any]) -> dict[str, Any]:
     for flag, bound in (("exclusiveMinimum", "minimum"), ("exclusiveMaximum", "maximum")):
         if isinstance(schema.get(flag), bool) and schema.pop(flag) and bound in schema:
             schema[flag] = schema.pop(bound)
-    if schema.get("nullable") is not True:
-        return schema
+    if schema.get("nullable") is True:
+        _allow_null(schema)
+    return schema
+
+
+def _allow_null(schema: dict[str, Any]) -> None:
     del schema["nullable"]
     for key, null in (("type", "null"), ("enum", None)):
         if key in schema:
@@ -292,4 +313,3 @@ def _standardize(schema: dict[str, Any]) -> dict[str, Any]:
     keys = [key for key in ("$ref", "allOf", "anyOf", "oneOf", "const") if key in schema]
     if keys:
         schema["anyOf"] = [{key: schema.pop(key) for key in keys}, {"type": "null"}]
-    return schema

@@ -340,11 +340,7 @@ class Plan:
         state = _wanted_state(was, entry.fields)
         run: Callable[[], object]
         if old is None or secrets is None:
-            blank = Terms(name=terms.name, tenant=terms.tenant, event_types=())
-            blank = replace(blank, max_attempts=terms.max_attempts) if terms.retry_preset else blank
-            details = _differences(
-                {name: getattr(blank, name) for name in OPTIONS}, new, is_new=True
-            )
+            details = _differences(_blank_options(terms), new, is_new=True)
             if has_namesake:
                 details.append(_NO_MATCH)
             run = partial(self._insert, spec, state)
@@ -352,16 +348,11 @@ class Plan:
             self._added[terms.tenant, spec.endpoint.url] = terms.name
         else:
             secrets = secrets.for_scheme(terms.signature_scheme)
-            kept = replace(secrets, secret=secrets.secret if spec.secret else "")
-            details = _differences(_state(old.terms, secrets.url, kept), new)
-            if spec.secret not in (None, secrets.secret) and terms.signs_with_one_secret:
-                details.append(_OLD_SECRET_SIGNS)
+            details = _changes(old, secrets, spec, new)
             run = partial(self._update, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
             self.generated += spec.secret is None and "ed25519" in schemes and len(schemes) > 1
-        for flag, name in _STATES.items():
-            if (state == name) != (was == name):
-                details.append(f"{flag}: {json.dumps(state == name)}")
+        details += _state_changes(was, state)
         if details:
             self.new_terms.append(terms)
         action = "update" if old else "add"
@@ -384,29 +375,12 @@ class Plan:
                 raise InvalidInputError(flag, f"{flag} must be true or false")
         if section == "alerts" and fields.get("event_types") is None:
             fields["event_types"] = [ALERTS]
-        is_same_url = old and secrets and fields["url"] == old.endpoint_masked
-        fields["url"] = _unmask(
-            "url", fields["url"], secrets.url if secrets and is_same_url else None
-        )
+        fields["url"] = _unmask_url(fields["url"], old, secrets)
         if headers := fields.get("headers"):
-            values = {k.lower(): v for k, v in secrets.headers.items()} if secrets else {}
-            fields["headers"] = {
-                name: _unmask("headers", text, values.get(name.lower())) if text == MASK else text
-                for name, text in headers.items()
-            }
+            fields["headers"] = _unmask_headers(headers, secrets)
         if oauth2 := fields.get("oauth2"):
-            client = secrets and secrets.oauth2
-            url, secret = oauth2.get("token_url"), oauth2.get("client_secret")
-            if client and url in (client.token_url, client.shown["token_url"]):
-                url, secret = client.token_url, client.client_secret if secret == MASK else secret
-            fields["oauth2"] = oauth2 | {
-                "token_url": _unmask("oauth2", url, None),
-                "client_secret": _unmask("oauth2", secret, None),
-            }
-        kept: ClientCertificate | None = None
-        if fields.get("client_certificate") == MASK:  # not checked again, as it may have expired
-            kept = secrets.client_certificate if secrets else None
-            _unmask("client_certificate", fields.pop("client_certificate"), MASK if kept else None)
+            fields["oauth2"] = _unmask_oauth2(oauth2, secrets)
+        kept = _take_masked_certificate(fields, secrets)
         spec = read_spec(fields, self._rules, self._conventions_for(old, fields))
         if kept and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
@@ -510,6 +484,72 @@ def _unmask(name: str, text: str | None, stored: str | None) -> str | None:
             " as {env: VARIABLE} or {file: PATH}, or export with --seal-for",
         )
     return text if stored is None else stored
+
+
+def _unmask_url(url: str, old: Subscription | None, secrets: Secrets | None) -> str | None:
+    is_unchanged = old and url == old.endpoint_masked
+    return _unmask("url", url, secrets.url if secrets and is_unchanged else None)
+
+
+def _unmask_headers(headers: Mapping[str, str], secrets: Secrets | None) -> dict[str, str | None]:
+    stored = {name.lower(): value for name, value in secrets.headers.items()} if secrets else {}
+    return {
+        name: _unmask("headers", text, stored.get(name.lower())) if text == MASK else text
+        for name, text in headers.items()
+    }
+
+
+def _unmask_oauth2(oauth2: dict[str, Any], secrets: Secrets | None) -> dict[str, Any]:
+    """Keep the stored client secret only for the token URL that it belongs to."""
+    client = secrets and secrets.oauth2
+    url = oauth2.get("token_url")
+    secret = oauth2.get("client_secret")
+    if client and url in (client.token_url, client.shown["token_url"]):
+        url = client.token_url
+        if secret == MASK:
+            secret = client.client_secret
+    return oauth2 | {
+        "token_url": _unmask("oauth2", url, None),
+        "client_secret": _unmask("oauth2", secret, None),
+    }
+
+
+def _take_masked_certificate(
+    fields: dict[str, Any], secrets: Secrets | None
+) -> ClientCertificate | None:
+    """Return the stored certificate and drop its mask, so that an expired one is not refused."""
+    if fields.get("client_certificate") != MASK:
+        return None
+    kept = secrets.client_certificate if secrets else None
+    _unmask("client_certificate", fields.pop("client_certificate"), MASK if kept else None)
+    return kept
+
+
+def _blank_options(terms: Terms) -> dict[str, Any]:
+    """Return the options that a new subscription has anyway, so that the plan leaves them out."""
+    blank = Terms(name=terms.name, tenant=terms.tenant, event_types=())
+    if terms.retry_preset:
+        blank = replace(blank, max_attempts=terms.max_attempts)
+    return {name: getattr(blank, name) for name in OPTIONS}
+
+
+def _changes(
+    old: Subscription, secrets: Secrets, spec: SubscriptionSpec, new: Mapping[str, Any]
+) -> list[str]:
+    """Return the plan's lines for a subscription that exists."""
+    compared = secrets if spec.secret else replace(secrets, secret="")
+    details = _differences(_state(old.terms, secrets.url, compared), new)
+    if spec.secret not in (None, secrets.secret) and spec.terms.signs_with_one_secret:
+        details.append(_OLD_SECRET_SIGNS)
+    return details
+
+
+def _state_changes(was: str, wanted: str) -> list[str]:
+    return [
+        f"{flag}: {json.dumps(wanted == state)}"
+        for flag, state in _STATES.items()
+        if (wanted == state) != (was == state)
+    ]
 
 
 def _state(terms: Terms, url: str, secrets: Secrets | SubscriptionSpec) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
@@ -32,6 +32,26 @@ def read_sections(
 ) -> dict[str, list[dict[str, Any]]]:
     """Return the sections, without default values. Secrets are sealed if there is a recipient."""
     sections: dict[str, list[dict[str, Any]]] = {name: [] for name in SECTIONS}
+    for section, fields in _read_subscriptions(ctx, tenant, recipient):
+        sections[section].append(fields)
+    for id_, limits in snapshot.all_limits(ctx.conn).items():
+        if tenant in (None, id_):
+            sections["tenants"].append(_without({"id": id_, **limits}, NO_SETTINGS))
+    if tenant is not None:
+        return {name: items for name, items in sections.items() if items or name == "subscriptions"}
+    del sections["sources"]  # an earlier release would refuse the section
+    if stored := sources.list_sources(ctx.conn):
+        sections["sources"] = [_source(ctx, source, recipient) for source in stored]
+    blank = asdict(EventType(""))
+    for each in snapshot.all_event_types(ctx.conn):
+        sections["event_types"].append(_without(asdict(each) | {"updated_at": None}, blank))
+    return sections
+
+
+def _read_subscriptions(
+    ctx: Context, tenant: str | None, recipient: Recipient | None
+) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each subscription's section and fields, with an id only if its name is not unique."""
     keyring = ctx.endpoint_keyring if recipient else None
     subs = snapshot.all_subscriptions(ctx.conn, tenant=tenant)
     named = Counter((sub.tenant, sub.name) for sub in subs)
@@ -45,19 +65,7 @@ def read_sections(
             log_change(
                 ctx.conn, ctx.caller.name, "subscription.export", sub.id, {"for": str(recipient)}
             )
-        sections[section_of(sub.event_types)].append(fields)
-    for id_, limits in snapshot.all_limits(ctx.conn).items():
-        if tenant in (None, id_):
-            sections["tenants"].append(_without({"id": id_, **limits}, NO_SETTINGS))
-    if tenant is not None:
-        return {name: items for name, items in sections.items() if items or name == "subscriptions"}
-    del sections["sources"]  # an earlier release would refuse the section
-    if stored := sources.list_sources(ctx.conn):
-        sections["sources"] = [_source(ctx, source, recipient) for source in stored]
-    blank = asdict(EventType(""))
-    for each in snapshot.all_event_types(ctx.conn):
-        sections["event_types"].append(_without(asdict(each) | {"updated_at": None}, blank))
-    return sections
+        yield section_of(sub.event_types), fields
 
 
 def _source(ctx: Context, source: Source, recipient: Recipient | None) -> dict[str, Any]:

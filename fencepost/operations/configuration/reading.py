@@ -224,10 +224,8 @@ class File:
         if kind in {"texts", "numbers"}:
             items = value if isinstance(value, list) else [value]
             return [self._value(key, item, kind.removesuffix("s")) for item in items]
-        if kind in {"secret", "expression", "document"} and isinstance(value, dict):
-            for source in ("file", "env", "sealed") if kind == "secret" else ("file",):
-                if value.keys() == {source} and isinstance(value[source], Scalar):
-                    return self._fetch(source, value[source])
+        if reference := _as_reference(value, kind):
+            return self._fetch(*reference)
         if not isinstance(value, Scalar):
             raise self._not_scalar(key, kind)
         text = self._expand(value)
@@ -323,3 +321,13 @@ def _unknown(what: str, key: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(key.lower(), list(known), n=1)
     fix = f"did you mean {close[0]}?" if close else f"use {', '.join(known)}"
     return f"there is no {what} {key[:40]!r}; {fix}"
+
+
+def _as_reference(value: object, kind: str) -> tuple[str, Scalar] | None:
+    """Return the two parts of a value such as ``{file: PATH}``, if its kind may have that form."""
+    if kind not in {"secret", "expression", "document"} or not isinstance(value, dict):
+        return None
+    for source in ("file", "env", "sealed") if kind == "secret" else ("file",):
+        if value.keys() == {source} and isinstance(value[source], Scalar):
+            return source, value[source]
+    return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -105,8 +105,20 @@ def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
     unknown = _find_unknown(others, choices)
     skipped = [each[:60] for at, each in others.items() if each and at not in unknown]
     draft.notes[f"columns that were not read ({', '.join(skipped)})"] = len(skipped)
+    rows = _read_data(plain or text, delimiter, start, headings, places)
+    endpoints = _merge_rows(rows, places, unknown)
+    draft.notes[_ALIGNED_SECRETS] = len(endpoints) if is_aligned(text) and "secret" in places else 0
+    escapes = None if plain else _find_escapes(text, delimiter)
+    for endpoint in endpoints:
+        _add(draft, endpoint, choices, escapes=escapes)
+
+
+def _merge_rows(
+    rows: Iterable[tuple[int, list[str]]], places: Mapping[str, int], unknown: Mapping[int, str]
+) -> list[_Endpoint]:
+    """Make one endpoint of the rows that differ only in their event types."""
     endpoints: dict[tuple[str, ...], _Endpoint] = {}
-    for line, cells in _read_data(plain or text, delimiter, start, headings, places):
+    for line, cells in rows:
         row = {name: cells[place] for name, place in places.items()}
         types = row.pop("event_types", "*")
         key = (*row.values(), types and "some")
@@ -117,10 +129,7 @@ def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
             for place, heading in unknown.items()
             if cells[place] not in {"", "{}", "[]"} or _TELLS_WHEN_BLANK.fullmatch(_plain(heading))
         }
-    draft.notes[_ALIGNED_SECRETS] = len(endpoints) if is_aligned(text) and "secret" in places else 0
-    escapes = None if plain else _find_escapes(text, delimiter)
-    for endpoint in endpoints.values():
-        _add(draft, endpoint, choices, escapes=escapes)
+    return list(endpoints.values())
 
 
 def _find_escapes(text: str, delimiter: str) -> _Escapes:
@@ -143,21 +152,25 @@ def _read_data(
         if line <= start or cells == headings or _NO_DATA.fullmatch("".join(cells)):
             continue
         if any(cells[len(headings) :]) or len(cells) <= max(places.values()):
-            advice = f"put quotes around a value that contains {delimiter!r}"
-            if "\\" in lines[line - 1]:
-                advice += "; for INTO OUTFILE, add FIELDS TERMINATED BY ',' ENCLOSED BY '\"'"
-            raise SettingsError(
-                f"line {line} has {len(cells)} values, but there are {len(headings)} headings;"
-                f" {advice}"
-            )
-        at = places.get("secret")
-        if at is not None and cells[at] and aligned:
+            raise _ragged(line, lines[line - 1], delimiter, len(cells), len(headings))
+        at = places.get("secret", -1)
+        has_secret = at >= 0 and cells[at]
+        if has_secret and aligned:
             cells[at] = raw[at]
-        elif at is not None and cells[at] and not is_padded:
+        elif has_secret and not is_padded:
             own_lines = lines[line - 1 : line + sum(cell.count("\n") for cell in raw)]
             written = (*raw, *delimiter.join(own_lines).split(delimiter))
             cells[at] = _with_spaces(cells[at], written, url=cells[places["url"]])
         yield line, cells + [""] * (len(headings) - len(cells))
+
+
+def _ragged(line: int, text: str, delimiter: str, values: int, headings: int) -> SettingsError:
+    advice = f"put quotes around a value that contains {delimiter!r}"
+    if "\\" in text:
+        advice += "; for INTO OUTFILE, add FIELDS TERMINATED BY ',' ENCLOSED BY '\"'"
+    return SettingsError(
+        f"line {line} has {values} values, but there are {headings} headings; {advice}"
+    )
 
 
 def _with_spaces(secret: str, written: Sequence[str], *, url: str) -> str:

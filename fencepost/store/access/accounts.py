@@ -247,21 +247,14 @@ def create_token(
     A token that ``parent`` makes has at most its scopes, and expires with it at the latest.
     """
     need_transaction(conn)
-    if life is not None and not timedelta(0) < life <= _LONGEST_TOKEN_LIFE:
-        raise InvalidInputError(
-            "life", f"life must be above 0 and at most {LONGEST_TOKEN_DAYS} days"
-        )
+    _check_life(life)
     if role == CUSTOMER and tenant is None:
         raise InvalidInputError("tenant", f"the role {CUSTOMER} needs a tenant")
     scopes = _check_scopes(scopes, parent)
-    if role == CUSTOMER and scopes is not None and set(scopes).isdisjoint(CUSTOMER_SCOPES):
-        needed = ", ".join(CUSTOMER_SCOPES)
-        message = f"a {CUSTOMER} can do nothing with {', '.join(scopes)}; it needs one of {needed}"
-        raise InvalidInputError("scopes", message)
+    if role == CUSTOMER and scopes is not None:
+        _check_customer_scopes(scopes)
     if life and parent and parent.expires_at:
-        days = math.ceil((parent.expires_at - read_clock(conn)) / timedelta(days=1))
-        if life > timedelta(days=days):
-            raise InvalidInputError("life", f"your token expires sooner; give at most {days} d")
+        _check_life_fits(life, parent.expires_at - read_clock(conn))
     secret = secrets.token_urlsafe(32)
     params = {
         "name": check_line(name, field="name", longest=LONGEST_NAME),
@@ -282,6 +275,26 @@ def create_token(
         raise _removed(tenant)
     _audit_token(conn, token, actor, "token.create", {})
     return token, f"fp_{token.id.hex}_{secret}"
+
+
+def _check_customer_scopes(scopes: Collection[str]) -> None:
+    if set(scopes).isdisjoint(CUSTOMER_SCOPES):
+        needed = ", ".join(CUSTOMER_SCOPES)
+        message = f"a {CUSTOMER} can do nothing with {', '.join(scopes)}; it needs one of {needed}"
+        raise InvalidInputError("scopes", message)
+
+
+def _check_life(life: timedelta | None) -> None:
+    if life is not None and not timedelta(0) < life <= _LONGEST_TOKEN_LIFE:
+        raise InvalidInputError(
+            "life", f"life must be above 0 and at most {LONGEST_TOKEN_DAYS} days"
+        )
+
+
+def _check_life_fits(life: timedelta, left_to_parent: timedelta) -> None:
+    days = math.ceil(left_to_parent / timedelta(days=1))
+    if life > timedelta(days=days):
+        raise InvalidInputError("life", f"your token expires sooner; give at most {days} d")
 
 
 def read_token(conn: Connection[Any], text: str) -> ApiToken | None:

@@ -8,7 +8,7 @@ raises KeyUnavailableError if the workers have none of the keyring's keys.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from types import EllipsisType
@@ -37,11 +37,10 @@ from fencepost.store.queries import load
 from fencepost.store.schema import head
 from fencepost.store.sending.workers import keyring_for_workers
 from fencepost.subscriptions import signing, templates
-from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
+from fencepost.subscriptions.credentials import MASK, ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.options import LONGEST_NAME, Terms, needed_revision
 from fencepost.subscriptions.spec import (
-    MASK,
     SubscriptionChange,
     SubscriptionSpec,
     read_tenant,
@@ -175,16 +174,20 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
     if not among:  # a customer chooses its names, and must not make the operator's ambiguous
         matches = [one for one in matches if one.tenant in (None, EVERY_TENANT)] or matches
     if len(matches) > 1:
-        listed = ", ".join(
-            f"{one.id} ({f'tenant {one.tenant}' if one.tenant else 'no tenant'})"
-            for one in matches[:_MOST_NAMESAKES]
-        )
-        more = " and others" if matches[_MOST_NAMESAKES:] else ""
-        hint = ", or its tenant" if len({one.tenant for one in matches}) > 1 else ""
-        raise ConflictError(
-            f"Several subscriptions are named {text!r}: {listed}{more}. Give the id of one{hint}."
-        )
+        raise _ambiguous(text, matches)
     return matches[0]
+
+
+def _ambiguous(name: str, matches: Sequence[Subscription]) -> ConflictError:
+    listed = ", ".join(
+        f"{one.id} (tenant {one.tenant})" if one.tenant else f"{one.id} (no tenant)"
+        for one in matches[:_MOST_NAMESAKES]
+    )
+    more = " and others" if matches[_MOST_NAMESAKES:] else ""
+    hint = ", or its tenant" if len({one.tenant for one in matches}) > 1 else ""
+    return ConflictError(
+        f"Several subscriptions are named {name!r}: {listed}{more}. Give the id of one{hint}."
+    )
 
 
 def list_subscriptions(
@@ -262,6 +265,17 @@ def update_subscription(
         **_seal_certificate(endpoint_keyring, subscription_id, certificate),
     }
     updated = _require(_run(conn, _SQL.update_subscription, params), subscription_id)
+    _log(conn, "update", updated, actor, **_changes_to_log(previous, updated, change))
+    if needs_key:
+        overlap = signing.OVERLAP if old_scheme == "standard" else timedelta(0)
+        rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
+    return updated
+
+
+def _changes_to_log(
+    previous: Subscription, updated: Subscription, change: SubscriptionChange
+) -> dict[str, Any]:
+    """Return the new value of each field that has changed, without secrets."""
     before, now = asdict(previous), asdict(updated)
     changed = {name: now[name] for name in now if now[name] != before[name]}
     changed.pop("former_signatures", None)
@@ -269,13 +283,9 @@ def update_subscription(
         changed["headers"] = "replaced"
     if changed.get("certificate_expires_at"):
         changed["certificate_expires_at"] = format_moment(now["certificate_expires_at"])
-    if oauth2 is not ...:
+    if change.oauth2 is not ...:
         changed["oauth2"] = updated.oauth2 and _without_mask(updated.oauth2)
-    _log(conn, "update", updated, actor, **changed)
-    if needs_key:
-        overlap = signing.OVERLAP if old_scheme == "standard" else timedelta(0)
-        rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
-    return updated
+    return changed
 
 
 def _former_signatures(previous: Subscription, scheme: str) -> Jsonb | None:

@@ -23,8 +23,13 @@ def warn_unknown(conn: Connection[Any], patterns: Iterable[str]) -> dict[str, st
     names = [each.name for each in known]
     unknown = [each for each in wanted if not fnmatch.filter(names, each)]
     warnings = {each: f"{each} matches no known event type." for each in unknown}
-    families = list({f"{name.rpartition('.')[0]}.*" for name in names if "." in name})
     for each in unknown[:_MOST_SUGGESTIONS]:
-        for nearest in get_close_matches(each, families if "*" in each else names + families, n=1):
-            warnings[each] += f" Did you mean {nearest}?"
+        warnings[each] += _suggestion(each, names)
     return warnings
+
+
+def _suggestion(pattern: str, names: list[str]) -> str:
+    """Suggest the nearest type or family of types. For a wildcard, only a family."""
+    families = list({f"{name.rpartition('.')[0]}.*" for name in names if "." in name})
+    nearest = get_close_matches(pattern, families if "*" in pattern else names + families, n=1)
+    return f" Did you mean {nearest[0]}?" if nearest else ""

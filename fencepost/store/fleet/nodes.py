@@ -98,15 +98,7 @@ class Health:
         """What is wrong, worst first, each with a few words."""
         status, slot = self.status, self.slot
         found = {} if status else {Problem.AWAY: "away"}
-        # Workers set the marks, so without any an old mark is no sign of trouble.
-        is_idle = status and not status.workers and slot and slot.state == "active"
-        held = (status and status.held_age) or 0
-        waits = f", and webhooks have waited {format_duration(held * 1000)} for an edit"
-        age, is_held = (status and status.mark_age) or 0, held >= HELD_SECONDS
-        if slot and slot.state in {"lost", "missing"}:
-            found[Problem.SLOT_LOST] = f"replication slot is {slot.state}{waits * is_held}"
-        elif is_held or (age >= STALE_SECONDS and not is_idle):
-            found[Problem.STALE] = f"copies are {format_duration(age * 1000)} old{waits * is_held}"
+        found |= self._replication_problem()
         if status and (stalled := status.stalled_moves):
             more = f" and {len(stalled) - 1:,} more" if stalled[1:] else ""
             found[Problem.MOVE_STALLED] = f"the move of tenant {stalled[0]!r}{more} was interrupted"
@@ -115,6 +107,21 @@ class Health:
         if slot and slot.wal_bytes > min(MOST_KEPT, slot.spare_bytes or MOST_KEPT):
             found[Problem.WAL_HELD] = f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
         return found
+
+    def _replication_problem(self) -> dict[Problem, str]:
+        status, slot = self.status, self.slot
+        held = (status and status.held_age) or 0
+        age = (status and status.mark_age) or 0
+        waits = ""
+        if held >= HELD_SECONDS:
+            waits = f", and webhooks have waited {format_duration(held * 1000)} for an edit"
+        if slot and slot.state in {"lost", "missing"}:
+            return {Problem.SLOT_LOST: f"replication slot is {slot.state}{waits}"}
+        # Workers set the marks, so without any an old mark is no sign of trouble.
+        is_idle = status and not status.workers and slot and slot.state == "active"
+        if waits or (age >= STALE_SECONDS and not is_idle):
+            return {Problem.STALE: f"copies are {format_duration(age * 1000)} old{waits}"}
+        return {}
 
     @property
     def verdict(self) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -10,7 +10,7 @@ from psycopg import Connection, sql
 
 from fencepost.store.fleet import mark_copies
 from fencepost.store.fleet.membership import COPIED, list_columns
-from fencepost.store.fleet.nodes import Reached, read_residents
+from fencepost.store.fleet.nodes import Reached, Resident, read_residents
 from fencepost.store.history.verify import Fault
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load
@@ -95,7 +95,10 @@ def _compare(
     after = read(owner)
     for key in sorted((before.keys() | copies.keys()) - set(reported)):
         if before.get(key) == after.get(key) != copies.get(key):
-            yield key, "missing" if key not in copies else "differs" if key in before else "extra"
+            if key not in copies:
+                yield key, "missing"
+            else:
+                yield key, "differs" if key in before else "extra"
 
 
 def _check_tenants(reached: Reached, behind: list[str]) -> Iterator[Fault]:
@@ -108,14 +111,21 @@ def _check_tenants(reached: Reached, behind: list[str]) -> Iterator[Fault]:
     residents = {name: read_residents(conn) for name, conn in reached.conns.items()}
     moving = {one.tenant for there in residents.values() for one in there if one.is_moving}
     for name, there in residents.items():
-        here = {one.tenant for one in there if one.state == "here"}
-        listed = {tenant for tenant, place in places.items() if place == name}
-        unknown = set() if name in behind else listed - here  # it may not have heard of them yet
-        for rule, tenants in (
-            ("residents", unknown | (here - listed)),
-            ("strays", {each for each in with_events[name] if places.get(each, owner) != name}),
-        ):
+        misplaced = _misplaced(name, there, places, is_behind=name in behind)
+        strays = {each for each in with_events[name] if places.get(each, owner) != name}
+        for rule, tenants in (("residents", misplaced), ("strays", strays)):
             for tenant in sorted(tenants - moving):
                 yield Fault(
                     rule, {"node": name, "tenant": tenant, "listed_on": places.get(tenant, owner)}
                 )
+
+
+def _misplaced(
+    node: str, residents: Sequence[Resident], places: Mapping[str, str], *, is_behind: bool
+) -> set[str]:
+    """Return the tenants on whose place a node and the owner disagree."""
+    here = {one.tenant for one in residents if one.state == "here"}
+    listed = {tenant for tenant, place in places.items() if place == node}
+    if is_behind:  # it may not have heard of its new tenants yet
+        return here - listed
+    return here ^ listed

@@ -21,7 +21,7 @@ from fencepost.health.incidents import PauseCause, Step, StepKind
 from fencepost.health.messages import Item, describe, topic_of
 from fencepost.health.notices import CERTIFICATE_STAGES, MOST_TOLD, Notice
 from fencepost.models import CERTIFICATE_WARNING
-from fencepost.publish import NewEvent, Producer, publish_own
+from fencepost.publish import NewEvent, Producer, Sealed, publish_own
 from fencepost.store.health import mail
 from fencepost.store.health.tracking import add_steps
 from fencepost.store.lists import fetch_all, fetch_column, read_clock, touched_by
@@ -92,6 +92,11 @@ def publish_notices(
         for one in events
         for recipient in one.recipients
     ]
+    if batch:
+        _insert_sealed(conn, batch, producer.node)
+
+
+def _insert_sealed(conn: Connection[Any], batch: Sequence[Sealed], node: str) -> None:
     params = {
         "event_ids": [each.id for each in batch],
         "event_types": [each.event.event_type for each in batch],
@@ -99,10 +104,9 @@ def publish_notices(
         "key_ids": [each.key_id for each in batch],
         "sealed": [each.sealed for each in batch],
         "subscriptions": [each.event.subscription for each in batch],
-        "node": producer.node,
+        "node": node,
     }
-    if batch:
-        conn.execute(_SQL.publish_notices, params)
+    conn.execute(_SQL.publish_notices, params)
 
 
 def _note_told(conn: Connection[Any], notices: Sequence[Notice]) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -417,15 +417,16 @@ def _merge_hits(parts: Iterable[Sequence[Found]]) -> list[Found]:
     newest = sorted((hit for hit in hits if hit.at), key=lambda hit: hit.id, reverse=True)
     keys = sorted((hit for hit in hits if not hit.at), key=lambda hit: hit.label)
     groups = [
-        *([hit for hit in newest if hit.kind == kind] for kind in ("delivery", "event", "replay")),
+        *_by_kind(newest, "delivery", "event", "replay"),
         [hit for hit in keys if hit.tenant is None],
         [hit for hit in keys if hit.tenant is not None],
-        *(
-            [hit for hit in hits if hit.kind == kind]
-            for kind in ("tenant", "subscription", "worker")
-        ),
+        *_by_kind(hits, "tenant", "subscription", "worker"),
     ]
     return [hit for group in groups for hit in group[:MOST]]
+
+
+def _by_kind(hits: Collection[Found], *kinds: str) -> list[list[Found]]:
+    return [[hit for hit in hits if hit.kind == kind] for kind in kinds]
 
 
 def _look_up(

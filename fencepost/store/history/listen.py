@@ -100,17 +100,13 @@ def read_new(
     Raises InvalidInputError if the position is too old, or from before the database was restored.
     """
     now, xmax, running, *_ = conn.execute(_SQL.look).fetchall()[0]
-    if position is not None and position.upto > xmax:
-        raise InvalidInputError("cursor", "The database was restored; start without a cursor.")
-    if position is not None and now - position.polled_at > LONGEST_PAUSE:
-        raise InvalidInputError("cursor", "The cursor is over a day old; start without it.")
+    if position is not None:
+        _check_position(position, now, xmax)
     last = fetch_value(conn, _SQL.listen, {"upto": position and position.upto, "xmax": xmax})
     if position is None:
         return Poll([], Position(0, {}, now, now), last or 0, running)
     last = last or position.upto - 1
     ended = {xid: id_ for xid, id_ in position.pending.items() if xid not in running}
-    asked = [to_like(glob) for glob in event_types or ["*"]]
-    patterns = [to_like(glob) for glob in sub.event_types] if sub else asked
     params = {
         "upto": position.upto,
         "last": last,
@@ -118,13 +114,31 @@ def read_new(
         "ended": list(ended),
         "read_to": list(ended.values()),
         "started_at": position.started_at,
-        "sub": sub and sub.id,
-        "tenant": sub.tenant if sub else tenant,
-        "patterns": patterns,
-        "own_patterns": [pattern for pattern in patterns if pattern.startswith("fencepost.")],
-        "asked": asked,
+        **_selection(sub, tenant, event_types),
         "test_prefix": TEST_PREFIX,
         "limit": PAGE,
     }
     events = fetch_all(conn, NewEvent, _SQL.read_new.format(wanted=_SQL.wanted), params)
     return Poll(events, replace(position, polled_at=now), last, running)
+
+
+def _check_position(position: Position, now: float, xmax: int) -> None:
+    if position.upto > xmax:
+        raise InvalidInputError("cursor", "The database was restored; start without a cursor.")
+    if now - position.polled_at > LONGEST_PAUSE:
+        raise InvalidInputError("cursor", "The cursor is over a day old; start without it.")
+
+
+def _selection(
+    sub: Subscription | None, tenant: str | None, event_types: Sequence[str] | None
+) -> dict[str, object]:
+    """Return the parameters that say whose events of which types are wanted."""
+    asked = [to_like(glob) for glob in event_types or ["*"]]
+    patterns = [to_like(glob) for glob in sub.event_types] if sub else asked
+    return {
+        "sub": sub and sub.id,
+        "tenant": sub.tenant if sub else tenant,
+        "patterns": patterns,
+        "own_patterns": [pattern for pattern in patterns if pattern.startswith("fencepost.")],
+        "asked": asked,
+    }

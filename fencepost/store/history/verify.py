@@ -213,7 +213,8 @@ def verify(
     start = _FIRST if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
     estimates = {what: _estimate(conn, what, start) for what in judges}
     is_sample = since is None and most is not None and max(estimates.values()) > most
-    result = Verified("since" if since else "sample" if is_sample else "all", estimates)
+    extent: Literal["sample", "all"] = "sample" if is_sample else "all"
+    result = Verified("since" if since else extent, estimates)
     for what, judge in judges.items():
         batcher = _Batcher(conn, judge, rest)
         total = estimates[what]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 from weakref import WeakSet
@@ -76,7 +76,13 @@ def publish_calls(
         "refs": byteas([sealed.refs for _, sealed in batch]),
         "traceparents": texts([call.traceparent for call, _ in batch]),
     }
-    # Straight to libpq, because the values are already in wire format.
+    result = _execute_raw(conn, params)
+    places = (result.get_value(0, 1) or b"").split()
+    return result.get_value(0, 0) or b"", list(map(int, places))
+
+
+def _execute_raw(conn: Connection[Any], params: Mapping[str, object]) -> PGresult:
+    """Run ``publish_calls`` straight in libpq, because the values are already in wire format."""
     statement, values = cast("tuple[bytes, list[bytes]]", positional(_SQL.publish_calls, params))
     binary = [Format.BINARY] * len(values)
     if conn.prepare_threshold is None:  # behind a pooler
@@ -87,8 +93,7 @@ def publish_calls(
             _PREPARED.add(conn)
         result = conn.pgconn.exec_prepared(b"publish_calls", values, param_formats=binary)
     _check(result)
-    places = (result.get_value(0, 1) or b"").split()
-    return result.get_value(0, 0) or b"", list(map(int, places))
+    return result
 
 
 def _check(result: PGresult) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import tuple_row
+from psycopg.rows import TupleRow, tuple_row
 
 from fencepost.errors import IdempotencyConflictError
 from fencepost.models import OUTBOX_OF
@@ -145,16 +145,21 @@ def publish(
     results = run(conn, _PUBLISH, params, tuple_row)
     if not results:
         return None
-    refused = []
+    return Written(results[0][0], list(_refusals(batch, results, producer)))
+
+
+def _refusals(
+    batch: Sequence[Accepted], results: Sequence[TupleRow], producer: Producer
+) -> Iterator[tuple[Row, RefusedError]]:
+    """Yield the rows that the database refused, or whose key belongs to a different event."""
     for _, place, is_alike, first_mac, refusal in results:
         if place is None:
             continue
         row, sealed, _ = batch[place - 1]
         if refusal is not None:
-            refused.append((row, RefusedError(Code.INVALID, refusal)))
+            yield row, RefusedError(Code.INVALID, refusal)
             continue
         try:
             producer.check_repeat(sealed.event, first_mac, is_alike=is_alike)
         except IdempotencyConflictError as error:
-            refused.append((row, RefusedError(Code.KEY_REUSED, str(error))))
-    return Written(results[0][0], refused)
+            yield row, RefusedError(Code.KEY_REUSED, str(error))

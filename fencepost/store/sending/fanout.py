@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, LiteralString, NamedTuple, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import args_row, class_row, scalar_row, tuple_row
+from psycopg.rows import TupleRow, args_row, class_row, scalar_row, tuple_row
 
 from fencepost.models import Lease
 from fencepost.store.connections import GIVE_WAY
@@ -321,6 +321,13 @@ def fan_out(
         **leasing.parameters(),
     }
     results = run(conn, _FAN_OUT, params, tuple_row)
+    return _fanned_out(rows, results, worker_id)
+
+
+def _fanned_out(
+    rows: Sequence[tuple[OutboxRow, Sealed | None]], results: Sequence[TupleRow], worker_id: str
+) -> FannedOut:
+    """Read the statement's result: each row has the totals, and then one lease or none."""
     made = FannedOut(*results[0][:4])
     leases = sorted((result[4:-1] for result in results if result[4]), key=itemgetter(1))
     for id_, place, subscription, attempts, tenant, version in leases:

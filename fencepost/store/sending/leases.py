@@ -203,48 +203,18 @@ def claim_due(
     comes from ``find_live`` and marks the deliveries that overtake their subscription's backlog.
     Nothing is leased for an ``environment`` that is not the database's.
     """
-    live = live or {}
-    after, after_tenant = _split(cursor)
-    is_common_full = has_tenants and room.common_room == 0
-    known = list({**room.held, **room.shares, **live})
-    waited = dict(room.waited)
-    tenants = list({*room.tenant_rooms, *(party for party in waited if isinstance(party, str))})
-    tenant_waits = [waited.pop(tenant, (None, None)) for tenant in tenants]
-    # The many that have only waited come last. The statement fills shorter arrays with NULL.
-    waits = [waited.pop(id_, (None, None)) for id_ in known] + list(waited.values())
-    starts = [live.get(id_) for id_ in known] if live else []
     params = {
         "worker_id": worker_id,
         "lease": lease,
         "late": _LATE,
-        "cursor": after if after_tenant is None and not is_common_full else _LAST,
-        "tenant_cursor": after_tenant or "",
-        "common_room": room.common_room,
-        "depth": _DEPTH // 2 if room.tenant_room and room.tenant_room <= _DEPTH else _DEPTH,
         "skips": _SKIPS,
         "visits": visits,
         "revision": head(),
         "environment": environment,
         "turn": turn,
-        "slots": room.slots,
-        "share": room.share,
-        "takes_replays": room.takes_replays,
-        "suspects": crashes.LARGEST_GROUP if room.may_take_suspect else 0,
-        "suspect_from": crashes.SUSPECT_FROM,
-        "slots_full_at": room.slots_full_at,
-        "known_subscriptions": uuids([*known, *cast("Iterable[UUID]", waited)]),
-        "known_held": bigints(room.held.get(id_, 0) for id_ in known),
-        "known_shares": bigints(room.shares.get(id_) for id_ in known),
-        "known_waited_for": texts(reason for reason, _ in waits),
-        "known_waited_at": moments(at for _, at in waits),
-        "known_live_at": moments(start.due_at if start else None for start in starts),
-        "known_live_positions": bigints(start.position if start else None for start in starts),
-        "free": room.free,
-        "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
-        "known_tenants": texts(tenants),
-        "tenant_rooms": bigints(room.tenant_rooms.get(tenant) for tenant in tenants),
-        "tenant_waited_for": texts(reason for reason, _ in tenant_waits),
-        "tenant_waited_at": moments(at for _, at in tenant_waits),
+        **_cursor_parameters(cursor, is_common_full=has_tenants and room.common_room == 0),
+        **_room_parameters(room),
+        **_party_parameters(room, live or {}),
     }
 
     def claim(only: Sequence[UUID] | None) -> tuple[dict[str, Any], list[TupleRow]]:
@@ -283,6 +253,60 @@ def claim_due(
     if tenant := trial.get("picked_tenant"):
         return replace(claims, cursor=_join(_split(claims.cursor)[0], tenant), due_in=0.0)
     return replace(claims, cursor=max(picked.values()), due_in=0.0)
+
+
+def _cursor_parameters(cursor: Cursor, *, is_common_full: bool) -> dict[str, object]:
+    """Skip the subscriptions without a tenant if they have no room, or it is the tenants' turn."""
+    after, after_tenant = _split(cursor)
+    skips_common = is_common_full or after_tenant is not None
+    return {"cursor": _LAST if skips_common else after, "tenant_cursor": after_tenant or ""}
+
+
+def _room_parameters(room: Room) -> dict[str, object]:
+    has_little_room = room.tenant_room and room.tenant_room <= _DEPTH
+    return {
+        "slots": room.slots,
+        "share": room.share,
+        "free": room.free,
+        "common_room": room.common_room,
+        "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
+        "depth": _DEPTH // 2 if has_little_room else _DEPTH,
+        "takes_replays": room.takes_replays,
+        "suspects": crashes.LARGEST_GROUP if room.may_take_suspect else 0,
+        "suspect_from": crashes.SUSPECT_FROM,
+        "slots_full_at": room.slots_full_at,
+    }
+
+
+def _party_parameters(room: Room, live: Mapping[UUID, LiveStart]) -> dict[str, object]:
+    """Return what the worker knows of subscriptions and tenants, as parallel arrays."""
+    waited = dict(room.waited)
+    of_tenants = _tenant_parameters(room, waited)
+    known = list({**room.held, **room.shares, **live})
+    # The many that have only waited come last. The statement fills shorter arrays with NULL.
+    waits = [waited.pop(id_, (None, None)) for id_ in known] + list(waited.values())
+    starts = [live.get(id_) for id_ in known] if live else []
+    return of_tenants | {
+        "known_subscriptions": uuids([*known, *cast("Iterable[UUID]", waited)]),
+        "known_held": bigints(room.held.get(id_, 0) for id_ in known),
+        "known_shares": bigints(room.shares.get(id_) for id_ in known),
+        "known_waited_for": texts(reason for reason, _ in waits),
+        "known_waited_at": moments(at for _, at in waits),
+        "known_live_at": moments(start.due_at if start else None for start in starts),
+        "known_live_positions": bigints(start.position if start else None for start in starts),
+    }
+
+
+def _tenant_parameters(room: Room, waited: dict[Party, tuple[str, datetime]]) -> dict[str, object]:
+    """Return the tenants' arrays, and take the tenants out of ``waited``."""
+    tenants = list({*room.tenant_rooms, *(party for party in waited if isinstance(party, str))})
+    waits = [waited.pop(tenant, (None, None)) for tenant in tenants]
+    return {
+        "known_tenants": texts(tenants),
+        "tenant_rooms": bigints(room.tenant_rooms.get(tenant) for tenant in tenants),
+        "tenant_waited_for": texts(reason for reason, _ in waits),
+        "tenant_waited_at": moments(at for _, at in waits),
+    }
 
 
 def find_live(
@@ -360,14 +384,24 @@ def _advance(
     common = max((party for party in served.values() if isinstance(party, UUID)), default=None)
     if tenant is None:
         is_cut_short = is_common_full or (is_full and last == common)
-        after = (common or after) if is_cut_short else summary["last"]
-        if summary["is_walk_over"] and (after == summary["last"]) and (common or not is_cut_short):
-            after = FIRST
+        after = _advance_common(after, common, summary, is_cut_short=is_cut_short)
     if is_full:
         return _join(after, last if isinstance(last, str) else "")
     if is_over or not (common or summary["is_walk_over"]):
         return after
     return _join(after, summary["last_tenant"])
+
+
+def _advance_common(
+    after: UUID, last_served: UUID | None, summary: Mapping[str, Any], *, is_cut_short: bool
+) -> UUID:
+    """Return after which subscription without a tenant their next turn starts."""
+    if not is_cut_short:
+        return FIRST if summary["is_walk_over"] else cast("UUID", summary["last"])
+    if last_served is None:
+        return after
+    is_at_end = summary["is_walk_over"] and last_served == summary["last"]
+    return FIRST if is_at_end else last_served
 
 
 def _claims(

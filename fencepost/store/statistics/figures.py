@@ -241,7 +241,9 @@ def _read(
         query = _composed(_SQL.read_counters, _SQL.counters, key)
         with conn.cursor(row_factory=dict_row, binary=True) as cur:
             return {row.pop("key"): Figures(**row) for row in cur.execute(query, params)}
-    cells = _SQL.all_cells if ALL.issubset(of) else _SQL.some_cells if of else _SQL.reasons_alone
+    cells = _SQL.some_cells if of else _SQL.reasons_alone
+    if ALL.issubset(of):
+        cells = _SQL.all_cells
     low, high = int(min(of, default=0)), int(max(of, default=0))
     cells_sql = sql.SQL(cells).format(width=figures.WIDTH, reasons=_REASONS, low=low, high=high)
     query = _composed(_SQL.read_figures, "r.*", key, cells_sql.as_string())
