@@ -185,7 +185,8 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
     def __init__(self, server: Server, plan: Plan) -> None:
         self._service = Service()
         os.environ.pop("NOTIFY_SOCKET", None)
-        self._bind, self._loading = plan.bind, plan.workers
+        self._bind = plan.bind
+        self._loading = plan.workers
         self._reports, self._reporter = socket.socketpair()
         self._reports.setblocking(False)
         self._reporter.setblocking(False)

@@ -400,7 +400,8 @@ def end_session() -> None:
 
 def forget_session(response: Response) -> None:
     """Delete the session's cookies, and leave those of the portal's other logins."""
-    name, options = cookie_name(_COOKIE), cookie_options()
+    name = cookie_name(_COOKIE)
+    options = cookie_options()
     if is_portal():
         response.delete_cookie(name, httponly=True, **options | {"path": request.script_root})
         if set(request.cookies.getlist(name)) != {session_cookie()}:

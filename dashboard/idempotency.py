@@ -91,7 +91,8 @@ def read_key() -> str | None:
 
 
 def _read_creating_key() -> str | None:
-    key, promise = read_key(), request.args.get("idempotent")
+    key = read_key()
+    promise = request.args.get("idempotent")
     if promise not in {None, "true"}:
         raise InvalidInputError("idempotent", "idempotent must be true, or be left out.")
     if promise and key is None:

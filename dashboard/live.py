@@ -194,7 +194,8 @@ class Hub:
                 lambda: bool(viewer.pending) or viewer.is_over or self._stopping.is_set(),
                 timeout=seconds,
             )
-            events, viewer.pending = viewer.pending, {}
+            events = viewer.pending
+            viewer.pending = {}
             return Update(events, viewer.mark, viewer.is_over or self._stopping.is_set())
 
     def now(self) -> datetime | None:
@@ -245,14 +246,16 @@ class Hub:
             self._source.forget()
             with self._changed:  # viewers may miss changes, so they must resync
                 for viewer in viewers:
-                    viewer.is_new, viewer.mark = True, None
+                    viewer.is_new = True
+                    viewer.mark = None
             return False
         if poll.now is not None:
             self._clock = (poll.now, time.monotonic())
         with self._changed:
             for viewer in viewers:
                 viewer.pending.update(signals(poll, viewer))
-                viewer.is_new, viewer.mark = False, poll.mark
+                viewer.is_new = False
+                viewer.mark = poll.mark
                 viewer.is_over |= viewer.session in poll.over
             self._changed.notify_all()
         return True
@@ -281,7 +284,8 @@ class DatabaseSource:
             is_open = list_open(driver(conn), wanted.sessions) if wanted.sessions else frozenset()
         state = {id_: state for id_, (state, _) in (deliveries | replays).items()}
         changed = {id_ for id_ in state if state[id_] != self._watched.get(id_)}
-        self._last, self._watched = new, state
+        self._last = new
+        self._watched = state
         return Poll(
             now=new.now,
             mark=new.mark,
@@ -297,7 +301,8 @@ class _Follower:
     """Polls one node in a thread, one poll at a time."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
-        self._node, self._pools = node, pools
+        self._node = node
+        self._pools = pools
         self._source = DatabaseSource(pools.engine(node))
         self._poll: Future[Poll] | None = None
         self.rests_until = 0.0
@@ -323,7 +328,8 @@ class _Follower:
         """Return the poll if it has succeeded."""
         if self._poll is None or not self._poll.done():
             return None
-        poll, self._poll = self._poll, None
+        poll = self._poll
+        self._poll = None
         error = poll.exception()
         self.has_baseline = error is None
         if error is None:
@@ -359,7 +365,8 @@ class FleetSource:
 
     def look(self, wanted: Wanted) -> Poll:
         """Return the changes that nodes have reported since the last poll."""
-        before, fleet = self.followed, self._pools.fleet()
+        before = self.followed
+        fleet = self._pools.fleet()
         self._followers = {
             node: self._followers.get(node) or _Follower(node, self._pools)
             for node in fleet

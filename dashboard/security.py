@@ -105,7 +105,8 @@ def refuse_foreign_origins() -> None:
 
 
 def _is_ours(origin: str) -> bool:
-    theirs, ours = urlsplit(origin), urlsplit(request.host_url)
+    theirs = urlsplit(origin)
+    ours = urlsplit(request.host_url)
     return (theirs.scheme, theirs.netloc) == (ours.scheme, ours.netloc)
 
 
@@ -161,7 +162,8 @@ def add_headers(app: Flask) -> None:
 
 
 def _policy() -> str:
-    policy, settings = CONTENT_SECURITY_POLICY, runtime().settings
+    policy = CONTENT_SECURITY_POLICY
+    settings = runtime().settings
     if is_portal() and settings.portal_origins:
         policy = policy.removesuffix("'none'") + " ".join(settings.portal_origins)
     if is_portal() and (origin := logo_origin(settings)):

@@ -47,7 +47,8 @@ class LineFormatter(logging.Formatter):
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         head = {"time": at.replace("+00:00", "Z"), "level": record.levelname.lower()}
         write: Callable[..., str] = json.dumps if self.log_format == "json" else _logfmt
-        message, args = record.msg, record.args
+        message = record.msg
+        args = record.args
         if isinstance(message, Lines):
             if write is _logfmt:  # A busy worker logs thousands of these a second.
                 return str(Lines(f"{write(head)} msg={message.template}", message.rows))
@@ -118,7 +119,8 @@ def _fields(template: str, args: tuple[object, ...]) -> dict[str, object]:
     for pair in f"msg={template}".split():
         name, _, pattern = pair.partition("=")
         count = pattern.count("%")
-        own, args = args[:count], args[count:]
+        own = args[:count]
+        args = args[count:]
         is_kept = pattern in {"%s", "%r", "%d"} and _is_json_scalar(own[0])
         fields[name] = own[0] if is_kept else pattern % own
     return fields

@@ -154,7 +154,8 @@ def _entry(number: int, line: bytes) -> Entry:
 
 
 def _payload(number: int, members: Mapping[str, Member], text: str) -> bytes:
-    member, encoded = members.get("payload"), members.get("payload_base64")
+    member = members.get("payload")
+    encoded = members.get("payload_base64")
     if (member is None) == (encoded is None):
         message = "give either payload or payload_base64."
         raise LineError(number, "payload", message)

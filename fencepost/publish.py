@@ -393,7 +393,8 @@ def _for_database(producer: Producer, database: object) -> Steps[Producer]:
     cached = producer.cached_for(database)
     if cached is None:
         return (yield from _read_database(producer, database))
-    now, read_at = producer.clock(), cached.catalogue.read_at
+    now = producer.clock()
+    read_at = cached.catalogue.read_at
     if read_at is not None and not 0 <= now - read_at < _CATALOGUE_CACHE_NANOSECONDS:
         yield from cached.catalogue.read(None)
         cached.catalogue.read_at = now
@@ -464,7 +465,8 @@ class _Catalogue:
             log.warning("Payloads of %s are not refused: %s", event_type, error)
         if len(self.validators) >= _CACHED_TYPES:
             self.validators.clear()
-        self.version, self.validators[version, event_type] = version, validator
+        self.version = version
+        self.validators[version, event_type] = validator
         return validator
 
 

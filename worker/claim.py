@@ -93,7 +93,8 @@ class Backlogs:
         """Record that the worker is working, even if it has no room to claim."""
         now = self._clock()
         if now - self._present_at > ABSENCE_SECONDS:
-            self._since, self._live = None, {}
+            self._since = None
+            self._live = {}
         self._present_at = now
 
     def note_claim(self, claims: Claims) -> None:
@@ -157,8 +158,10 @@ class Claim:
         self._looks = 0
         self._visits = {False: VISITS, True: VISITS}  # by whether it is the tenants' turn
         self._due_at = math.inf
-        self._turn, self._next_turn = threading.Lock(), threading.Lock()
-        self._claiming, self._directing = threading.Lock(), threading.Lock()
+        self._turn = threading.Lock()
+        self._next_turn = threading.Lock()
+        self._claiming = threading.Lock()
+        self._directing = threading.Lock()
         self._is_satisfied = self._pass_is_tight = self._is_rate_limited = False
         self._eager_until = -math.inf
         self.is_finished = threading.Event()

@@ -109,7 +109,8 @@ class Expressions:
             self._in_flight.extend(one.prepared.claimed.lease, until=now + 4 * LONGEST_SECONDS)
         with self._lock:
             self._submit(held)
-            done, self._done = self._done, []
+            done = self._done
+            self._done = []
         self._wake_lanes()
         ready += (one for one in done if isinstance(one, Prepared))
         return ready, [one for one in done if isinstance(one, Settlement)]
@@ -119,7 +120,8 @@ class Expressions:
         with self._lock:
             self._lanes.withdraw(self._held)
             left = [*self._done, *(held.prepared for held in self._held.values())]
-            self._held, self._done = {}, []
+            self._held = {}
+            self._done = []
         return [
             release(one.claimed, "draining") if isinstance(one, Prepared) else one for one in left
         ]

@@ -106,7 +106,8 @@ class FanOut:
         with self._db.use() as conn:
             if self._db.opened != self._opened:
                 self._idle_wait.reset()  # a server crash loses the sleep mark
-                self._opened, self._seen = self._db.opened, None
+                self._opened = self._db.opened
+                self._seen = None
             # After a notification the last poll will do: an older one only delays sleep.
             seen = self._seen if self._idle_wait.take_ring() else None
             if seen is None:
@@ -227,7 +228,8 @@ class FanOut:
 
         Every other case makes a delivery, and the filter decides before its first attempt.
         """
-        jobs, subscriptions = [], []
+        jobs = []
+        subscriptions = []
         for row, filters in fanout.list_filters(conn, rows):
             texts = [one.text for one in filters]
             is_read = any(read_source(text).reads_payload for text in texts)
@@ -341,7 +343,8 @@ class IdleWait:
 
     def take_ring(self) -> bool:
         """Return whether there was a notification since the last call."""
-        was_rung, self._was_rung = self._was_rung, False
+        was_rung = self._was_rung
+        self._was_rung = False
         return was_rung
 
     def stand_by(self) -> float:
@@ -363,7 +366,8 @@ class IdleWait:
         self._newest = newest
         now = self._clock()
         empty_at = max(self._empty_at, self._counted_at) + published / BUSY_RATE
-        self._empty_at, self._counted_at = min(empty_at, now + 2 * BURST / BUSY_RATE), now
+        self._empty_at = min(empty_at, now + 2 * BURST / BUSY_RATE)
+        self._counted_at = now
         if self._is_busy:
             self.wake(conn, seen)
             # More workers must not mean smaller batches.
@@ -384,7 +388,8 @@ class IdleWait:
         if self._fell_asleep is None or seen.last_silent != self._last_silent:
             self._last_silent = seen.last_silent
             self._fell_asleep = fanout.fall_asleep(conn, seconds=MARK_SECONDS)
-            self._marked_at, self._pause = now, SHORTEST_SECONDS
+            self._marked_at = now
+            self._pause = SHORTEST_SECONDS
             return 0
         if now - self._marked_at >= MARK_SECONDS / 2:
             fanout.stay_asleep(conn, seconds=MARK_SECONDS)
@@ -458,7 +463,8 @@ class NotifyListener:
 
     def _begin(self, conn: Connection[Any]) -> None:
         self._tested_at = self._heard_at = -math.inf
-        self._may_listen, self._listens = not is_lent(conn), False
+        self._may_listen = not is_lent(conn)
+        self._listens = False
         if self._begun:
             self._notifier.close()  # it may have died in the same outage
         self._begun = self._db.opened

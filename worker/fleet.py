@@ -49,7 +49,8 @@ class Report:
             pause = 0.0 if missed.make_up(conn) else REPORT_SECONDS
             if not fleet.is_report_due(conn):
                 return pause
-            url, name = nodes.owner.url(self._url), "fencepost worker reports"
+            url = nodes.owner.url(self._url)
+            name = "fencepost worker reports"
             try:
                 with (
                     errors_as_ours(),
@@ -90,7 +91,8 @@ class EndMoves:
             if not fleet.read_fleet(conn):
                 return ALONE_SECONDS
             if not moves.has_unfinished(conn):
-                self._interrupted, self._last_error = set(), ""
+                self._interrupted = set()
+                self._last_error = ""
             elif not (self._thread and self._thread.is_alive()):
                 self._thread = threading.Thread(target=self._run, name="moves", daemon=True)
                 self._thread.start()

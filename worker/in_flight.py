@@ -157,7 +157,8 @@ class InFlight:
         """Note which subscriptions may open no more requests. A new pass forgets earlier ones."""
         with self._lock:
             if is_new_pass:
-                self._full, self.has_eased = set(), False
+                self._full = set()
+                self.has_eased = False
             self._full.update(self._shares.full(self._running))
 
     @property
@@ -216,7 +217,8 @@ class InFlight:
                 return
             now = self._clock()
             if setback:
-                setback.failure, setback.failed_at = failure, now
+                setback.failure = failure
+                setback.failed_at = now
             elif len(self._setbacks) < MOST_REMEMBERED:
                 share = self._shares.of(subscription_id)
                 self._setbacks[subscription_id] = _Setback(share, now, failure, now)
@@ -465,7 +467,8 @@ class AdaptiveLimits:
         """Halve the share, to a minimum of one."""
         known = self._of(subscription_id)
         known.share = max(1, known.share // 2)
-        known.is_slow, known.tenant = timed_out, tenant
+        known.is_slow = timed_out
+        known.tenant = tenant
         self._failed[subscription_id] = known
         self._failed.move_to_end(subscription_id)
         self._note(subscription_id, known.share)
@@ -552,7 +555,9 @@ class Boosts:
         """Record how many requests a subscription has open after a claim."""
         known = self._known.pop(subscription_id, None)
         boost = self._known[subscription_id] = known or _Boost()
-        boost.used, boost.claimed_at, boost.is_behind = held, now, is_behind
+        boost.used = held
+        boost.claimed_at = now
+        boost.is_behind = is_behind
         if held >= USUAL_SHARE:
             self._busy[subscription_id] = boost
         if len(self._known) > MOST_REMEMBERED:
@@ -574,7 +579,8 @@ class Boosts:
     def failed(self, subscription_id: UUID) -> None:
         """End a boost, or a receiver that limits its connections would fail again and again."""
         if boost := self._known.get(subscription_id):
-            boost.share, boost.barred_until = USUAL_SHARE, self._clock() + CALM_SECONDS
+            boost.share = USUAL_SHARE
+            boost.barred_until = self._clock() + CALM_SECONDS
 
     def is_stocked(self, subscription_id: UUID, held: int) -> bool:
         """Return whether a backlog should wait until half its share is free, for a larger claim."""
@@ -583,10 +589,12 @@ class Boosts:
 
     def shares(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
         """Return the boosted shares, given each subscription's open requests."""
-        cutoff, wanted = self._clock() - BOOST_SECONDS, {}
+        cutoff = self._clock() - BOOST_SECONDS
+        wanted = {}
         for id_, boost in list(self._busy.items()):
             if boost.claimed_at < cutoff:
-                boost.share, boost.used = USUAL_SHARE, 0
+                boost.share = USUAL_SHARE
+                boost.used = 0
             if boost.share > USUAL_SHARE:
                 here = held.get(id_, 0)
                 wanted[id_] = here if self.is_stocked(id_, here) else int(boost.share)
@@ -595,7 +603,8 @@ class Boosts:
         if not wanted or (each := self._slots // len(wanted)) <= USUAL_SHARE:
             return {}
         above = {id_: count for id_, count in held.items() if count > USUAL_SHARE}
-        left, shares = max(0, self._slots - sum(above.values())), {}
+        left = max(0, self._slots - sum(above.values()))
+        shares = {}
         for id_, most in wanted.items():
             here = above.get(id_, 0)
             if (share := min(most, each, here + left)) > USUAL_SHARE:
@@ -615,7 +624,8 @@ class Throughput:
 
     def note(self, latencies_ms: Iterable[float]) -> None:
         """Record the latencies of finished requests."""
-        more, now = Histogram.of(latencies_ms), self._clock()
+        more = Histogram.of(latencies_ms)
+        now = self._clock()
         with self._lock:
             if self._slices and now - self._slices[-1][0] < _SLICE_SECONDS:
                 since, known = self._slices.pop()

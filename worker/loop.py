@@ -105,7 +105,8 @@ class Loop:
             else:
                 if failures:
                     log.info("loop.recovered loop=%s failures=%d", self.name, failures)
-                failures, self.outage = 0, None
+                failures = 0
+                self.outage = None
             if pause > 0:
                 # Ignore wake-ups during backoff, or a failing step would spin.
                 (self._stopping if failures else self._woken).wait(pause)

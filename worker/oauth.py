@@ -128,13 +128,15 @@ class Tokens:
         token server's answer are kept, and come out of a later call.
         """
         ready = []
-        candidates, self.waiting = [*self.waiting, *((one, math.inf) for one in batch)], []
+        candidates = [*self.waiting, *((one, math.inf) for one in batch)]
+        self.waiting = []
         for one, since in candidates:
             if one.endpoint.oauth2 is None:
                 ready.append(one)
                 continue
             with self._lock:
-                now, grant = self._clock(), self._grant(one)
+                now = self._clock()
+                grant = self._grant(one)
                 has_failed = grant.failure is not None and grant.answered_at >= since
                 if not has_failed:
                     self._ask_if_due(one, grant, now)
@@ -149,7 +151,8 @@ class Tokens:
 
     def give_up(self) -> list[Settlement]:
         """Release the waiting deliveries, because the worker is stopping."""
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         return [release(one.claimed, "draining") for one, _ in waiting]
 
     def drop(self, failed: Prepared) -> timedelta:
@@ -158,7 +161,8 @@ class Tokens:
         A retry does not wait for a replacement that is far off: the endpoint may be at fault.
         """
         with self._lock:
-            now, grant = self._clock(), self._grant(failed)
+            now = self._clock()
+            grant = self._grant(failed)
             if failed.failure:
                 return timedelta(seconds=max(0, grant.asks_at - now) if grant.failure else 0)
             if grant.header not in failed.endpoint.headers:
@@ -219,7 +223,8 @@ class Tokens:
                     log.warning("token.unavailable subscription=%s reason=%r", id_, str(error))
                 if grant.failing_since is None:
                     grant.failing_since = asked_at
-                backoff, asked = max(SOONEST, (now - grant.failing_since) / 4), _asked_wait(reply)
+                backoff = max(SOONEST, (now - grant.failing_since) / 4)
+                asked = _asked_wait(reply)
                 grant.failure = failure
                 grant.asks_at = now + max(asked, min(LATEST, backoff))
                 grant.urgent_at = now + max(asked, min(URGENT_SECONDS, backoff))
@@ -229,7 +234,9 @@ class Tokens:
                 grant.header = "Authorization", f"Bearer {token}"
                 grant.usable_until = max(asked_at + life * USED_UNTIL, now + SOONEST)
                 grant.asks_at = max(asked_at + life * RENEWED_AT, now + SOONEST)
-                grant.issued_at, grant.urgent_at, grant.is_refused = now, math.inf, False
+                grant.issued_at = now
+                grant.urgent_at = math.inf
+                grant.is_refused = False
                 grant.failure = grant.failing_since = None
         self._on_answer()
 
@@ -262,7 +269,8 @@ def _asked_wait(reply: Reply) -> float:
 
 def token_request(one: Prepared) -> Outgoing:
     """Build the request of RFC 6749, section 4.4.2. It takes the same route as the delivery."""
-    client, sealed = cast("OAuth2Client", one.endpoint.oauth2), one.endpoint.sealed
+    client = cast("OAuth2Client", one.endpoint.oauth2)
+    sealed = one.endpoint.sealed
     form = {
         "grant_type": "client_credentials",
         "scope": client.scope,
@@ -337,7 +345,8 @@ def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
 
 def _stated_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
     """Return ``(error): error_description``, without a part that repeats the secret."""
-    code, description = str(fields["error"]), fields.get("error_description")
+    code = str(fields["error"])
+    description = fields.get("error_description")
     if not _ERROR_CODE.fullmatch(code) or _reveals(code, client):
         code = "an error"
     if not isinstance(description, str):
@@ -350,7 +359,8 @@ def _stated_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
 
 def _reveals(text: str, client: OAuth2Client) -> bool:
     """Return whether a text has a piece of the secret, in any form in which it was sent."""
-    secret, shown = client.client_secret, text[: _LONGEST_DESCRIPTION + _PIECE]
+    secret = client.client_secret
+    shown = text[: _LONGEST_DESCRIPTION + _PIECE]
     forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic(client)
     return any(
         form[at : at + _PIECE] in shown

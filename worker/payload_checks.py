@@ -67,7 +67,8 @@ class SchemaChecks:
     def _check(self) -> None:
         limit = CHECK_SECONDS if self._is_slow else FIRST_SECONDS
         done = self._sandbox.run_some([job for _, job in self._taken], budget=0.25, limit=limit)
-        checked, slow = [], []
+        checked = []
+        slow = []
         for (event, _), (result, _) in zip(self._taken, done, strict=False):
             if result is TOO_SLOW and not self._is_slow:
                 slow.append(event.id)

@@ -109,7 +109,8 @@ class Payloads:
     def give_up(self) -> list[Claimed]:
         """Return the waiting deliveries, and forget them."""
         self._forget_ended()
-        waiting, self.waiting = self.waiting, {}
+        waiting = self.waiting
+        self.waiting = {}
         return [need.claimed for need in waiting.values()]
 
     def _start(self, need: _Need) -> bool:
@@ -117,7 +118,8 @@ class Payloads:
         claimed = need.claimed
         copy = self._copies.get(claimed.event_id)
         size = need.size * ((copy is None) + need.has_own_body)
-        held, left = self._used_by[claimed.tenant], self._budget - self._used - size
+        held = self._used_by[claimed.tenant]
+        left = self._budget - self._used - size
         if size and self._used and (left < 0 or (held and held + size > 2 * left)):
             return False
         if copy is None:
@@ -153,7 +155,8 @@ def _in_parts(sizes: Mapping[UUID, int]) -> Iterator[list[UUID]]:
     for id_, size in sizes.items():
         if part and total + size > READ_BYTES:
             yield part
-            part, total = [], 0
+            part = []
+            total = 0
         part.append(id_)
         total += size
     if part:

@@ -267,7 +267,8 @@ class Preparer:
         refs = read_stored_refs(conn, {o.claimed.event_id for o in those_that(templates.use_refs)})
         ended = {}
         for one in chosen:
-            claimed, lines = one.claimed, one.endpoint.sealed.header_templates
+            claimed = one.claimed
+            lines = one.endpoint.sealed.header_templates
             stored = refs.get(claimed.event_id) if templates.use_refs(lines) else None
             try:
                 opened = stored.open(self._keyring) if stored else {}
@@ -300,7 +301,8 @@ class Preparer:
         ended: dict[Lease, Settlement] = {}
         dropped = []
         for one in chosen:
-            claimed, sealed = one.claimed, one.endpoint.sealed
+            claimed = one.claimed
+            sealed = one.endpoint.sealed
             event = contexts[claimed.lease.delivery_id]
             stored = refs.get(claimed.event_id) if _needs_refs(one) else None
             is_retry = claimed.first_attempt_at is not None
@@ -317,7 +319,8 @@ class Preparer:
             if is_retry:
                 continue
             if sealed.transform:
-                text, named = chat.expression(sealed.transform), sealed.transform_content_type
+                text = chat.expression(sealed.transform)
+                named = sealed.transform_content_type
                 one.jobs.append(Job("transform", text, subject, claimed.tenant, named))
             elif event.sealed is not None:
                 dropped.append(event.delivery_id)
@@ -389,7 +392,8 @@ class Preparer:
 
     def _open(self, sealed: SealedEndpoint) -> Endpoint:
         """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
-        ring, id_ = self._endpoint_keyring, str(sealed.id)
+        ring = self._endpoint_keyring
+        id_ = str(sealed.id)
         url = ring.open(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
         check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
         OPTIONS["http_method"].read(sealed.http_method)

@@ -28,7 +28,8 @@ class ReleaseNotes:
     ) -> None:
         """Note the releases and local failures among settlements that were just written."""
         if (now := self._clock()) >= self._until:
-            self._noted, self._until = set(), now + NOTE_EVERY.total_seconds()
+            self._noted = set()
+            self._until = now + NOTE_EVERY.total_seconds()
         releases = []
         for item, owner in zip(done, owners, strict=True):
             if not (item.is_ours or item.cause is Cause.RELEASE) or item.was_aborted or not owner:

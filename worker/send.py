@@ -289,7 +289,8 @@ def decide(
     sent: SentRequest, reply: Reply, *, rng: random.Random, was_lost: bool = False
 ) -> Settlement:
     """Decide an attempt's outcome from the response and the remaining attempts."""
-    claimed, sealed = sent.prepared.claimed, sent.prepared.endpoint.sealed
+    claimed = sent.prepared.claimed
+    sealed = sent.prepared.endpoint.sealed
     success = _success(sealed)
     if success is None and reply.status in SUCCESSES:
         return _delivered(claimed.lease, reply)
@@ -368,7 +369,8 @@ def _decision(
 ) -> tuple[Cause, timedelta | None, str | None]:
     if outcome.verdict is Verdict.REJECT:
         return Cause.REJECT, None, "not_retryable"
-    claimed, sealed = sent.prepared.claimed, sent.prepared.endpoint.sealed
+    claimed = sent.prepared.claimed
+    sealed = sent.prepared.endpoint.sealed
     attempted = sent.attempted
     policy = RetryPolicy(
         max_attempts=claimed.max_attempts,

@@ -181,7 +181,8 @@ class Settle:
         self, batch: Sequence[Settlement], waits: Mapping[Lease, float]
     ) -> Sequence[Settlement]:
         """Schedule the unwritten outcomes for a retry and return the written ones."""
-        now, done = self._clock(), []
+        now = self._clock()
+        done = []
         for item in batch:
             errors = self._errors(item.lease)
             self._deferred.pop(item.lease, None)  # reinserted at the end, for fairness

@@ -171,7 +171,8 @@ class Starter:
                 self._interrupted.append(batch)
 
     def _prepare(self, conn: Connection[Any], batch: _Batch, made: FannedOut | None) -> None:
-        claims, batch.taken = batch.taken, ()
+        claims = batch.taken
+        batch.taken = ()
         if self.is_stopping():
             self._end(release(claimed, "draining") for claimed in claims)
             return
@@ -221,7 +222,8 @@ class Starter:
 
         If the connection fails, the write may or may not have committed, so the batch is retried.
         """
-        ready, began = batch.ready, self._clock()
+        ready = batch.ready
+        began = self._clock()
         attempts = []
         for one in ready:
             sealed = one.endpoint.sealed

@@ -77,10 +77,8 @@ class Worker:
         self._settings = settings
         self.worker_id = f"{name or settings.node_name}-{secrets.token_hex(4)}"
         key_store = DatabaseKeyStore(settings, "worker")
-        keyring, endpoint_keyring = (
-            settings.keyring(key_store),
-            settings.endpoint_keyring(key_store),
-        )
+        keyring = settings.keyring(key_store)
+        endpoint_keyring = settings.endpoint_keyring(key_store)
         self._keyrings = (keyring, endpoint_keyring)
         self._key_checks = [*keyring.checks("payloads"), *endpoint_keyring.checks("endpoints")]
         lease = timedelta(seconds=settings.lease_seconds)
@@ -408,7 +406,8 @@ class Worker:
 
     def _check_schema(self, stop: threading.Event) -> bool:
         """Wait for the database and check its schema. Return False if stopped while waiting."""
-        failures, reason = 0, None
+        failures = 0
+        reason = None
         while not stop.is_set():
             try:
                 with self._upkeep.use() as conn:
@@ -552,7 +551,8 @@ class Watchdog:
 
     def __call__(self) -> float:
         """Ping the watchdog, unless a loop is stuck."""
-        now, patience = self._clock(), self._service.watchdog_seconds / 2
+        now = self._clock()
+        patience = self._service.watchdog_seconds / 2
         for loop, (turns, _) in self._seen.items():
             if loop.turns != turns:
                 self._seen[loop] = loop.turns, now

@@ -90,7 +90,8 @@ def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts()
 def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
     """Clear a user's password and end their sessions. They set a new one at ``login_url``."""
-    id_, unusable_hash = read_id(user_id, "user"), hash_nothing()
+    id_ = read_id(user_id, "user")
+    unusable_hash = hash_nothing()
     with ctx.acting("user.reset_password", id_, asked=body) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _with_login(user, link)

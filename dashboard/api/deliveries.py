@@ -100,8 +100,10 @@ def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 @requires("viewer")
 def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     """Get an attempt's request, its trail rows and, for operators, the stored response."""
-    id_, attempt = locate_delivery(delivery_id), read_attempt_number(number)
-    response, fault = None, None
+    id_ = locate_delivery(delivery_id)
+    attempt = read_attempt_number(number)
+    response = None
+    fault = None
     with transaction() as conn:
         story = timelines.read_story(conn, id_, limit=1)
         rows = timelines.read_attempt(conn, id_, attempt)

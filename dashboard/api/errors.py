@@ -178,7 +178,8 @@ def _from_batch(error: ops.batches.RefusedLineError | ops.batches.PartlyPublishe
     if isinstance(error, ops.batches.RefusedLineError):
         problem = describe(error.error)
         return replace(problem, detail=error.at_line(problem.detail), line=error.line)
-    code, detail = "partly_published", error.describe("The lines listed in `lines`")
+    code = "partly_published"
+    detail = error.describe("The lines listed in `lines`")
     # Clients repeat a request after a 503, so that is the status only if keys make it safe.
     problem = _unavailable(code, detail) if error.may_repeat else Problem(409, code, detail)
     return replace(problem, lines=error.lines)

@@ -112,7 +112,9 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     refuse_own_deliveries()
     producer = runtime().producer()
     check_type_in_path(event_type)
-    content_type, key, address = _content_type(), idempotency.read_key(), _address_in_query()
+    content_type = _content_type()
+    key = idempotency.read_key()
+    address = _address_in_query()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")

@@ -89,7 +89,8 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     used again after a lost response. Real deliveries are not affected. This reveals payloads, so
     the audit log records the start, and then each hour in which events were read.
     """
-    tenant, types = own_tenant(read_tenant(body.get("tenant"))), body.get("event_types")
+    tenant = own_tenant(read_tenant(body.get("tenant")))
+    types = body.get("event_types")
     cursor = _read_cursor(body["cursor"]) if "cursor" in body else Cursor()
     positions = cursor.others | ({_FIRST: cursor.position} if cursor.position else {})
     sub = None
@@ -112,10 +113,12 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     merged = heapq.merge(*(some for *_, some in polls), key=lambda one: one.event.created_at)
     found = list(islice(merged, listen.PAGE))
     target = str(sub.id) if sub else tenant or "-"
-    audited, audited_at = f"{g.actor.id} {target} {types}", cursor.audited_at
+    audited = f"{g.actor.id} {target} {types}"
+    audited_at = cursor.audited_at
     now = polls[0][1].start.polled_at
     if cursor.audited != audited or (found and now - audited_at > AUDIT_SECONDS):
-        audited_at, params = now, {"event_types": types} if types else None
+        audited_at = now
+        params = {"event_types": types} if types else None
         with transaction() as conn:
             log_action(conn, actor=str(g.actor), action="listen.poll", target=target, params=params)
     heard = _prepare(found, sub, tenant)
@@ -169,7 +172,8 @@ def _read_contents(
 ) -> list[Found]:
     """Return the first events, each with its payload or why that is lost."""
     found: list[Found] = []
-    size, keyring = 0, runtime().keyring
+    size = 0
+    keyring = runtime().keyring
     for event in poll.events:
         payload: bytes | str
         refs = {}
@@ -201,7 +205,8 @@ def _prepare(
     for event, payload, _, refs in found:
         about = event.id, event.event_type, event.created_at
         if isinstance(payload, str):
-            trial, body = Trial(*about, "not_tried", payload), None
+            trial = Trial(*about, "not_tried", payload)
+            body = None
         else:
             trial = _try(event, payload, refs, sub) if sub else Trial(*about, "sent")
             if trial.outcome == "not_tried":

@@ -65,7 +65,8 @@ class Positions:
 
 def read_positions(scope: str) -> Positions:
     """Read the pagination parameters, rejecting cursors issued for another ``scope``."""
-    window, cursors = read_window(), runtime().cursors()
+    window = read_window()
+    cursors = runtime().cursors()
     return Positions(
         window.limit,
         cursors.read(window.after, scope=scope, field="after"),

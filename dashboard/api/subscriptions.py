@@ -202,7 +202,8 @@ def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[sh
 
 
 def _as_json(sub: Subscription) -> shapes.Subscription:
-    url, healths = whole_url(sub.id), ops.health.of_listed(ctx, [sub])
+    url = whole_url(sub.id)
+    healths = ops.health.of_listed(ctx, [sub])
     shown = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
     if sub.state == "paused":
         waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_subscription(sub.id))

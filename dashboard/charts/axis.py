@@ -57,7 +57,8 @@ class Axis:
         self._per_ms = (100.0 - width * len(self._cuts)) / scaled if scaled else 0.0
         self._times: list[int] = []
         self._places: list[float] = []
-        at, place = self.start, 0.0
+        at = self.start
+        place = 0.0
         for a, b in [*self._cuts, (self.end, self.end)]:
             self._mark(at, place)
             place += (a - at) * self._per_ms

@@ -27,7 +27,8 @@ class Comparison:
     def window(self) -> Window:
         """The earlier period, widened to whole rollups so that rates have the right divisor."""
         shift = _SHIFTS.get(self.period.vs, self.period.length)
-        since, until = self.period.window.since - shift, self.period.window.until - shift
+        since = self.period.window.since - shift
+        until = self.period.window.until - shift
         return Window(floor(since, resolution(since)), ceil(until, resolution(until)))
 
     @property
@@ -44,7 +45,8 @@ class Comparison:
     @property
     def drawn(self) -> Window:
         """The whole steps of the earlier series."""
-        drawn, step = self.period.drawn, self.step
+        drawn = self.period.drawn
+        step = self.step
         since = floor(drawn.since - self.shift, resolution(drawn.since - self.shift))
         return Window(since, since + step * -((since - drawn.until + self.shift) // step))
 

@@ -198,7 +198,8 @@ def _pile(numbers: Mapping[str, int], keys: Iterable[str], scale: Scale) -> Iter
     zero = top = scale.y(0)
     peak = min(scale.y(numbers[first]), zero - _LEAST) if numbers[first] else zero
     yield Part(first, numbers[first], round(peak, 2), round(zero - peak, 2))
-    depth, to_come = 0, sum(numbers[key] > 0 for key in others)
+    depth = 0
+    to_come = sum(numbers[key] > 0 for key in others)
     for key in others:
         depth += numbers[key]
         bottom = top
@@ -221,7 +222,8 @@ def _summarize(
 
 def span(at: datetime, step: timedelta, zone: tzinfo = UTC) -> str:
     """Format a time step, omitting the end of a one-minute step."""
-    begin, end = at.astimezone(zone), (at.astimezone(UTC) + step).astimezone(zone)
+    begin = at.astimezone(zone)
+    end = (at.astimezone(UTC) + step).astimezone(zone)
     if step <= timedelta(minutes=1):
         return f"{begin:%H:%M}{_suffix(begin)}"
     if step < _DAY:
@@ -287,7 +289,8 @@ def two_sided(highest: float, deepest: float) -> Scale:
     """Return a scale for counts above a zero line, and as negative values below it."""
     unit = _round_up(max(1, (highest + deepest) / 4))
     least = _LEAST_SIDE * max(1, highest + deepest)
-    top, depth = max(highest, least, 1), max(deepest, least) if deepest else 0
+    top = max(highest, least, 1)
+    depth = max(deepest, least) if deepest else 0
 
     def y(value: float) -> float:
         return round(100 * (top - value) / (top + depth), 2)
@@ -301,12 +304,14 @@ def logarithmic(values: Iterable[float], *, named: Mapping[float, str]) -> Scale
 
     ``named`` maps possible ticks, ascending, to labels. The scale starts and ends on a tick.
     """
-    marks, given = list(named), [value for value in values if value > 0]
+    marks = list(named)
+    given = [value for value in values if value > 0]
     low = max((mark for mark in marks if given and mark <= min(given)), default=marks[0])
     high = min((mark for mark in marks if given and mark >= max(given)), default=marks[-1])
     if not given or low >= high:
         place = marks.index(low)
-        low, high = marks[max(0, place - 1)], marks[min(place + 1, len(marks) - 1)]
+        low = marks[max(0, place - 1)]
+        high = marks[min(place + 1, len(marks) - 1)]
     shown = [mark for mark in marks if low <= mark <= high]
     every = -(-len(shown) // _MOST_TICKS)
 
@@ -321,7 +326,8 @@ def name_moments(begins: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
     """Yield as many ticks at round times as fit."""
     if not begins:
         return
-    first, whole = begins[0].astimezone(UTC), step * len(begins)
+    first = begins[0].astimezone(UTC)
+    whole = step * len(begins)
     gap = next((each for each in _TICK_STEPS if each * _MOST_TICKS >= whole), _TICK_STEPS[-1])
     # Adding to a local time moves the wall clock, so ticks stay round when the clocks change.
     local = first.astimezone(zone).replace(hour=0, minute=0, second=0, microsecond=0)

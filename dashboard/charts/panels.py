@@ -166,7 +166,8 @@ class Charts:
     @cached_property
     def backlog(self) -> Lines:
         """The backlog at the end of each step."""
-        sizes, step = self._sizes(self.course, self._period.window.until), self._period.step
+        sizes = self._sizes(self.course, self._period.window.until)
+        step = self._period.step
         active = (at for at, each in self.course.steps if each != Figures())
         began = min(first_added() or g.now, next(active, g.now))
         earlier = None
@@ -256,7 +257,8 @@ class Charts:
     @cached_property
     def links(self) -> Mapping[str, Sequence[str]]:
         """For each outcome, the URL of each step's deliveries."""
-        period, counted = self._period, self._period.counted
+        period = self._period
+        counted = self._period.counted
         url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)  # slow, so once
         url += "&" if "?" in url else "?"
         steps = []
@@ -269,7 +271,8 @@ class Charts:
     @cached_property
     def incidents(self) -> Sequence[Incident]:
         """The newest incidents that began in the period."""
-        period, window = self._period, self._period.window
+        period = self._period
+        window = self._period.window
         scope = IncidentFilter(
             sub=period.sub, tenant=period.whose, since=window.since, until=window.until
         )
@@ -307,7 +310,8 @@ class Charts:
 
     def _sizes(self, series: TimeSeries, until: datetime) -> list[int]:
         """Return the backlog after each step of a series that ends at ``until``."""
-        period, size = self._period, self.trend.size
+        period = self._period
+        size = self.trend.size
         if (end := ceil(until, resolution(until))) < g.now:
             size -= self._reads.add(
                 read_figures, Window(end, g.now), period.sub, of=(Measure.PARKED,),
@@ -332,7 +336,8 @@ class Charts:
 
     def _align(self, name: str, values: Sequence[float | None], write: Format) -> Earlier:
         """Match the values of the earlier series to the steps of this one."""
-        comparison, steps = self.comparison, self.course.steps
+        comparison = self.comparison
+        steps = self.course.steps
         name = f"{name}, {comparison.name}"
         if self.earlier_figures == Figures():
             return Earlier(f"{name} (no data)", [None] * len(steps), write)

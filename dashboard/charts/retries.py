@@ -40,7 +40,9 @@ def read_retries(period: Period, unhealthy: Sequence[UUID], whole: Figures | Non
     oldest = named.order_by(Subscription.id).limit(_EXAMINED)
     worst = named.where(is_among(Subscription.id, unhealthy[:_EXAMINED]))
     subs = {row.id: row for row in db.session.execute(oldest.union_all(worst))}
-    reads, window, tenant = ops.statistics.Reads(ctx, period.whose), period.window, period.whose
+    reads = ops.statistics.Reads(ctx, period.whose)
+    window = period.window
+    tenant = period.whose
     whole = whole or reads.add(read_figures, window, period.sub, of=COUNTERS, tenant=tenant)()
     each = reads.add(read_figures_of_each, window, list(subs), of=COUNTERS, tenant=tenant)()
     retrying = (id_ for id_ in subs if each[id_].retries)

@@ -32,7 +32,8 @@ _OF_WORKERS: Final = _LEASED_KINDS | {SegmentKind.FENCED}
 _LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
 _OPERATOR_FACTS: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
 _MOST_STAGES: Final = 40
-_FIRST_STAGES, _LAST_STAGES = 4, 24
+_FIRST_STAGES = 4
+_LAST_STAGES = 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,8 @@ def _would_gain_by_cuts(segments: Sequence[Segment], axis: Axis) -> bool:
 def _axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axis:
     if not segments:
         return Axis(0, 1)
-    start, end = segments[0].start_ms, max(segment.end_ms for segment in segments)
+    start = segments[0].start_ms
+    end = max(segment.end_ms for segment in segments)
     cuts = _cuts(segments, is_compressed=is_compressed)
     is_end_cut = bool(cuts) and cuts[-1][1] == end
     if any(
@@ -194,7 +196,8 @@ def _rows(timeline: Timeline, shown: Sequence[Stage | Folded], axis: Axis) -> It
 
 
 def _bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -> Bar:
-    x, ending = axis.x(segment.start_ms), timeline.ended_by(segment)
+    x = axis.x(segment.start_ms)
+    ending = timeline.ended_by(segment)
     began = timedelta(milliseconds=segment.start_ms)
     is_fenced = segment.kind is SegmentKind.FENCED
     return Bar(
@@ -265,7 +268,8 @@ def stages(timeline: Timeline) -> list[Stage]:
         stage = result[-1]
         stage.segments.append((index, segment))
         if segment.kind in _LEASED_KINDS:
-            stage.worker_id, stage.fencing_token = segment.worker_id, segment.fencing_token
+            stage.worker_id = segment.worker_id
+            stage.fencing_token = segment.fencing_token
             stage.was_sent |= segment.kind is SegmentKind.IN_FLIGHT
         if segment.kind in _LEASED_KINDS | _WAITS:
             stage.title, stage.look, stage.outcome = _outcome(segment, ending)
@@ -307,15 +311,18 @@ def _open(timeline: Timeline, segment: Segment) -> Stage:
             stage.title = "Received"
             stage.note = f"by {segment.worker_id}" if segment.worker_id else ""
         case SegmentKind.SLEEPING:
-            stage.title, stage.note = "Waiting to retry", _why_asleep(timeline, segment)
+            stage.title = "Waiting to retry"
+            stage.note = _why_asleep(timeline, segment)
         case SegmentKind.PARKED:
             states = {row.seq: row.state for row in timeline.rows}
             seq = segment.seq or 0
             is_dead = states.get(seq) == State.DLQ and states.get(seq - 1) != Fact.DISCARDED
             stage.title = "Dead letter" if is_dead else "Closed"
         case SegmentKind.FENCED:
-            stage.title, stage.is_lane = f"{segment.worker_id} without its lease", True
-            stage.worker_id, stage.fencing_token = segment.worker_id, segment.fencing_token
+            stage.title = f"{segment.worker_id} without its lease"
+            stage.is_lane = True
+            stage.worker_id = segment.worker_id
+            stage.fencing_token = segment.fencing_token
             stage.look = presentation.STATES[FENCED_OUT]
             stage.outcome = (
                 "detected the lost lease"
@@ -359,9 +366,11 @@ def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]
         case Fact.DISCARDED if customer_wording.condition_of(ending):
             said = look.label
         case Fact.REPLAYED | Fact.DISCARDED:
-            title, said = f"Before attempt {segment.attempt}", "ended by an operator"
+            title = f"Before attempt {segment.attempt}"
+            said = "ended by an operator"
         case _:
-            look, said = presentation.segment_look(segment.kind), ""
+            look = presentation.segment_look(segment.kind)
+            said = ""
     if said and is_portal():
         said = customer_wording.describe(ending)
     if segment.kind is SegmentKind.PREPARING and said:
@@ -455,7 +464,8 @@ def shares(timeline: Timeline) -> Sequence[Share]:
     whole = sum(totals.values())
     if not whole:
         return []
-    result, x = [], 0.0
+    result = []
+    x = 0.0
     widths = {kind: max(_SLIVER, 100 * spent / whole) for kind, spent in totals.items()}
     scale = 100 / sum(widths.values())
     for kind, spent in totals.items():

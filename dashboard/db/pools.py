@@ -246,7 +246,8 @@ class Pools:
 
     def reread(self) -> None:
         """Read the nodes now. If that fails, the last list holds."""
-        node, asked_at = self.first_answering(), time.monotonic()
+        node = self.first_answering()
+        asked_at = time.monotonic()
         with suppress(*FAILURES):
             with self.borrow(node) as conn:
                 found = read_fleet(conn)

@@ -106,7 +106,8 @@ def read_head(data: bytes) -> Head | None:
     headers = {name.lower(): value.strip() for name, _, value in lines}
     length = headers.get("content-length", "")
     connection = headers.get("connection", "close" if version == "HTTP/1.0" else "keep-alive")
-    connection, start = connection.lower(), match.end()
+    connection = connection.lower()
+    start = match.end()
     if (
         len(headers) < len(lines)
         or not UNUSUAL.isdisjoint(headers)
@@ -272,7 +273,8 @@ class ShortPath:
             self._to_view(conn, data)
 
     def _take(self, conn: TConn, data: bytes, until: float) -> bool:
-        head, now = read_head(data), time.monotonic()
+        head = read_head(data)
+        now = time.monotonic()
         if head is None or len(data) > head.body_end or now > until:
             return False
         if self._delivery_header in head.headers:  # the view refuses a loop

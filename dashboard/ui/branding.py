@@ -8,7 +8,8 @@ from urllib.parse import urlsplit
 
 from fencepost.settings import Settings
 
-_BLACK, _WHITE = "#000000", "#ffffff"
+_BLACK = "#000000"
+_WHITE = "#ffffff"
 _LIGHT_PANEL, _DARK_PANEL = "#f4f5f7", "#1b2029"  # app.css's backgrounds with the least contrast
 _TINT: Final = 0.12  # the most accent that it mixes into them
 _AA: Final = 4.6  # WCAG's 4.5, and room for rounding
@@ -44,7 +45,8 @@ def contrast(one: str, other: str) -> float:
 def _stylesheet(brand: str) -> str:
     """Buttons get the colour itself, and text its nearest shade that can be read."""
     label = _WHITE if contrast(brand, _WHITE) >= min(_AA, contrast(brand, _BLACK)) else _BLACK
-    light, dark = _readable(brand, _LIGHT_PANEL, _BLACK), _readable(brand, _DARK_PANEL, _WHITE)
+    light = _readable(brand, _LIGHT_PANEL, _BLACK)
+    dark = _readable(brand, _DARK_PANEL, _WHITE)
     return f":root{{--brand:{brand};--on-brand:{label};--accent:light-dark({light},{dark})}}\n"
 
 

@@ -99,7 +99,8 @@ def start(
     The scope always comes from the draft, never from the form.
     """
     typed = read_typed(request.form.get("confirm", ""))
-    action, reason = find(kind, id_), request.form.get("reason")
+    action = find(kind, id_)
+    reason = request.form.get("reason")
     if is_portal():
         reason = "requested in the portal"
     try:

@@ -51,7 +51,8 @@ def find(name: str) -> str:
 
 def picker(name: str, *, is_open: bool = False) -> Picker:
     """Return the picker for ``tenant`` or ``sub``. It searches only while it is open."""
-    wanted, chosen = _text(f"find_{name}"), _text(name)
+    wanted = _text(f"find_{name}")
+    chosen = _text(name)
     is_open = is_open or bool(wanted) or request.args.get("find") == name
     found = (_tenants if name == "tenant" else _subscriptions)(wanted) if is_open else {}
     choices = {"": "All"}

@@ -96,7 +96,8 @@ class Outlook:
     @classmethod
     def of(cls, grouped: DeadGroups, healths: Mapping[UUID, Diagnosis]) -> Self:
         """Add up the groups."""
-        counts, names = Counter[Health](), {}
+        counts = Counter[Health]()
+        names = {}
         for group in grouped.rows:
             if (found := healths.get(group.subscription_id)) and not group.obstacle:
                 counts[found.health] += group.count

@@ -66,7 +66,9 @@ def read_list() -> dict[str, Any]:
     typed = {name: request.args.get(name, "").strip() for name in _PARAMETERS}
     chosen: dict[str, Any] = {name: value for name, value in typed.items() if value}
     scope, mark = read_event_filter(MultiDict(chosen))
-    cursors, after, limit = runtime().cursors(), request.args.get("after") or None, rows_per_page()
+    cursors = runtime().cursors()
+    after = request.args.get("after") or None
+    limit = rows_per_page()
     page = ops.event_log.list_page(
         ctx, scope, limit=limit, after=cursors.read(after, scope=mark, field="after")
     )

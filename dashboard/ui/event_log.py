@@ -55,7 +55,8 @@ def read_log(limit: int = ROWS, *, is_paged: bool = True) -> dict[str, Any]:
     """
     show = one_of("show", tuple(SHOWS))
     q = filters.text("q", request.args.get("q", "").strip() or None)
-    cursors, scope = runtime().cursors(), f"log {show} {q}"
+    cursors = runtime().cursors()
+    scope = f"log {show} {q}"
     cursor = (request.args.get("after") or None) if is_paged else None
     after = cursors.read(cursor, scope=scope, field="after")
     until = _loaded_at()

@@ -121,7 +121,8 @@ def read_exchange(
 ) -> Exchange:
     """Assemble an attempt from its trail rows, starting at its claim."""
     place = next(index for index, row in enumerate(rows) if row.state == State.ATTEMPTED)
-    sent, rest = rows[place], rows[place + 1 :]
+    sent = rows[place]
+    rest = rows[place + 1 :]
     outcome = rest[0] if rest and rest[0].state in _OUTCOMES else None
     after = rest[1] if len(rest) > 1 and outcome and outcome.state != State.DELIVERED else None
     detail = (outcome.detail if outcome else None) or {}
@@ -158,7 +159,8 @@ def _headers(
     sent: TrailRow, number: int, delivery: Delivery, event: Event, subscription: Subscription
 ) -> Iterator[tuple[str, str]]:
     """Rebuild a request's headers from the subscription as it is now, with secrets masked."""
-    at, signature = int(sent.created_at.timestamp()), subscription.signature
+    at = int(sent.created_at.timestamp())
+    signature = subscription.signature
     shown = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
     secret = {signature.header, "webhook-signature"}
     _, *others = request_headers(
@@ -361,7 +363,8 @@ def _indent(text: str) -> str | None:
         _JSON.decode(text)
     except (ValueError, RecursionError):
         return None
-    pieces, depth = [], 0
+    pieces = []
+    depth = 0
     for before, part in pairwise(["", *_JSON_PARTS.findall(text)]):
         depth -= part in _CLOSING
         if before == "," or (before in _OPENING) != (part in _CLOSING):

@@ -101,7 +101,8 @@ def chips(
             others = [other for other in values if other != value]
             rest: dict[str, Any] = {**params, **kept, name: others}
             is_in_bar = is_tab if name == "state" else name in _IN_BAR and not others
-            shown, url = _shown(name, value, names), url_for(endpoint, **rest)
+            shown = _shown(name, value, names)
+            url = url_for(endpoint, **rest)
             result.append(Chip(word(_LABELS[name]), shown, url, is_in_bar))
     return result
 
@@ -189,18 +190,22 @@ def in_words(scope: DeliveryFilter) -> str:
     times = [f"{name} {_bound(moment_texts(at)[0])}" for name, at in bounds.items() if at]
     scope = replace(scope, err=(), since=None, until=None)
     if scope.is_by_entry:
-        subject, one = "dead letters", "dead letter"
+        subject = "dead letters"
+        one = "dead letter"
         rest = replace(scope, sub=(), state=(), discarded=None)
     else:
-        subject, one = "deliveries", "delivery"
+        subject = "deliveries"
+        one = "delivery"
         others = set(State) - set(scope.state)
         subject = "undelivered deliveries" if others == {State.DELIVERED} else subject
         states = () if others <= {State.DELIVERED} else scope.state
         rest = replace(scope, sub=(), state=states, discarded=None)
     if len(rest.id) > 1:
-        subject, rest = f"{len(rest.id)} selected {subject}", replace(rest, id=())
+        subject = f"{len(rest.id)} selected {subject}"
+        rest = replace(rest, id=())
     elif rest.id:
-        subject, rest = f"{one} {rest.id[0]}", replace(rest, id=())
+        subject = f"{one} {rest.id[0]}"
+        rest = replace(rest, id=())
     conditions = [f"subscription {chosen}"] if chosen else []
     conditions += [*times, rest.in_words()] if rest != DeliveryFilter() else times
     conditions += [f"cause {causes}"] if causes else []

@@ -29,7 +29,8 @@ class FirstEvent(NamedTuple):
 
 def first_event(subscription_id: UUID | None) -> FirstEvent:
     """Choose a type and a tenant that suit a subscription, if there is one."""
-    event_type, tenant = _USUAL_TYPE, None
+    event_type = _USUAL_TYPE
+    tenant = None
     if subscription_id:
         subscription = get_subscription(connection(), subscription_id)
         event_type = _type_for(subscription)

@@ -95,7 +95,8 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
     @wraps(view)
     def wrapper(**values: str) -> Response:
         def work() -> Response:
-            g.now, g.is_shared = read_clock(connection()), True
+            g.now = read_clock(connection())
+            g.is_shared = True
             response = fleet.disclose(runtime().settings.conventions, view(**values))
             g.is_shared = False
             return response

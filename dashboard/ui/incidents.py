@@ -112,7 +112,8 @@ class Count(NamedTuple):
 
 def counts(story: Story) -> list[Count]:
     """Return the figures of an incident's account."""
-    account, id_ = story.account, story.incident.id
+    account = story.account
+    id_ = story.incident.id
     labels = {"arrived": "Arrived since", "waiting": "Waiting", "dead": word("Dead letters")}
     if account.discarded:
         labels["discarded"] = "Cancelled" if is_portal() else "Discarded"
@@ -168,7 +169,8 @@ def _after_the_repair(story: Story, send: str | None) -> NextStep:
 
 
 def _repair(story: Story) -> str:
-    incident, failure = story.incident, story.last_failure
+    incident = story.incident
+    failure = story.last_failure
     if is_portal():
         return customer_wording.hint(incident.status, incident.cause, failure and failure.message)
     reason = reason_of(incident.cause)

@@ -351,7 +351,8 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
     columns = slice(None if has_tenants() else -1)
     db.session.remove()
     yield csv_lines([(*_HEAD[columns], "references")])
-    left, away = MOST_ROWS, fleet.away()
+    left = MOST_ROWS
+    away = fleet.away()
     while True:
         names = names_of({row.subscription_id for row in page.rows})
         references = ops.deliveries.read_references(ctx, scope, page.rows)

@@ -155,7 +155,8 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     window = Window(_pin(since, now), now if until is None else _pin(until, now))
     check_order(window.since, window.until)
     step = max(step_of(window), resolution(window.since))
-    vs, is_default = one_of("vs", tuple(COMPARISONS)), since == default == DEFAULT
+    vs = one_of("vs", tuple(COMPARISONS))
+    is_default = since == default == DEFAULT
     return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
 
 

@@ -108,7 +108,8 @@ def read_outcome(delivery: Delivery) -> str:
 
 def read_hint(delivery: Delivery) -> str:
     """Return what the receiver can do about a delivery's last failure."""
-    id_, attempt = delivery.id, delivery.attempt_count
+    id_ = delivery.id
+    attempt = delivery.attempt_count
     _, said = _read_message(id_, attempt)
     return _hint(id_, attempt, delivery.last_status, delivery.last_error, said)
 
@@ -138,7 +139,8 @@ def read_answer(delivery_id: UUID, attempt: int) -> tuple[Response | None, str |
     """Return an attempt's response or why the user cannot see it, or neither if none is stored."""
     if not (is_portal() or g.actor.role.may(Role.OPERATOR)):
         return None, "Only operators can view responses."
-    conn, state = connection(), runtime()
+    conn = connection()
+    state = runtime()
     try:
         found = open_response(conn, state.endpoint_keyring, delivery_id, attempt)
     except (KeyUnavailableError, UndecryptableError) as error:

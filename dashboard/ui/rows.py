@@ -69,7 +69,8 @@ class Rows:
             )
 
     def _read(self) -> tuple[Mapping[UUID, events.Label], Mapping[UUID, Sequence[Mark]]]:
-        ids, keyring = [row.id for row in self.deliveries], ctx.keyring
+        ids = [row.id for row in self.deliveries]
+        keyring = ctx.keyring
         event_ids = {row.event_id for row in self.deliveries}
         labels: dict[UUID, events.Label] = {}
         marks: dict[UUID, Sequence[Mark]] = {}
@@ -87,7 +88,8 @@ class Rows:
 
 def outcome(row: Delivery, marks: Sequence[Mark]) -> str:
     """Describe the outcome of a delivery's attempts: ``503 on all 6 attempts``."""
-    answer, attempts = presentation.answer(row.last_status, row.last_error), row.attempt_count
+    answer = presentation.answer(row.last_status, row.last_error)
+    attempts = row.attempt_count
     match row.current_state:
         case State.LEASED:
             return f"Preparing attempt {attempts + 1}"

@@ -63,7 +63,9 @@ def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
 
 def _merge(name: str, was: str, typed: str, saved: str) -> str:
     """Return the typed list, less the items that the other edit removed, plus those it added."""
-    old, ours, theirs = set(was.split(".")), _items(name, typed), _items(name, saved)
+    old = set(was.split("."))
+    ours = _items(name, typed)
+    theirs = _items(name, saved)
     kept = {hash_: item for hash_, item in ours.items() if hash_ in theirs or hash_ not in old}
     added = {hash_: item for hash_, item in theirs.items() if hash_ not in old}
     return _LISTS[name].join((kept | added).values())

@@ -244,7 +244,8 @@ def _read_headers(text: str) -> dict[str, str]:
 
 def locate(fault: InvalidInputError) -> dict[str, str]:
     """Return an error by the input that it is about. Credentials have several inputs."""
-    field, message = fault.field, str(fault).removeprefix(f"{fault.field}: ")
+    field = fault.field
+    message = str(fault).removeprefix(f"{fault.field}: ")
     if field not in {"filter", "transform"}:  # these quote the expression
         message = _API_WORDS.sub(_reword, message)
     if is_portal():

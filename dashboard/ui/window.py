@@ -76,7 +76,8 @@ def controls(
         chosen, from_at, to_at = (typed.get(name, "") for name in ("from", "from_at", "to_at"))
         return Controls(choices, chosen, from_at, to_at, str(_zone_of(typed)), typed["shown"])
     chosen = since if since in choices and (since or not until) else CUSTOM
-    from_at, to_at = _as_input(since) if chosen == CUSTOM else "", _as_input(until)
+    from_at = _as_input(since) if chosen == CUSTOM else ""
+    to_at = _as_input(until)
     shown = f"{since},{until},{from_at},{to_at}"
     return Controls(choices, chosen, from_at, to_at, str(zones.zone()), shown)
 

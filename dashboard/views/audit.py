@@ -41,7 +41,8 @@ _PAGES: Final = {
 def index() -> Response:
     """List audit entries, newest first."""
     scope = ActionFilter.from_params(request.args.to_dict(flat=False), known_only=True)
-    cursors, mark = runtime().cursors(), scope.fingerprint()
+    cursors = runtime().cursors()
+    mark = scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
         raise InvalidInputError("before", "give either after or before")
@@ -86,7 +87,8 @@ class Entry:
 def _entry(logged: ops.audit.Logged, names: Mapping[UUID, str]) -> Entry:
     row = logged.row
     given = {name: value for name, value in (row.params or {}).items() if value is not None}
-    reason, kind = given.pop("reason", None), _target_kind(row)
+    reason = given.pop("reason", None)
+    kind = _target_kind(row)
     if row.tenant != g.actor.tenant:  # tenants name their own tokens, so the actor is ambiguous
         given["by_tenant"] = row.tenant
     id_ = parse_id(row.target)

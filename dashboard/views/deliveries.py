@@ -53,7 +53,8 @@ def export() -> Response:
 @in_portal
 def rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
-    scope, shown = read_filter(), request.args.get("ids", "")
+    scope = read_filter()
+    shown = request.args.get("ids", "")
     current = ops.deliveries.refresh(ctx, scope, unpack_ids(shown))
     rows = [row for row, _ in current]
     gone = frozenset(row.id for row, matches in current if not matches)

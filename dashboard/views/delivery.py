@@ -200,7 +200,8 @@ def answer_part(delivery_id: str) -> Response:
 
 def _read_causes(story: Story) -> Sequence[str]:
     """Return the hints for a customer. Only the answer knows a redirect's target."""
-    delivery, causes = story.delivery, story.explanation.causes
+    delivery = story.delivery
+    causes = story.explanation.causes
     if delivery.last_error != ErrorClass.REDIRECT:
         return causes
     general = customer_wording.hint(delivery.last_status, delivery.last_error)
@@ -232,7 +233,8 @@ def _region(delivery_id: str, template: str, block: str) -> Response:
 
 
 def _render_region(template: str, block: str, context: dict[str, Any]) -> Response:
-    story, view = context["story"], context["view"]
+    story = context["story"]
+    view = context["view"]
     version = (
         story.delivery.seq, len(story.timeline.fenced), story.explanation, context["obstacle"],
         context["refusals"], request.query_string, g.actor, context["node"],
@@ -267,7 +269,8 @@ def as_csv(delivery_id: str) -> Response:
 @in_portal
 def attempt(delivery_id: str, number: str) -> Response:
     """Show one attempt's request, response and timings."""
-    which, id_ = read_attempt_number(number), locate_delivery(delivery_id)
+    which = read_attempt_number(number)
+    id_ = locate_delivery(delivery_id)
     if is_portal():
         return _show(id_, replace(read_options(), attempt=which))
     context = read_page(id_, ViewOptions(tab="attempts"))
@@ -506,7 +509,8 @@ def reveal(delivery_id: str) -> Response:
     file_name = _file_name(f"event-{revealed.event.id}", content_type)
     if body is not None:
         context |= _show_body(body)
-        sent, content_type = context["body"], body.content_type
+        sent = context["body"]
+        content_type = body.content_type
         file_name = _file_name(f"body-{id_}", content_type)
     command = _command(context["story"], sent, content_type, file_name, revealed.event.tenant)
     return render("deliveries/payload.html", command=command, **context)
@@ -531,11 +535,13 @@ def _command(
 def _download(delivery_id: UUID, *, is_body: bool) -> Response:
     if is_body:
         body = ops.payloads.reveal_body(ctx, delivery_id)
-        data, name = body.data, _file_name(f"body-{delivery_id}", body.content_type)
+        data = body.data
+        name = _file_name(f"body-{delivery_id}", body.content_type)
     else:
         revealed = ops.payloads.reveal(ctx, delivery_id)
         event = revealed.event
-        data, name = revealed.payload, _file_name(f"event-{event.id}", event.content_type)
+        data = revealed.payload
+        name = _file_name(f"event-{event.id}", event.content_type)
     response = make_response(data)
     response.headers["Content-Type"] = "application/octet-stream"
     response.headers["Content-Disposition"] = f'attachment; filename="{name}"'

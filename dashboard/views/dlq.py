@@ -72,7 +72,8 @@ def _list() -> Response:
 
 
 def _groups() -> Response:
-    conn, chosen = connection(), _chosen()
+    conn = connection()
+    chosen = _chosen()
     params = chosen.to_params()
     query: dict[str, Any] = dict(params)
     context = _grouped(chosen)

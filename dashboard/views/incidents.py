@@ -29,7 +29,8 @@ def index() -> Response:
     names = ("sub", "unsettled") if is_portal() else ("tenant", "sub", "unsettled")
     chosen: dict[str, Any] = {name: request.args[name] for name in names if request.args.get(name)}
     scope, mark = incidents.read_incident_filter(MultiDict(chosen))
-    cursors, after = runtime().cursors(), request.args.get("after") or None
+    cursors = runtime().cursors()
+    after = request.args.get("after") or None
     page = ops.incidents.list_page(
         ctx, scope, limit=rows_per_page(), after=cursors.read(after, scope=mark, field="after")
     )

@@ -95,8 +95,11 @@ def index() -> Response:
 @requires("viewer")
 def waiting() -> Response:
     """List the deliveries that have been due the longest, except those that are held."""
-    period, is_live = read_period(), bool(names.one_of("live", ("", "1")))
-    reads, sub, tenant = ops.statistics.Reads(ctx, period.whose), period.sub, period.whose
+    period = read_period()
+    is_live = bool(names.one_of("live", ("", "1")))
+    reads = ops.statistics.Reads(ctx, period.whose)
+    sub = period.sub
+    tenant = period.whose
     outbox = None if sub or tenant else reads.add(read_outbox_head)
     rows = reads.add(list_overdue, sub, tenant=tenant, is_live=is_live, limit=_OVERDUE_ROWS + 1)()
     return render(
@@ -315,7 +318,8 @@ class Overview:
     @property
     def first_try_change(self) -> float | None:
         """The change in the first-attempt success rate, in percentage points."""
-        now, before = self.figures.first_try_rate, self.before.first_try_rate
+        now = self.figures.first_try_rate
+        before = self.before.first_try_rate
         if now is None or before is None or not self._is_comparable:
             return None
         return 100 * (now - before)
@@ -323,7 +327,8 @@ class Overview:
     @property
     def _is_comparable(self) -> bool:
         """Whether there were subscriptions for at least half of the earlier period."""
-        window, since = self.comparison.window, self.census.since
+        window = self.comparison.window
+        since = self.census.since
         return since is None or since - window.since <= window.until - since
 
     @property
@@ -389,7 +394,9 @@ class Overview:
 
 def read_overview(period: Period, now: datetime, figures: Figures | None = None) -> Overview:
     """Load the data for the tiles. Pass the period's ``figures`` if they are already loaded."""
-    sub, tenant, is_bound = period.sub, period.whose, g.actor.tenant is not None
+    sub = period.sub
+    tenant = period.whose
+    is_bound = g.actor.tenant is not None
     reads = ops.statistics.Reads(ctx, tenant)
     everywhere = ops.statistics.Reads(ctx) if tenant else reads
     is_filtered = bool(sub or tenant)  # its own health says if keys or refused rows concern it
@@ -472,7 +479,8 @@ def count_subscriptions(
         present = present.where(Subscription.id == sub)
         first = select(Subscription.created_at).where(Subscription.id == sub)
         paused = paused.where(Tenant.id.in_(present.with_only_columns(Subscription.tenant)))
-    failing, ranked = unhealthy.having(Health.FAILING), unhealthy.ranked()
+    failing = unhealthy.having(Health.FAILING)
+    ranked = unhealthy.ranked()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_NAMED]}
     # Two conditions, since each has an index and their OR has none.
     held = present.where(Subscription.state == "paused", Subscription.off_at.is_(None)).union(

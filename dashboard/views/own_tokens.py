@@ -40,7 +40,8 @@ def index() -> Response:
 @portal_only
 def create() -> Response:
     """Create a token and show it once."""
-    name, days = request.form.get("name", ""), request.form.get("days", "90")
+    name = request.form.get("name", "")
+    days = request.form.get("days", "90")
     if days not in _LIVES:
         return _list({"days": "Choose when it expires."})
     life = timedelta(days=int(days)) if days.isdecimal() else None

@@ -40,7 +40,8 @@ def subscribe() -> BaseResponse:
 @requires("operator")
 def set_status() -> BaseResponse:
     """Tell it what to answer from now on."""
-    port, statuses = _port(), {str(status): status for status in practice.STATUSES}
+    port = _port()
+    statuses = {str(status): status for status in practice.STATUSES}
     status = statuses.get(request.form.get("status", ""))
     if status is None:
         raise InvalidInputError("status", f"status is one of {', '.join(statuses)}")

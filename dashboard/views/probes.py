@@ -149,7 +149,8 @@ class _Scrape:
 
 def _scrape() -> _Scrape:
     """Read the current node. Its series stay apart, so that no counter falls while one is away."""
-    conn, node = connection(), current_node()
+    conn = connection()
+    node = current_node()
     totals = read_totals(conn)
     own: list[Metric] = [
         CounterMetricFamily(f"fencepost_{name}", description, value=getattr(totals, name))
@@ -216,7 +217,8 @@ def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
 
 def _standing() -> Iterator[Metric]:
     conn = connection()
-    now, counts = g.now, backlog.measure_backlog(conn)
+    now = g.now
+    counts = backlog.measure_backlog(conn)
     states = GaugeMetricFamily(
         "fencepost_deliveries", f"Deliveries by phase, estimated above {backlog.EXACT_UPTO:,}.",
         labels=["doing"],
@@ -256,7 +258,8 @@ def _standing() -> Iterator[Metric]:
 
 def _healths(survey: rules.Survey) -> Iterator[Metric]:
     """Count the subscriptions of all nodes together, since one may have deliveries on each."""
-    totals, counts = diagnoses.count_subscriptions(connection()), survey.count()
+    totals = diagnoses.count_subscriptions(connection())
+    counts = survey.count()
     healths = {health: counts.pop(health, 0) for health in incidents.Health}
     healths[incidents.Health.PAUSED] = totals.paused + totals.tenant_paused
     healths[incidents.Health.HEALTHY] = max(0, totals.total - sum(healths.values()))

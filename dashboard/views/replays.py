@@ -130,10 +130,12 @@ def _read_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
     """Read From and To, or the plain fields that an expired draft sends."""
     form = request.form
     if "shown" in form:
-        sub, tenant = next(iter(scope.sub), None), next(iter(scope.tenant), None)
+        sub = next(iter(scope.sub), None)
+        tenant = next(iter(scope.tenant), None)
         first, last = window.read(form, sub=sub, tenant=tenant)
     else:
-        first, last = form.get("exact") or form.get("since", ""), form.get("to", "")
+        first = form.get("exact") or form.get("since", "")
+        last = form.get("to", "")
     try:
         since = bulk.read_past(connection(), "from", first)
     except InvalidInputError:

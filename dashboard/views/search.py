@@ -40,7 +40,8 @@ def index() -> BaseResponse:
     """List the results, or redirect to the only one if everything was searched."""
     text = request.args.get("q", "").strip()[:_LONGEST]
     start = read_id(request.args["start"], "event") if request.args.get("start") else None
-    keyring, is_bound = runtime().keyring, bool(g.actor.tenant)
+    keyring = runtime().keyring
+    is_bound = bool(g.actor.tenant)
     results = merge_results(
         fleet.each(
             lambda: search(connection(), text, keyring=keyring, is_bound=is_bound, start=start)

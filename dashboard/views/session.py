@@ -69,7 +69,8 @@ def login() -> BaseResponse:
 def log_in() -> BaseResponse:
     """Log in. An unknown name gets the same response and timing as a wrong password."""
     fleet.use_owner()
-    name, password = request.form.get("name", ""), request.form.get("password", "")
+    name = request.form.get("name", "")
+    password = request.form.get("password", "")
     result = logins.log_in(
         transaction, name, password, client=auth.client(), device=auth.known_device()
     )
@@ -97,7 +98,8 @@ def renew_form(error: CSRFError) -> BaseResponse:
 @public
 def start_sso() -> BaseResponse:
     """Redirect to the OpenID provider. A link leads here, as a form may not leave this site."""
-    settings, wanted = _sso_settings(), _next_page()
+    settings = _sso_settings()
+    wanted = _next_page()
     if auth.by_session() is not None:
         return redirect(wanted, 303)
     fleet.use_owner()
@@ -119,7 +121,8 @@ def start_sso() -> BaseResponse:
 @public
 def finish_sso() -> BaseResponse:
     """Log in the person whom the provider sent back, if this browser began that login."""
-    settings, pending = _sso_settings(), auth.pending_logins()
+    settings = _sso_settings()
+    pending = auth.pending_logins()
     state = request.args.get("state", "")
     if state in pending:
         fleet.use_owner()
@@ -292,7 +295,8 @@ def _enter_portal(token: str) -> BaseResponse:
     url = _next_page(result.session)
     response = make_response(redirect(url, 303))
     if request.accept_mimetypes.best == "application/json":  # a script, which keeps the history
-        root, form_token = tabs.root_of(result.session), tabs.form_token_of(result.session)
+        root = tabs.root_of(result.session)
+        form_token = tabs.form_token_of(result.session)
         response = jsonify(url=url, root=root, token=form_token, tenant=result.tenant)
     auth.begin_session(response, result.session, result.tenant, result.role)
     if result.return_url:

@@ -104,7 +104,8 @@ def list_region() -> Response:
 def show(subscription_id: str) -> Response:
     """Show one subscription."""
     frame = _frame(subscription_id)
-    id_, period = frame["id"], frame["period"]
+    id_ = frame["id"]
+    period = frame["period"]
     context = frame | read_state(id_) | read_lists(id_, period, frame["tab"])
     return render_list(_SHOW, url=frame["link"](), charts=Charts(period), **context)
 
@@ -127,7 +128,8 @@ def state_region(subscription_id: str) -> Response:
 def charts_region(subscription_id: str) -> Response:
     """Refresh the charts."""
     frame = _frame(subscription_id)
-    id_, period = frame["id"], frame["period"]
+    id_ = frame["id"]
+    period = frame["period"]
     subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
     pulse = ops.statistics.Reads(ctx, period.whose).add(
         read_pulse, period.drawn, id_, tenant=period.whose
@@ -233,7 +235,8 @@ def _read_page(
 ) -> tuple[Page[Subscription], dict[str, Any]]:
     """Return the requested page, newest first, and the links to it and its neighbours."""
     cursors = runtime().cursors()
-    after, before = request.args.get("after") or None, request.args.get("before") or None
+    after = request.args.get("after") or None
+    before = request.args.get("before") or None
     page = subscriptions.list_subscriptions(
         connection(),
         after=cursors.read(after, scope=_SCOPE, field="after"),
@@ -298,9 +301,11 @@ def read_table(
     """Load the table. Pass the ``survey`` if it is known. ``then`` follow the unhealthy ones."""
     if survey is None:
         survey = ops.health.survey(ctx, period.whose, period.sub)
-    worst, unexamined = list(dict.fromkeys([*survey.ranked(), *then])), 0
+    worst = list(dict.fromkeys([*survey.ranked(), *then]))
+    unexamined = 0
     if state and state != Health.PAUSED:
-        worst, unexamined = survey.having(Health(state)), 0 if name else survey.estimates[state]
+        worst = survey.having(Health(state))
+        unexamined = 0 if name else survey.estimates[state]
     query = _select(period, state, name, worst)
     if sort == "waiting":
         worst = [
@@ -390,7 +395,10 @@ def _read_rows(ids: Sequence[UUID], period: Period, survey: Survey | None) -> Se
         reads.add(backlog.read_last_failures, ids),
         reads.add(backlog.read_streaks, ids),
     )
-    figures, standing, failures, streaks = asked[0](), asked[1](), asked[2](), asked[3]()
+    figures = asked[0]()
+    standing = asked[1]()
+    failures = asked[2]()
+    streaks = asked[3]()
     query = select(
         SubscriptionRow.id,
         SubscriptionRow.name,
@@ -433,15 +441,18 @@ def read_state(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
     conn = connection()
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
-    reads, tenant = ops.statistics.Reads(ctx), subscription.tenant
+    reads = ops.statistics.Reads(ctx)
+    tenant = subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
-    healths, streaks = reads.add(backlog.read_health, [id_]), reads.add(backlog.read_streaks, [id_])
+    healths = reads.add(backlog.read_health, [id_])
+    streaks = reads.add(backlog.read_streaks, [id_])
     slowdowns = reads.add(read_slowdowns, [id_])
     failures = reads.add(backlog.read_last_failures, [id_])
     standing = reads.add(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal()
     )()
-    health, slowdown = _completed(healths(), [id_])[id_], slowdowns().get(id_)
+    health = _completed(healths(), [id_])[id_]
+    slowdown = slowdowns().get(id_)
     diagnosis = ops.health.of_subscriptions(ctx, [id_]).get(id_)
     is_limited = _is_held_up_by_limits(subscription, owner, standing.oldest_due_at)
     backlog_in_words = ""
@@ -584,7 +595,8 @@ def draw_strip(subscription: Subscription) -> Strip:
         preset=subscription.retry_preset,
     )
     horizon = PRESETS[policy.preset].horizon if policy.preset else None
-    tries, at = [Try(1, None, timedelta(0))], timedelta(0)
+    tries = [Try(1, None, timedelta(0))]
+    at = timedelta(0)
     for number in range(2, policy.max_attempts + 1):
         step = policy.step(number - 1)
         at += step * policy.jitter[1]
@@ -604,7 +616,8 @@ def draw_strip(subscription: Subscription) -> Strip:
 def test_result(subscription_id: str, event_id: str) -> Response:
     """Show the answer to a test event. The page asks again until there is one."""
     sub = subscriptions.get_subscription(connection(), read_id(subscription_id, "subscription"))
-    id_, conn = locate_event(event_id), connection()
+    id_ = locate_event(event_id)
+    conn = connection()
     event = get_event(conn, id_)
     rows = deliveries.list_of_event(conn, event.id)
     delivery = next((row for row in rows if row.subscription_id == sub.id), None)

@@ -52,7 +52,8 @@ _LIMITS: Final = {"rate_limit_per_second": "Requests per second", "max_in_flight
 @requires("viewer")
 def index() -> Response:
     """Page through the tenants by id, or list the first that match a name or wait the most."""
-    cursors, limit = runtime().cursors(), rows_per_page()
+    cursors = runtime().cursors()
+    limit = rows_per_page()
     wanted = filters.text("tenant", request.args.get("tenant", "").strip() or None)
     sort = one_of("sort", ("name", "waiting"))
     waiting = _count_waiting()
@@ -61,7 +62,8 @@ def index() -> Response:
     if wanted or g.actor.tenant or sort == "waiting":
         first = [id_ for id_, _ in waiting.most_common()] if sort == "waiting" else []
         found = _find(wanted or g.actor.tenant, first, limit + 1)
-        page, is_cut = Page(found[:limit], None, None), len(found) > limit
+        page = Page(found[:limit], None, None)
+        is_cut = len(found) > limit
     else:
         page = tenants.list_tenants(
             connection(),
@@ -133,7 +135,8 @@ def region(tenant: str) -> Response:
 
 
 def _read_page(id_: str) -> dict[str, Any]:
-    tenant, period = ops.tenants.read(ctx, id_), replace(read_period(), tenant=id_, sub=None)
+    tenant = ops.tenants.read(ctx, id_)
+    period = replace(read_period(), tenant=id_, sub=None)
     reads = ops.statistics.Reads(
         ctx
     )  # of all nodes, so that it can be paused while its own is away

@@ -31,7 +31,8 @@ def index() -> Response:
 @requires("admin")
 def add() -> Response:
     """Add a user and show their one-time login link."""
-    name, role = request.form.get("name", ""), request.form.get("role", "")
+    name = request.form.get("name", "")
+    role = request.form.get("role", "")
     no_password = hash_nothing()
     try:
         with ctx.acting("user.add") as (conn, actor):
@@ -59,7 +60,8 @@ def show(user_id: str) -> Response:
 @requires("admin")
 def reset_password(user_id: str) -> Response:
     """Invalidate a user's password and show a one-time login link."""
-    id_, unusable_hash = read_id(user_id, "user"), hash_nothing()
+    id_ = read_id(user_id, "user")
+    unusable_hash = hash_nothing()
     with ctx.acting("user.reset_password", id_) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _show_link(user, link, is_new=False)

@@ -31,7 +31,8 @@ def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[str, Called]:
     parts = [part for part in API_PARTS if part in plan.parts]
     if not parts:
         return {}
-    port, token = free_port(), db.run("token", "create", "bench", "--role", "admin")
+    port = free_port()
+    token = db.run("token", "create", "bench", "--role", "admin")
     with (
         services(db, plan.workers, port) as programs,
         closing(Caller(port, token)) as caller,
@@ -57,9 +58,11 @@ class _Run:
     def measure(self, part: Part) -> Called:
         """Warm up, measure, and check that the database has every event and outcome."""
         warm_up, _ = self._publish(part, self.plan.seconds * _WARM_UP, start=0)
-        before, began = self._cpu_seconds(), time.monotonic()
+        before = self._cpu_seconds()
+        began = time.monotonic()
         count, latencies = self._publish(part, self.plan.seconds, start=warm_up)
-        took, after = time.monotonic() - began, self._cpu_seconds()
+        took = time.monotonic() - began
+        after = self._cpu_seconds()
         total = warm_up + count
         expected = (total, 0 if part == "unsubscribed" else total)
         params = {"event_type": f"bench.{part}"}
@@ -86,7 +89,8 @@ class _Run:
             numbers = range(start, start + max(1, int(rate * seconds)))
             bodies = {number: plan.body(number) for number in numbers}
             return len(bodies), self.caller.pace(path, bodies, rate=rate)
-        arrivals, body = Arrivals(self.to), plan.body(0)
+        arrivals = Arrivals(self.to)
+        body = plan.body(0)
         count = self.caller.saturate(path, body, connections=plan.connections, seconds=seconds)
         if part == "http":
             self._wait_for(f"{count} webhooks", lambda: arrivals() >= count)

@@ -61,7 +61,8 @@ class Caller:
 
     def call_for(self, calls: Iterator[bytes], seconds: float, *, connections: int) -> int:
         """Like ``saturate``, with calls that differ."""
-        count, until = 0, time.perf_counter() + seconds
+        count = 0
+        until = time.perf_counter() + seconds
         while not count or time.perf_counter() < until:
             for _ in range(connections - len(self._busy)):
                 self._send(next(calls))

@@ -34,9 +34,11 @@ class Certificate:
 
 def issue(name: str, by: Certificate | None = None, addresses: Sequence[str] = ()) -> Certificate:
     """Return a server's certificate for ``addresses``, or without any an authority's."""
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    signer, is_authority = by.key if by else key, not addresses
+    signer = by.key if by else key
+    is_authority = not addresses
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=is_authority, crl_sign=False, key_agreement=False,
         content_commitment=False, key_encipherment=False, data_encipherment=False,

@@ -120,7 +120,8 @@ def _certify(addresses: Sequence[str], root_file: Path) -> dict[str, str]:
     files: dict[str, str] = {}
     for first in range(0, len(addresses), _PER_CERTIFICATE):
         group = addresses[first : first + _PER_CERTIFICATE]
-        leaf, path = issue("Receiver", middle, group), root_file.with_name(f"host-{first}.pem")
+        leaf = issue("Receiver", middle, group)
+        path = root_file.with_name(f"host-{first}.pem")
         path.write_bytes(leaf.key_pem + leaf.pem + middle.pem)
         files |= dict.fromkeys(group, str(path))
     return files

@@ -175,7 +175,8 @@ class Processes:
         self, what: str, is_done: Callable[[], bool], *, timeout: float = _START_TIMEOUT
     ) -> None:
         """Poll a condition. Raise ProcessError on timeout, or if a process exits."""
-        until, tick = time.monotonic() + timeout, threading.Event()
+        until = time.monotonic() + timeout
+        tick = threading.Event()
         while not is_done():
             self.check()
             if time.monotonic() > until:

@@ -26,7 +26,8 @@ _DONE: Final = "HTTP/1.1 204 No Content\r\n"
 _FAILED: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
 _SWEEP_SECONDS: Final = 0.25
 # Multiples of these spread evenly mod 1, and independently of each other.
-_FOR_LATENCY, _FOR_FAILURE = 0.7548776662466927, 0.5698402909980532
+_FOR_LATENCY = 0.7548776662466927
+_FOR_FAILURE = 0.5698402909980532
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,13 +126,16 @@ class Hosts:
         head, _, body = peer.unread.partition(b"\r\n\r\n")
         length = _LENGTH.search(head)
         if length and len(body) >= int(length[1]) and (event := _EVENT.match(body)):
-            peer.unread, peer.idle_since = b"", None
+            peer.unread = b""
+            peer.idle_since = None
             self._take(peer, int(event[1]), float(event[2]))
 
     def _take(self, peer: Peer, number: int, sent_at: float) -> None:
-        now, status = time.monotonic(), _DONE
+        now = time.monotonic()
+        status = _DONE
         if number not in self.delays_ms:
-            self.delays_ms[number], self.last_at = (now - sent_at) * 1000, now
+            self.delays_ms[number] = (now - sent_at) * 1000
+            self.last_at = now
             self.first_at = self.first_at or now
             if number * _FOR_FAILURE % 1 < self.failing:
                 status = _FAILED

@@ -32,7 +32,8 @@ _TICK: Final = 0.01
 
 def subscribe(db: Database, plan: Plan, to: Receivers) -> dict[str, UUID]:
     """Create the plan's subscriptions and return their ids by name."""
-    keyring, ids = db.settings.endpoint_keyring(), {}
+    keyring = db.settings.endpoint_keyring()
+    ids = {}
     with db.connect("dashboard") as conn, conn.transaction():
         for name in plan.names:
             fields = {"name": name, "url": to.url(name), "event_types": [f"bench.{name}"]}
@@ -45,7 +46,8 @@ def add_due(
     db: Database, plan: Plan, count: int, *, start: int = 0, show: Callable[[int], None]
 ) -> None:
     """Publish and fan out ``count`` events, numbered from ``start``. No worker may be running."""
-    done, pause = 0, threading.Event()
+    done = 0
+    pause = threading.Event()
     with (
         producing(db, plan, count, start=start, batch=_BATCH) as producer,
         db.connect("worker") as conn,

@@ -132,8 +132,11 @@ class _Run:
         """Start the workers, run the parts in order, and stop the workers."""
         if set(self.plan.parts).isdisjoint(DEFAULT_PARTS):
             return None, None, None, None
-        drained, published, steady = None, None, None
-        since, sampler = self.now(), Sampler(self.to, self.server)
+        drained = None
+        published = None
+        steady = None
+        since = self.now()
+        sampler = Sampler(self.to, self.server)
         with workers(self.db, self.plan.workers) as pool:
             sampler.pool = pool
             follow = Follower(
@@ -169,18 +172,21 @@ class _Run:
         )
 
     def _publish_and_deliver(self, follow: Follower) -> float | None:
-        since, count = self.now(), max(1, self.plan.deliveries // 2)
+        since = self.now()
+        count = max(1, self.plan.deliveries // 2)
         self._publish("Publishing and delivering", count, None, follow)
         return results.arrived_per_second(self.conn, since)
 
     def _deliver_steadily(self, follow: Follower, rate: float) -> Steady:
-        since, count = self.now(), max(1, int(rate * self.plan.seconds))
+        since = self.now()
+        count = max(1, int(rate * self.plan.seconds))
         self._publish("Delivering at a steady rate", count, rate, follow)
         wait, ingest = results.waits(self.conn, since, follow.well) or (None, None)
         return Steady(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
     def _publish(self, what: str, count: int, rate: float | None, follow: Follower) -> None:
-        start, sampler = self._drained, Sampler(self.to, self.server, follow.pool)
+        start = self._drained
+        sampler = Sampler(self.to, self.server, follow.pool)
         with producing(self.db, self.plan, count, start=start, rate=rate) as producer:
             follow(what, self.plan.count_healthy(count, start=start), sampler, producer)
 
@@ -240,7 +246,8 @@ class Follower:
         self, what: str, expected: int, sampler: Sampler, producer: Running | None = None
     ) -> Series:
         """Wait until ``expected`` requests have arrived and their outcomes are recorded."""
-        ticker, moved = threading.Event(), sampler.samples[0]
+        ticker = threading.Event()
+        moved = sampler.samples[0]
         with self.watch(what, expected) as show:
             while True:
                 self.pool.check()

@@ -50,7 +50,9 @@ def main() -> None:
         if args.rate is None:
             publish(args.count, args.start)
             return
-        began, done, pause = time.monotonic(), 0, threading.Event()
+        began = time.monotonic()
+        done = 0
+        pause = threading.Event()
         while done < args.count:
             wanted = min(args.count, int((time.monotonic() - began) * args.rate) + 1)
             publish(wanted - done, args.start + done)

@@ -97,11 +97,14 @@ class Arrivals:
 @contextmanager
 def receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
     """Run the receivers for the duration of the block, with their files in ``folder``."""
-    port, hanging_port, failing_port = free_port(), free_port(), free_port()
+    port = free_port()
+    hanging_port = free_port()
+    failing_port = free_port()
     nginx = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
     with ExitStack() as stack:
         if nginx is None:
-            kind, argv = "fencepost", _own(port, "--body", str(plan.response))
+            kind = "fencepost"
+            argv = _own(port, "--body", str(plan.response))
         else:
             kind = _version(nginx)
             argv = [nginx, "-p", str(folder), "-c", _write(plan, folder, port)]
@@ -150,7 +153,8 @@ def _program(argv: list[str], log: Path, port: int) -> Iterator[int]:
 
 
 def _await(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
-    until, tick = time.monotonic() + _TIMEOUT, threading.Event()
+    until = time.monotonic() + _TIMEOUT
+    tick = threading.Event()
     while not is_listening(port):
         if process.poll() is not None or time.monotonic() > until:
             output = " ".join(log.read_text(encoding="utf-8", errors="replace").split())

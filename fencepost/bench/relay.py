@@ -124,7 +124,8 @@ def _drain_backlog(
         first = (fetch_value(long, _SQL.read_last_row) or 0) + 1
         source.execute(_SQL.fill_source, {"rows": rows, "size": _SMALL_PAYLOAD})
         db.run("source", "resume", "bench")
-        moments, memory = [], []
+        moments = []
+        memory = []
         for quarter in range(_QUARTERS + 1):
             programs.wait_for(
                 "the backlog",

@@ -340,7 +340,8 @@ class Series:
 
     def steady(self) -> Self:
         """Trim warm-up and wind-down, unless the run is too short."""
-        begins, ends = self.at_share(_BEGINS), self.at_share(_ENDS)
+        begins = self.at_share(_BEGINS)
+        ends = self.at_share(_ENDS)
         if begins.done >= ends.done or ends.at - begins.at < 1:  # CPU time comes in 10 ms ticks
             return self
         return type(self)((begins, ends), self.total)

@@ -49,7 +49,8 @@ def _measure(db: Database, plan: Plan, part: Part) -> Called:
     traffic = replace(
         usual, tenants=plan.tenants or usual.tenants, rate=usual.rate and (plan.rate or usual.rate)
     )
-    port, token = free_port(), db.run("token", "create", part, "--role", "admin")
+    port = free_port()
+    token = db.run("token", "create", part, "--role", "admin")
     with (
         customers(db, part, traffic) as to,
         services(to.db, plan.workers, port) as programs,
@@ -75,7 +76,8 @@ class _Run:
         receiver = {"receiver": self.to.process.pid}
         with self.db.connect("owner") as conn:
             warm_up = self._publish(calls, self.plan.seconds * _WARM_UP, done=0)
-            start, began = self.to.report(), time.monotonic()
+            start = self.to.report()
+            began = time.monotonic()
             before = cpu_by_program(conn, self.programs, receiver)
             events = self._publish(calls, self.plan.seconds, done=warm_up)
             after = cpu_by_program(conn, self.programs, receiver)

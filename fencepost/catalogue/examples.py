@@ -55,7 +55,9 @@ def resolve(root: object, ref: str) -> dict[str, Any]:
 
 class _Maker:
     def __init__(self, root: dict[str, Any], variant: int) -> None:
-        self._root, self._variant, self._steps = root, variant, 0
+        self._root = root
+        self._variant = variant
+        self._steps = 0
 
     def _spend(self, steps: int = 1) -> int:
         self._steps += steps
@@ -74,7 +76,8 @@ class _Maker:
             options = sorted(merged.pop(keyword, ()), key=lambda one: one == {"type": "null"})
             parts += options[: self._variant + 1][-1:]
         for part in map(self._flatten, parts):
-            own, more = merged.get("properties", {}), part.get("properties", {})
+            own = merged.get("properties", {})
+            more = part.get("properties", {})
             both = {name: {"allOf": [own[name], more[name]]} for name in own if name in more}
             required = [*merged.get("required", ()), *part.get("required", ())]
             merged = part | merged | {"properties": own | more | both, "required": required}
@@ -91,7 +94,8 @@ class _Maker:
 
     def _of_kind(self, kind: str, schema: dict[str, Any], depth: int, name: str) -> object:
         if kind == "object":
-            fields, required = schema.get("properties", {}), schema.get("required", ())
+            fields = schema.get("properties", {})
+            required = schema.get("required", ())
             optional = [key for key in fields if depth > 0 and fields[key] is not False]
             other = schema.get("additionalProperties")
             return {
@@ -154,7 +158,8 @@ def _kind(schema: dict[str, Any]) -> str:
 def _number(schema: dict[str, Any], *, is_whole: bool) -> float:
     above = schema.get("exclusiveMinimum", -math.inf)
     below = schema.get("exclusiveMaximum", math.inf)
-    low, high = max(above, schema.get("minimum", above)), min(below, schema.get("maximum", below))
+    low = max(above, schema.get("minimum", above))
+    high = min(below, schema.get("maximum", below))
     step = schema.get("multipleOf", 1)
     near = round(min(max(1, low), high) / step)
     for value in (near * step, (near + 1) * step, (near - 1) * step):

@@ -68,7 +68,8 @@ def find_mismatch(
         if not isinstance(error, ValidationError):
             return "$: the payload has a value that cannot be checked, such as a lone surrogate"
         rule = error.schema_path[-1] if error.schema_path else "false"
-        path, reason = _path(error.instance_path), error.message
+        path = _path(error.instance_path)
+        reason = error.message
         if not may_quote_keys:
             path = _path(_masked_steps(error, document))
             if error.kind.name in _QUOTING_KEYS:

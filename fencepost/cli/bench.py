@@ -202,7 +202,8 @@ def _check_options_of_parts(plan: Plan) -> None:
 
 
 def _print(figures: Figures) -> None:
-    host, packages = machine(), versions()
+    host = machine()
+    packages = versions()
     mark = " (the receiver is the limit)" if figures.is_limited_by_receiver else ""
     facts: dict[str, str | None] = {}
     for part, found in figures.parts.items():

@@ -109,7 +109,9 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
         id_ = _find(db, delivery_id)
         with db.snapshot():
             story = read_story(db.conn, id_)
-    delivery, timeline, subscription = story.delivery, story.timeline, story.about.subscription
+    delivery = story.delivery
+    timeline = story.timeline
+    subscription = story.about.subscription
     if as_json:
         print_json(
             {**delivery_json(delivery), "timeline": timeline_json(timeline, story.explanation)}

@@ -147,7 +147,8 @@ def _start_shop(services: Running, environ: dict[str, str], port: int) -> None:
 
 def _fill(targets: Receivers, settings: Settings) -> None:
     """Write the subscriptions, the catalogue and the history."""
-    keys, who = DatabaseKeyStore(settings, "dashboard"), actor()
+    keys = DatabaseKeyStore(settings, "dashboard")
+    who = actor()
     keyring = settings.endpoint_keyring(keys)
     specs = setup.read_specs(settings.endpoint_rules, targets.url)
     with open_connection(settings, "dashboard") as conn, conn.transaction():
@@ -262,7 +263,8 @@ class Show:
         self._point_out("A delivery failed, waited and then arrived:", delivery)
 
     def _takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
-        supervisor, logs = self._services.supervisor, self._services.logs
+        supervisor = self._services.supervisor
+        logs = self._services.logs
         argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER)
         environ = environ | own_port(self._services.settings, 1)
         log = logs and logs / f"{_SECOND_WORKER}-worker.log"
@@ -283,7 +285,8 @@ class Show:
         )
 
     def _publish(self, tenant: str) -> UUID:
-        event, conn = Event.at(datetime.now(UTC), tenant, self._random), self._conn("producer")
+        event = Event.at(datetime.now(UTC), tenant, self._random)
+        conn = self._conn("producer")
         with conn.transaction():
             event_id = publish(
                 conn, event.type, event.payload, tenant=tenant, refs=event.refs,

@@ -66,7 +66,8 @@ def _confirm_and_start(
     say(describe(action) + " This is a dry run, so nothing is changed." * dry_run)
     if dry_run or not action.eligible:
         return action
-    kind, count = type(action), action.eligible
+    kind = type(action)
+    count = action.eligible
     for other in ops.bulk.list_running(db, kind, _MOST_NAMED):
         say(f"{_name(other)} is not finished yet; it has {other.remaining} to go.")
     try:
@@ -138,7 +139,8 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
     command.
     """
     with connected() as db:
-        scope, failed_since = _dead(db, options, is_strict=True), None
+        scope = _dead(db, options, is_strict=True)
+        failed_since = None
         retrying = replace(scope, state=(State.RETRIED,), since=None, until=None)
         if with_retrying:
             failed_since = bulk.read_past(db.conn, "from", options["since"] or _EPOCH)
@@ -258,7 +260,8 @@ def _replay_counts(draft: Replay) -> str:
 
 def _watch(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
-    tick, seen = threading.Event(), started.state
+    tick = threading.Event()
+    seen = started.state
     with _watching(started, f"Sending{_again(started)}") as show:
         while (action := ops.bulk.find(db, Replay, started.id)).state in ("RUNNING", "PAUSED"):
             show(action.requeued + action.skipped)
@@ -317,10 +320,12 @@ def _discard_counts(draft: Discard) -> str:
 
 def _finish(db: Session, started: Discard) -> Discard:
     """Process batches until the discard is done. Workers may take some of them."""
-    action, tick = started, threading.Event()
+    action = started
+    tick = threading.Event()
     with _watching(started, "Discarding") as show:
         while action.state == "RUNNING":
-            before, action = action, ops.bulk.advance_discard(db, action)
+            before = action
+            action = ops.bulk.advance_discard(db, action)
             show(action.discarded + action.skipped)
             if action.state == "RUNNING" and action == before:  # waiting for locked deliveries
                 tick.wait(_POLL_SECONDS)

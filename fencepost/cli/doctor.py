@@ -333,7 +333,8 @@ def check_publishing(conn: Connection[Any], settings: Settings) -> Iterator[Find
 
 def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
     """Check the triggers. The revision is already known to be compatible."""
-    current, needed = revision(conn) or "", head()
+    current = revision(conn) or ""
+    needed = head()
     if current > needed:
         yield Finding(
             "warning",
@@ -391,7 +392,8 @@ def check_health(
     conn: Connection[Any], *, with_pauses: bool = True, owner: Connection[Any] | None = None
 ) -> Iterator[Finding]:
     """Report each reason why deliveries fail or wait. Only the sender's own are problems."""
-    survey, totals = diagnoses.read_survey(conn, most=None), diagnoses.count_subscriptions(conn)
+    survey = diagnoses.read_survey(conn, most=None)
+    totals = diagnoses.count_subscriptions(conn)
     if owner is not None and owner is not conn:
         survey = diagnoses.update_survey(owner, survey)
     for reason, hit in survey.by_reason().items():
@@ -481,10 +483,8 @@ def check_keys(
     """Check that the configured keys decrypt the stored data, and report the active ones."""
     key_store = DatabaseKeyStore(settings, "dashboard", is_for_looking=True)
     try:
-        keyring, endpoint_keyring = (
-            settings.keyring(key_store),
-            settings.endpoint_keyring(key_store),
-        )
+        keyring = settings.keyring(key_store)
+        endpoint_keyring = settings.endpoint_keyring(key_store)
     except SettingsError as error:
         yield Finding("problem", "keys", str(error))
         return
@@ -735,7 +735,8 @@ def check_replica(settings: Settings) -> Iterator[Finding]:
 
 def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
     """Check the endpoints of tenants that can be judged without a DNS lookup."""
-    rules, refusals = settings.endpoint_rules.of_tenants(), []
+    rules = settings.endpoint_rules.of_tenants()
+    refusals = []
     for origin in database_checks.list_tenant_addresses(conn):
         try:
             check_url(origin, rules)
@@ -857,7 +858,8 @@ def _rejoin(name: str) -> str:
 
 
 def _check_copies(one: Health, *, is_behind: bool) -> Iterator[Finding]:
-    problems, fix = one.problems, _rejoin(one.node.name)
+    problems = one.problems
+    fix = _rejoin(one.node.name)
     if lost := problems.get(Problem.SLOT_LOST):
         yield Finding("problem", "replication", f"its {lost}, so it gets no changes", fix)
     elif one.status and one.slot is None:
@@ -877,7 +879,8 @@ def _compare(
     conn: Connection[Any], other: Connection[Any], name: str, *, is_owner: bool
 ) -> Iterator[Finding]:
     """Compare a node's revision, publishing limits and clock with those of the node ``name``."""
-    ours, theirs = revision(conn) or "", revision(other) or ""
+    ours = revision(conn) or ""
+    theirs = revision(other) or ""
     if ours != theirs:
         is_stalling = is_owner and ours < theirs
         yield Finding(

@@ -129,7 +129,8 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
     after, before = options["after"], options["before"]
     if after is not None and before is not None:
         raise click.UsageError("use --after or --before, not both")
-    cursors, fingerprint = Cursors(_CURSOR_KEY), scope.fingerprint()
+    cursors = Cursors(_CURSOR_KEY)
+    fingerprint = scope.fingerprint()
     page = ops.deliveries.list_page(
         db,
         scope,

@@ -40,7 +40,8 @@ RETRY_SECONDS: Final = 2.0
 DEADLINE_SECONDS: Final = 15.0
 _NO_ACCESS: Final = "the token is unknown, expired or revoked; pass another with --token"
 _REFUSED: Final = "connection refused; is the server running?"
-_SHOWN_LINES, _SHOWN_CHARACTERS = 10, 1000
+_SHOWN_LINES = 10
+_SHOWN_CHARACTERS = 1000
 
 _OF_PROXIES: Final = re.compile(r"host|cookie|forwarded|x-forwarded-[\w-]+", re.IGNORECASE)
 """Headers that no subscription may set, but a server that expects a proxy in front of it needs."""
@@ -180,7 +181,8 @@ def _listen(
 
 
 def _announce(first: shapes.PollResult, forwarder: Forwarder) -> None:
-    sub, tenant = first["subscription"], first["tenant"]
+    sub = first["subscription"]
+    tenant = first["tenant"]
     if sub:
         what = f"the deliveries of {sub['name']}"
     elif tenant is None:
@@ -276,8 +278,10 @@ class Forwarder:
 
     def handle(self, event: shapes.HeardEvent, heard: shapes.PollResult) -> None:
         """Forward an event, unless it was left out, and print its line."""
-        at, reply = datetime.now(UTC), None
-        outcome, message = str(event["outcome"]), event["message"]
+        at = datetime.now(UTC)
+        reply = None
+        outcome = str(event["outcome"])
+        message = event["message"]
         if event["body"] is not None:
             reply = self._send(event, base64.b64decode(event["body"]["body_base64"]), heard)
             is_success, message = _judge(reply, heard["subscription"])
@@ -299,7 +303,9 @@ class Forwarder:
             _print(at, line)
 
     def _send(self, event: shapes.HeardEvent, body: bytes, heard: shapes.PollResult) -> Reply:
-        sub, signature, now = heard["subscription"], _signature(heard), int(time.time())
+        sub = heard["subscription"]
+        signature = _signature(heard)
+        now = int(time.time())
         secrets = [self._secret(signature.scheme)]
         signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
         options: Mapping[str, Any] = sub or heard.get("signature", {})  # 0.4.0 has fewer
@@ -354,7 +360,8 @@ def _judge(reply: Reply, sub: shapes.Subscription | None) -> tuple[bool, str | N
 
 
 def _print(at: datetime, line: Mapping[str, Any]) -> None:
-    outcome, message = line["outcome"], line["message"]
+    outcome = line["outcome"]
+    message = line["message"]
     if outcome == "filtered":
         message = f"{message} is false"
     colour = {"delivered": "green", "filtered": "yellow"}.get(outcome, "red")

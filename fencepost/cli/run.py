@@ -324,7 +324,8 @@ def print_access(services: Running, *, token_name: str, opens: str = "") -> None
         with Embedded(services.settings.home, listens=True) as server:
             more = f"\nDatabase   {server.url_for_drivers()}"
     with open_connection(services.settings, "dashboard") as conn:
-        db, fleet = Session(conn, services.settings, "dashboard"), read_fleet(conn)
+        db = Session(conn, services.settings, "dashboard")
+        fleet = read_fleet(conn)
         if fleet and not fleet.here.is_owner:  # a new token would revoke the one of the owner's run
             click.echo(
                 f"\nDashboard  {services.url}\n"
@@ -336,7 +337,8 @@ def print_access(services: Running, *, token_name: str, opens: str = "") -> None
 
 
 def _print_new_access(db: Session, url: str, token_name: str, opens: str, more: str) -> None:
-    conn, who = db.conn, actor()
+    conn = db.conn
+    who = actor()
     with db.transaction():
         try:
             admin = find_user(conn, ADMIN)

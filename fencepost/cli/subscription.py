@@ -249,7 +249,8 @@ def try_(
     with connected(require=("keys",)) as db:
         if which is not None:
             sub = store.find_subscription(db.conn, which, tenant)
-            given, tenant = {name: getattr(sub, name) for name in options} | given, sub.tenant
+            given = {name: getattr(sub, name) for name in options} | given
+            tenant = sub.tenant
         if not any((given.get(name) or "").strip() for name in ("filter", "transform")):
             raise click.UsageError("nothing to try; give --filter or --transform")
         trials = ops.subscriptions.try_expressions(db, given | {"tenant": tenant, "limit": limit})

@@ -113,7 +113,8 @@ def _option(option: Option) -> Callable[[F], F]:
     kind, flag = option.kind, option.flag
     match kind:
         case Flag():
-            flag, settings = f"{flag}/--no-{flag[2:]}", dict[str, Any](default=None)
+            flag = f"{flag}/--no-{flag[2:]}"
+            settings = dict[str, Any](default=None)
         case Choice():
             settings = {"type": click.Choice(kind.values)}
         case Number():

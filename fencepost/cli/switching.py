@@ -178,7 +178,8 @@ def csv(
     row name another. A secret given as an option is for the rows that have none.
     """
     _check_output(output, force=force)
-    settings, given = Settings.load(program="command"), read_fields(options)
+    settings = Settings.load(program="command")
+    given = read_fields(options)
     asked = {name: OPTIONS[name].read(given[name]) for name in FIELDS if name in given}
     signature = settings.conventions.inherit_signature(asked)
     lines = templates.check(given.get("header_templates", settings.conventions.header_templates))

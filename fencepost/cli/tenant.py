@@ -407,7 +407,8 @@ def _interrupted(mover: moves.Mover, tenant: str, *, is_unfinished: bool) -> cli
 
 def _move(mover: moves.Mover, tenant: str, to: str) -> bool:
     """Move a tenant and print the result. Return False if something of its own is in the way."""
-    transfer, shown_at = None, time.monotonic()
+    transfer = None
+    shown_at = time.monotonic()
     try:
         for transfer in mover.move(tenant, to):
             if time.monotonic() - shown_at > _PROGRESS_SECONDS:

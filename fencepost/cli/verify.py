@@ -74,10 +74,12 @@ def verify_command(
         check_revision(db.conn)
         start = read_clock(db.conn) - bound if isinstance(bound, timedelta) else bound
         check = partial(_verify, since=start, most=None if wants_all else _SAMPLE)
-        fleet, nodes = read_fleet(db.conn), []
+        fleet = read_fleet(db.conn)
+        nodes = []
         if node is not None:
             db.use(fleet.named(node))
-            result, nodes = Verified("all", {}), [node]
+            result = Verified("all", {})
+            nodes = [node]
             result.include(node, check(db.conn, node))
         elif fleet:
             result, nodes = _verify_nodes(db.reach(), check)
@@ -97,7 +99,8 @@ def verify_command(
 def _verify(
     conn: Connection[Any], node: str | None, *, since: datetime | None, most: int | None
 ) -> Verified:
-    pause, where = threading.Event(), f" on node {node}" if node else ""
+    pause = threading.Event()
+    where = f" on node {node}" if node else ""
     if node:
         check_revision(conn)
     return verify(
@@ -113,7 +116,9 @@ def _verify_nodes(
     reached: Reached, check: Callable[[Connection[Any], str], Verified]
 ) -> tuple[Verified, list[str]]:
     """Return the fleet's result, and the nodes that were checked. The others are violations."""
-    result, checked, away = Verified("all", {}), {}, dict(reached.away)
+    result = Verified("all", {})
+    checked = {}
+    away = dict(reached.away)
     for name, conn in reached.conns.items():
         try:
             with errors_as_ours():

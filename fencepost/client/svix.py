@@ -24,7 +24,8 @@ class SvixError(FencepostError):
 
     def __init__(self, message: str, status: int | None = None, code: str = "") -> None:
         super().__init__(message)
-        self.status, self.code = status, code
+        self.status = status
+        self.code = code
 
 
 class Svix:

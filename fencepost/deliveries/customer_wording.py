@@ -253,9 +253,11 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
     last = next(told, None)
     result = delivery.last_status, delivery.last_error
     if delivery.current_state in HELD:
-        state, advice = "It is being sent", ""
+        state = "It is being sent"
+        advice = ""
     elif last is None or timeline.rows[-1].seq < delivery.seq:  # or a page of older rows
-        state, advice = outcome(*result) or "It has not been sent yet", hint(*result)
+        state = outcome(*result) or "It has not been sent yet"
+        advice = hint(*result)
     else:
         state, advice = _state_and_advice(last)
     hints = [advice] if advice else []
@@ -285,7 +287,8 @@ def _state_and_advice(last: TrailRow) -> tuple[str, str]:
 
 
 def _next(delivery: Delivery, context: DeliveryContext) -> tuple[str, datetime | None]:
-    state, due = delivery.current_state, delivery.next_attempt_at
+    state = delivery.current_state
+    due = delivery.next_attempt_at
     certain = (
         (state in HELD, "We are waiting for your server's response."),
         (context.is_removed, "It cannot be sent again, because the endpoint was removed."),

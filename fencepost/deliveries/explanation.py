@@ -206,7 +206,8 @@ def _dead(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
 
 
 def _held(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
-    holder, attempt = delivery.worker_id, delivery.attempt_count
+    holder = delivery.worker_id
+    attempt = delivery.attempt_count
     if delivery.current_state is State.LEASED:
         state = f"{holder} has claimed it and is preparing attempt {attempt + 1}."
     else:

@@ -162,10 +162,8 @@ class DeliveryFilter:
     @property
     def is_5xx_answered(self) -> bool | None:
         """Whether a stored ``http_5xx`` must have a status, or must not. None if either will do."""
-        answered, tokenless = (
-            ErrorClass.HTTP_5XX in self.err,
-            ErrorClass.TOKEN_UNAVAILABLE in self.err,
-        )
+        answered = ErrorClass.HTTP_5XX in self.err
+        tokenless = ErrorClass.TOKEN_UNAVAILABLE in self.err
         return None if answered == tokenless or (answered and self.code) else answered
 
     def in_words(self) -> str:

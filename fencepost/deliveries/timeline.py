@@ -279,7 +279,8 @@ def _begin(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
 
 def _due_at(row: TrailRow, delivery: Delivery) -> datetime | None:
     detail = row.detail or {}
-    due, delay = detail.get("due_at"), detail.get("delay_ms")
+    due = detail.get("due_at")
+    delay = detail.get("delay_ms")
     if isinstance(due, str):
         return datetime.fromisoformat(due)
     if isinstance(delay, int | float):
@@ -298,12 +299,15 @@ def _with_fenced(chain: _SegmentList, late: Sequence[FencedWrite]) -> tuple[Segm
     """Insert each refused write after the segment during which its lease expired."""
     segments = list(chain.segments)
     for write in reversed(late):
-        start, attempt, place = chain.milliseconds(write.noted_at), None, len(segments)
+        start = chain.milliseconds(write.noted_at)
+        attempt = None
+        place = len(segments)
         seq = None
         for index, held in enumerate(segments):
             if (held.worker_id, held.fencing_token) == (write.worker_id, write.fencing_token):
                 start = held.start_ms + held.duration_ms
-                attempt, place = held.attempt, index + 1
+                attempt = held.attempt
+                place = index + 1
                 seq = None if held.seq is None else held.seq + 1
         fenced = Segment(
             SegmentKind.FENCED,

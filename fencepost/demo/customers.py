@@ -171,6 +171,7 @@ class Event:
 
 def tenants() -> Iterator[str]:
     """Yield the tenant of each event, each in proportion to its size and at an even pace."""
-    names, bounds = list(_SHARES), list(itertools.accumulate(_SHARES.values()))
+    names = list(_SHARES)
+    bounds = list(itertools.accumulate(_SHARES.values()))
     for roll in rolls():
         yield names[bisect(bounds, roll * bounds[-1])]

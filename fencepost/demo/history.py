@@ -117,7 +117,8 @@ class _History:
         self.rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
 
     def add_event(self, event: Event, at: datetime, random: Random) -> None:
-        id_, payload = _id(at, random), json.dumps(event.payload, separators=(",", ":")).encode()
+        id_ = _id(at, random)
+        payload = json.dumps(event.payload, separators=(",", ":")).encode()
         key_id, sealed = self._of.keyring.seal_payload(
             payload, event_id=id_, content_type=_JSON, event_type=event.type
         )
@@ -162,7 +163,8 @@ class _History:
                 self.rows["responses"].append((life.id, life.attempts, sealed, ended_at))
 
     def _in_outage(self, endpoint: Endpoint, at: datetime) -> Answer | None:
-        outage, age = endpoint.outage, self._now - at
+        outage = endpoint.outage
+        age = self._now - at
         if outage is None or age > outage.began or (outage.ended and age < outage.ended):
             return None
         if outage.ended is None and not self._of.is_down:
@@ -192,7 +194,9 @@ class _Life:
         detail: Mapping[str, object],
         answer: tuple[int | None, int | None, str | None] = (None, None, None),
     ) -> None:
-        self._seq, self.state, self.at = self._seq + 1, state, at
+        self._seq = self._seq + 1
+        self.state = state
+        self.at = at
         self._trail.append(
             (
                 self.id,
@@ -208,11 +212,9 @@ class _Life:
 
     def settle(self, reply: Reply, at: datetime, random: Random) -> None:
         outcome = classify(reply)
-        self._status, self.error, self.due = (
-            reply.status,
-            outcome.error and outcome.error.value,
-            None,
-        )
+        self._status = reply.status
+        self.error = outcome.error and outcome.error.value
+        self.due = None
         answer = (reply.status, reply.latency_ms, outcome.message)
         timing = {"ip": "127.0.0.1", "reused": True, "first_byte_ms": reply.latency_ms}
         if self.error is None:

@@ -39,7 +39,8 @@ class Receivers(ThreadingHTTPServer):
 
     def __init__(self, memory: Path | None) -> None:
         self._memory = memory
-        port, self.is_down = 0, True
+        port = 0
+        self.is_down = True
         with suppress(OSError, ValueError, TypeError):
             port, self.is_down = json.loads(memory.read_bytes()) if memory else (0, True)
         try:
@@ -99,9 +100,13 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = 60  # seconds an idle connection stays open
 
     def do_GET(self) -> None:
-        state, action, label = ("up", "/break", "Break it again")
+        state = "up"
+        action = "/break"
+        label = "Break it again"
         if self.server.is_down:
-            state, action, label = ("down", "/repair", "Repair it")
+            state = "down"
+            action = "/repair"
+            label = "Repair it"
         page = _PAGE.format(
             title=f"The server of {DOWN.tenant}/{DOWN.name} is {state}",
             back_url=html.escape(self.server.back_url),

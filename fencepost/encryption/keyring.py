@@ -153,7 +153,8 @@ class Keyring:
     ) -> tuple[str, bytes]:
         """Encrypt a payload, bound to its event's id and types. Return the key id and the blob."""
         key_id, key = self._sealing_key()
-        place, aad = _event(event_id), _payload(event_id, content_type, event_type)
+        place = _event(event_id)
+        aad = _payload(event_id, content_type, event_type)
         return key_id, sealing.seal(data, key=key, key_id=key_id, place=place, aad=aad)
 
     def open_payload(
@@ -165,7 +166,8 @@ class Keyring:
             KeyUnavailableError: The key is missing or the format is too new. Try again later.
             UndecryptableError: The blob was modified, moved or truncated. Never send it.
         """
-        place, aad = _event(event_id), _payload(event_id, content_type, event_type)
+        place = _event(event_id)
+        aad = _payload(event_id, content_type, event_type)
         return self._try(blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=aad))
 
     def rewrap_payload(self, blob: bytes, *, event_id: UUID) -> tuple[str, bytes]:
@@ -199,7 +201,8 @@ class Keyring:
     def verify_mac(self, mac: bytes, *parts: str | bytes) -> bool:
         """Return whether ``mac`` is a fingerprint of ``parts``. Raises like ``open_payload``."""
         key_id = mac_key_id(mac)
-        data, given = sealing.bind(*parts), mac[1 + len(key_id) :]
+        data = sealing.bind(*parts)
+        given = mac[1 + len(key_id) :]
         return any(
             hmac.compare_digest(given, sealing.digest(self._mac_key(key_id, key), data))
             for key in self._named(key_id)

@@ -97,7 +97,8 @@ def check_value(key: bytes) -> bytes:
 def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> bytes:
     """Encrypt with a new data key. ``place`` binds the wrapped key, and ``aad`` binds the data."""
     random = os.urandom(KEY_BYTES + _NONCE_BYTES)
-    data_key, nonce = random[:KEY_BYTES], random[KEY_BYTES:]
+    data_key = random[:KEY_BYTES]
+    nonce = random[KEY_BYTES:]
     head = _wrap(data_key, key=key, key_id=key_id, place=place)
     return head + nonce + AESGCM(data_key).encrypt(nonce, data, aad)
 
@@ -159,7 +160,8 @@ def _wrap(data_key: bytes, *, key: bytes, key_id: str, place: bytes) -> bytes:
 
 def _unwrap(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     start = 6 + len(key_id)
-    middle, end = start + _NONCE_BYTES, start + _NONCE_BYTES + _WRAPPED_BYTES
+    middle = start + _NONCE_BYTES
+    end = start + _NONCE_BYTES + _WRAPPED_BYTES
     if len(blob) < end:
         raise UndecryptableError(_DAMAGED)
     aad = bind("fencepost.data-key.v1", place, key_id)

@@ -21,7 +21,8 @@ from fencepost.expressions.signatures import (
 from fencepost.expressions.syntax import LOOPS, ExpressionError, Node, uint_keys, ungrouped
 from fencepost.expressions.values import to_json
 
-_BOOL, _STRING = Types({"bool"}), Types({"string"})
+_BOOL = Types({"bool"})
+_STRING = Types({"string"})
 _EVENT_FIELDS: Final = {
     "id": _STRING,
     "refs": Types({"map"}),

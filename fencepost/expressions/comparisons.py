@@ -18,7 +18,8 @@ from fencepost.expressions.source import read_source
 from fencepost.expressions.syntax import ExpressionError, Node, parse
 from fencepost.expressions.values import decode_payload
 
-_LONGEST_TEXT, _LARGEST_PAYLOAD = 200, 16_384
+_LONGEST_TEXT = 200
+_LARGEST_PAYLOAD = 16_384
 _CONSTANT: Final = re.compile(r"""true|false|-?(?:0|[1-9][0-9]{0,14})|"[^"\\]*"|'[^'\\]*'""")
 _TESTS: Final[Mapping[tuple[str, type], Callable[[Any, Any], bool]]] = {
     **{("==", type_): operator.eq for type_ in (bool, int, str)},
@@ -75,7 +76,8 @@ def _comparison(node: Node) -> _Comparison:
     while field.kind == "field":
         path.insert(0, field.name)
         (field,) = field.parts
-    text, is_function = literal.text, node.at == node.start
+    text = literal.text
+    is_function = node.at == node.start
     if field.kind != "name" or not path or is_function or not _CONSTANT.fullmatch(text):
         raise ValueError(node.text)
     constant = text[1:-1] if literal.name == "string" else json.loads(text)

@@ -85,17 +85,23 @@ class Evaluator:
                 self._load(event, payload, fields)
             if is_large:
                 _allow(seconds)
-            kind, value = "ok", work(payload)
+            kind = "ok"
+            value = work(payload)
         except ExpressionError as error:
-            kind, value = "error", error.describe(text)
+            kind = "error"
+            value = error.describe(text)
         except InvalidInputError as error:
-            kind, value = "error", str(error)
+            kind = "error"
+            value = str(error)
         except RecursionError:
-            kind, value = "error", "it is nested too deeply"
+            kind = "error"
+            value = "it is nested too deeply"
         except MemoryError:
-            kind, value = "memory", None
+            kind = "memory"
+            value = None
         except BaseException as error:  # noqa: BLE001 - a panic in Rust is no Exception
-            kind, value = "error", f"it cannot be evaluated ({type(error).__name__})"
+            kind = "error"
+            value = f"it cannot be evaluated ({type(error).__name__})"
         _allow(0)
         return kind, value, time.thread_time() - began
 
@@ -123,7 +129,8 @@ class Evaluator:
             self._payload = None
             value, self._has_large = read_payload(payload, fields)
             self._set("payload", value)
-            self._payload, self._fields = payload, fields
+            self._payload = payload
+            self._fields = fields
 
     def _set(self, name: str, value: object) -> None:
         self._context.add_variable(name, value)
@@ -131,7 +138,8 @@ class Evaluator:
 
     def _filter(self, text: str, spare: float) -> str | None:
         """Return the first condition that is false. As in CEL, that outweighs any error."""
-        failed, is_boolean = None, True
+        failed = None
+        is_boolean = True
         for node, condition in _programs("filter", text, has_large=self._has_large):
             try:
                 value = condition.execute(self._context)

@@ -66,7 +66,8 @@ def _timestamp_text(value: object, text: str) -> str:
     if type(value) is int:
         at = _EPOCH + timedelta(seconds=value)
     elif found := _TIMESTAMP.fullmatch(text.upper()):
-        at, fraction = datetime.fromisoformat(found[1] + found[3]), found[2] or ""
+        at = datetime.fromisoformat(found[1] + found[3])
+        fraction = found[2] or ""
     else:
         raise ValueError
     return f"{at.astimezone(UTC).replace(tzinfo=None).isoformat()}{fraction}Z"

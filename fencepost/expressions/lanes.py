@@ -95,9 +95,11 @@ class _Lane:
         self.level = min(self.used[owner] for owner in owners)
         if len(self.used) > len(owners) + _MOST_REMEMBERED:
             self.used = {owner: self.used[owner] for owner in owners}
-        tasks, total = [], 0.0
+        tasks = []
+        total = 0.0
         for owner in owners:
-            queue, until = self.queues[owner], total + TURN_SECONDS / len(owners)
+            queue = self.queues[owner]
+            until = total + TURN_SECONDS / len(owners)
             while queue and total < until:
                 tasks.append(queue.popleft())
                 total += cost(tasks[-1].job)
@@ -198,9 +200,11 @@ class Lanes:
         """Return the results of the jobs that are quick, and None for the rest."""
         results: list[Result | None] = [decide(job) for job in jobs]
         order = deque(n for n, result in enumerate(results) if result is None)
-        put_off, left = set(), DETOUR_SECONDS
+        put_off = set()
+        left = DETOUR_SECONDS
         while order and left > 0:
-            turn, total = [], 0.0
+            turn = []
+            total = 0.0
             with self._changed:
                 while order and total < TURN_SECONDS:
                     cost = self._cost_if_quick(jobs[n := order.popleft()])

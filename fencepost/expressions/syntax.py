@@ -225,7 +225,8 @@ def uint_keys(node: Node) -> list[Node]:
 
 def splice(node: Node, write: Callable[[Node], str]) -> str:
     """Return a node's text, with what ``write`` makes of each of its parts in their places."""
-    pieces, done = [], node.start
+    pieces = []
+    done = node.start
     for part in node.parts:
         pieces += [node.source[done : part.start], write(part)]
         done = part.end

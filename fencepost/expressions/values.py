@@ -96,7 +96,8 @@ def are_equal(one: object, other: object) -> bool:
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(are_equal(one[key], other[key]) for key in one)
     if is_wrapped(one) or is_wrapped(other):
-        one, other = unwrapped(one), unwrapped(other)
+        one = unwrapped(one)
+        other = unwrapped(other)
     return one == other and isinstance(one, bool) == isinstance(other, bool)
 
 

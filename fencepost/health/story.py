@@ -287,7 +287,8 @@ class _Teller:
 
     def _told(self, step: Step) -> Iterator[Entry]:
         """Say whom events have told. Each e-mail has a line of its own."""
-        tenant, endpoints = self._incident.tenant, int(step.note or 0)
+        tenant = self._incident.tenant
+        endpoints = int(step.note or 0)
         others = "other endpoint" if endpoints == 1 else f"{endpoints} other endpoints"
         is_mailed = any(message.tenant for message in self._story.mail)
         if self._for_customer:

@@ -145,7 +145,8 @@ class Embedded:
             return
         os.close(self._in_use)
         self._in_use = None
-        cluster, done = self._cluster, b""
+        cluster = self._cluster
+        done = b""
         try:
             if cluster is not None and watch.stop_unless_used(
                 self._home,
@@ -219,7 +220,8 @@ class Embedded:
             return
         self._in_use = watch.open_lock(self._home / watch.IN_USE)
         fcntl.flock(self._in_use, fcntl.LOCK_SH)
-        user, stop = self._cluster.user, self._cluster.stop_command
+        user = self._cluster.user
+        stop = self._cluster.stop_command
         program = [sys.executable, "-I", "-S", watch.__file__]
         self._watch = subprocess.Popen(  # noqa: S603  # our own program, no shell
             [*program, str(self._home), str(user.uid), str(user.gid), *stop],

@@ -80,7 +80,8 @@ def _signal_server(data: Path, failure: str, say: Callable[[str], object]) -> No
         return  # the command failed because the server had already exited
     say(f"PostgreSQL was not stopped by pg_ctl ({failure}); sending SIGINT")
     os.kill(pid, signal.SIGINT)
-    deadline, pause = time.monotonic() + _SIGNAL_SECONDS, threading.Event()
+    deadline = time.monotonic() + _SIGNAL_SECONDS
+    pause = threading.Event()
     while server_pid(data) == pid:
         if time.monotonic() > deadline:
             raise TimeoutError(errno.ETIMEDOUT, "the server does not stop", str(data))

@@ -157,7 +157,8 @@ class Supervisor:
                 steady = now - running.started_at >= _STABLE_SECONDS
                 running.crashes = 1 if steady else running.crashes + 1
                 pause = min(LONGEST_PAUSE, 2.0 ** (running.crashes - 1))
-                running.process, running.due_at = None, now + pause
+                running.process = None
+                running.due_at = now + pause
                 how = describe_exit(status)
                 self._say(f"{running.program.name} {how}; starting it again in {pause:g} s")
             if running.process is None and now >= running.due_at:
@@ -171,10 +172,13 @@ class Supervisor:
         live = [running for running in self._running if running.process is not None]
         for running in live:
             running.terminate()
-        deadline, escalated, tick = time.monotonic() + patience, False, threading.Event()
+        deadline = time.monotonic() + patience
+        escalated = False
+        tick = threading.Event()
         while live := [running for running in live if running.exit_status() is None]:
             if is_urgent() and not escalated:
-                escalated, deadline = True, min(deadline, time.monotonic() + _URGENT_SECONDS)
+                escalated = True
+                deadline = min(deadline, time.monotonic() + _URGENT_SECONDS)
                 for running in live:
                     running.terminate()
             if time.monotonic() >= deadline:

@@ -40,7 +40,8 @@ class PartlyPublishedError(FencepostError):
     """A node failed after another had committed. ``may_repeat`` if keys make a repeat safe."""
 
     def __init__(self, lines: Sequence[int], *, may_repeat: bool) -> None:
-        self.lines, self.may_repeat = lines, may_repeat
+        self.lines = lines
+        self.may_repeat = may_repeat
         super().__init__(self.describe(f"The lines {', '.join(map(str, lines))}"))
 
     def describe(self, which: str) -> str:
@@ -92,7 +93,8 @@ def _publish_all(
         places = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
         try:
             with ctx.on(nodes[0]), ctx.transaction(timeout=TIMEOUT) as conn:
-                part, producer = [events[at] for at in places], ctx.producer()
+                part = [events[at] for at in places]
+                producer = ctx.producer()
                 done = publish_sealed_many(conn, part, traceparent=traceparent, producer=producer)
                 if nodes[1:]:
                     write(nodes[1:])

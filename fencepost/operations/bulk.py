@@ -419,7 +419,8 @@ def _spread(
     logged_as: str | None,
 ) -> B:
     """Change the portions on these nodes, with one audit entry. Raise if one is not reached."""
-    missed, actor = list(action.unread), ctx.caller.name
+    missed = list(action.unread)
+    actor = ctx.caller.name
     for place, name in enumerate(names):
         try:
             with _on(ctx, name), ctx.transaction() as conn:

@@ -136,7 +136,8 @@ def read_references(
     ctx: Context, scope: DeliveryFilter, rows: Sequence[Delivery]
 ) -> list[tuple[str, ...]]:
     """Return the references of each row of a list. Without the keys, there are none."""
-    ids, labels = {row.event_id for row in rows}, dict[UUID, Label]()
+    ids = {row.event_id for row in rows}
+    labels = dict[UUID, Label]()
     with suppress(SettingsError):
         read = partial(read_labels, keyring=ctx.keyring, event_ids=ids)
         for found in ctx.each(read, nodes_for(ctx, scope)):

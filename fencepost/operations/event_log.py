@@ -22,7 +22,8 @@ def list_page(
     """Return a page of the event log, newest first. A bound caller gets its tenant's."""
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To list events, the token needs the scope deliveries too.")
-    scope, keyring = replace(scope, tenant=ctx.caller.own_tenant(scope.tenant)), ctx.keyring
+    scope = replace(scope, tenant=ctx.caller.own_tenant(scope.tenant))
+    keyring = ctx.keyring
     pages = ctx.each(
         lambda conn: list_events(conn, keyring, scope, limit=limit, after=after, before=before),
         ctx.nodes(scope.tenant),

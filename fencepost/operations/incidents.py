@@ -59,7 +59,8 @@ def read_story(ctx: Context, id_: UUID) -> Story:
     ctx.use(ctx.locate(lambda conn: incidents.get_incident(conn, id_)))
     incident = incidents.get_incident(ctx.conn, id_)
     actions = _read_actions(ctx, incident)
-    conn, tenant = ctx.conn, incident.tenant
+    conn = ctx.conn
+    tenant = incident.tenant
     return Story(
         incident=incident,
         subscription=get_subscription(conn, incident.subscription_id, with_removed=True),

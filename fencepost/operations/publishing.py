@@ -33,7 +33,8 @@ class NodeBehindError(DatabaseUnavailableError):
 
 def at_homes(ctx: Context, tenants: Collection[str | None], publish: Callable[[Homes], T]) -> T:
     """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
-    until, homes = time.monotonic() + MOVE_SECONDS, _find_homes(ctx, tenants)
+    until = time.monotonic() + MOVE_SECONDS
+    homes = _find_homes(ctx, tenants)
     while True:
         try:
             result = publish(homes)

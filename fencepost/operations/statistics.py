@@ -59,7 +59,8 @@ class Reads:
         self, query: Callable[Concatenate[Connection[Any], P], T], *args: P.args, **more: P.kwargs
     ) -> Callable[[], T]:
         """Return a function that returns the merged result of one of the store's reads."""
-        place, merge = len(self._queries), _MERGES[query]
+        place = len(self._queries)
+        merge = _MERGES[query]
         self._queries.append(lambda conn: query(conn, *args, **more))
 
         def result() -> T:

@@ -146,7 +146,8 @@ def endpoint_rules(ctx: Context) -> EndpointRules:
 
 def why_full(ctx: Context) -> str | None:
     """Return why the caller cannot add another endpoint, if that is so."""
-    most, tenant = ctx.settings.tenant_max_endpoints, ctx.caller.tenant
+    most = ctx.settings.tenant_max_endpoints
+    tenant = ctx.caller.tenant
     if tenant is None or subscriptions.count_endpoints(ctx.conn, tenant) < most:
         return None
     if not most:
@@ -162,7 +163,8 @@ def host_of(url: str) -> str:
 
 def default_name(ctx: Context, url: str, *, of: UUID | None = None) -> str:
     """Name a tenant's endpoint after its host, with a number if that name has another URL."""
-    name, numbers = host_of(url), itertools.count(2)
+    name = host_of(url)
+    numbers = itertools.count(2)
     while True:
         others = set(subscriptions.list_named(ctx.conn, name, ctx.caller.tenant)) - {of}
         urls = subscriptions.open_urls(ctx.conn, ctx.endpoint_keyring, others).values()

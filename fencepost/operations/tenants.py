@@ -70,7 +70,8 @@ def with_erasure(ctx: Context, tenant: Tenant) -> Tenant:
             return tenants.get_tenant(conn, tenant.id)
         return tenant
 
-    nodes, times = ctx.nodes(tenant.id), []
+    nodes = ctx.nodes(tenant.id)
+    times = []
     with suppress(NodeAwayError):
         times = [each.erased_at for each in ctx.each(read_copy, nodes)]
     is_done = all(times) and len(times) == len(nodes)

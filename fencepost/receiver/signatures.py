@@ -127,7 +127,8 @@ def verify(
         ValueError: ``secrets`` is empty or invalid for the scheme. This is a configuration error.
         TypeError: ``body`` was already parsed.
     """
-    given, body = _read_secrets(secrets), _read_body(body)
+    given = _read_secrets(secrets)
+    body = _read_body(body)
     single = scheme if isinstance(scheme, Custom) else _SINGLE.get(scheme)
     if single:
         signed_at = _verify_single(
@@ -177,7 +178,8 @@ def _verify_standard(body: bytes, headers: Headers, secrets: list[str], family: 
 
 def _verify_single(body: bytes, headers: Headers, secrets: list[str], how: Custom) -> float | None:
     """Verify a header with one signature. Return the time that it signs, if it does."""
-    keys, content = list(map(_text_key, secrets)), _CONTENT.fullmatch(how.content)
+    keys = list(map(_text_key, secrets))
+    content = _CONTENT.fullmatch(how.content)
     if content is None or how.encoding not in ("hex", "base64"):
         raise ValueError("content is body or like timestamp.body, and encoding is hex or base64")
     signed_at = None

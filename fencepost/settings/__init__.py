@@ -524,7 +524,8 @@ def _conflicts(values: Mapping[str, Any]) -> list[str]:
     for smaller, larger in _ORDERED:
         low, high = values[smaller], values[larger]
         if low is not None and high is not None and low > high:
-            name, limit = PREFIX + smaller.upper(), PREFIX + larger.upper()
+            name = PREFIX + smaller.upper()
+            limit = PREFIX + larger.upper()
             errors.append(f"{name}: {low:g} is more than {limit}, which is {high:g}")
     if _bare_keys(values["keys"]) & _bare_keys(values["endpoint_keys"]):
         errors.append(

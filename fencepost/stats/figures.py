@@ -169,7 +169,8 @@ class Figures:
     @classmethod
     def added_up(cls, parts: Iterable[Figures]) -> Self:
         """Return the sum of several periods or nodes."""
-        counters, cells = Counter[str](), Counter[int]()
+        counters = Counter[str]()
+        cells = Counter[int]()
         for part in parts:
             cells.update(part.cells)
             counters.update({name: getattr(part, name) for name in _COUNTERS})

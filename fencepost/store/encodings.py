@@ -60,7 +60,8 @@ def replace_unstorable(conn: Connection[Any]) -> None:
 
 
 def _replace_in_array(array: bytes, codec: str) -> bytes:
-    parts, at = [array[:_HEAD_BYTES]], _HEAD_BYTES
+    parts = [array[:_HEAD_BYTES]]
+    at = _HEAD_BYTES
     while at < len(array):
         size = int.from_bytes(array[at : at + 4], signed=True)  # -1 for NULL
         end = at + 4 + max(size, 0)

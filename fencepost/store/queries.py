@@ -52,7 +52,8 @@ def load(file: str) -> Queries:
     Parameters are named, ``%(like_this)s``; a literal percent sign is ``%%``.
     """
     parts = _NAME.split(read_text(file))
-    names, texts = parts[1::2], parts[2::2]
+    names = parts[1::2]
+    texts = parts[2::2]
     if len(set(names)) != len(names):
         raise ValueError(f"{file} names a statement twice")
     # The cast is safe: the text comes from our own files, never from input.
@@ -131,8 +132,13 @@ def _kind(name: str) -> Callable[[list[bytes]], _Array]:
     return build
 
 
-_uuids, _bigints, _floats = _kind("uuid"), _kind("int8"), _kind("float8")
-_texts, _bools, _jsonbs, _byteas = _kind("text"), _kind("bool"), _kind("jsonb"), _kind("bytea")
+_uuids = _kind("uuid")
+_bigints = _kind("int8")
+_floats = _kind("float8")
+_texts = _kind("text")
+_bools = _kind("bool")
+_jsonbs = _kind("jsonb")
+_byteas = _kind("bytea")
 _moments = _kind("timestamptz")
 
 

@@ -418,7 +418,8 @@ def state_lists() -> bytes:
 
 def statements() -> Iterator[str]:
     """Yield the DDL of the guards on deliveries and the trail, as the first revisions have them."""
-    held, unfinished = _listed(HELD), _listed(WAITING | HELD)
+    held = _listed(HELD)
+    unfinished = _listed(WAITING | HELD)
     deliveries = "ALTER TABLE webhook_deliveries"
     checks = {
         "state_known": f"current_state IN ({_listed(State)})",

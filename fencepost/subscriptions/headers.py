@@ -50,7 +50,8 @@ def check_headers(headers: Mapping[str, str], *, ours: Iterable[str] = ()) -> No
         raise _invalid("expected an object of names and values")
     if len(headers) > MAX_HEADERS:
         raise _invalid(f"more than {MAX_HEADERS} headers")
-    reserved, taken = {name.lower() for name in ours}, set[str]()
+    reserved = {name.lower() for name in ours}
+    taken = set[str]()
     size = 0
     for name, value in headers.items():
         if not is_name(name):

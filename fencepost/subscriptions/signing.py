@@ -72,7 +72,8 @@ LONGEST_OVERLAP: Final = timedelta(days=30)
 LONGEST_SECRET: Final = 256
 
 _PREFIX: Final = "whsec_"
-_PRIVATE_PREFIX, _PUBLIC_PREFIX = "whsk_", "whpk_"
+_PRIVATE_PREFIX = "whsk_"
+_PUBLIC_PREFIX = "whpk_"
 _STANDARD_HEADER: Final = "webhook-signature"
 _STANDARD_KEY_BYTES: Final = range(24, 65)
 _KEYED_BY_BASE64: Final = frozenset({"standard", "svix"})
@@ -202,7 +203,9 @@ def check_signature(
     ``taken`` are headers that it may not use. With a template that signs, ``custom`` needs none.
     """
     signature = read_signature(fields)
-    scheme, header, of_time = signature.scheme, signature.header, signature.timestamp_header
+    scheme = signature.scheme
+    header = signature.header
+    of_time = signature.timestamp_header
     for name in FIELDS:
         if fields.get(name) and not applies(name, scheme):
             why = f"only the scheme 'custom' has this, not {scheme!r}"

@@ -122,7 +122,8 @@ def read_change(
         check_url(current.endpoint_origin, rules.of(tenant))
     given = {**given, **_signing(given, current, conventions)}
     terms = _terms(given, replace(current.terms, name=name), rules)
-    headers, shown = None, dict.fromkeys(current.header_names, MASK)
+    headers = None
+    shown = dict.fromkeys(current.header_names, MASK)
     if given.get("headers", shown) != shown:
         headers = _headers(given["headers"], terms, stored=current.header_names)
     elif taken := {*map(str.lower, terms.signature.names)} & {*map(str.lower, shown)}:

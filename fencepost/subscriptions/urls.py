@@ -112,7 +112,8 @@ def check_new_url(text: object, rules: EndpointRules) -> Endpoint:
 def read_own_url(text: str) -> Endpoint:
     """Parse an http or https URL that a developer gave for their own server. Any host will do."""
     parsed = parse_url(text)
-    scheme, host = parsed.scheme or "http", (parsed.host or "").strip("[]")
+    scheme = parsed.scheme or "http"
+    host = (parsed.host or "").strip("[]")
     return _endpoint(parsed, scheme, host, parsed.port or _DEFAULT_PORTS[scheme])
 
 
@@ -161,7 +162,8 @@ def _non_ascii_message(text: str) -> str:
 
 def _parse_twice(text: str) -> tuple[SplitResult, Url]:
     try:
-        split, parsed = urlsplit(text), parse_url(text)
+        split = urlsplit(text)
+        parsed = parse_url(text)
     except ValueError:  # urllib3's LocationParseError is one as well
         raise _invalid("this is not a URL such as https://example.com/webhooks") from None
     if not split.netloc:

@@ -111,7 +111,8 @@ class Relay:
 
     def report(self) -> Report:
         """Return what is known of the source. Any thread may call this."""
-        now, caught_up = self._clock(), self._caught_up
+        now = self._clock()
+        caught_up = self._caught_up
         backlog, lag, measured_at = self._backlog or (None, None, None)
         return Report(
             problem=self._problem,

@@ -24,12 +24,15 @@ def make_transport(settings: Settings) -> Transport:
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    rules, deadline = settings.endpoint_rules, settings.deadline_seconds
+    rules = settings.endpoint_rules
+    deadline = settings.deadline_seconds
     proxy = None
     if settings.outgoing_proxy:
-        resolves, bypass = settings.outgoing_proxy_resolves, settings.outgoing_proxy_bypass
+        resolves = settings.outgoing_proxy_resolves
+        bypass = settings.outgoing_proxy_bypass
         proxy = Proxy.parse(settings.outgoing_proxy, resolves=resolves, bypass=bypass)
-    connect, concurrency = settings.connect_seconds, settings.concurrency
+    connect = settings.connect_seconds
+    concurrency = settings.concurrency
     return kind(
         Resolver(rules),
         rules,

@@ -260,7 +260,8 @@ class Transport(ABC):
         _check_headers(call.outgoing.headers)
         call.zone = self._tenant_zone if call.outgoing.is_to_tenant else self._own_zone
         call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
-        to, request = call.endpoint, call.outgoing
+        to = call.endpoint
+        request = call.outgoing
         call.key = call.zone, to.origin, to.host, request.certificate, request.authority
         if self._join_line(call):
             call.enter(Phase.IN_LINE)
@@ -345,7 +346,8 @@ class Transport(ABC):
         call.enter(Phase.LOOK_UP)
         host = call.endpoint.host
         if self.proxy and self.proxy.serves(host):
-            call.proxy, call.detail["proxy"] = self.proxy, True
+            call.proxy = self.proxy
+            call.detail["proxy"] = True
             if self.proxy.resolves and not known_addresses(host, call.zone.rules):
                 self._begin_to_connect(call, [host])
                 return
@@ -363,7 +365,8 @@ class Transport(ABC):
             self._resolved(call)
 
     def _resolved(self, call: Call) -> None:
-        lookup, call.lookup = call.lookup, None
+        lookup = call.lookup
+        call.lookup = None
         if lookup is None:
             return
         resolver = call.zone.resolver

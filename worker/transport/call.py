@@ -66,7 +66,8 @@ class Zone:
     """The operator's endpoints, or tenants'. The two share no verdict, lookup or connection."""
 
     def __init__(self, rules: EndpointRules, resolver: Resolver) -> None:
-        self.rules, self.resolver = rules, resolver
+        self.rules = rules
+        self.resolver = resolver
         self.parse_url: Callable[[str], tuple[Endpoint, str]] = lru_cache(maxsize=4096)(
             lambda url: split_target(check_url(url, rules))
         )
@@ -95,7 +96,8 @@ class Call:
     error: BaseException | None = None  # what ended its client's part
 
     def __init__(self, outgoing: Outgoing, done: Done) -> None:
-        self.outgoing, self.done = outgoing, done
+        self.outgoing = outgoing
+        self.done = done
         self.phase = Phase.QUEUED
         self.started_at = self.phase_at = monotonic()
         self.phase_ends_at = inf
@@ -104,7 +106,8 @@ class Call:
         self.detail: dict[str, object] = {}
         self.status: int | None = None  # set once the final head is complete
         self.head = _NO_HEAD
-        self.body, self.body_size = b"", 0
+        self.body = b""
+        self.body_size = 0
         self._most_kept = MAX_BODY_READ if isinstance(outgoing, Inspected) else MAX_BODY_KEPT
 
     def enter(self, phase: Phase, timing: str | None = None) -> None:
@@ -112,7 +115,9 @@ class Call:
         now = monotonic()
         if timing:
             self.detail[timing] = round((now - self.phase_at) * 10_000) / 10
-        self.phase_ends_at, self.phase, self.phase_at = inf, phase, now
+        self.phase_ends_at = inf
+        self.phase = phase
+        self.phase_at = now
 
     @property
     def has_response(self) -> bool:
@@ -134,7 +139,8 @@ class Call:
 
     def _note_status(self) -> None:
         if self.head.is_complete:
-            self.status, self.phase = self.head.status, Phase.BODY
+            self.status = self.head.status
+            self.phase = Phase.BODY
 
     def add_body(self, data: bytes) -> bool:
         """Record part of the response body. Return whether to read on."""

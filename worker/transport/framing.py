@@ -77,7 +77,8 @@ class Answer:
             self._left = 0
         elif coding := call.header("transfer-encoding"):
             if coding.rpartition(",")[2].strip() == "chunked":
-                self._is_chunked, self._left = True, 0
+                self._is_chunked = True
+                self._left = 0
         else:
             length, *others = {each.strip() for each in call.header("content-length").split(",")}
             if others:
@@ -98,7 +99,8 @@ class Answer:
         self._framing_bytes += end
         if self._framing_bytes + (0 if end else len(self.unread)) > MAX_HEAD_BYTES:
             raise cut_off()
-        line, self.unread = self.unread[:end], self.unread[end:]
+        line = self.unread[:end]
+        self.unread = self.unread[end:]
         return line or None
 
     def _read_chunk_line(self, line: bytes) -> bool:

@@ -65,13 +65,16 @@ class Head:
             if self.status is None:
                 if not (match := _STATUS_LINE.fullmatch(line)):
                     raise errors.bad_response("it has no status line")
-                self._is_http_10, self.status = match[1] == b"0", int(match[2])
+                self._is_http_10 = match[1] == b"0"
+                self.status = int(match[2])
             elif line in {b"\r\n", b"\n"}:
                 if self.status not in _INTERIM:
                     self._join_headers()
                     self._complete()
                     return
-                self.status, self._headers, self._line_count = None, {}, 0
+                self.status = None
+                self._headers = {}
+                self._line_count = 0
             else:
                 self._line_count += 1
                 if self._line_count > MAX_HEADERS:
@@ -101,7 +104,8 @@ class Head:
         self.is_complete = True
 
     def _is_delimited(self) -> bool:
-        length, coding = self.header("content-length"), self.header("transfer-encoding")
+        length = self.header("content-length")
+        coding = self.header("transfer-encoding")
         if self.status in {204, 304}:
             return not coding and length in {"", "0"}
         return coding == "chunked" and not length if coding else length.isdigit()
@@ -110,9 +114,11 @@ class Head:
 def _split(line: bytes) -> tuple[str, str, str]:
     """Return a header's key, name and value, safe to store. A folded line has only a value."""
     if match := _HEADER_NAME.match(line):
-        name, line = match[1][:MAX_NAME].decode(), line[match.end() :]
+        name = match[1][:MAX_NAME].decode()
+        line = line[match.end() :]
     else:
-        name, line = "", line if line.startswith((b" ", b"\t")) else b""
+        name = ""
+        line = line if line.startswith((b" ", b"\t")) else b""
     value = line.strip().decode("latin-1")
     if len(value) > MAX_VALUE or not (value.isascii() and value.isprintable()):
         value = clean_bytes(line.strip(), limit=MAX_VALUE)

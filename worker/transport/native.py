@@ -47,7 +47,8 @@ class _Client:
     """One connection's requests, one after the other."""
 
     def __init__(self, transport: NativeTransport, connection: Connection, to: Endpoint) -> None:
-        self._transport, self._connection = transport, connection
+        self._transport = transport
+        self._connection = connection
         self._usual_headers = (("host", ("Host", to.origin.partition("://")[2])), *_USUAL_HEADERS)
         self._socket: socket.socket = connection.socket.dup()
         self._unsent: list[memoryview] = []
@@ -58,7 +59,8 @@ class _Client:
         self._is_session_unproven = False  # from the handshake to the first response
 
     def start(self, call: Call) -> None:
-        body, head = call.outgoing.body, self._head(call)
+        body = call.outgoing.body
+        head = self._head(call)
         parts = [head + body] if len(body) <= _JOINED_BYTES else [head, body]
         self._unsent = [memoryview(part) for part in parts]
         self._answer = Answer(call)

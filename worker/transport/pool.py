@@ -15,7 +15,8 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from fencepost.caches import remember
 
-MOST_IDLE, CROWDED = 800, 200
+MOST_IDLE = 800
+CROWDED = 200
 LONGEST_IDLE_SECONDS: Final = 55.0  # many proxies close at 60, and firewalls forget in silence
 _ASSUMED_SECONDS: Final = 2.5  # so used for 1.5: gunicorn closes after 2 s, and others later
 _SHORTEST_TIMEOUT: Final = 0.1  # a connection that dies sooner did not die of being idle

@@ -35,7 +35,8 @@ class Proxy:
     @classmethod
     def parse(cls, url: str, *, resolves: bool = False, bypass: tuple[str, ...] = ()) -> Self:
         """Read the validated settings."""
-        parts, login = urlsplit(url), None
+        parts = urlsplit(url)
+        login = None
         if parts.username is not None:
             pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
             login = base64.b64encode(pair).decode()

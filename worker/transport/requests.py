@@ -99,7 +99,8 @@ class _Adapter(HTTPAdapter):
         self._transport.submit(self)
 
     def exchange(self) -> None:
-        call, endpoint = self.call, self.call.endpoint
+        call = self.call
+        endpoint = self.call.endpoint
         if call.phase is Phase.TLS:
             self._handshake(call)
         request = requests.PreparedRequest()
@@ -162,7 +163,8 @@ class _Response(http.client.HTTPResponse):
         self._call = call
 
     def begin(self) -> None:
-        call, stream = self._call, self.fp
+        call = self._call
+        stream = self.fp
         call.enter(Phase.HEAD)
         while call.status is None:
             line = stream.readline(MAX_LINE_BYTES + 1)

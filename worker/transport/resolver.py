@@ -131,7 +131,8 @@ class Resolver:
     def _try_start(self, lookup: Lookup) -> None:
         if self._has_its_share(lookup.tenant):
             return
-        host, now = lookup.host, time.monotonic()
+        host = lookup.host
+        now = time.monotonic()
         is_slow = host in self._slow and now < self._slow[host][0]
         if len(self.running) >= (self.max_lookups // 2 if is_slow else self.max_lookups):
             return

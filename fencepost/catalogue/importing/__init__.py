@@ -61,7 +61,8 @@ def read_file(
         document = Files(data, path).root
     except ValueError as error:
         raise InvalidInputError("file", str(error)) from None
-    contents, size = Contents({}, [], removes_schemas=False), 0
+    contents = Contents({}, [], removes_schemas=False)
+    size = 0
     names = _Names(name_from, contents.warnings)
     for node, given in _find_types(Node(document.value, document), names, contents.warnings):
         try:
@@ -170,7 +171,8 @@ def _openapi(root: Node, names: _Names, warnings: list[str]) -> Found:
 
 def _callbacks(root: Node, warnings: list[str]) -> list[Node]:
     """Return the callbacks of all operations. A path that cannot be read is no reason to stop."""
-    found, errors = [], []
+    found = []
+    errors = []
     for path in root["paths"].children():
         try:
             for operation in _operations(path.followed()):
@@ -335,7 +337,8 @@ def _message_names(link: Node, message: Node, operation: _Operation) -> list[str
 
 
 def _message_fields(message: Node, operation: _Operation, warnings: list[str]) -> dict[str, Any]:
-    payload, language = message["payload"], message["schemaFormat"].text()
+    payload = message["payload"]
+    language = message["schemaFormat"].text()
     if _JSON_SCHEMA.search(language):
         payload = payload.followed(is_schema=True)
         if isinstance(payload.value, dict) and payload["schema"]:
@@ -361,7 +364,8 @@ def _message_fields(message: Node, operation: _Operation, warnings: list[str]) -
 def _description(*nodes: Node) -> str:
     """Join the summary and the description of the first node that has any."""
     for node in nodes:
-        summary, description = node["summary"].text(), node["description"].text()
+        summary = node["summary"].text()
+        description = node["description"].text()
         if summary or description:
             return description if description.startswith(summary) else f"{summary}\n\n{description}"
     return ""

@@ -40,7 +40,8 @@ class ParseError(ValueError):
 
     def __init__(self, line: int, problem: str, column: int | None = None) -> None:
         super().__init__(f"line {line}{f', column {column}' if column else ''}: {problem}")
-        self.line, self.problem = line, problem
+        self.line = line
+        self.problem = problem
 
 
 class Scalar(str):
@@ -53,7 +54,8 @@ class Scalar(str):
     def __new__(cls, text: str, line: int, *, is_plain: bool) -> Self:
         """Make one."""
         scalar = super().__new__(cls, text)
-        scalar.line, scalar.is_plain = line, is_plain
+        scalar.line = line
+        scalar.is_plain = is_plain
         return scalar
 
 

@@ -245,7 +245,8 @@ class _Bundler:
         ref = node["$ref"].text()
         id_, _, fragment = ref.partition("#")
         if id_ and id_ in self._ids:
-            ref, scope = f"#{fragment}", self._ids[id_]
+            ref = f"#{fragment}"
+            scope = self._ids[id_]
         target = scope.find(ref)
         if re.match(r"#[^/]", ref) or (target and scope is self._root):
             return ref  # an anchor, or a pointer that stays valid

@@ -107,8 +107,11 @@ class Plan:
         """The name of an added subscription, and an unlisted one of its tenant with its URL."""
         self._added: dict[tuple[str | None, str], str] = {}  # names, by tenant and URL
         self._ctx = ctx
-        self._conn, self._file, self._actor = ctx.conn, file, ctx.caller.name
-        self._keyring, self._rules = ctx.endpoint_keyring, ctx.settings.endpoint_rules
+        self._conn = ctx.conn
+        self._file = file
+        self._actor = ctx.caller.name
+        self._keyring = ctx.endpoint_keyring
+        self._rules = ctx.settings.endpoint_rules
         self._named: dict[tuple[str | None, ...], int] = {}
         entries = (*file.sections.get("subscriptions", ()), *file.sections.get("alerts", ()))
         self._ids = {entry.fields.get("id") for entry in entries}
@@ -136,7 +139,8 @@ class Plan:
         self, entry: Entry, needs: Iterable[str], read: Callable[[dict[str, Any]], _T]
     ) -> _T | None:
         """Return ``read(fields)``. Each invalid field is reported and left out of the next try."""
-        fields, left_out = dict(entry.fields), set()
+        fields = dict(entry.fields)
+        left_out = set()
         for name in needs:
             if name not in entry.lines or fields.get(name, ...) is None:
                 self._file.report(entry.line, f"{name} is missing; add it")
@@ -185,7 +189,8 @@ class Plan:
         def state(each: EventType) -> dict[str, Any]:
             return {name: getattr(each, name) for name in SECTIONS["event_types"]}
 
-        conn, who = self._conn, self._actor
+        conn = self._conn
+        who = self._actor
         stored = {each.name: each for each in snapshot.all_event_types(conn)}
         for entry in self._file.sections["event_types"]:
             if (new := self._validate(entry, ["name"], read)) is None:
@@ -217,7 +222,8 @@ class Plan:
             given = {name: fields[name] for name in NO_SETTINGS if name in fields}
             return tenant, tenants.read_settings(_NO_LIMITS | given)
 
-        stored, wanted = snapshot.all_limits(self._conn), []
+        stored = snapshot.all_limits(self._conn)
+        wanted = []
         for entry in self._file.sections["tenants"]:
             if found := self._validate(entry, ["id"], read):
                 self._claim(entry, "tenant", found[0])
@@ -306,7 +312,8 @@ class Plan:
 
         An entry with an ``id`` is for that one or, on another installation, for one with its URL.
         """
-        id_, matches = entry.fields.get("id"), namesakes
+        id_ = entry.fields.get("id")
+        matches = namesakes
         if id_ is not None:
             urls = subscriptions.open_urls(self._conn, self._keyring, [sub.id for sub in namesakes])
             free = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids)
@@ -579,7 +586,8 @@ def _differences(
                 before, after = (None if v is None else json.dumps(v) for v in (before, after))
             if before == after:
                 continue
-            was, now = _show(before), _show(after)
+            was = _show(before)
+            now = _show(after)
             if is_new:
                 yield f"{name}: {now}"
             else:

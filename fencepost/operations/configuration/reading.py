@@ -90,7 +90,9 @@ class File:
     def __init__(self, data: bytes, name: str, folder: Path, unseal: Callable[[str], str]) -> None:
         self.sections: dict[str, list[Entry]] = {}
         self.left_out: set[tuple[str, str | None]] = set()  # names or ids, with their tenants
-        self._name, self._folder, self._unseal = name, folder, unseal
+        self._name = name
+        self._folder = folder
+        self._unseal = unseal
         self._problems: set[tuple[int, str]] = set()
         self._lines: list[str] = []
         self._read(self._parse(data))
@@ -105,7 +107,8 @@ class File:
             raise self._error()
 
     def _error(self) -> SettingsError:
-        count, shown = len(self._problems), sorted(self._problems)[:_MOST_SHOWN]
+        count = len(self._problems)
+        shown = sorted(self._problems)[:_MOST_SHOWN]
         lines = [f"{self._name}:{line}: {problem}" for line, problem in shown]
         summary = f"{count} problem{'s' * (count > 1)}; nothing was changed"
         return SettingsError("\n".join([*lines, summary]))

@@ -53,7 +53,8 @@ class Draft:
         self.sections: dict[str, list[Entry]] = {name: [] for name in names}
         self.notes: Counter[str] = Counter()
         self.signatures: Counter[Signature] = Counter()
-        self._rules, self._conventions = settings.endpoint_rules, settings.conventions
+        self._rules = settings.endpoint_rules
+        self._conventions = settings.conventions
         self._names: Counter[tuple[str | None, str]] = Counter()
 
     def leave_out(self, source: str, why: str, fields: Mapping[str, Any]) -> None:

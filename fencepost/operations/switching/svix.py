@@ -81,7 +81,8 @@ def read_svix(
     svix: Svix, draft: Draft, choices: Choices, *, on_progress: Callable[[int], None]
 ) -> None:
     """Add everything to the draft, or raise SvixError. ``on_progress`` gets endpoints so far."""
-    pool, count = ThreadPoolExecutor(CONNECTIONS), 0
+    pool = ThreadPoolExecutor(CONNECTIONS)
+    count = 0
     try:
         types = svix.pages("event-type", with_content="true", include_archived="true")
         for each in chain.from_iterable(types):
@@ -115,7 +116,8 @@ def _read_endpoints(
         try:
             has_code = _has_code(svix, path)  # first, since a deletion would look like "no"
             credentials = {kind: _has_credentials(svix, (*path, kind)) for kind in _CREDENTIALS}
-            secret, headers = svix.get(*path, "secret")["key"], svix.get(*path, "headers")
+            secret = svix.get(*path, "secret")["key"]
+            headers = svix.get(*path, "headers")
         except SvixError as error:
             _raise_unless_deleted(error)
             return None
@@ -217,7 +219,8 @@ def _unknown_fields(one: _Endpoint, ignored: Collection[str]) -> list[str]:
 
 
 def _add_endpoint(draft: Draft, one: _Endpoint, choices: Choices) -> None:
-    listed, hidden = one.listed, one.headers["sensitive"]
+    listed = one.listed
+    hidden = one.headers["sensitive"]
     types = listed.get("eventTypes", listed.get("filterTypes"))  # as in SDK 2.x, or 1.x
     channels = listed.get("channels")
     fields = {

@@ -145,7 +145,8 @@ def _read_data(
     text: str, delimiter: str, start: int, headings: list[str], places: Mapping[str, int]
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the rows below the headings, each with a cell for every heading."""
-    lines, aligned = split_lines(text), is_aligned(text)
+    lines = split_lines(text)
+    aligned = is_aligned(text)
     is_padded = any(each != each.strip() for each in lines[start - 1].split(delimiter))
     for line, raw in read_aligned(text) if aligned else read_rows(text, delimiter, is_strict=True):
         cells = list(map(clean, raw))
@@ -218,7 +219,8 @@ def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
     """Return each field's place. Nothing is guessed that decides who gets which events."""
     places = {}
     for name in COLUMNS:
-        found, named = _matching(name, headings, choices), choices.columns.get(name)
+        found = _matching(name, headings, choices)
+        named = choices.columns.get(name)
         if len(found) > 1 and name != "name":
             both = " and ".join(repr(headings[place]) for place in found)
             raise SettingsError(f"{both} could be {name}; choose with --column {name}=HEADING")

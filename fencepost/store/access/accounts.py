@@ -46,7 +46,8 @@ from fencepost.text import check_line
 
 _SQL = load("access/accounts.sql")
 _COLUMNS = sql.SQL(_SQL.user_columns)
-_UNBOUND, _BOUND = "webhook_api_tokens", "webhook_tenant_tokens"
+_UNBOUND = "webhook_api_tokens"
+_BOUND = "webhook_tenant_tokens"
 
 _PROVIDER: Final = "single sign-on"  # the actor of changes that follow from claims
 
@@ -71,7 +72,8 @@ def add_user(
     ``password_hash`` comes from ``hash_password``, or from ``hash_nothing`` for an invited user.
     """
     need_transaction(conn)
-    name, role = check_name(name), check_role(role)
+    name = check_name(name)
+    role = check_role(role)
     params = {"name": name, "name_key": fold_name(name), "password_hash": password_hash}
     added = _run(conn, _SQL.add_user, params | {"role": role})
     if added is None:

@@ -186,7 +186,8 @@ def _save(
             f"{new.name}: validation {new.validation} needs a schema; give one, or set it to off",
         )
     _check_privacy(new)
-    before, row = _row(old or EventType("")), _row(new)
+    before = _row(old or EventType(""))
+    row = _row(new)
     changed = [field for field in row if row[field] != before[field]]
     if not changed:
         return False

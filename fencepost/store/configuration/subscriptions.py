@@ -239,10 +239,13 @@ def update_subscription(
         KeyUnavailableError: the stored headers cannot be decrypted.
     """
     previous = lock_subscription(conn, subscription_id)
-    headers, oauth2, certificate = change.headers, change.oauth2, change.client_certificate
+    headers = change.headers
+    oauth2 = change.oauth2
+    certificate = change.client_certificate
     if (change.endpoint, headers, oauth2, certificate) != (None, None, ..., ...):
         endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
-    old_scheme, scheme = previous.signature_scheme, change.terms.signature_scheme
+    old_scheme = previous.signature_scheme
+    scheme = change.terms.signature_scheme
     needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
     if scheme != old_scheme and not needs_key:
         _check_secrets_fit(_open_secrets(conn, endpoint_keyring, previous.id), previous, scheme)
@@ -276,7 +279,8 @@ def _changes_to_log(
     previous: Subscription, updated: Subscription, change: SubscriptionChange
 ) -> dict[str, Any]:
     """Return the new value of each field that has changed, without secrets."""
-    before, now = asdict(previous), asdict(updated)
+    before = asdict(previous)
+    now = asdict(updated)
     changed = {name: now[name] for name in now if now[name] != before[name]}
     changed.pop("former_signatures", None)
     if change.headers is not None:

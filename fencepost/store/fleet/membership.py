@@ -321,7 +321,8 @@ def _add(new: Joining, owner: Connection[Any]) -> None:
         if new.owner_address:
             _enter(owner, name, new.owner_address, is_owner=True)
     else:
-        statement, name = "CREATE PUBLICATION {} FOR TABLE {}", new.owner_name or OWNER_NAME
+        statement = "CREATE PUBLICATION {} FOR TABLE {}"
+        name = new.owner_name or OWNER_NAME
         id_ = _enter(owner, name, new.owner_address or new.owner_url, is_owner=True)
         known = fetch_value(owner, _SQL.read_fleet_id) or id_
         owner.execute(_SQL.name_this_node, {"name": name, "fleet": known})
@@ -346,7 +347,8 @@ def _subscribe(
 
     PostgreSQL's own first copy needs empty tables, so it could not repair a node.
     """
-    slot, publication = slot_of(fleet.named(new.name)), _publication(fleet)
+    slot = slot_of(fleet.named(new.name))
+    publication = _publication(fleet)
     url = new.replication_url or _earlier_source(node, fleet) or new.owner_url
     source_url = sql.Literal(url)
     subscribe = partial(
@@ -457,7 +459,8 @@ def _close(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
             " never finished joining, add --lost"
         )
     _drop_triggers(node)
-    name, address = sql.Literal(fleet.owner.name), sql.Literal(fleet.owner.address)
+    name = sql.Literal(fleet.owner.name)
+    address = sql.Literal(fleet.owner.address)
     _execute(node, _SQL.after_leaving, name=name, address=address)  # waits for open producers
     while missed.make_up(node):
         pass

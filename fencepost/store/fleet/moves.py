@@ -294,7 +294,8 @@ class Mover:
     def _log(
         self, owner: Connection[Any], tenant: str, params: Mapping[str, object], *, affected: int
     ) -> None:
-        action, actor = "tenant.move", self._actor
+        action = "tenant.move"
+        actor = self._actor
         log_action(
             owner, actor=actor, action=action, target=tenant, params=params, affected=affected
         )
@@ -311,7 +312,9 @@ class Transfer:
 
     def __init__(self, mover: Mover, tenant: str, source: str, target: str) -> None:
         self._mover = mover
-        self.tenant, self.source, self.target = tenant, source, target
+        self.tenant = tenant
+        self.source = source
+        self.target = target
         self.params = {"tenant": tenant, "source": source, "target": target}
         self.phase = Phase.PREPARING
         self.may_undo = True
@@ -527,9 +530,12 @@ class Transfer:
         """Move the events that a query lists, in as many passes as it takes."""
         yield from self._deliver(phase)
         while True:
-            after, found, before = UUID(int=0), 0, self.events
+            after = UUID(int=0)
+            found = 0
+            before = self.events
             while rows := self._list(query, after):
-                after, found = rows[-1][0], found + len(rows)
+                after = rows[-1][0]
+                found = found + len(rows)
                 for events in self._divide([event for _, event in rows]):
                     with suppress(*_LOCKED), _step(self._from, PATIENCE):
                         self._pack(events)
@@ -583,7 +589,8 @@ class Transfer:
         A worker cannot send or settle a locked delivery. If it has just claimed one, all locks are
         released and taken again, or the move and the worker would wait for each other.
         """
-        source, params = self._from, {"events": uuids(events)}
+        source = self._from
+        params = {"events": uuids(events)}
         while True:
             with source.transaction():
                 ((_, locked, deliveries, is_held),) = source.execute(_SQL.lock_events, params)
@@ -607,7 +614,8 @@ class Transfer:
     ) -> None:
         if content is None:
             return
-        part, columns = _PARTS[table], columns or self._columns_of(table)
+        part = _PARTS[table]
+        columns = columns or self._columns_of(table)
         values = [
             sql.SQL(part.values[name]) if name in part.values else sql.Identifier("r", name)
             for name in columns

@@ -168,7 +168,8 @@ class Reached:
 
     def read_health(self) -> list[Health]:
         """Return every node's state. One that fails to answer now counts as away."""
-        statuses, slots = {}, {}
+        statuses = {}
+        slots = {}
         for name, conn in self.conns.items():
             try:
                 statuses[name] = read_status(conn)
@@ -180,7 +181,8 @@ class Reached:
 
     def wait_for_mark(self, mark: int, *, seconds: float) -> list[str]:
         """Return the nodes that are away, or whose copies do not reach a mark in time."""
-        until, behind = time.monotonic() + seconds, set(self.away)
+        until = time.monotonic() + seconds
+        behind = set(self.away)
         for name, conn in self.conns.items():
             try:
                 if not wait_for_mark(conn, mark, seconds=until - time.monotonic()):
@@ -208,7 +210,8 @@ def reach(
 
     Each is asked which node it is, except by a producer, whose role cannot read that.
     """
-    conns, away = {}, {}
+    conns = {}
+    away = {}
     with ExitStack() as stack:
 
         def visit(node: Node) -> Connection[Any]:

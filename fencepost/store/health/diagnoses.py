@@ -72,7 +72,8 @@ def read_diagnoses(
 
     ``may_wait=False`` saves the slow part, if a survey has shown that no delivery of theirs waits.
     """
-    ids, found = list(subs), dict[UUID, Diagnosis]()
+    ids = list(subs)
+    found = dict[UUID, Diagnosis]()
     for first in range(0, len(ids), _BATCH):
         found |= _read_batch(conn, ids[first : first + _BATCH], may_wait=may_wait)
     return found
@@ -121,7 +122,8 @@ def _unhealthy(found: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
 def _read_troubled(conn: Connection[Any], suspects: Sequence[UUID], *, named: int | None) -> Survey:
     """Diagnose the other subscriptions that have trouble, by their incidents alone."""
     params = {"suspects": uuids(suspects), "named": named}
-    found, counted = {}, Counter[str]()
+    found = {}
+    counted = Counter[str]()
     for others, id_, name, tenant, *trouble in conn.execute(
         _composed(_SQL.read_troubled), params, binary=True
     ):

@@ -36,7 +36,8 @@ PATIENCE: Final = timedelta(days=3)
 TEST_LIFE: Final = timedelta(minutes=5)
 """How long a test waits for a worker."""
 _LEASE: Final = timedelta(minutes=5)  # after which another worker tries, if this one is gone
-_FIRST_WAIT, _LONGEST_WAIT = timedelta(minutes=1), timedelta(hours=1)
+_FIRST_WAIT = timedelta(minutes=1)
+_LONGEST_WAIT = timedelta(hours=1)
 _MOST_ITEMS: Final = 1000
 
 

@@ -75,12 +75,15 @@ def list_deliveries(
     """
     scope = pin(conn, scope)
     each: Sequence[object] = ()
-    rest, parts = scope, {"columns": _COLUMNS}
+    rest = scope
+    parts = {"columns": _COLUMNS}
     if len(scope.sub) > 1:
-        each, rest = scope.sub, replace(scope, sub=())
+        each = scope.sub
+        rest = replace(scope, sub=())
         parts |= {"column": sql.SQL("subscription_id"), "type": sql.SQL("uuid")}
     elif len(scope.tenant) > 1 and not scope.sub and not _matches_few(scope):
-        each, rest = scope.tenant, replace(scope, tenant=())
+        each = scope.tenant
+        rest = replace(scope, tenant=())
         parts |= {"column": sql.SQL("tenant"), "type": sql.SQL("text")}
     conditions, params = where(rest)
     return fetch_page(

@@ -108,7 +108,9 @@ def complete(conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]) -> 
     ids = [event.id for event in rows]
     if not ids:
         return []
-    refs, deliveries, filtered = events.read_all_refs(conn, keyring, ids), _of(ids), _of(ids)
+    refs = events.read_all_refs(conn, keyring, ids)
+    deliveries = _of(ids)
+    filtered = _of(ids)
     for delivery in list_of_events(conn, ids, most=MOST_OF_EACH):
         deliveries[delivery.event_id].append(delivery)
     for id_, sub, *rest in conn.execute(_SQL.list_filtered, {"ids": ids, "most": MOST_OF_EACH}):

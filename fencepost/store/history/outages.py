@@ -38,7 +38,8 @@ def find_start(conn: Connection[Any], sub: UUID, nodes: Each | None = None) -> d
 
 def _find_edge(conn: Connection[Any], params: dict[str, object], success: datetime) -> datetime:
     # Deliveries that were waiting at that time can have failed afterwards.
-    edge, samples = success, count()
+    edge = success
+    samples = count()
     while earlier := fetch_value(
         conn, _SQL.received_earlier, params | {"success": success, "edge": edge}
     ):

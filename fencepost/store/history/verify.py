@@ -38,7 +38,8 @@ _MAX_BATCH: Final = 2_000
 
 _BATCH_SECONDS: Final = 0.2
 
-_FIRST, _LAST = UUID(int=0), UUID(int=(1 << 128) - 1)
+_FIRST = UUID(int=0)
+_LAST = UUID(int=(1 << 128) - 1)
 
 Watch: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """A progress display. Takes a label and an estimated total, and yields an update function."""

@@ -28,7 +28,8 @@ from fencepost.subscriptions.options import Sending
 
 _SQL = load("sending/bodies.sql")
 
-TRIED, MOST_TRIED = 10, 100
+TRIED = 10
+MOST_TRIED = 100
 TRIAL_SECONDS = 5.0
 """After this long, a trial leaves out its remaining events."""
 SEARCHED: Final = 5000

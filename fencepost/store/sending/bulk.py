@@ -236,7 +236,8 @@ def time_in(stored: Mapping[str, list[str]], name: str) -> datetime | None:
 
 def read_past(conn: Connection[Any], name: str, text: str) -> datetime:
     """Parse a timestamp or a relative time, or raise InvalidInputError if it is in the future."""
-    now, given = read_clock(conn), moment(name, text)
+    now = read_clock(conn)
+    given = moment(name, text)
     if isinstance(given, timedelta):
         return now - given
     if given is None or given > now:
@@ -979,7 +980,8 @@ def release_tenant(conn: Connection[Any], tenant: str) -> None:
     """
     need_transaction(conn)
     for kind in (Replay, Discard):
-        covers, params = _covers(kind, sql.Placeholder("tenant")), {"tenant": tenant}
+        covers = _covers(kind, sql.Placeholder("tenant"))
+        params = {"tenant": tenant}
         conn.execute(
             sql.SQL(_SQL.expire_covering).format(table=_table(kind), covers=covers), params
         )

@@ -69,7 +69,8 @@ _READ_ENDPOINTS = _SQL.read_endpoints.format(
 Party = UUID | str
 """What takes turns and has limits: a subscription, by its UUID, or a tenant."""
 
-FIRST, _LAST = UUID(int=0), UUID(int=2**128 - 1)
+FIRST = UUID(int=0)
+_LAST = UUID(int=2**128 - 1)
 
 _LATE = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
@@ -412,7 +413,8 @@ def _claims(
     visits: int,
 ) -> Claims:
     summary, rows = result
-    claimed, behind = [], {}
+    claimed = []
+    behind = {}
     served: dict[int, Party] = {}
     for row in rows:
         id_, token, turn, is_late = row[:4]
@@ -577,7 +579,8 @@ class _Expired(NamedTuple):
     def delay(self, rng: Random) -> float | None:
         policy = RetryPolicy()
         if self.base_seconds is not None and self.cap_seconds is not None:
-            base, cap = timedelta(seconds=self.base_seconds), timedelta(seconds=self.cap_seconds)
+            base = timedelta(seconds=self.base_seconds)
+            cap = timedelta(seconds=self.cap_seconds)
             policy = RetryPolicy(self.max_attempts, base, cap, self.preset)
         wait = crashes.wait_after_expiry(
             policy, expiries=self.expiries, crashes=self.crashes, random=rng

@@ -254,9 +254,11 @@ def read_backlog(
     """Return the backlog. Counts stop one above ``cap``, which is ``COUNT_CAP`` by default."""
     most = (cap or COUNT_CAP) + 1
     scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
-    lanes, lane = sql.SQL(_SQL.busy_lanes), sql.SQL("lane")
+    lanes = sql.SQL(_SQL.busy_lanes)
+    lane = sql.SQL("lane")
     if tenant is not None:
-        lanes, lane = sql.SQL(_SQL.tenant_lanes), sql.SQL("tenant")
+        lanes = sql.SQL(_SQL.tenant_lanes)
+        lane = sql.SQL("tenant")
         by_time = sql.SQL(_SQL.of_tenant).format(scope=scope)
         scope = sql.SQL(_SQL.of_many).format()
     query = sql.SQL(_SQL.read_backlog).format(
@@ -400,7 +402,8 @@ def read_groups(
     Up to ``tallies`` groups are also returned without a sample, for ``read_causes``.
     """
     scope = replace(lists.pin(conn, scope), state=(State.DLQ,), discarded=False)
-    as_of, is_all = None, True
+    as_of = None
+    is_all = True
     conditions, params = _tallied(scope)
     if _is_tallied(scope):
         as_of = _read_counted(conn, conditions, params)

@@ -194,7 +194,8 @@ def _runs(
     if last - first > figures.DAY and not any(at and at > since for at in sources.values()):
         reach = read_reach(conn, sources)
         summed_upto = reach.summed_upto
-        since, until = max(since, reach.kept_from or since), max(until, reach.kept_from or until)
+        since = max(since, reach.kept_from or since)
+        until = max(until, reach.kept_from or until)
     runs = [Run(MINUTE, figures.floor(first, MINUTE), last)]
     if HALF_HOUR in lengths and list(sources) == [EVERYTHING] and last - first > 2 * HOUR:
         runs = _with_halves(conn, runs[0])
