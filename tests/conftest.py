@@ -42,10 +42,12 @@ from fencepost.store.schema import migrate
 from support import cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright
 from support.fleet import Servers, make_template
+from support.markup import compact_test_responses
 from support.records import Records
 
 __all__ = ["browser", "playwright"]  # fixtures; one process can have one Playwright
 pytest_plugins = ["support.leftovers", "support.evaluators"]
+compact_test_responses()
 
 KEYS = Keyring.generate()
 ENDPOINT_KEYS = Keyring.generate()
