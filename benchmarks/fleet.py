@@ -175,7 +175,7 @@ def main() -> None:
                     turns[count].append(each.turn(args.deliveries))
         _print_table(turns)
         for conn in (conn for each in contenders.values() for conn in each.conns):
-            if broken := verify(conn, most=args.deliveries).broken:
+            if broken := verify(conn, maximum=args.deliveries).broken:
                 raise BenchmarkError(f"invariants are violated: {dict(broken)}")
         contenders[2].time_admission(2 * args.rounds)
 

@@ -20,7 +20,7 @@ from psycopg import Connection, sql
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import WaitedFor
 from fencepost.stats.figures import WIDTH
-from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS
+from fencepost.stats.histograms import LAST, LOG_GAMMA, MIN_MS
 
 NULL: Final = b"\xff\xff\xff\xff"
 _HEAD: Final = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -235,6 +235,6 @@ class Figures:
 def cell_of(measure: int, microseconds: int) -> int:
     """Return the cell for a duration. Mirrors ``fencepost.stats.histograms.bucket_of``."""
     ms = microseconds / 1000
-    if ms <= SMALLEST_MS:
+    if ms <= MIN_MS:
         return measure * WIDTH
-    return measure * WIDTH + min(LAST, math.ceil(math.log(ms / SMALLEST_MS) / LOG_GAMMA))
+    return measure * WIDTH + min(LAST, math.ceil(math.log(ms / MIN_MS) / LOG_GAMMA))

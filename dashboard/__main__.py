@@ -113,12 +113,12 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def run(self) -> None:
         """Serve until told to stop."""
-        from fencepost.dashboard.server.fast_path import ShortPath
+        from fencepost.dashboard.server.fast_path import FastPath
 
         # Idle and waiting connections must leave room to accept others, so each get half of those
         # that threads cannot take.
         self.max_keepalived = (self.worker_connections - THREADS) // 2
-        self._short_path = ShortPath(self, waiting_places=self.max_keepalived)
+        self._fast_path = FastPath(self, waiting_places=self.max_keepalived)
         super().run()
 
     def notify(self) -> None:
@@ -129,7 +129,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def enqueue_req(self, conn: TConn) -> None:
         """Pass a request to the short path, which decides whether it needs a thread."""
-        self._short_path.begin(conn)
+        self._fast_path.begin(conn)
 
     def handle(self, conn: TConn) -> object:
         """Wait for a client to hang up in this thread. gunicorn would block its loop for 2 s."""
@@ -142,14 +142,14 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def finish_request(self, conn: TConn, fs: object) -> None:
         """Take a connection back after its response."""
-        self._short_path.end(conn)
+        self._fast_path.end(conn)
         super().finish_request(conn, fs)
 
     def murder_keepalived(self, *args: object, **options: object) -> None:
         """Enforce timeouts. gunicorn calls this at least once a second."""
-        self._short_path.pass_on_slow_clients()
+        self._fast_path.pass_on_slow_clients()
         if not self.alive:
-            self._short_path.room.clear()
+            self._fast_path.room.clear()
         super().murder_keepalived(*args, **options)
 
 

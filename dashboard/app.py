@@ -29,7 +29,7 @@ from fencepost.store.configuration.keys import DatabaseKeyStore
 
 FORM_BYTES = 2 * 1024 * 1024  # the API sets its own limits
 _DELAY_PER_STREAM: Final = 0.01
-_LONGEST_DELAY: Final = 0.25
+_MAX_DELAY: Final = 0.25
 """Seconds a shared region waits to coalesce requests. Pages refresh about once a second, so a few
 viewers barely wait, and any number of them cost the database no more than four do."""
 
@@ -61,13 +61,13 @@ class KeyStore:
         return self._store().add(purpose, key)
 
     def _store(self) -> DatabaseKeyStore:
-        settings = replace(self.settings, database_url=self.pools.answering_url())
+        settings = replace(self.settings, database_url=self.pools.reachable_url())
         return DatabaseKeyStore(settings, "dashboard")
 
 
 def _region_delay(hub: Hub) -> float:
     """A tenant's request would wait in its own turn, which keeps others from joining it."""
-    return 0 if g.actor.tenant else min(_LONGEST_DELAY, hub.viewers * _DELAY_PER_STREAM)
+    return 0 if g.actor.tenant else min(_MAX_DELAY, hub.viewers * _DELAY_PER_STREAM)
 
 
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
@@ -110,7 +110,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     layout.serve_assets(app, branding.files(settings))
     security.add_headers(app)
     app.after_request(partial(fleet.disclose, settings.conventions))
-    app.teardown_request(fleet.leave_seat)
+    app.teardown_request(fleet.release_node_slot)
     errors.init_app(app)
     admission.init_app(app)
     auth.init_app(app)

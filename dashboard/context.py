@@ -60,7 +60,7 @@ class RequestContext(Context):
     def release(self) -> None:
         db.session.close()
 
-    def refuse_repeat(self, conn: Connection[Any]) -> None:
+    def refuse_used_key(self, conn: Connection[Any]) -> None:
         idempotency.claim(conn)
 
     @property

@@ -71,11 +71,11 @@ class _Claim(NamedTuple):
     node: Node | None
 
 
-class RepeatError(Exception):
-    """Ends a call whose key has been used. ``first_answer`` makes its response."""
+class KeyUsedError(Exception):
+    """Ends a call whose key has been used. ``first_response`` makes its response."""
 
 
-class AnswerLostError(ConflictError):
+class ResponseLostError(ConflictError):
     """The first call with a key took effect, but its answer is not available."""
 
 
@@ -107,7 +107,7 @@ def claim(conn: Connection[Any]) -> None:
         key = idempotency.Key(g.actor.tenant, f"customer {text}" if g.actor.is_customer else text)
         request.environ[_CLAIM] = _Claim(key, current_node())
         if not idempotency.claim(conn, key):
-            raise RepeatError
+            raise KeyUsedError
     elif request.blueprint != "api" and "once" in request.form:
         # With a space, it is no key that a call can have.
         key = idempotency.Key(g.actor.tenant, f"{request.path} {request.form['once']}")
@@ -115,7 +115,7 @@ def claim(conn: Connection[Any]) -> None:
             raise ConflictError("This form was already sent, so nothing was done a second time.")
 
 
-def keep_answer(response: Response) -> Response:
+def store_response(response: Response) -> Response:
     """Store the response of a call that claimed a key and succeeded."""
     claimed: _Claim | None = request.environ.pop(_CLAIM, None)
     if claimed is None or response.status_code not in range(200, 300):
@@ -136,9 +136,9 @@ def keep_answer(response: Response) -> Response:
     return response
 
 
-def first_answer() -> Response:
+def first_response() -> Response:
     """Return the answer to the first call with this request's key, once that has finished."""
-    answer = json.loads(_wait_for_answer(request.environ.pop(_CLAIM)))
+    answer = json.loads(_wait_for_response(request.environ.pop(_CLAIM)))
     if answer["request"] != _fingerprint():
         raise IdempotencyConflictError("This idempotency key was used before, for another request.")
     response = Response(answer["body"], answer["status"], mimetype="application/json")
@@ -148,7 +148,7 @@ def first_answer() -> Response:
     return response
 
 
-def _wait_for_answer(claimed: _Claim) -> bytes:
+def _wait_for_response(claimed: _Claim) -> bytes:
     until = time.monotonic() + _WAIT_SECONDS
     with suppress(KeyUnavailableError, UndecryptableError):
         while True:
@@ -162,7 +162,7 @@ def _wait_for_answer(claimed: _Claim) -> bytes:
                 raise OverloadedError("The first request with this key has not finished yet.")
             db.session.close()  # the first call needs a connection to store its answer
             threading.Event().wait(_POLL_SECONDS)
-    raise AnswerLostError(
+    raise ResponseLostError(
         "The first request with this idempotency key took effect, but its answer was lost."
         " Look up what it made."
     )

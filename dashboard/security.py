@@ -32,7 +32,7 @@ from fencepost.dashboard.runtime import (
     runtime,
 )
 from fencepost.dashboard.ui.branding import logo_origin
-from fencepost.dashboard.ui.errors import answer, entrance
+from fencepost.dashboard.ui.errors import entrance, error_page
 from fencepost.dashboard.ui.htmx import is_htmx
 
 csrf = CSRFProtect()
@@ -151,8 +151,8 @@ def refuse_token(_error: CSRFError) -> Response:
     if _uses_portal_link():
         return entrance("blocked", 403, link=auth.page_url())
     if is_portal() or request.method in _SAFE_METHODS:
-        return answer(403, "This page is from an earlier login, so nothing changed. Reload it.")
-    return answer(403, "This form is out of date, so nothing changed. Go back and reload it.")
+        return error_page(403, "This page is from an earlier login, so nothing changed. Reload it.")
+    return error_page(403, "This form is out of date, so nothing changed. Go back and reload it.")
 
 
 def add_headers(app: Flask) -> None:

@@ -32,7 +32,7 @@ EVENT_TYPE: Final = r"^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$"
 MAX_EVENT_TYPE: Final = 128
 KEY: Final = r"^[!-~]{1,255}$"
 GLOB: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
-LONGEST: Final = MAX_EVENT_TYPE  # characters in a glob
+MAX_GLOB_LENGTH: Final = MAX_EVENT_TYPE  # characters in a glob
 HEADER: Final = "traceparent"
 MAX_TENANT: Final = 128
 EVERY_TENANT: Final = "*"
@@ -412,19 +412,20 @@ _EXACT_DECODER: Final = json.JSONDecoder(
 )
 
 
-def check_globs(values: Sequence[object], *, field: str, most: int) -> tuple[str, ...]:
-    """Validate at most ``most`` event type globs and return them without duplicates.
+def check_globs(values: Sequence[object], *, field: str, maximum: int) -> tuple[str, ...]:
+    """Validate at most ``maximum`` event type globs and return them without duplicates.
 
     The only wildcard is ``*``, which also matches dots and slashes.
     """
-    if len(values) > most:
-        raise InvalidInputError(field, f"{field}: at most {most} event types")
+    if len(values) > maximum:
+        raise InvalidInputError(field, f"{field}: at most {maximum} event types")
     for value in values:
-        if not isinstance(value, str) or len(value) > LONGEST or not _GLOB.fullmatch(value):
+        if not isinstance(value, str) or len(value) > MAX_GLOB_LENGTH or not _GLOB.fullmatch(value):
             raise InvalidInputError(
                 field,
-                f"{field}: each must be an event type such as invoice.paid, at most {LONGEST}"
-                " letters, digits, _, -, :, dots and slashes, with * for any run of characters",
+                f"{field}: each must be an event type such as invoice.paid, at most"
+                f" {MAX_GLOB_LENGTH} letters, digits, _, -, :, dots and slashes, with * for any run"
+                " of characters",
             )
     return tuple(dict.fromkeys(str(value) for value in values))
 

@@ -23,10 +23,10 @@ SILENT_AFTER: Final = timedelta(seconds=30)
 CERTIFICATE_WARNING: Final = timedelta(days=30)
 """How long before a client certificate expires the warnings begin."""
 
-MOST_CONTACTS: Final = 10
-MOST_FEATURES: Final = 100
+MAX_CONTACTS: Final = 10
+MAX_FEATURES: Final = 100
 
-FASTEST_REPLAY: Final = 1_000_000.0
+MAX_REPLAY_RATE: Final = 1_000_000.0
 """Deliveries per second per subscription. Higher than any database can requeue."""
 
 CLOSED_EARLY: Final = "closed_early"
@@ -375,7 +375,7 @@ class Replay(BulkAction):
     """A bulk replay."""
 
     thing = "replay"
-    most_failures: ClassVar[int] = 5  # in first_failures
+    max_failures: ClassVar[int] = 5  # in first_failures
 
     is_newest_first: bool
     rate_per_second: float | None  # per subscription; None means no limit

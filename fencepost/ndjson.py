@@ -17,7 +17,7 @@ from fencepost import events as payloads
 from fencepost.errors import InvalidInputError
 
 MAX_LINES: Final = 1000
-_LONGEST_ID: Final = 255
+_MAX_ID_LENGTH: Final = 255
 _OTHER_FIELDS_BYTES: Final = 32_768
 FIELDS: Final = frozenset(
     {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
@@ -87,7 +87,7 @@ class Member:
 
 
 def read_entries(
-    body: bytes, max_payload_bytes: int = 262_144, most_lines: int = MAX_LINES
+    body: bytes, max_payload_bytes: int = 262_144, max_lines: int = MAX_LINES
 ) -> list[Entry]:
     """Parse a batch, or raise ``LineError`` or ``TooManyLinesError``.
 
@@ -98,8 +98,8 @@ def read_entries(
     body = body.removeprefix(codecs.BOM_UTF8)
     longest = 3 * max_payload_bytes + _OTHER_FIELDS_BYTES  # base64, even with escaped slashes
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
-        if number > most_lines:
-            message = f"A batch has at most {most_lines} lines; split it into several."
+        if number > max_lines:
+            message = f"A batch has at most {max_lines} lines; split it into several."
             raise TooManyLinesError("body", message)
         if _BLANK.fullmatch(line):
             continue
@@ -263,7 +263,7 @@ def _refuse_constant(_name: str) -> NoReturn:
 
 
 def _integer(digits: str) -> float:
-    return int(digits) if len(digits) <= _LONGEST_ID else 0.0
+    return int(digits) if len(digits) <= _MAX_ID_LENGTH else 0.0
 
 
 # Only numbers that can be ids are used. Not converting others makes 5,000 digits cheap and safe.

@@ -46,7 +46,7 @@ TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
 _SQL: Final = load("publishing/publish.sql")
 _OUTBOX_SQL: Final = load("relay/outbox.sql")
-_LARGEST_BATCH: Final = 1000
+_MAX_BATCH_SIZE: Final = 1000
 _KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # the workers' keys may change
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
 _CACHED_TYPES: Final = 10_000
@@ -195,15 +195,15 @@ def publish_sealed_many(
     producer = _find_keys(producer, run, connections.database_of(connection))
     _check_each(events, producer, run)
     are_plain = all(map(_is_plain, events))
-    if not are_plain and len(events) > _LARGEST_BATCH:  # refuse before the first part is written
+    if not are_plain and len(events) > _MAX_BATCH_SIZE:  # refuse before the first part is written
         for row in run(_in_schema(_SQL.find_refusal, producer.schema), _recipients(events)):
             _raise_refusal(row, total=len(events))
     statement = _in_schema(
         _SQL.publish_sealed_many if are_plain else _SQL.publish_sealed_many_for, producer.schema
     )
     published: list[Published] = []
-    for start in range(0, len(events), _LARGEST_BATCH):
-        batch = [producer.seal(event) for event in events[start : start + _LARGEST_BATCH]]
+    for start in range(0, len(events), _MAX_BATCH_SIZE):
+        batch = [producer.seal(event) for event in events[start : start + _MAX_BATCH_SIZE]]
         results = run(statement, _parameters_of_many(batch, producer, traceparent))
         _raise_refusal(results[0], start=start, total=len(events))
         for sealed, row in zip(batch, results, strict=True):
@@ -717,10 +717,10 @@ class Producer:
         _raise_refusal(row)
         event_id, is_duplicate, is_alike, mac = row[:4]
         if is_duplicate:
-            self.check_repeat(event, mac, is_alike=is_alike)
+            self.check_same_event(event, mac, is_alike=is_alike)
         return Published(UUID(str(event_id)), bool(is_duplicate))
 
-    def check_repeat(
+    def check_same_event(
         self, event: NewEvent, first_mac: bytes | memoryview | None, *, is_alike: bool
     ) -> None:
         """Raise IdempotencyConflictError unless an event repeats the first one with its key."""

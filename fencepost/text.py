@@ -11,8 +11,8 @@ from urllib.parse import quote
 
 from fencepost.errors import InvalidInputError
 
-LONGEST_REASON: Final = 300
-_LONGEST_ADDRESS: Final = 254
+MAX_REASON_LENGTH: Final = 300
+_MAX_ADDRESS_LENGTH: Final = 254
 _ADDRESS: Final = re.compile(
     r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[a-z0-9-]+(\.[a-z0-9-]+)+", re.ASCII
 )
@@ -107,7 +107,11 @@ def check_address(value: object, *, field: str) -> str:
     local, _, domain = value.strip(" ").rpartition("@") if isinstance(value, str) else ("", "", "")
     with suppress(UnicodeError):
         address = f"{local}@{domain.encode('idna').decode().lower()}"
-        if len(address) <= _LONGEST_ADDRESS and _ADDRESS.fullmatch(address) and "=?" not in local:
+        if (
+            len(address) <= _MAX_ADDRESS_LENGTH
+            and _ADDRESS.fullmatch(address)
+            and "=?" not in local
+        ):
             return address
     shown = one_line(repr(value))[:80]
     raise InvalidInputError(field, f"{field}: {shown} is not one address like ops@example.com")

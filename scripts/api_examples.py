@@ -25,7 +25,7 @@ FILE: Final = Path(__file__).with_suffix(".json")
 API: Final = "/api/v1"
 _REASON: Final = {"reason": "their server is back"}
 _PATIENCE: Final = 60  # seconds
-_MOST_ITEMS: Final = 2
+_MAX_ITEMS: Final = 2
 _INVALID_ROW: Final = (
     "INSERT INTO fencepost_outbox (event_type, tenant, payload)"
     " VALUES ('invoice.paid', 'acme', '{')"
@@ -118,7 +118,7 @@ def _shortened(value: object) -> object:
         return {name: _shortened(each) for name, each in value.items()}
     if isinstance(value, list):
         objects = bool(value) and isinstance(value[0], dict)
-        return [_shortened(each) for each in (value[:_MOST_ITEMS] if objects else value)]
+        return [_shortened(each) for each in (value[:_MAX_ITEMS] if objects else value)]
     return value
 
 

@@ -3,7 +3,7 @@
 
 window.WebhookPortal = {
   mount(element, options) {
-    const MOST_LINKS = 4; // in ten seconds; more means that logins fail
+    const MAX_LINKS = 4; // in ten seconds; more means that logins fail
     const frame = document.createElement("iframe");
     const away = document.createElement("p");
     const listening = new AbortController();
@@ -39,7 +39,7 @@ window.WebhookPortal = {
 
     async function newLink() {
       asked.push(Date.now());
-      if (asked.filter((at) => at > Date.now() - 10_000).length > MOST_LINKS)
+      if (asked.filter((at) => at > Date.now() - 10_000).length > MAX_LINKS)
         throw new Error("The portal's links do not log in.");
       const url = new URL(await options.link());
       if (!/^https?:$/.test(url.protocol)) throw new Error("This is no portal link.");

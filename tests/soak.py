@@ -64,18 +64,18 @@ def _event(number: int, place: int) -> NewEvent:
     )
 
 
-def wait_for_room(conn: Connection[Any], most: int) -> None:
-    """Wait until fewer than ``most`` events and deliveries are waiting."""
+def wait_for_room(conn: Connection[Any], maximum: int) -> None:
+    """Wait until fewer than ``maximum`` events and deliveries are waiting."""
 
     def has_room() -> bool:
         row = conn.execute(
             "SELECT count(*) FROM (SELECT FROM webhook_outboxes UNION ALL SELECT"
             " FROM webhook_deliveries WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL"
             " LIMIT %s) AS waiting",
-            (most,),
+            (maximum,),
         ).fetchone()
         conn.rollback()
-        if row is not None and row[0] < most:
+        if row is not None and row[0] < maximum:
             return True
         return threading.Event().wait(0.2)  # counting takes processor time from the workers
 

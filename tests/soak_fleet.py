@@ -52,7 +52,7 @@ CONFIGURATION = {
 TENANTS = 1000
 AHEAD = 5000
 """How many events and deliveries may wait on a node."""
-SHORTEST_SECONDS = 10
+MIN_SECONDS = 10
 """Publishing takes at least this long, so that it meets the first faults."""
 PAUSE = 15
 """The most seconds between two faults of a node, or two rounds of the operator."""
@@ -161,7 +161,7 @@ class Shop:
         rng, tenants, batches, began = self._rng, list(self._homes), [], time.monotonic()
         try:
             while (left := count - len(self.acknowledged)) > 0:
-                due = began + SHORTEST_SECONDS * (1 - left / count)
+                due = began + MIN_SECONDS * (1 - left / count)
                 if self._run.is_over.wait(due - time.monotonic()):
                     return
                 if left < count / 4:  # even a short run publishes after a move

@@ -24,8 +24,8 @@ from fencepost.encryption.keyring import Keyring
 from soak import Account, flaky_receiver, main, wait_until_done
 from soak_fleet import (
     CONFIGURATION,
+    MIN_SECONDS,
     PATIENCE,
-    SHORTEST_SECONDS,
     Operator,
     Run,
     judge_arrivals,
@@ -95,7 +95,7 @@ class Writer:
         while self.committed < count and not self._run.is_over.is_set():
             with suppress(psycopg.OperationalError), psycopg.connect(self._url) as conn:
                 while (left := count - self.committed) > 0:
-                    due = began + SHORTEST_SECONDS * (1 - left / count)
+                    due = began + MIN_SECONDS * (1 - left / count)
                     if self._run.is_over.wait(due - time.monotonic()):
                         return
                     if left < count / 4:  # even a short run writes after a move

@@ -30,7 +30,7 @@ from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.start import Starter
 
-LOOK_SECONDS, LONGEST_IDLE_SECONDS = 0.4, 2.0
+LOOK_SECONDS, MAX_IDLE_SECONDS = 0.4, 2.0
 """Wait after an empty pass, per statement in the pass, so that thousands of idle subscriptions put
 little load on the database. A local fan-out or an upcoming due time ends the wait early."""
 
@@ -40,12 +40,12 @@ FULL_SECONDS = 0.5
 SOONEST_SECONDS = 0.02
 """Minimum wait for a due time or a rate-limit token, so that deliveries are claimed in batches."""
 
-LARGEST_BATCH = 400
+MAX_BATCH_SIZE = 400
 
 TURN_SECONDS = 0.1
 """How long the fan-out waits for a claim to end before it goes on without leasing."""
 
-FEWEST_VISITS, VISITS, IDLE_VISITS = 16, 200, 1000
+MIN_VISITS, VISITS, IDLE_VISITS = 16, 200, 1000
 """Subscriptions visited per statement: more when idle, fewer when the first few fill all slots."""
 
 SEARCH_SECONDS, SEARCHED_SUBSCRIPTIONS = 0.25, 100
@@ -67,7 +67,7 @@ _NO_ROOM: Final = Room(slots=0, share=0)
 
 def visits_after(claims: Claims) -> int:
     """Return how many subscriptions the next claim visits: twice as many as this one needed."""
-    return VISITS if claims.needed is None else min(VISITS, max(FEWEST_VISITS, 2 * claims.needed))
+    return VISITS if claims.needed is None else min(VISITS, max(MIN_VISITS, 2 * claims.needed))
 
 
 def _is_tight(room: Room) -> bool:
@@ -208,7 +208,7 @@ class Claim:
     def _direct_room(self) -> Room:
         if self._starter.is_interrupted or self._starter.is_stopping() or not self._may_claim():
             return _NO_ROOM
-        room = self._room(LARGEST_BATCH)
+        room = self._room(MAX_BATCH_SIZE)
         # Others may be waiting for these slots.
         slots = room.slots if self._is_satisfied else room.slots // 2
         if self._has_tenants:  # it has no limit for several tenants, nor for those without
@@ -218,7 +218,7 @@ class Claim:
     @property
     def expects_work(self) -> bool:
         """Whether the last pass met work, or a delivery comes due before the next turn."""
-        is_due_soon = self._due_at - self._clock() <= LONGEST_IDLE_SECONDS
+        is_due_soon = self._due_at - self._clock() <= MAX_IDLE_SECONDS
         return is_due_soon or self._is_rate_limited or not self._pass_is_idle
 
     @property
@@ -233,7 +233,7 @@ class Claim:
         """Return the deliveries that it has leased, and the seconds until the next claim."""
         limit = self._throttle.next_limit()
         self._in_flight.watch_full(is_new_pass=self._is_new_pass)
-        room = self._room(limit or LARGEST_BATCH, takes_replays=limit != 0)
+        room = self._room(limit or MAX_BATCH_SIZE, takes_replays=limit != 0)
         if room.slots == 0:
             self._backlogs.note_presence()
             return (), FULL_SECONDS
@@ -261,7 +261,7 @@ class Claim:
         self._is_new_pass = claims.cursor == FIRST or (is_stuck and isinstance(claims.cursor, UUID))
         self._looks += 1
         self._is_rate_limited |= claims.ready_in is not None
-        if claims.kept_back or (claims.claimed and self._in_flight.was_pressed):
+        if claims.kept_back or (claims.claimed and self._in_flight.was_limited_lately):
             # The next claim overlooks a limit if another worker has locked its flow row.
             self._eager_until = self._clock() + LOOK_SECONDS
         self._visits[is_among_tenants] = visits_after(claims)
@@ -286,7 +286,7 @@ class Claim:
         self._pass_is_tight |= bool(claims.kept_back) or _is_tight(room)
         self._is_satisfied = is_over and not self._pass_is_tight
         self._in_flight.take(claims, until=0)
-        idle = min(LONGEST_IDLE_SECONDS, self._looks * LOOK_SECONDS)
+        idle = min(MAX_IDLE_SECONDS, self._looks * LOOK_SECONDS)
         return self._next_wait(claims, idle if is_over else 0)
 
     def _room(self, at_most: int, *, takes_replays: bool = True) -> Room:
@@ -300,7 +300,7 @@ class Claim:
         """Return the wait until the next rate-limit token or due time, or else ``otherwise``."""
         wait = otherwise
         if claims.ready_in is not None and self._is_new_pass:
-            wait = min(LONGEST_IDLE_SECONDS, max(SOONEST_SECONDS, claims.ready_in))
+            wait = min(MAX_IDLE_SECONDS, max(SOONEST_SECONDS, claims.ready_in))
         if wait > 0:
             wait = min(wait, max(SOONEST_SECONDS, self._due_at - self._clock()))
         return wait

@@ -34,7 +34,7 @@ STALE_SECONDS: Final = 0.1
 CROWDED_SECONDS: Final = 1.0
 """A wait this long halves the subscription's share, so that waiting takes few of the slots."""
 
-LONGEST_SECONDS: Final = 30.0
+MAX_SECONDS: Final = 30.0
 """After a wait this long a delivery is released. Its lease is renewed for four times as long."""
 
 RETRY_SECONDS: Final = 0.02
@@ -106,7 +106,7 @@ class Expressions:
         now = self._clock()
         held = [_Held(one, now) for one in batch if one.jobs]
         for one in held:
-            self._in_flight.extend(one.prepared.claimed.lease, until=now + 4 * LONGEST_SECONDS)
+            self._in_flight.extend(one.prepared.claimed.lease, until=now + 4 * MAX_SECONDS)
         with self._lock:
             self._submit(held)
             done = self._done
@@ -165,7 +165,7 @@ class Expressions:
         return finished
 
     def _overdue(self) -> dict[Task, _Held]:
-        limit = self._clock() - LONGEST_SECONDS
+        limit = self._clock() - MAX_SECONDS
         tasks = self._lanes.withdraw([t for t, held in self._held.items() if held.since < limit])
         for task in tasks:
             task.result = Postponed("slow expressions have used their share of the worker's time")

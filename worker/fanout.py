@@ -18,7 +18,7 @@ from fencepost.events import fingerprint
 from fencepost.expressions.lanes import Lanes
 from fencepost.expressions.sandbox import Job, Rejected, Subject
 from fencepost.expressions.source import read_source, reads_refs
-from fencepost.store.connections import is_lent
+from fencepost.store.connections import is_through_pooler
 from fencepost.store.history.events import HashKey, RefsIndex, get_hash_key
 from fencepost.store.sending import fanout, refused_rows
 from fencepost.store.sending.fanout import FannedOut, Filtered, Leasing, Look, OutboxRow, Sealed
@@ -27,9 +27,9 @@ from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
 log = logging.getLogger(__name__)
 
-LARGEST_BATCH = 400
+MAX_BATCH_SIZE = 400
 MAX_DELIVERIES = 20_000
-BREATH_SECONDS = 0.02
+YIELD_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
 
 BUSY_RATE, BURST = 250, 30
@@ -50,7 +50,7 @@ QUIET_SECONDS: Final = 2.0
 MARK_SECONDS: Final = 30
 """Lifetime of the sleep mark, so that producers stop notifying a dead worker."""
 
-SHORTEST_SECONDS: Final = 0.001
+MIN_SECONDS: Final = 0.001
 _STOP_SECONDS: Final = 0.2  # how soon a listener notices that the worker stops
 PROOF_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
@@ -184,15 +184,15 @@ class FanOut:
 
     def _read(self, conn: Connection[Any], *, lock: bool) -> tuple[Sequence[OutboxRow], bool]:
         """Return the next batch, and whether that is all that waits."""
-        found = fanout.read_outbox(conn, LARGEST_BATCH, max_bytes=fanout.ROW_BYTES, lock=lock)
-        if len(found) == LARGEST_BATCH:
+        found = fanout.read_outbox(conn, MAX_BATCH_SIZE, max_bytes=fanout.ROW_BYTES, lock=lock)
+        if len(found) == MAX_BATCH_SIZE:
             found, self._last_tenant = fanout.add_turns(
                 conn, found, after=self._last_tenant, max_bytes=fanout.ROW_BYTES, lock=lock
             )
         rows: Sequence[OutboxRow] = found
         if lock or self._is_heavy or any(row.needs_large_read for row in found):
-            rows = fanout.with_payloads(conn, fanout.within(conn, found, most=MAX_DELIVERIES))
-        return rows, len(rows) == len(found) < LARGEST_BATCH
+            rows = fanout.with_payloads(conn, fanout.within(conn, found, maximum=MAX_DELIVERIES))
+        return rows, len(rows) == len(found) < MAX_BATCH_SIZE
 
     def _prepare(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> _Write:
         """Encrypt, hash and filter. Return the function that writes the result."""
@@ -320,7 +320,7 @@ class IdleWait:
         self._clock = clock
         self._fell_asleep: int | None = None
         self._marked_at = 0.0
-        self._pause = SHORTEST_SECONDS
+        self._pause = MIN_SECONDS
         self._was_rung = False
         self._newest: int | None = None
         self._standby_until = -math.inf
@@ -360,7 +360,7 @@ class IdleWait:
         self._on_work()
         self._standby_until = -math.inf
         if newest is None:  # the events are locked, or an earlier batch took them
-            return BREATH_SECONDS
+            return YIELD_SECONDS
         # Outbox ids also count the events that other workers took.
         published = max(events, newest - (self._newest or newest))
         self._newest = newest
@@ -371,13 +371,13 @@ class IdleWait:
         if self._is_busy:
             self.wake(conn, seen)
             # More workers must not mean smaller batches.
-            return min(IDLE_SECONDS, BREATH_SECONDS * published / events)
-        return self.rest(conn, seen) if self._is_listening() else BREATH_SECONDS
+            return min(IDLE_SECONDS, YIELD_SECONDS * published / events)
+        return self.rest(conn, seen) if self._is_listening() else YIELD_SECONDS
 
     def rest(self, conn: Connection[Any], seen: Look) -> float:
         """Return the wait after a poll that found nothing. ``conn`` must be in autocommit."""
         if self._is_busy:
-            return BREATH_SECONDS
+            return YIELD_SECONDS
         if not self._is_listening():
             self.reset()
             return IDLE_SECONDS
@@ -389,7 +389,7 @@ class IdleWait:
             self._last_silent = seen.last_silent
             self._fell_asleep = fanout.fall_asleep(conn, seconds=MARK_SECONDS)
             self._marked_at = now
-            self._pause = SHORTEST_SECONDS
+            self._pause = MIN_SECONDS
             return 0
         if now - self._marked_at >= MARK_SECONDS / 2:
             fanout.stay_asleep(conn, seconds=MARK_SECONDS)
@@ -463,7 +463,7 @@ class NotifyListener:
 
     def _begin(self, conn: Connection[Any]) -> None:
         self._tested_at = self._heard_at = -math.inf
-        self._may_listen = not is_lent(conn)
+        self._may_listen = not is_through_pooler(conn)
         self._listens = False
         if self._begun:
             self._notifier.close()  # it may have died in the same outage

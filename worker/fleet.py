@@ -67,7 +67,7 @@ class Report:
         if self._is_away:
             log.info("owner.back node=%s", nodes.owner.name)
             self._is_away = False
-        return 0.0 if sent == fleet.MOST_REPORTS else pause
+        return 0.0 if sent == fleet.MAX_REPORTS else pause
 
 
 class EndMoves:

@@ -24,7 +24,7 @@ from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 
 log = logging.getLogger(__name__)
 
-LARGEST_BATCH = 200
+MAX_BATCH_SIZE = 200
 REPORT_SECONDS = 2.0
 
 _LATE = -1
@@ -74,8 +74,8 @@ class Heartbeat:
         with self._db.use() as conn:
             self._report(conn)
             leases = self._in_flight.to_renew()
-            for first in range(0, len(leases), LARGEST_BATCH):
-                gone = self._renew(conn, leases[first : first + LARGEST_BATCH])
+            for first in range(0, len(leases), MAX_BATCH_SIZE):
+                gone = self._renew(conn, leases[first : first + MAX_BATCH_SIZE])
                 for lease in self._in_flight.lose(gone):
                     metrics.LEASES_LOST.inc()
                     log.warning(
@@ -186,7 +186,7 @@ class Reaper:
                 worker_id=self._worker_id,
                 kept=self._kept(),
                 silence=self._lease * 2 / 3,
-                batch=LARGEST_BATCH,
+                batch=MAX_BATCH_SIZE,
                 rng=self._rng,
             )
         for row in reaped:
@@ -198,4 +198,4 @@ class Reaper:
         if reaped:
             hooks.reach("reaped", reaped)
             self._on_new()
-        return 0 if len(reaped) == LARGEST_BATCH else self._interval
+        return 0 if len(reaped) == MAX_BATCH_SIZE else self._interval

@@ -28,7 +28,7 @@ BUSY = 32
 MAX_DEFERRED = 10_000
 """How many outcomes may wait on locked or refused rows before they count as a backlog."""
 
-PRESSED_SECONDS = 60.0
+LIMITED_SECONDS = 60.0
 """How long to remember that a limit or ordering made deliveries wait for an outcome."""
 
 SUSPECT_SECONDS = 0.5
@@ -42,7 +42,7 @@ them, so turns are short while anybody else has been served recently."""
 COMMON_TURN_SECONDS = 60.0
 """For this long after a tenant was served, the subscriptions without one take short turns."""
 
-FIRST_SHARE, USUAL_SHARE, LARGEST_SHARE = 2, 32, 400
+FIRST_SHARE, USUAL_SHARE, MAX_SHARE = 2, 32, 400
 """Open requests per subscription: at first, after enough successes, and at the end of a boost."""
 
 SLOWER, SLACK_MS = 1.25, 50
@@ -51,7 +51,7 @@ SLOWER, SLACK_MS = 1.25, 50
 BOOST_SECONDS = 10.0
 """A boost ends after this long without a claim, since the receiver may have scaled down."""
 
-MOST_REMEMBERED = 2000
+MAX_REMEMBERED = 2000
 """Number of subscriptions tracked. The least recently used one is evicted."""
 
 RECENT_SHARES = 256
@@ -101,8 +101,8 @@ class InFlight:
     ) -> None:
         self._concurrency = concurrency
         # A hanging receiver must leave room for others, however few slots there are.
-        most = min(share or USUAL_SHARE, concurrency - concurrency // 4)
-        self._shares = AdaptiveLimits(most=most, concurrency=concurrency)
+        maximum = min(share or USUAL_SHARE, concurrency - concurrency // 4)
+        self._shares = AdaptiveLimits(maximum=maximum, concurrency=concurrency)
         self._boosts = Boosts(slots=0 if share else concurrency // 2, clock=clock)
         self._backlog = backlog
         self._clock = clock
@@ -162,7 +162,7 @@ class InFlight:
             self._full.update(self._shares.full(self._running))
 
     @property
-    def was_pressed(self) -> bool:
+    def was_limited_lately(self) -> bool:
         """Whether a limit or ordering has made deliveries wait for an outcome lately."""
         return bool(self._pressed)
 
@@ -181,7 +181,7 @@ class InFlight:
                     self._note_wait(tenant, "slot", claims.now)
             for party, reason in claims.kept_back.items():
                 self._note_wait(party, reason, claims.now)
-            self._note_pressed(id_ for id_, reason in claims.kept_back.items() if reason != "rate")
+            self._note_limited(id_ for id_, reason in claims.kept_back.items() if reason != "rate")
             return taken
 
     def hold(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
@@ -219,7 +219,7 @@ class InFlight:
             if setback:
                 setback.failure = failure
                 setback.failed_at = now
-            elif len(self._setbacks) < MOST_REMEMBERED:
+            elif len(self._setbacks) < MAX_REMEMBERED:
                 share = self._shares.of(subscription_id)
                 self._setbacks[subscription_id] = _Setback(share, now, failure, now)
             timed_out = failure.error == ErrorClass.TIMEOUT
@@ -256,10 +256,12 @@ class InFlight:
                 self._release(held.claimed)
             return held.is_lost
 
-    def is_stocked(self, subscription_id: UUID) -> bool:
+    def has_enough_in_flight(self, subscription_id: UUID) -> bool:
         """Return whether a subscription has so many open requests that a claim would pass it."""
         with self._lock:
-            return self._boosts.is_stocked(subscription_id, self._running.get(subscription_id, 0))
+            return self._boosts.has_enough_in_flight(
+                subscription_id, self._running.get(subscription_id, 0)
+            )
 
     def set_deferred(self, count: int) -> None:
         """Record how many outcomes wait on locked or refused rows. These do not block claiming."""
@@ -410,12 +412,12 @@ class InFlight:
         return {tenant: rooms[held] for tenant, held in self._tenants.items()}
 
     def _note_wait(self, party: Party, reason: str, now: datetime) -> None:
-        remember(self._waited, party, (reason, now), limit=MOST_REMEMBERED)
+        remember(self._waited, party, (reason, now), limit=MAX_REMEMBERED)
 
-    def _note_pressed(self, parties: Iterable[Party]) -> None:
+    def _note_limited(self, parties: Iterable[Party]) -> None:
         now = self._clock()
         recent = {id_: until for id_, until in self._pressed.items() if until > now}
-        self._pressed = recent | dict.fromkeys(parties, now + PRESSED_SECONDS)
+        self._pressed = recent | dict.fromkeys(parties, now + LIMITED_SECONDS)
 
     def _release(self, claimed: Claimed) -> None:
         self._in_flight -= 1
@@ -440,18 +442,18 @@ class _Limit:
 class AdaptiveLimits:
     """Each subscription's share of one worker's slots. The caller must hold a lock.
 
-    A share starts at ``first`` and grows by one per success, up to ``most``. A timeout, 429 or 5xx
-    halves it, so a failing receiver slows down only itself. Subscriptions whose last attempt timed
-    out get at most half of the slots between them, for which their tenants take turns.
+    A share starts at ``first`` and grows by one per success, up to ``maximum``. A timeout, 429 or
+    5xx halves it, so a failing receiver slows down only itself. Subscriptions whose last attempt
+    timed out get at most half of the slots between them, for which their tenants take turns.
     """
 
-    def __init__(self, *, most: int, concurrency: int) -> None:
-        self._most = most
+    def __init__(self, *, maximum: int, concurrency: int) -> None:
+        self._most = maximum
         self._half = max(1, concurrency // 2)
         self._known: OrderedDict[UUID, _Limit] = OrderedDict()
         self._failed: OrderedDict[UUID, _Limit] = OrderedDict()  # those whose last attempt did
         self._grown: dict[UUID, int] = {}  # the recent shares above ``first``, oldest first
-        self.first = min(FIRST_SHARE, most)
+        self.first = min(FIRST_SHARE, maximum)
 
     def succeeded(self, subscription_id: UUID) -> int:
         """Increase the share by one, and return it."""
@@ -519,7 +521,7 @@ class AdaptiveLimits:
         known = self._known.get(subscription_id)
         if known is None:
             known = self._known[subscription_id] = _Limit(self.first)
-            if len(self._known) > MOST_REMEMBERED:
+            if len(self._known) > MAX_REMEMBERED:
                 oldest, _ = self._known.popitem(last=False)
                 self._failed.pop(oldest, None)
                 self._grown.pop(oldest, None)
@@ -560,7 +562,7 @@ class Boosts:
         boost.is_behind = is_behind
         if held >= USUAL_SHARE:
             self._busy[subscription_id] = boost
-        if len(self._known) > MOST_REMEMBERED:
+        if len(self._known) > MAX_REMEMBERED:
             del self._known[oldest := next(iter(self._known))]
             self._busy.pop(oldest, None)
 
@@ -574,7 +576,7 @@ class Boosts:
             boost.share = max(USUAL_SHARE, boost.share - 0.5)
         elif boost.used >= USUAL_SHARE and boost.claimed_at >= boost.barred_until:
             may_double = 2 * latency_ms <= limit  # even if that doubles the latency
-            boost.share = min(LARGEST_SHARE, boost.share + (1 if may_double else 0.25))
+            boost.share = min(MAX_SHARE, boost.share + (1 if may_double else 0.25))
 
     def failed(self, subscription_id: UUID) -> None:
         """End a boost, or a receiver that limits its connections would fail again and again."""
@@ -582,7 +584,7 @@ class Boosts:
             boost.share = USUAL_SHARE
             boost.barred_until = self._clock() + CALM_SECONDS
 
-    def is_stocked(self, subscription_id: UUID, held: int) -> bool:
+    def has_enough_in_flight(self, subscription_id: UUID, held: int) -> bool:
         """Return whether a backlog should wait until half its share is free, for a larger claim."""
         boost = self._busy.get(subscription_id) if held > USUAL_SHARE else None
         return boost is not None and boost.is_behind and USUAL_SHARE < boost.share < 2 * held
@@ -597,7 +599,7 @@ class Boosts:
                 boost.used = 0
             if boost.share > USUAL_SHARE:
                 here = held.get(id_, 0)
-                wanted[id_] = here if self.is_stocked(id_, here) else int(boost.share)
+                wanted[id_] = here if self.has_enough_in_flight(id_, here) else int(boost.share)
             elif boost.used < USUAL_SHARE:
                 del self._busy[id_]
         if not wanted or (each := self._slots // len(wanted)) <= USUAL_SHARE:
@@ -605,9 +607,9 @@ class Boosts:
         above = {id_: count for id_, count in held.items() if count > USUAL_SHARE}
         left = max(0, self._slots - sum(above.values()))
         shares = {}
-        for id_, most in wanted.items():
+        for id_, maximum in wanted.items():
             here = above.get(id_, 0)
-            if (share := min(most, each, here + left)) > USUAL_SHARE:
+            if (share := min(maximum, each, here + left)) > USUAL_SHARE:
                 shares[id_] = share
                 left -= max(0, share - here)
         return shares

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 Step = Callable[[], float]
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.2, 10.0
+FIRST_PAUSE, MAX_PAUSE = 0.2, 10.0
 """Bounds of the exponential backoff after a step fails, in seconds."""
 
 ASIDE_SECONDS: Final = 5.0
@@ -40,7 +40,7 @@ NEEDS_RECONNECT = (
 """Errors that only a reconnect can fix."""
 
 
-def pause_after(failures: int, rng: random.Random, *, longest: float = LONGEST_PAUSE) -> float:
+def pause_after(failures: int, rng: random.Random, *, longest: float = MAX_PAUSE) -> float:
     """Return the jittered backoff in seconds after one or more consecutive failures."""
     return min(longest, FIRST_PAUSE * 2.0 ** min(failures - 1, 10)) * rng.uniform(0.5, 1)
 
@@ -52,7 +52,7 @@ class Loop:
     """
 
     def __init__(
-        self, name: str, step: Step, *, rng: random.Random, longest_pause: float = LONGEST_PAUSE
+        self, name: str, step: Step, *, rng: random.Random, longest_pause: float = MAX_PAUSE
     ) -> None:
         self.name = name
         self.listen: Callable[[float], float] = lambda pause: pause

@@ -23,8 +23,8 @@ from fencepost.worker.loop import StepConnection
 log = logging.getLogger(__name__)
 
 IDLE_SECONDS: Final = 5.0
-_MOST_SHOWN: Final = 50
-_LONGEST_SUBJECT: Final = 200
+_MAX_SHOWN: Final = 50
+_MAX_SUBJECT_LENGTH: Final = 200
 _ACCENT: Final = "#0b5fd0"
 
 _templates: Final = Environment(
@@ -73,7 +73,7 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
     """Write a message in plain text and HTML. A retry has the same Message-ID."""
     name = settings.portal_name if one.tenant else f"Fencepost {settings.environment}".strip()
     first = min(one.items, key=lambda item: item["is_good"])
-    subject = one_line(first["title"])[:_LONGEST_SUBJECT]
+    subject = one_line(first["title"])[:_MAX_SUBJECT_LENGTH]
     if one.tenant:  # a person may be the contact of several accounts
         subject = f"[{one_line(one.tenant)}] {subject}"
     subject += f" (and {len(one.items) - 1} more)" if one.items[1:] else ""
@@ -88,8 +88,8 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
         "name": name,
         "account": one.tenant,
         "is_test": one.is_test,
-        "items": one.items[-_MOST_SHOWN:],
-        "more": len(one.items[:-_MOST_SHOWN]),
+        "items": one.items[-_MAX_SHOWN:],
+        "more": len(one.items[:-_MAX_SHOWN]),
         "link": one.tenant and settings.portal_page.replace("{tenant}", quote(one.tenant, safe="")),
         "logo": one.tenant and "://" in settings.portal_logo and settings.portal_logo,
         "accent": (one.tenant and settings.portal_accent) or _ACCENT,

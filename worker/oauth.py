@@ -28,30 +28,30 @@ from fencepost.store.sending.settlements import Settlement
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.subscriptions.request import user_agent
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.prepare import MOST_OPENED, Prepared, release
+from fencepost.worker.prepare import MAX_OPENED, Prepared, release
 from fencepost.worker.send import certificate_of
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.call import MAX_BODY_READ, Inspected
 
 log = logging.getLogger(__name__)
 
-SOONEST, LATEST = 1.0, 60.0
+MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 60.0
 """After a failure, the next token request waits for a quarter of the outage so far, within these
 seconds. Until then, attempts fail with the same answer."""
 
 URGENT_SECONDS: Final = 10.0
 """The longest wait between token requests for a test, a replay or a last attempt."""
 
-LONGEST_RETRY_AFTER: Final = 3600.0
+MAX_RETRY_AFTER: Final = 3600.0
 
-REPLACE_SECONDS, LONGEST_KEPT = 10.0, 6 * 3600.0
+REPLACE_SECONDS, MAX_KEPT = 10.0, 6 * 3600.0
 """A refused token is replaced at once. If its replacements are refused too, each is kept twice as
 long as the last, within these seconds: providers count and charge for tokens."""
 
 FRESH_SECONDS: Final = 300.0
 """A token that is first refused at a greater age has probably died, so the doubling starts over."""
 
-USUAL_LIFE, LONGEST_LIFE = 600.0, 86_400.0
+USUAL_LIFE, MAX_LIFE = 600.0, 86_400.0
 """Seconds for which a token is kept if its answer has no usable ``expires_in``, and at most."""
 
 RENEWED_AT, USED_UNTIL = 0.75, 0.9
@@ -59,7 +59,7 @@ RENEWED_AT, USED_UNTIL = 0.75, 0.9
 
 _TOKEN: Final = re.compile(r"[!-~]{1,32768}")
 _ERROR_CODE: Final = re.compile(r"[A-Za-z_.-]{1,60}")
-_LONGEST_DESCRIPTION: Final = 300
+_MAX_DESCRIPTION_LENGTH: Final = 300
 _PIECE: Final = 8  # this many characters of a secret give it away
 
 _NOT_BEARER: Final = frozenset({"dpop", "pop", "mac", "n_a"})
@@ -170,7 +170,7 @@ class Tokens:
             if not grant.is_refused:
                 self._refuse(grant, now)
             wait = grant.usable_until - now
-            return timedelta(seconds=wait if 0 < wait <= LATEST else 0)
+            return timedelta(seconds=wait if 0 < wait <= MAX_RETRY_SECONDS else 0)
 
     def _refuse(self, grant: _Grant, now: float) -> None:
         if now - grant.issued_at > FRESH_SECONDS:
@@ -180,21 +180,21 @@ class Tokens:
             grant.asks_at = min(grant.asks_at, grant.usable_until)
             grant.urgent_at = grant.issued_at + URGENT_SECONDS
         grant.is_refused = True
-        grant.kept_for = min(LONGEST_KEPT, max(REPLACE_SECONDS, 2 * grant.kept_for))
+        grant.kept_for = min(MAX_KEPT, max(REPLACE_SECONDS, 2 * grant.kept_for))
 
     def _grant(self, one: Prepared) -> _Grant:
         to = one.endpoint
         trust = to.sealed.certificate_authority and _authority(one)
         key = to.oauth2, to.certificate, trust, to.sealed.deadline_seconds, one.claimed.tenant
         grant = self._grants.get(key, _Grant())
-        remember(self._grants, key, grant, limit=MOST_OPENED)
+        remember(self._grants, key, grant, limit=MAX_OPENED)
         return grant
 
     def _hold(self, one: Prepared, since: float, now: float) -> None:
         """Keep a delivery and its lease while the token request waits for its turn and runs."""
         if since > now:
             longest = self._transport.deadline + (one.endpoint.sealed.deadline_seconds or 0)
-            self._in_flight.extend(one.claimed.lease, until=now + longest + LATEST)
+            self._in_flight.extend(one.claimed.lease, until=now + longest + MAX_RETRY_SECONDS)
         one.has_waited = True
         self.waiting.append((one, min(since, now)))
 
@@ -206,9 +206,9 @@ class Tokens:
             grant.usable_until = -math.inf
         if is_urgent or now >= grant.asks_at:
             grant.is_asking = True
-            self._transport.send(token_request(one), partial(self._answered, one, grant, now))
+            self._transport.send(token_request(one), partial(self._on_response, one, grant, now))
 
-    def _answered(
+    def _on_response(
         self, one: Prepared, grant: _Grant, asked_at: float, _request: Outgoing, reply: Reply
     ) -> None:
         with self._lock:
@@ -223,17 +223,17 @@ class Tokens:
                     log.warning("token.unavailable subscription=%s reason=%r", id_, str(error))
                 if grant.failing_since is None:
                     grant.failing_since = asked_at
-                backoff = max(SOONEST, (now - grant.failing_since) / 4)
+                backoff = max(MIN_RETRY_SECONDS, (now - grant.failing_since) / 4)
                 asked = _asked_wait(reply)
                 grant.failure = failure
-                grant.asks_at = now + max(asked, min(LATEST, backoff))
+                grant.asks_at = now + max(asked, min(MAX_RETRY_SECONDS, backoff))
                 grant.urgent_at = now + max(asked, min(URGENT_SECONDS, backoff))
             else:
                 if not grant.is_refused:
                     grant.kept_for = 0
                 grant.header = "Authorization", f"Bearer {token}"
-                grant.usable_until = max(asked_at + life * USED_UNTIL, now + SOONEST)
-                grant.asks_at = max(asked_at + life * RENEWED_AT, now + SOONEST)
+                grant.usable_until = max(asked_at + life * USED_UNTIL, now + MIN_RETRY_SECONDS)
+                grant.asks_at = max(asked_at + life * RENEWED_AT, now + MIN_RETRY_SECONDS)
                 grant.issued_at = now
                 grant.urgent_at = math.inf
                 grant.is_refused = False
@@ -264,7 +264,7 @@ def _failure(reply: Reply, why: str) -> Reply:
 
 def _asked_wait(reply: Reply) -> float:
     wait = parse_retry_after(header(reply, "retry-after"), datetime.now(UTC))
-    return min(LONGEST_RETRY_AFTER, wait.total_seconds()) if wait else 0
+    return min(MAX_RETRY_AFTER, wait.total_seconds()) if wait else 0
 
 
 def token_request(one: Prepared) -> Outgoing:
@@ -339,7 +339,7 @@ def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
         raise NoTokenError(f"{answered} with the token_type {kind}, but only Bearer is supported")
     with suppress(TypeError, ValueError, OverflowError):
         if (life := float(fields.get("expires_in", 0))) > 0:  # some servers send a string
-            return token, min(life, LONGEST_LIFE)
+            return token, min(life, MAX_LIFE)
     return token, USUAL_LIFE
 
 
@@ -354,13 +354,13 @@ def _stated_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
     description = " ".join(description.split())
     if not description or _reveals(description, client):
         return f"({code})"
-    return f"({code}): {clean_text(description, limit=_LONGEST_DESCRIPTION)}"
+    return f"({code}): {clean_text(description, limit=_MAX_DESCRIPTION_LENGTH)}"
 
 
 def _reveals(text: str, client: OAuth2Client) -> bool:
     """Return whether a text has a piece of the secret, in any form in which it was sent."""
     secret = client.client_secret
-    shown = text[: _LONGEST_DESCRIPTION + _PIECE]
+    shown = text[: _MAX_DESCRIPTION_LENGTH + _PIECE]
     forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic(client)
     return any(
         form[at : at + _PIECE] in shown

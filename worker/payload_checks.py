@@ -34,7 +34,7 @@ IDLE_SECONDS: Final = 60.0
 """How often to look for what other workers have left. The fan-out ends the wait early."""
 
 
-class SchemaChecks:
+class PayloadChecks:
     """Notes mismatches, also of types that refuse them, since not every producer can check.
 
     It has a process only while there are events to check.

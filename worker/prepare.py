@@ -56,11 +56,11 @@ RELEASE_DELAYS = {
 }
 """Delay before a released delivery is due again. ``KeyWaits`` sets it for missing keys."""
 
-MOST_OPENED = 10_000
+MAX_OPENED = 10_000
 """Size of the cache of decrypted endpoints. The oldest entry is evicted."""
 
-SHORTEST: Final = timedelta(seconds=30)
-LONGEST: Final = timedelta(minutes=10)
+MIN_KEY_DELAY: Final = timedelta(seconds=30)
+MAX_KEY_DELAY: Final = timedelta(minutes=10)
 """Bounds of the delay for a delivery whose key is missing."""
 
 UNSUPPORTED_MESSAGE = "this version cannot prepare it; see its log"
@@ -414,7 +414,7 @@ class Preparer:
         opened = Endpoint(
             sealed, url, tuple(headers.items()), secrets, oauth2, certificate, self._conventions
         )
-        remember(self._opened, sealed.id, opened, limit=MOST_OPENED)
+        remember(self._opened, sealed.id, opened, limit=MAX_OPENED)
         return opened
 
 
@@ -433,7 +433,7 @@ class KeyWaits:
         """Record that the key named in ``why`` is missing, and return the delay."""
         now = self._clock()
         first, last = self._seen.get(why, (now, now))
-        if now - last > 2 * LONGEST.total_seconds():
+        if now - last > 2 * MAX_KEY_DELAY.total_seconds():
             first = now  # the key was available in between
         self._seen[why] = (first, now)
-        return max(SHORTEST, min(LONGEST, timedelta(seconds=(now - first) / 4)))
+        return max(MIN_KEY_DELAY, min(MAX_KEY_DELAY, timedelta(seconds=(now - first) / 4)))

@@ -204,17 +204,17 @@ class Sender:
             return
         sent = SentRequest(prepared, attempted)
         if prepared.failure:
-            self._answered(sent, prepared.failure)
+            self._on_reply(sent, prepared.failure)
             return
         try:
             request = outgoing(prepared, attempted)
-            self._transport.send(request, lambda _, reply: self._answered(sent, reply))
+            self._transport.send(request, lambda _, reply: self._on_reply(sent, reply))
         except Exception as error:  # a bug must not fail the rest of the batch
             log.exception("delivery.unsent delivery=%s", prepared.claimed.lease.delivery_id)
             reply = Reply(
                 None, ErrorClass.LOCAL_ERROR, f"could not be sent: {type(error).__name__}"
             )
-            self._answered(sent, reply)
+            self._on_reply(sent, reply)
 
     def _release(self, prepared: Prepared, attempted: Attempted) -> None:
         claimed = prepared.claimed
@@ -225,7 +225,7 @@ class Sender:
             self._settle(release(claimed, "refused", delay=REFUSED_DELAY))
         self._on_free()
 
-    def _answered(self, sent: SentRequest, reply: Reply) -> None:
+    def _on_reply(self, sent: SentRequest, reply: Reply) -> None:
         hooks.reach("answered", sent)
         if sent.prepared.endpoint.sends_secret:
             reply = without_secrets(reply, sent.prepared.endpoint.secrets)
@@ -240,7 +240,7 @@ class Sender:
         self._learn(sent, settlement)
         self._report(sent, settlement)
         self._settle(self._with_response(sent, reply, settlement))
-        if not self._in_flight.is_stocked(sent.prepared.claimed.subscription_id):
+        if not self._in_flight.has_enough_in_flight(sent.prepared.claimed.subscription_id):
             self._on_free()
 
     def _postponed(self, prepared: Prepared, reply: Reply, failure: Settlement) -> Settlement:

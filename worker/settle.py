@@ -37,7 +37,7 @@ from fencepost.worker.releases import ReleaseNotes
 
 log = logging.getLogger(__name__)
 
-LARGEST_BATCH = 400
+MAX_BATCH_SIZE = 400
 IDLE_SECONDS = 0.5
 
 LOCKED_SECONDS, REFUSED_SECONDS = 0.1, 30.0
@@ -105,7 +105,7 @@ class Settle:
         """
         if not self._batch:
             within = min(LOCKED_SECONDS, IDLE_SECONDS) if self._deferred else IDLE_SECONDS
-            self._batch = self._queue.take(most=LARGEST_BATCH, within=within)
+            self._batch = self._queue.take(maximum=MAX_BATCH_SIZE, within=within)
             self._on_taken()
         if self._batch:
             try:
@@ -115,7 +115,7 @@ class Settle:
         if self._deferred:
             now = self._clock()
             if due := [one.item for one in self._deferred.values() if one.retry_at <= now]:
-                self._write(due[:LARGEST_BATCH])
+                self._write(due[:MAX_BATCH_SIZE])
         if self._still_to_pause:
             with self._db.use() as conn:
                 self._still_to_pause = pause_gone(
@@ -150,7 +150,7 @@ class Settle:
         A refused row is tried once more without the receiver's response.
         """
         settled, refused = self._try(conn, batch)
-        if bare := [_without_answer(item) for item, error in refused if not is_transient(error)]:
+        if bare := [_without_response(item) for item, error in refused if not is_transient(error)]:
             more, still_refused = self._try(conn, bare)
             settled += more
             refused = [one for one in refused if is_transient(one[1])] + still_refused
@@ -204,7 +204,7 @@ class Settle:
                 log.warning("subscription.paused reason=410 delivery=%s", row.id)
 
 
-def _without_answer(item: Settlement) -> Settlement:
+def _without_response(item: Settlement) -> Settlement:
     """Return the outcome without what the receiver sent."""
     return replace(item, message="not recorded", detail={}, response=None)
 
@@ -234,8 +234,8 @@ class BatchQueue(Generic[_T]):
         if should_wake and not self._wakeup.is_set():  # set() takes a lock
             self._wakeup.set()
 
-    def take(self, *, most: int, within: float) -> list[_T]:
-        """Return up to ``most`` items in order, or none if none arrives ``within`` seconds."""
+    def take(self, *, maximum: int, within: float) -> list[_T]:
+        """Return up to ``maximum`` items in order, or none if none arrives ``within`` seconds."""
         self._is_waiting = True
         if not self._items:
             self._wakeup.clear()  # it may have been set for items already taken
@@ -246,4 +246,4 @@ class BatchQueue(Generic[_T]):
         if within and self._items and not self._is_urgent and len(self._items) < self._enough:
             self._wakeup.wait(self._linger)
         self._is_urgent = False
-        return [self._items.popleft() for _ in range(min(most, len(self._items)))]
+        return [self._items.popleft() for _ in range(min(maximum, len(self._items)))]

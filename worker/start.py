@@ -29,7 +29,7 @@ from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
 from fencepost.worker.oauth import Tokens
 from fencepost.worker.payloads import SMALL_BYTES, Payloads
 from fencepost.worker.prepare import (
-    MOST_OPENED,
+    MAX_OPENED,
     UNSUPPORTED_MESSAGE,
     Prepared,
     Preparer,
@@ -51,7 +51,7 @@ class Endpoints:
         """Return the endpoints by subscription id, each at least as new as its version."""
         found = {key[0]: known for key in versions.items() if (known := self._known.get(key))}
         if len(found) < len(versions):
-            if len(self._known) > MOST_OPENED:
+            if len(self._known) > MAX_OPENED:
                 self._known.clear()
             for id_, sealed in read_endpoints(conn, versions.keys() - found.keys()).items():
                 found[id_] = sealed

@@ -11,7 +11,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.access.idempotency import forget_answers
+from fencepost.store.access.idempotency import delete_expired_keys
 from fencepost.store.configuration import tenants
 from fencepost.store.connections import (
     begin_batch,
@@ -41,7 +41,7 @@ STATEMENT_LIMIT: Final = timedelta(minutes=2)
 INTERVAL: Final = timedelta(seconds=5)
 """Time between rollups, across all workers."""
 
-FEWEST, FIRST = 16, 1024
+MIN_BATCH_SIZE, FIRST_BATCH_SIZE = 16, 1024
 """Minimum and initial number of transactions per rollup."""
 
 ENOUGH: Final = 50_000
@@ -58,7 +58,7 @@ class Upkeep:
     def __call__(self) -> float:
         """Run every task. An error is raised only after the remaining tasks have run."""
         with self._db.use() as conn, ExitStack() as afterwards:
-            afterwards.callback(forget_answers, conn)
+            afterwards.callback(delete_expired_keys, conn)
             afterwards.callback(mail.forget_mail, conn, keep=self._keep)
             afterwards.callback(forget_incidents, conn, keep=self._keep)
             afterwards.callback(refusals.forget_discarded, conn, keep=self._keep)
@@ -94,7 +94,7 @@ class RollupStep:
     def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
         self._db = db
         self._keep = keep
-        self._transactions = FIRST
+        self._transactions = FIRST_BATCH_SIZE
         self._is_behind = False
 
     def __call__(self) -> float:
@@ -117,10 +117,10 @@ class RollupStep:
         try:
             rolled = rollups.roll_up(conn, transactions=self._transactions)
         except Exception:
-            self._transactions = max(FEWEST, self._transactions // 4)
+            self._transactions = max(MIN_BATCH_SIZE, self._transactions // 4)
             raise
         if rolled.rows > ENOUGH:
-            self._transactions = max(FEWEST, self._transactions // 2)
+            self._transactions = max(MIN_BATCH_SIZE, self._transactions // 2)
         if rolled.is_caught_up:
             return self._tidy(conn, at)
         if rolled.rows < ENOUGH // 2:

@@ -37,9 +37,9 @@ from fencepost.worker.heartbeat import Heartbeat, Reaper, ReportSlowdowns
 from fencepost.worker.idle import CHECK_SECONDS, Quiet
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.jobs import Jobs
-from fencepost.worker.loop import LONGEST_PAUSE, Loop, RoundRobin, Step, StepConnection, pause_after
+from fencepost.worker.loop import MAX_PAUSE, Loop, RoundRobin, Step, StepConnection, pause_after
 from fencepost.worker.oauth import Tokens
-from fencepost.worker.payload_checks import SchemaChecks
+from fencepost.worker.payload_checks import PayloadChecks
 from fencepost.worker.payloads import Payloads
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.relay.intake import Installation
@@ -188,7 +188,7 @@ class Worker:
         self._status = Status(
             self._service, self.worker_id, watched, self._keyrings, lambda: self._jobs.hold
         )
-        self._checks = SchemaChecks(self._upkeep, keyring=keyring, clock=elapsed)
+        self._checks = PayloadChecks(self._upkeep, keyring=keyring, clock=elapsed)
         checks_loop = self._loop("checks", self._jobs.add("schema checks", self._checks))
         self._intake = [
             *([self._loop("status", self._status)] if self._service.is_managed else []),
@@ -467,7 +467,7 @@ class Worker:
 
     def _loop(self, name: str, step: Step) -> Loop:
         # After an outage, outcomes and heartbeats must land within the reapers' grace period.
-        longest = min(LONGEST_PAUSE, self._settings.lease_seconds / 6)
+        longest = min(MAX_PAUSE, self._settings.lease_seconds / 6)
         return Loop(name, step, rng=self._rng, longest_pause=longest)
 
     def _connect(

@@ -18,7 +18,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import PREVIEW_TIMEOUT, transaction
 from fencepost.dashboard.ui.exchange import read_exchange
 from fencepost.dashboard.ui.names import locate_delivery, read_attempt_number, read_id
-from fencepost.dashboard.ui.revealing import read_answer
+from fencepost.dashboard.ui.revealing import read_visible_response
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
@@ -74,7 +74,7 @@ def read_timeline(delivery_id: str) -> shapes.Timeline:
     """Get a delivery's history and an explanation of its state."""
     id_ = locate_delivery(delivery_id)
     with transaction() as conn:
-        story = timelines.read_story(conn, id_)
+        story = timelines.read_detailed(conn, id_)
     return convert.timeline_json(story.timeline, story.explanation)
 
 
@@ -105,11 +105,11 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     response = None
     fault = None
     with transaction() as conn:
-        story = timelines.read_story(conn, id_, limit=1)
+        story = timelines.read_detailed(conn, id_, limit=1)
         rows = timelines.read_attempt(conn, id_, attempt)
         event = get_event(conn, story.delivery.event_id)
         if g.actor.role.may(Role.OPERATOR):
-            response, fault = read_answer(id_, attempt)
+            response, fault = read_visible_response(id_, attempt)
     exchange = read_exchange(
         rows,
         attempt,

@@ -113,11 +113,11 @@ def respond(problem: Problem) -> Response:
         "title": title_of(problem.status),
         "status": problem.status,
         "code": problem.code,
-        "detail": tame(problem.detail, _MAX_DETAIL),
+        "detail": printable_line(problem.detail, _MAX_DETAIL),
         "request_id": request_id(),
     }
     if problem.field is not None:
-        document["field"] = tame(problem.field, _MAX_FIELD)
+        document["field"] = printable_line(problem.field, _MAX_FIELD)
     if problem.line is not None:
         document["line"] = problem.line
     if problem.lines:
@@ -129,7 +129,7 @@ def respond(problem: Problem) -> Response:
     return response
 
 
-def tame(text: str, limit: int) -> str:
+def printable_line(text: str, limit: int) -> str:
     """Reduce text that may quote the request to one printable line of limited length."""
     flat = _UNPRINTABLE.sub(" ", text)
     return flat if len(flat) <= limit else flat[: limit - 1] + "…"
@@ -242,14 +242,14 @@ def _from_http(error: HTTPException) -> Problem:
 
 def install(blueprint: Blueprint) -> None:
     """Handle errors from the blueprint's routes and from unknown paths under /api."""
-    blueprint.register_error_handler(Exception, answer)
+    blueprint.register_error_handler(Exception, error_response)
     # Flask prefers the application's handler for a status code to a blueprint's for a class.
     for code in default_exceptions:
-        blueprint.register_error_handler(code, answer)
-    blueprint.before_app_request(_answer_unrouted)
+        blueprint.register_error_handler(code, error_response)
+    blueprint.before_app_request(_handle_routing_error)
 
 
-def answer(error: Exception) -> Response:
+def error_response(error: Exception) -> Response:
     """Build the response for an exception, and log unexpected ones with the request id."""
     if isinstance(error, HTTPException) and (error.code or 0) in range(300, 400):
         return make_response(error.get_response(request.environ))
@@ -262,9 +262,9 @@ def answer(error: Exception) -> Response:
     return respond(problem)
 
 
-def _answer_unrouted() -> Response | None:
+def _handle_routing_error() -> Response | None:
     """Handle routing errors, which Flask does not assign to any blueprint."""
     error = request.routing_exception
     if error is None or not request.path.startswith(PREFIX):
         return None
-    return answer(error)
+    return error_response(error)

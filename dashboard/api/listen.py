@@ -53,8 +53,8 @@ from fencepost.subscriptions.spec import read_tenant
 
 AUDIT_SECONDS: Final = 3600
 _FIRST: Final = ""
-_MOST_BYTES: Final = 4_000_000  # of payloads in a response, beyond which no more are added
-_MOST_SECONDS: Final = 1.0  # spent on expressions, beyond which no more events are added
+_MAX_BYTES: Final = 4_000_000  # of payloads in a response, beyond which no more are added
+_MAX_SECONDS: Final = 1.0  # spent on expressions, beyond which no more events are added
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +191,7 @@ def _read_contents(
             raise KeyUnavailableError(f"The key of event {event.id} is missing{why}") from error
         found.append(Found(event, payload, source, refs))
         size += len(payload)
-        if size > _MOST_BYTES:
+        if size > _MAX_BYTES:
             break
     return found
 
@@ -201,7 +201,7 @@ def _prepare(
 ) -> list[shapes.HeardEvent]:
     """Filter and transform the first events. The others are left to the next poll."""
     heard: list[shapes.HeardEvent] = []
-    deadline = time.monotonic() + _MOST_SECONDS
+    deadline = time.monotonic() + _MAX_SECONDS
     for event, payload, _, refs in found:
         about = event.id, event.event_type, event.created_at
         if isinstance(payload, str):

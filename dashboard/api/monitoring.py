@@ -129,6 +129,6 @@ def list_keys() -> shapes.Keys:
     waiting = ops.statistics.read(ctx, read_keyless)
     return {
         "data": revealing.list_keys(),
-        "unavailable": revealing.list_troubles(),
+        "unavailable": revealing.list_kms_errors(),
         "waiting": [convert.to_shape(shapes.Keyless, each) for each in waiting],
     }

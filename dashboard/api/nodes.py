@@ -7,7 +7,7 @@ from fencepost import shapes
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
-from fencepost.store.fleet.nodes import Health
+from fencepost.store.fleet.nodes import NodeHealth
 
 
 @blueprint.get("/nodes")
@@ -17,7 +17,7 @@ def list_nodes() -> shapes.Nodes:
     return {"data": [_as_json(each) for each in ops.nodes.read_health(ctx)]}
 
 
-def _as_json(health: Health) -> shapes.Node:
+def _as_json(health: NodeHealth) -> shapes.Node:
     node, status = health.node, health.status
     return {
         "name": node.name,

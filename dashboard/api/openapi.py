@@ -19,7 +19,7 @@ from fencepost.dashboard import idempotency
 from fencepost.dashboard.access import customers
 from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
 from fencepost.dashboard.api.requests import parameters_of
-from fencepost.dashboard.api.responses import answers_of
+from fencepost.dashboard.api.responses import responses_of
 from fencepost.dashboard.api.schemas import Document, Schemas, description_of, for_generators
 from fencepost.dashboard.auth import PUBLIC, declared_role, public
 from fencepost.dashboard.runtime import runtime
@@ -127,7 +127,9 @@ def _operation(rule: Rule, view: View, schemas: Schemas) -> Document:
         operation["security"] = []
     if body := _body(view, schemas):
         operation["requestBody"] = body
-    answers = {each.status: _answer(each.status, each.shape, schemas) for each in answers_of(view)}
+    answers = {
+        each.status: _response(each.status, each.shape, schemas) for each in responses_of(view)
+    }
     problems = _problems(rule, view, schemas, has_body=bool(body))
     responses = {**problems, **answers}
     operation["responses"] = {str(status): responses[status] for status in sorted(responses)}
@@ -197,7 +199,7 @@ def _body(view: View, schemas: Schemas) -> Document | None:
     return None
 
 
-def _answer(status: int, shape: Any, schemas: Schemas) -> Document:  # noqa: ANN401  # any type
+def _response(status: int, shape: Any, schemas: Schemas) -> Document:  # noqa: ANN401  # any type
     answer: Document = {"description": title_of(status), **_headers(status)}
     if shape is not None:
         answer["content"] = {_JSON: {"schema": schemas.refer(shape)}}
@@ -228,7 +230,7 @@ def _problems(
         # These routes redirect browsers to the login page and send other clients plain text.
         # The document itself is public, but clients generated from released ones name its errors.
         refusals = () if role == PUBLIC and view is not read_document else (401, 503)
-        return {status: _answer(status, None, schemas) for status in refusals}
+        return {status: _response(status, None, schemas) for status in refusals}
     statuses = [400, 422, 503] if role == PUBLIC else [400, 401, 403, 422, 429, 503]
     fields = getattr(getattr(view, "body_shape", None), "__annotations__", ())
     if rule.arguments or "subscription" in fields:

@@ -32,14 +32,14 @@ def location(path: str) -> Headers:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class RouteResponse:
     """A route's successful response."""
 
     status: int
     shape: Any  # a TypedDict, or None if the body is not JSON
 
 
-def answers_of(view: Callable[..., Any]) -> Iterator[Answer]:
+def responses_of(view: Callable[..., Any]) -> Iterator[RouteResponse]:
     """Read a route's return type: a shape, one of the types above, or a union of them."""
     annotation = get_type_hints(view, include_extras=True)["return"]
     for each in (
@@ -48,7 +48,7 @@ def answers_of(view: Callable[..., Any]) -> Iterator[Answer]:
         shape, *others = get_args(each) if get_origin(each) is tuple else (each,)
         statuses = [get_args(other)[0] for other in others if get_origin(other) is Literal]
         is_json = hasattr(get_origin(shape) or shape, "__required_keys__")
-        yield Answer(statuses[0] if statuses else 200, shape if is_json else None)
+        yield RouteResponse(statuses[0] if statuses else 200, shape if is_json else None)
 
 
 # Pagination

@@ -9,7 +9,7 @@ from flask import Blueprint, Response, g
 from werkzeug.routing import PathConverter
 
 from fencepost.dashboard import idempotency
-from fencepost.dashboard.api.errors import ProblemError, answer, install
+from fencepost.dashboard.api.errors import ProblemError, error_response, install
 from fencepost.dashboard.api.requests import refuse_unknown
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import runtime
@@ -33,7 +33,7 @@ blueprint: Final = Blueprint("api", __name__, url_prefix="/api/v1")
 blueprint.record_once(lambda state: state.app.url_map.converters.update(type=EventTypeConverter))
 install(blueprint)
 blueprint.before_request(refuse_unknown)
-blueprint.after_request(idempotency.keep_answer)
+blueprint.after_request(idempotency.store_response)
 
 
 @blueprint.after_request
@@ -48,13 +48,13 @@ def _rename_own_types(response: Response) -> Response:
     return response
 
 
-@blueprint.errorhandler(idempotency.RepeatError)
-def _answer_again(_error: Exception) -> Response:
+@blueprint.errorhandler(idempotency.KeyUsedError)
+def _replay_response(_error: Exception) -> Response:
     try:
-        first = idempotency.first_answer()
-    except idempotency.AnswerLostError as error:
-        return answer(ProblemError(409, str(error), code="answer_lost"))
+        first = idempotency.first_response()
+    except idempotency.ResponseLostError as error:
+        return error_response(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # Flask calls no second handler
-        return answer(error)
+        return error_response(error)
     ctx.report_lag(ctx.put_in_force())  # a node may still lack the first call's edit
     return first

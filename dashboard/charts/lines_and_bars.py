@@ -11,8 +11,8 @@ from typing import Final
 
 _DAY: Final = timedelta(days=1)
 _LEAST: Final = 1.2  # minimum height in percent, so that small values stay visible
-_LEAST_SIDE: Final = 0.08  # of a two-sided scale
-_MOST_TICKS: Final = 6
+_MIN_SIDE: Final = 0.08  # of a two-sided scale
+_MAX_TICKS: Final = 6
 _TICK_STEPS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
     *(timedelta(hours=hours) for hours in (1, 2, 3, 6, 12)),
@@ -133,7 +133,9 @@ def stack(
         is_growing = at + step > until
         summary = ", ".join(f"{numbers[key]:,} {name}" for key, name in keys.items())
         title = f"{span(at, step, zone)}: {summary}{' so far' if is_growing else ''}"
-        bars.append(Bar(at, x, width, tuple(_pile(numbers, keys, scale)), title, is_growing))
+        bars.append(
+            Bar(at, x, width, tuple(_stack_around_zero(numbers, keys, scale)), title, is_growing)
+        )
     return Bars(
         keys=keys,
         bars=tuple(bars),
@@ -192,7 +194,9 @@ def _places(count: int) -> Iterator[tuple[float, float]]:
         yield round(100 * n / count, 3), round(100 / count, 3)
 
 
-def _pile(numbers: Mapping[str, int], keys: Iterable[str], scale: Scale) -> Iterator[Part]:
+def _stack_around_zero(
+    numbers: Mapping[str, int], keys: Iterable[str], scale: Scale
+) -> Iterator[Part]:
     """Place the first value above the zero line and the others below, each high enough to see."""
     first, *others = keys
     zero = top = scale.y(0)
@@ -288,7 +292,7 @@ def linear(highest: float, *, write: Format) -> Scale:
 def two_sided(highest: float, deepest: float) -> Scale:
     """Return a scale for counts above a zero line, and as negative values below it."""
     unit = _round_up(max(1, (highest + deepest) / 4))
-    least = _LEAST_SIDE * max(1, highest + deepest)
+    least = _MIN_SIDE * max(1, highest + deepest)
     top = max(highest, least, 1)
     depth = max(deepest, least) if deepest else 0
 
@@ -313,7 +317,7 @@ def logarithmic(values: Iterable[float], *, named: Mapping[float, str]) -> Scale
         low = marks[max(0, place - 1)]
         high = marks[min(place + 1, len(marks) - 1)]
     shown = [mark for mark in marks if low <= mark <= high]
-    every = -(-len(shown) // _MOST_TICKS)
+    every = -(-len(shown) // _MAX_TICKS)
 
     def y(value: float) -> float:
         inside = min(max(value, low), high)
@@ -328,7 +332,7 @@ def name_moments(begins: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
         return
     first = begins[0].astimezone(UTC)
     whole = step * len(begins)
-    gap = next((each for each in _TICK_STEPS if each * _MOST_TICKS >= whole), _TICK_STEPS[-1])
+    gap = next((each for each in _TICK_STEPS if each * _MAX_TICKS >= whole), _TICK_STEPS[-1])
     # Adding to a local time moves the wall clock, so ticks stay round when the clocks change.
     local = first.astimezone(zone).replace(hour=0, minute=0, second=0, microsecond=0)
     local += gap * ((first.astimezone(zone) - local) // gap)

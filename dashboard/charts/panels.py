@@ -42,7 +42,7 @@ from fencepost.stats.figures import (
     ceil,
 )
 from fencepost.stats.histograms import RELATIVE_ERROR
-from fencepost.stats.trends import MOST_COUNTED, TREND_WINDOW, Trend, sizes_before
+from fencepost.stats.trends import MAX_COUNTED, TREND_WINDOW, Trend, sizes_before
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.workers import LATE_AFTER
 from fencepost.store.statistics import backlog
@@ -104,7 +104,7 @@ CHART_CONTEXT: Final[dict[str, Any]] = {
     "segments": SEGMENTS,
     "enough": ENOUGH,
     "comparisons": COMPARISONS,
-    "most_counted": MOST_COUNTED,
+    "max_counted": MAX_COUNTED,
 }
 """Template variables for every page with charts or statistics."""
 
@@ -171,7 +171,7 @@ class Charts:
         active = (at for at, each in self.course.steps if each != Figures())
         began = min(first_added() or g.now, next(active, g.now))
         earlier = None
-        if (series := self._earlier_course) is not None:
+        if (series := self._earlier_series) is not None:
             before = self._sizes(series, self.comparison.drawn.until)
             earlier = self._align("backlog", before, whole_number)
         return lines_and_bars.trace(
@@ -321,7 +321,7 @@ class Charts:
         return sizes_before(size, changes, is_capped=self.trend.is_capped)
 
     @cached_property
-    def _earlier_course(self) -> TimeSeries | None:
+    def _earlier_series(self) -> TimeSeries | None:
         if not self._period.vs:
             return None
         drawn = self.comparison.drawn
@@ -330,7 +330,7 @@ class Charts:
     def _earlier(
         self, name: str, value_of: Callable[[Figures], float | None], write: Format
     ) -> Earlier | None:
-        if (series := self._earlier_course) is None:
+        if (series := self._earlier_series) is None:
             return None
         return self._align(name, [value_of(each) for _, each in series.steps], write)
 

@@ -25,13 +25,13 @@ _IDLE: Final = frozenset(
 _LONG: Final = 3  # cut an idle period that is this many times longer than all activity
 _SLIVER: Final = 0.4  # percent (about three pixels); a narrower bar is hard to see
 _HEADROOM: Final = 0.06
-_LEAST_HEADROOM_MS: Final = 4_000
+_MIN_HEADROOM_MS: Final = 4_000
 _WAITS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _LEASED_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
 _OF_WORKERS: Final = _LEASED_KINDS | {SegmentKind.FENCED}
 _LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
 _OPERATOR_FACTS: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
-_MOST_STAGES: Final = 40
+_MAX_STAGES: Final = 40
 _FIRST_STAGES = 4
 _LAST_STAGES = 24
 
@@ -153,7 +153,7 @@ def _axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axis:
     ):
         # Leave room for the open bar to grow until the next redraw.
         drawn = end - start - sum(stop - begin for begin, stop in cuts)
-        end += max(_LEAST_HEADROOM_MS, int(drawn * _HEADROOM))
+        end += max(_MIN_HEADROOM_MS, int(drawn * _HEADROOM))
     return Axis(start, end, cuts)
 
 
@@ -439,7 +439,7 @@ def of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
 
 def fold(all_stages: Sequence[Stage]) -> Iterator[Stage | Folded]:
     """Collapse the middle of a very long timeline into one summary."""
-    if len(all_stages) <= _MOST_STAGES:
+    if len(all_stages) <= _MAX_STAGES:
         yield from all_stages
         return
     hidden = all_stages[_FIRST_STAGES:-_LAST_STAGES]

@@ -49,7 +49,7 @@ _AWAY: Final = "fencepost.away"
 _CHOSEN: Final = "fencepost.node_is_chosen"
 _NOT_IN_FORCE: Final = "fencepost.not_in_force"
 _SEAT: Final = "fencepost.seat"
-_SEAT_SECONDS: Final = 5.0
+_SLOT_SECONDS: Final = 5.0
 
 
 def fleet() -> Fleet:
@@ -119,20 +119,20 @@ def use(node: Node | None) -> None:
             raise node_away(node.name)
         db.session.close()
         if not node.is_owner:
-            _take_seat(node)
+            _take_node_slot(node)
     request.environ.update({MAIN: node, _CHOSEN: True})
 
 
-def _take_seat(node: Node) -> None:
+def _take_node_slot(node: Node) -> None:
     """Leave half of a copy's pool to requests that hold the owner, which this one may wait for."""
-    leave_seat()
+    release_node_slot()
     seats = pools().of(node).seats
-    if not seats.acquire(timeout=_SEAT_SECONDS):
+    if not seats.acquire(timeout=_SLOT_SECONDS):
         raise DatabaseUnavailableError("Timed out waiting for a database connection.")
     request.environ[_SEAT] = seats
 
 
-def leave_seat(_error: BaseException | None = None) -> None:
+def release_node_slot(_error: BaseException | None = None) -> None:
     """Release this request's place on the node that it chose with ``use``."""
     if seats := request.environ.pop(_SEAT, None):
         seats.release()

@@ -41,7 +41,7 @@ SILENCE_SECONDS: Final = 4.0
 _CHECK_SECONDS: Final = 0.5
 _ALONE_SECONDS: Final = 5.0  # between checks whether a single database has become a node
 _SPARE_SECONDS: Final = 10.0  # how long connections stay open while one would do
-_MOST_HOMES: Final = 100_000
+_MAX_HOMES: Final = 100_000
 
 Open = Callable[[], Connection[Any]]
 
@@ -246,7 +246,7 @@ class Pools:
 
     def reread(self) -> None:
         """Read the nodes now. If that fails, the last list holds."""
-        node = self.first_answering()
+        node = self.first_reachable()
         asked_at = time.monotonic()
         with suppress(*FAILURES):
             with self.borrow(node) as conn:
@@ -300,15 +300,15 @@ class Pools:
                 if conn.closed:
                     lent.invalidate()
 
-    def first_answering(self) -> Node | None:
+    def first_reachable(self) -> Node | None:
         """Return the owner, or while that is away another node. None on a single database."""
         known = self.known
         return next((n for n in known if not self.is_away(n)), known.owner if known else None)
 
-    def answering_url(self) -> str:
-        """Return a connection string for ``first_answering``."""
+    def reachable_url(self) -> str:
+        """Return a connection string for ``first_reachable``."""
         self.fleet()
-        node = self.first_answering()
+        node = self.first_reachable()
         return self._url if node is None else self.of(node).url
 
     def is_away(self, node: Node) -> bool:
@@ -323,7 +323,7 @@ class Pools:
 
     def note_home(self, tenant: str, node: Node) -> None:
         """Remember which node took a tenant's events."""
-        if len(self.homes) >= _MOST_HOMES:
+        if len(self.homes) >= _MAX_HOMES:
             self.homes.clear()
         self.homes[tenant] = node
 
@@ -372,7 +372,7 @@ def current_node() -> Node | None:
     if not has_request_context():
         return None
     if MAIN not in request.environ:
-        request.environ[MAIN] = pools().first_answering() if current_fleet() else None
+        request.environ[MAIN] = pools().first_reachable() if current_fleet() else None
     return cast("Node | None", request.environ[MAIN])
 
 

@@ -17,7 +17,7 @@ from fencepost.dashboard.access import tabs
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import IS_PAGE
 from fencepost.dashboard.runtime import is_portal
-from fencepost.dashboard.server.tenant_quotas import Limits, Shares, ShareUsedError
+from fencepost.dashboard.server.tenant_quotas import Limits, ShareUsedError, TenantQuotas
 from fencepost.errors import OverloadedError
 
 PUBLISHING: Final = frozenset({"api.publish_event", "api.publish_batch"})
@@ -33,7 +33,7 @@ IN_PROGRESS: Final = {False: FOR_PAGES.admitted + 24, True: FOR_PUBLISHING.admit
 Up to 20 of the pages are live streams. Those beyond the share are refused, so the line moves.
 """
 
-_MOST_KNOWN: Final = 10_000
+_MAX_KNOWN: Final = 10_000
 _HELD: Final = "fencepost.held"  # in the WSGI environment
 _HAS_TURN: Final = "fencepost.has_turn"
 _TOKEN: Final = re.compile(rb"\r\n(?i:authorization):([^\r]*)")
@@ -56,8 +56,8 @@ class Admission:
     request can wait or be refused before it costs a query.
     """
 
-    pages: Shares = field(default_factory=lambda: Shares(FOR_PAGES))
-    publishing: Shares = field(default_factory=lambda: Shares(FOR_PUBLISHING))
+    pages: TenantQuotas = field(default_factory=lambda: TenantQuotas(FOR_PAGES))
+    publishing: TenantQuotas = field(default_factory=lambda: TenantQuotas(FOR_PUBLISHING))
     page_threads: threading.Semaphore = field(
         default_factory=lambda: threading.Semaphore(PAGE_THREADS)
     )
@@ -101,7 +101,7 @@ def identify(tenant: str | None, *, may_publish: bool = False) -> None:
     if tenant is None:
         known.pop(_credential(), None)  # if revoked, it must not use up its tenant's share
         return
-    if len(known) >= _MOST_KNOWN:
+    if len(known) >= _MAX_KNOWN:
         known.clear()
     known[_credential()] = tenant, may_publish
     if _HAS_TURN not in request.environ:

@@ -74,11 +74,11 @@ _HEAD: Final = re.compile(
 )
 """Stricter than gunicorn's parser, so that the two never disagree about a request."""
 _IS_JSON: Final = f"Content-Type: {events.JSON}\r\n"
-_LONGEST_HEAD: Final = 4000  # below all of gunicorn's limits
-_LONGEST_REQUEST: Final = 65_536
-_LARGEST_BATCH: Final = 200
-_PRECEDENTS: Final = 10_000
-_PRECEDENT_SECONDS: Final = 60  # the view then records the token's last use again
+_MAX_HEAD_BYTES: Final = 4000  # below all of gunicorn's limits
+_MAX_REQUEST_BYTES: Final = 65_536
+_MAX_BATCH_SIZE: Final = 200
+_MAX_CALLERS: Final = 10_000
+_CALLER_SECONDS: Final = 60  # the view then records the token's last use again
 _STALL_SECONDS: Final = 1  # no calls queue behind a slower commit
 _PATIENCE_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
 
@@ -98,7 +98,7 @@ class Head(NamedTuple):
 
 def read_head(data: bytes) -> Head | None:
     """Parse the start of a request, or return None if it is incomplete or unusual."""
-    match = _HEAD.match(data[:_LONGEST_HEAD].decode("latin-1"))
+    match = _HEAD.match(data[:_MAX_HEAD_BYTES].decode("latin-1"))
     if match is None:
         return None
     prefix, event_type, query, version, block = match.groups("")
@@ -113,7 +113,7 @@ def read_head(data: bytes) -> Head | None:
         or not UNUSUAL.isdisjoint(headers)
         or connection not in {"close", "keep-alive"}
         or not length.isdigit()
-        or not start < (end := start + int(length)) <= _LONGEST_REQUEST
+        or not start < (end := start + int(length)) <= _MAX_REQUEST_BYTES
     ):
         return None
     compared = "\n".join([prefix, version, *[headers.get(name, "\0") for name in COMPARED]])
@@ -151,7 +151,7 @@ def _check_route(app: Flask, event_type: str) -> None:
         raise LookupError(event_type)
 
 
-class _Precedent(NamedTuple):
+class _AcceptedCaller(NamedTuple):
     """Whose call the view accepted, and the headers it added to the response."""
 
     actor: Actor
@@ -166,7 +166,7 @@ class _Request:
     conn: TConn
     data: bytes
     head: Head
-    precedent: _Precedent
+    accepted: _AcceptedCaller
     call: Call
 
 
@@ -178,7 +178,7 @@ class _Queue:
     stalled_at: float = math.inf
 
 
-class ShortPath:
+class FastPath:
     """Looks at each request before gunicorn gives it a thread."""
 
     def __init__(self, worker: ThreadWorker, *, waiting_places: int) -> None:
@@ -186,7 +186,7 @@ class ShortPath:
         self._app: Final[Flask] = worker.wsgi
         conventions = self._app.extensions["fencepost"].settings.conventions
         self._delivery_header: Final[str] = conventions.headers.delivery.lower()
-        self._precedents: Final[dict[bytes, _Precedent]] = {}
+        self._accepted: Final[dict[bytes, _AcceptedCaller]] = {}
         self._candidates: Final[dict[socket.socket | None, Head]] = {}  # the view has them now
         self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}  # with a deadline
         self._pools: Final[Pools] = self._app.extensions["fencepost_pools"]
@@ -199,12 +199,12 @@ class ShortPath:
             admission.IN_PROGRESS, places=waiting_places, turn_away=self._turn_away
         )
         with self._app.app_context():
-            refusal = errors.answer(admission.refusal())
+            refusal = errors.error_response(admission.refusal())
         self._refusal: Final = (
             f"HTTP/1.1 {refusal.status}\r\nConnection: close\r\n"
             f"{_format_headers(refusal, without=set())}\r\n"
         ).encode() + refusal.get_data()
-        request_finished.connect(self._note_precedent, self._app)
+        request_finished.connect(self._remember_caller, self._app)
 
     # In gunicorn's loop, where nothing may block
 
@@ -237,7 +237,7 @@ class ShortPath:
 
     def _read(self, conn: TConn, data: bytes, until: float) -> None:
         try:
-            more = conn.sock.recv(_LONGEST_REQUEST, socket.MSG_DONTWAIT)
+            more = conn.sock.recv(_MAX_REQUEST_BYTES, socket.MSG_DONTWAIT)
         except BlockingIOError:
             self._wait(conn, data, until)
             return
@@ -279,17 +279,17 @@ class ShortPath:
             return False
         if self._delivery_header in head.headers:  # the view refuses a loop
             return False
-        precedent = self._precedents.get(head.precedent_key)
-        if precedent is None or now > precedent.until:
+        accepted = self._accepted.get(head.precedent_key)
+        if accepted is None or now > accepted.until:
             self._candidates[conn.sock] = head
             return False
         if len(data) < head.body_end:
             self._wait(conn, data, until)
             return True
-        call = read_call(self._app, head, data[head.body_start :], precedent.actor)
+        call = read_call(self._app, head, data[head.body_start :], accepted.actor)
         if call is None or (queue := self._queue_for(call)) is None or now > queue.stalled_at:
             return False
-        queue.waiting.put(_Request(conn, data, head, precedent, call))
+        queue.waiting.put(_Request(conn, data, head, accepted, call))
         return True
 
     def _queue_for(self, call: Call) -> _Queue | None:
@@ -351,11 +351,11 @@ class ShortPath:
         with closing(Committer(self._app.extensions["fencepost"], connect)) as committer:
             while True:
                 try:
-                    batch = [queue.waiting.get(timeout=_PRECEDENT_SECONDS)]
+                    batch = [queue.waiting.get(timeout=_CALLER_SECONDS)]
                 except Empty:  # the next call goes to the view anyway
                     committer.close()
                     continue
-                while len(batch) < _LARGEST_BATCH and not queue.waiting.empty():
+                while len(batch) < _MAX_BATCH_SIZE and not queue.waiting.empty():
                     batch.append(queue.waiting.get())
                 queue.stalled_at = time.monotonic() + _STALL_SECONDS
                 if requests := [each for each in batch if each]:
@@ -383,7 +383,7 @@ class ShortPath:
     def _send_error(self, to: _Request, error: Exception) -> bool:
         try:
             with self._app.app_context():
-                response = errors.answer(error)
+                response = errors.error_response(error)
         except Exception:  # this thread must go on
             log.exception("api.defect")
             return False
@@ -396,7 +396,7 @@ class ShortPath:
         response = (
             f"{to.head.version} {status}\r\nServer: {SERVER}\r\nDate: {_date(int(time.time()))}\r\n"
             f"Connection: {'keep-alive' if keeps_alive else 'close'}\r\n"
-            f"{headers}Content-Length: {len(body)}\r\n{to.precedent.headers}\r\n{body}"
+            f"{headers}Content-Length: {len(body)}\r\n{to.accepted.headers}\r\n{body}"
         ).encode("latin-1")
         try:
             sent = to.conn.sock.send(response, socket.MSG_DONTWAIT)
@@ -404,15 +404,15 @@ class ShortPath:
             return False
         return bool(keeps_alive and sent == len(response))
 
-    def _note_precedent(self, _app: Flask, response: Response) -> None:
+    def _remember_caller(self, _app: Flask, response: Response) -> None:
         head = self._candidates.pop(client_socket(), None)
         if head is None or (request.endpoint, response.status_code) != (_ENDPOINT, 202):
             return
-        if len(self._precedents) >= _PRECEDENTS:
-            self._precedents.clear()
+        if len(self._accepted) >= _MAX_CALLERS:
+            self._accepted.clear()
         headers = _format_headers(response, without={"Content-Length", "Content-Type"})
-        until = time.monotonic() + _PRECEDENT_SECONDS
-        self._precedents[head.precedent_key] = _Precedent(g.actor, headers, until)
+        until = time.monotonic() + _CALLER_SECONDS
+        self._accepted[head.precedent_key] = _AcceptedCaller(g.actor, headers, until)
 
 
 def _format_headers(response: Response, *, without: set[str]) -> str:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 _CREDIT_SECONDS: Final = 2.0  # of rest that a burst may skip
-_LONGEST_REST_SECONDS: Final = 2.0
+_MAX_REST_SECONDS: Final = 2.0
 _REFUSALS_PER_SECOND: Final = 25
 
 
@@ -52,7 +52,7 @@ class _Share:
         return self.running + len(self.waiting)
 
 
-class Shares:
+class TenantQuotas:
     """Admits each tenant's requests in the order of their arrival."""
 
     def __init__(self, limits: Limits) -> None:
@@ -121,7 +121,7 @@ class Shares:
             now = time.monotonic()
             cost = (now - began) / share.running / self.limits.part
             since = max(share.rests_until, began - _CREDIT_SECONDS)
-            share.rests_until = min(since + cost, now + _LONGEST_REST_SECONDS)
+            share.rests_until = min(since + cost, now + _MAX_REST_SECONDS)
 
     def _note_change(self, tenant: str, share: _Share) -> None:
         share.changed.notify_all()

@@ -30,9 +30,9 @@ class WaitingRoom:
     """
 
     def __init__(
-        self, most: Mapping[bool, int], *, places: int, turn_away: Callable[[TConn], None]
+        self, maximum: Mapping[bool, int], *, places: int, turn_away: Callable[[TConn], None]
     ) -> None:
-        self._most: Final = most
+        self._most: Final = maximum
         self._free = places
         self._turn_away: Final = turn_away
         self._inside: Final[dict[TConn, Party]] = {}

@@ -20,7 +20,7 @@ from fencepost.store.configuration.tenants import find_tenants
 
 blueprint = Blueprint("choices", __name__)
 
-MOST_SHOWN: Final = 12
+MAX_SHOWN: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Picker:
     @property
     def is_cut(self) -> bool:
         """Whether more match than are shown."""
-        return len(self.matches) > MOST_SHOWN
+        return len(self.matches) > MAX_SHOWN
 
 
 @blueprint.get("/_f/choices/<any(tenant, sub):name>")
@@ -58,7 +58,7 @@ def picker(name: str, *, is_open: bool = False) -> Picker:
     choices = {"": "All"}
     if chosen:
         choices[chosen] = chosen if name == "tenant" else _name_of(chosen)
-    choices |= dict(list(found.items())[:MOST_SHOWN])
+    choices |= dict(list(found.items())[:MAX_SHOWN])
     label = "Tenant" if name == "tenant" else word("Subscription")
     return Picker(name, label, chosen, choices, wanted, list(found), is_open)
 
@@ -69,7 +69,7 @@ def _text(name: str) -> str:
 
 def _tenants(part: str) -> dict[str, str]:
     """Return the tenants whose id contains ``part``, after the one that has exactly that id."""
-    found = find_tenants(connection(), part, first=[part], limit=MOST_SHOWN + 1)
+    found = find_tenants(connection(), part, first=[part], limit=MAX_SHOWN + 1)
     return {each.id: each.id for each in found}
 
 
@@ -84,7 +84,7 @@ def _subscriptions(part: str) -> dict[str, str]:
         .add_columns(Subscription.name, Subscription.tenant)
         .where(name.icontains(part, autoescape=True))
         .order_by(Subscription.name, Subscription.id)
-        .limit(MOST_SHOWN + 1)
+        .limit(MAX_SHOWN + 1)
     )
     rows = db.session.execute(query)
     return {str(row.id): row.name if tenant else full_name(row.tenant, row.name) for row in rows}

@@ -88,7 +88,7 @@ def status_of(error: FencepostError) -> int:
     return next((status for kind, status in _STATUS_OF if isinstance(error, kind)), 500)
 
 
-def answer(
+def error_page(
     status: int, message: str, *, field: str | None = None, for_customers: str | None = None
 ) -> Response:
     """Return an error page, or plain text for htmx. ``field`` names the invalid parameter."""
@@ -168,7 +168,7 @@ def _http(error: HTTPException) -> Response:
     status = error.code or 500
     if status < 400:  # noqa: PLR2004  # a redirect that Flask raises
         return make_response(error.get_response())
-    response = answer(status, error.description or "")
+    response = error_page(status, error.description or "")
     for name, value in error.get_headers():
         if name.lower() in {"allow", "retry-after"}:
             response.headers[name] = value
@@ -182,12 +182,12 @@ def _ours(error: FencepostError) -> Response:
     message = disclosure.reason(error)
     if isinstance(error, NodeAwayError):
         plain = OwnerAwayError.FOR_CUSTOMERS if isinstance(error, OwnerAwayError) else _MISSING
-        return answer(status, message, for_customers=plain)
+        return error_page(status, message, for_customers=plain)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, TooSlowError):
         db.session().invalidate()  # SQLAlchemy may not know that the connection is dead
         g.pop("actor", None)
     field = error.field if isinstance(error, InvalidInputError) else None
-    response = answer(status, message, field=field)
+    response = error_page(status, message, field=field)
     if isinstance(error, RateLimitedError):
         response.headers["Retry-After"] = str(error.retry_after)
     return response
@@ -199,9 +199,9 @@ def _driver(error: Exception) -> Response:
         return _ours(ours)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
-        return answer(503, "The database is read-only right now.")
+        return error_page(503, "The database is read-only right now.")
     if isinstance(cause, psycopg.OperationalError):  # lock timeout or deadlock; a retry may work
-        return answer(503, "The database is busy with the same rows; try again.")
+        return error_page(503, "The database is busy with the same rows; try again.")
     return _defect(error)
 
 
@@ -209,7 +209,7 @@ def _defect(error: Exception) -> Response:
     """Log the traceback under an incident id, and show the user only that id."""
     incident = secrets.token_hex(4)
     log.error("web.defect incident=%s path=%s", incident, request.path, exc_info=error)
-    return answer(500, f"An unexpected error occurred. It was logged as {incident}.")
+    return error_page(500, f"An unexpected error occurred. It was logged as {incident}.")
 
 
 def home_path() -> str:

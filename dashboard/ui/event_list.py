@@ -24,7 +24,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, Routing
 from fencepost.publish import time_of
-from fencepost.store.history.event_log import MOST_OF_EACH, EventFilter, LoggedEvent
+from fencepost.store.history.event_log import MAX_OF_EACH, EventFilter, LoggedEvent
 from fencepost.store.history.events import Label
 from fencepost.store.lists import pin
 
@@ -95,8 +95,8 @@ def _row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow:
     if looks[1:]:
         counts = Counter(look.label.lower() for look in looks)
         outcome = ", ".join(f"{count} {status}" for status, count in counts.items())
-        if len(looks) == MOST_OF_EACH:
-            outcome += f" among its first {MOST_OF_EACH}"
+        if len(looks) == MAX_OF_EACH:
+            outcome += f" among its first {MAX_OF_EACH}"
     else:
         outcome = names.get(logged.deliveries[0].subscription_id, "a removed subscription")
     worst = min(looks, key=lambda look: (_WORST_FIRST.index(look.tone), look.label == "Delivered"))

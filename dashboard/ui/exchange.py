@@ -35,7 +35,7 @@ _STEPS: Final[Mapping[str, str]] = {
     "first_byte_ms": "First byte",
 }
 
-MOST_UNPACKED: Final = 256 * 1024  # limit on decompressed bytes
+MAX_UNPACKED: Final = 256 * 1024  # limit on decompressed bytes
 _FORMS: Final = {"gzip": (31,), "x-gzip": (31,), "deflate": (15, -15)}
 """The zlib ``wbits`` to try. Some servers send deflate without the header RFC 9110 requires."""
 
@@ -60,20 +60,20 @@ _SUPERSETS: Final = {
 _NOT_OF_THE_WEB: Final = frozenset(
     {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
 )
-_LONGEST_CHARACTER: Final = 4
+_MAX_CHARACTER_BYTES: Final = 4
 _CONTROLS: Final = re.compile("[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
-_MOST_CONTROLS: Final = 0.1
-_MOST_HEX: Final = 4096
+_MAX_CONTROLS: Final = 0.1
+_MAX_HEX: Final = 4096
 _LINE: Final = 16
 _PRINTABLE: Final = range(0x20, 0x7F)
-_MOST_QUOTED: Final = 160
+_MAX_QUOTED: Final = 160
 _TITLE: Final = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
 
 _JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)  # accepts numbers of any size
 _JSON_PARTS: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{},:]|[^][{},:"\s]+')
 _OPENING: Final = frozenset("[{")
 _CLOSING: Final = frozenset("]}")
-_MOST_NESTED: Final = 64
+_MAX_NESTED: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +256,7 @@ def _unpack(data: bytes, coding: str) -> tuple[bytes, bool]:
     for form in _FORMS.get(coding, ()):
         unpacking = zlib.decompressobj(form)
         try:
-            plain = unpacking.decompress(data, MOST_UNPACKED)
+            plain = unpacking.decompress(data, MAX_UNPACKED)
         except zlib.error:
             continue
         if plain:
@@ -268,7 +268,7 @@ def _read(data: bytes, content_type: str, *, is_cut: bool) -> tuple[str, str] | 
     for charset in _charsets(data, content_type):
         text = _try(data, charset, is_cut=is_cut)
         if text is not None:
-            is_text = len(_CONTROLS.findall(text)) <= _MOST_CONTROLS * len(text)
+            is_text = len(_CONTROLS.findall(text)) <= _MAX_CONTROLS * len(text)
             return (text, charset) if is_text else (None, None)
     if _TEXTUAL.search(content_type):
         text = _try(data, "cp1252", is_cut=False)
@@ -294,7 +294,7 @@ def _try(data: bytes, charset: str, *, is_cut: bool) -> str | None:
             return None
         return data.decode(_SUPERSETS.get(name, name))
     except UnicodeDecodeError as error:
-        if is_cut and 0 < len(data) - error.start < _LONGEST_CHARACTER:
+        if is_cut and 0 < len(data) - error.start < _MAX_CHARACTER_BYTES:
             return _try(data[: error.start], charset, is_cut=False)
         return None
     except (LookupError, ValueError):  # unknown, or not a text encoding
@@ -336,8 +336,8 @@ def read_content(data: bytes, encoding: Encoding = _UNKNOWN) -> Content:
         sha256=hashlib.sha256(data).hexdigest(),
         text=text,
         pretty=None if text is None else _indent(text),
-        hex=None if text is not None else "\n".join(_dump(decoded.data[:_MOST_HEX])),
-        is_cut=decoded.is_cut or (text is None and len(decoded.data) > _MOST_HEX),
+        hex=None if text is not None else "\n".join(_dump(decoded.data[:_MAX_HEX])),
+        is_cut=decoded.is_cut or (text is None and len(decoded.data) > _MAX_HEX),
         coding=encoding.coding,
         is_unpacked=decoded.is_unpacked,
         charset=None if decoded.charset in {"utf-8", "utf-8-sig"} else decoded.charset,
@@ -354,7 +354,7 @@ def quote(data: bytes, encoding: Encoding = _UNKNOWN) -> str | None:
         title = _TITLE.search(text)
         text = html.unescape(title[1]) if title else ""
     words = one_line(" ".join(text.split()))
-    return words if len(words) <= _MOST_QUOTED else f"{words[:_MOST_QUOTED]}…"
+    return words if len(words) <= _MAX_QUOTED else f"{words[:_MAX_QUOTED]}…"
 
 
 def _indent(text: str) -> str | None:
@@ -371,7 +371,7 @@ def _indent(text: str) -> str | None:
             pieces.append(f"\n{'  ' * depth}")
         pieces.append(": " if part == ":" else part)
         depth += part in _OPENING
-        if depth > _MOST_NESTED:
+        if depth > _MAX_NESTED:
             return None
     shown = "".join(pieces)
     return shown if "\n" in shown and shown != text.strip() else None

@@ -76,7 +76,7 @@ _MACROS: Final = {
     "list_of": "deliveries/_rows.html",
 }
 """They are globals, so that a block that is rendered on its own can use them too."""
-_MOST_RUNNING: Final = 3
+_MAX_RUNNING: Final = 3
 _BELONGS_TO: Final = {"discards": "dlq", "docs": "event_types"}
 """The navigation section for pages that have no link of their own."""
 _IN_PORTAL_BELONGS_TO: Final = {"deliveries": "events"}
@@ -110,7 +110,7 @@ class Navigation:
     def running(self) -> Sequence[Replay]:
         """The bulk replays that are running or were paused automatically."""
         with suppress(NodeAwayError):
-            return ops.bulk.list_running(ctx, Replay, _MOST_RUNNING)
+            return ops.bulk.list_running(ctx, Replay, _MAX_RUNNING)
         return ()
 
 

@@ -45,11 +45,11 @@ from fencepost.store.statistics.figures import COUNTERS, read_figures
 from fencepost.text import format_moment, keep_lines
 
 LIMITS: Final = sorted(map(int, PREFERENCES["rows"].values))
-MOST_NEW: Final = 100
+MAX_NEW: Final = 100
 END: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
 _DIGITS: Final = 3  # significant digits of an estimate
 
-MOST_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
+MAX_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
 BATCH: Final = 1_000  # rows per export query, about 10 ms
 _COUNT_TIMEOUT: Final = "500 ms"  # after this, the file name omits the total
 _EVERYTHING: Final = 2**62
@@ -93,9 +93,9 @@ class Listing:
         return self.prev_url is None and (bool(self.rows) or self.newest_url is None)
 
     @property
-    def news(self) -> News:
+    def news(self) -> NewRows:
         """The initial, zero count of new rows."""
-        return News(0, self.top)
+        return NewRows(0, self.top)
 
 
 def read_listing(
@@ -199,24 +199,24 @@ def _scanned_to(page: Page[Delivery], limit: int) -> datetime | None:
 
 
 @dataclass(frozen=True, slots=True)
-class News:
+class NewRows:
     """The number of rows added to a list since it was loaded."""
 
-    count: int  # capped at MOST_NEW
+    count: int  # capped at MAX_NEW
     top: str | None  # cursor of the first row at load time
 
     @property
     def in_words(self) -> str:
         """The label of the button that shows the new rows."""
-        return f"{self.count}{'+' if self.count >= MOST_NEW else ''} new, show"
+        return f"{self.count}{'+' if self.count >= MAX_NEW else ''} new, show"
 
 
-def count_news(scope: DeliveryFilter) -> News:
+def count_new_rows(scope: DeliveryFilter) -> NewRows:
     """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
     before = runtime().cursors().read(top, scope=scope.fingerprint(), field="top")
-    page = ops.deliveries.list_page(ctx, scope, limit=MOST_NEW, before=before)
-    return News(len(page.rows), top)
+    page = ops.deliveries.list_page(ctx, scope, limit=MAX_NEW, before=before)
+    return NewRows(len(page.rows), top)
 
 
 def _limit() -> int:
@@ -299,8 +299,8 @@ def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
     """Stream the matching deliveries as CSV. The file name says what it lacks."""
     scope = pin(connection(), scope)
     total = _count(scope)
-    if total is None or total > MOST_ROWS:
-        name += f"-first-{MOST_ROWS}" + ("" if total is None else f"-of-{total}")
+    if total is None or total > MAX_ROWS:
+        name += f"-first-{MAX_ROWS}" + ("" if total is None else f"-of-{total}")
     first = _read(scope, None)  # before streaming, so a failure still gets an error page
     if away := fleet.away():
         name += "-incomplete" if g.actor.tenant else f"-without-node-{'-and-'.join(away)}"
@@ -351,7 +351,7 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
     columns = slice(None if has_tenants() else -1)
     db.session.remove()
     yield csv_lines([(*_HEAD[columns], "references")])
-    left = MOST_ROWS
+    left = MAX_ROWS
     away = fleet.away()
     while True:
         names = names_of({row.subscription_id for row in page.rows})

@@ -19,7 +19,7 @@ from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.diagnosis import full_name
 
-MOST_CHOICES: Final = 500  # in a form; other subscriptions link to it from their own page
+MAX_CHOICES: Final = 500  # in a form; other subscriptions link to it from their own page
 _MAX_PACKED_IDS: Final = 100
 _WIDTH: Final = 22  # 16 bytes in base64 without padding
 
@@ -57,7 +57,7 @@ def choices() -> Sequence[tuple[UUID, str]]:
         subscriptions_of(tenant)
         .add_columns(Subscription.name, Subscription.tenant)
         .order_by(Subscription.name, Subscription.id)
-        .limit(MOST_CHOICES)
+        .limit(MAX_CHOICES)
     )
     return [
         (row.id, row.name if row.tenant == tenant else f"{row.name} ({row.tenant})")

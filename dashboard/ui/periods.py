@@ -32,7 +32,7 @@ COMPARISONS: Final = {
 }
 _SHORTEST: Final = timedelta(minutes=15)
 _LONGER: Final = (timedelta(hours=6), *(timedelta(days=days) for days in (1, 7, 30)))
-_MOST_STEPS: Final = 60
+_MAX_STEPS: Final = 60
 _STEPS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
     *(timedelta(hours=hours) for hours in (1, 2, 3, 6)),
@@ -203,5 +203,5 @@ def first_step(window: Window, step: timedelta) -> datetime:
 def step_of(window: Window) -> timedelta:
     """Return a step size that divides a window into at most 60 steps."""
     length = window.until - window.since
-    fitting = next((step for step in _STEPS if step * _MOST_STEPS >= length), None)
-    return fitting or _STEPS[-1] * -(-length // (_STEPS[-1] * _MOST_STEPS))
+    fitting = next((step for step in _STEPS if step * _MAX_STEPS >= length), None)
+    return fitting or _STEPS[-1] * -(-length // (_STEPS[-1] * _MAX_STEPS))

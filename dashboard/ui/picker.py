@@ -16,7 +16,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.store.configuration.event_types import list_event_types
 from fencepost.store.configuration.typos import warn_unknown
 
-_MOST_UNFOLDED: Final = 30
+_MAX_UNFOLDED: Final = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ def picker_form(saved: str) -> Form:
         set(chosen),
         typed=[each for each in chosen if each not in boxes],
         warned=g.get("warned", request.form.get("warned", "")),
-        is_short=sum(len(group.types) for group in groups) <= _MOST_UNFOLDED,
+        is_short=sum(len(group.types) for group in groups) <= _MAX_UNFOLDED,
     )
 
 

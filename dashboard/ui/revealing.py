@@ -29,7 +29,7 @@ from fencepost.store.statistics.backlog import read_last_failures
 from fencepost.subscriptions.egress import refusal
 from fencepost.text import mask_url
 
-MOST_SHOWN: Final = 65_536  # bytes; the portal offers a larger payload as a download
+MAX_SHOWN: Final = 65_536  # bytes; the portal offers a larger payload as a download
 
 
 def whole_urls(ids: Collection[UUID]) -> dict[UUID, str]:
@@ -59,7 +59,7 @@ def list_keys() -> list[Key]:
     ]
 
 
-def list_troubles() -> dict[str, str]:
+def list_kms_errors() -> dict[str, str]:
     """Return the current AWS KMS error of each setting that has one."""
     return {setting: ring.trouble for setting, ring in keyrings().items() if ring.trouble}
 
@@ -116,7 +116,7 @@ def read_hint(delivery: Delivery) -> str:
 
 def _hint(id_: UUID, attempt: int, status: int | None, error: str | None, said: str | None) -> str:
     """A redirect's target comes from the answer, so it reaches only those who may read that."""
-    answer = read_answer(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
+    answer = read_visible_response(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
     targets = (v for name, v in (answer.headers if answer else ()) if name.lower() == "location")
     return customer_wording.hint(status, error, said, next(map(mask_url, targets), None))
 
@@ -135,7 +135,7 @@ def _plainly(status: int | None, error: str | None, said: str | None) -> str:
     return customer_wording.outcome(status, error) + answer
 
 
-def read_answer(delivery_id: UUID, attempt: int) -> tuple[Response | None, str | None]:
+def read_visible_response(delivery_id: UUID, attempt: int) -> tuple[Response | None, str | None]:
     """Return an attempt's response or why the user cannot see it, or neither if none is stored."""
     if not (is_portal() or g.actor.role.may(Role.OPERATOR)):
         return None, "Only operators can view responses."
@@ -153,13 +153,13 @@ def read_answer(delivery_id: UUID, attempt: int) -> tuple[Response | None, str |
 
 def read_excerpt(delivery_id: UUID, attempt: int) -> str | None:
     """Return the start of an attempt's response, if it is available and the user may see it."""
-    found, _ = read_answer(delivery_id, attempt)
+    found, _ = read_visible_response(delivery_id, attempt)
     return quote(found.body, encoding_of(found)) if found else None
 
 
 def read_own_payload(event: Event, reveal: Callable[[], bytes]) -> dict[str, Any]:
     """Return the template context that shows a customer a payload, or why it cannot."""
-    if event.erased_at or event.payload_bytes > MOST_SHOWN:
+    if event.erased_at or event.payload_bytes > MAX_SHOWN:
         return {"event": event}
     try:
         return {"event": event, "content": read_content(reveal(), Encoding(event.content_type))}

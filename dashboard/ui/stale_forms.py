@@ -21,7 +21,7 @@ UNSEEN: Final = "*"
 """Ends the name of a value that belongs to a field, but is not shown in it."""
 _LISTS: Final = {"event_types": " ", "headers": "\n"}
 """The fields that are merged item by item, and what separates their items."""
-_LONGEST_QUOTE: Final = 100
+_MAX_QUOTE_LENGTH: Final = 100
 
 
 def stamp(saved: Mapping[str, str]) -> str:
@@ -80,8 +80,8 @@ def _label(name: str) -> str:
 
 
 def _quote(text: str) -> str:
-    rest = "…" if len(text) > _LONGEST_QUOTE else ""
-    return f"“{text[:_LONGEST_QUOTE]}{rest}”" if text else "which is empty"
+    rest = "…" if len(text) > _MAX_QUOTE_LENGTH else ""
+    return f"“{text[:_MAX_QUOTE_LENGTH]}{rest}”" if text else "which is empty"
 
 
 def _stamp(saved: Mapping[str, str]) -> str:

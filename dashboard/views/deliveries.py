@@ -12,7 +12,7 @@ from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.ui import filters, layout
 from fencepost.dashboard.ui.filters import read_filter
 from fencepost.dashboard.ui.htmx import render_list, render_region
-from fencepost.dashboard.ui.lists import as_csv, count_news, read_listing
+from fencepost.dashboard.ui.lists import as_csv, count_new_rows, read_listing
 from fencepost.dashboard.ui.names import names_of, pack_ids, unpack_ids
 from fencepost.dashboard.ui.rows import Rows
 from fencepost.dashboard.views.overview import is_empty
@@ -78,7 +78,7 @@ def rows() -> Response:
 def new_rows() -> Response:
     """Count the deliveries received since the list was loaded."""
     scope = read_filter()
-    news = count_news(scope)
+    news = count_new_rows(scope)
     return render_region(
         "deliveries/list.html", "new_rows", version=news, news=news, params=filters.to_params(scope)
     )

@@ -31,11 +31,11 @@ from fencepost.dashboard.ui.htmx import go, render, render_region
 from fencepost.dashboard.ui.lists import csv_file, csv_lines
 from fencepost.dashboard.ui.names import locate_delivery, one_of, read_attempt_number, shown_node
 from fencepost.dashboard.ui.revealing import (
-    MOST_SHOWN,
-    read_answer,
+    MAX_SHOWN,
     read_excerpt,
     read_hint,
     read_own_payload,
+    read_visible_response,
 )
 from fencepost.dashboard.views.deliveries import blueprint
 from fencepost.deliveries import customer_wording, explanation
@@ -51,7 +51,7 @@ from fencepost.shapes import convert
 from fencepost.store.history import timelines
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from fencepost.store.history.events import Label, get_event, read_labels
-from fencepost.store.history.timelines import ROWS_AT_ONCE, Story, read_story
+from fencepost.store.history.timelines import ROWS_AT_ONCE, DetailedDelivery, read_detailed
 from fencepost.store.sending.bodies import read_contexts
 from fencepost.store.sending.refused_rows import read_refusals
 from fencepost.subscriptions import signing
@@ -65,7 +65,7 @@ TABS: Final = {
 PANEL_TABS: Final = {"timeline": "Timeline", "exchange": "Request and response", "trail": "Trail"}
 _SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}
 
-MOST_INLINE: Final = 8_192  # bytes; a command reads a larger body from a file
+MAX_INLINE: Final = 8_192  # bytes; a command reads a larger body from a file
 _STANDARD_KEY: Final = (
     'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
     " | od -An -v -tx1 | tr -d ' \\n')"
@@ -147,7 +147,7 @@ def _read_payload(delivery: Delivery) -> dict[str, Any]:
         context["is_transformed"] = True
         with suppress(ConflictError, NotFoundError):
             body = ops.payloads.reveal_body(ctx, delivery.id)
-            if len(body.data) <= MOST_SHOWN:
+            if len(body.data) <= MAX_SHOWN:
                 context |= _show_body(body)
     return context
 
@@ -186,7 +186,7 @@ def timeline_region(delivery_id: str) -> Response:
 def answer_part(delivery_id: str) -> Response:
     """Show a delivery's last answer and its payload inside the event log."""
     id_ = locate_delivery(delivery_id)  # which may change the connection
-    story = read_story(connection(), id_, limit=ROWS_AT_ONCE)
+    story = read_detailed(connection(), id_, limit=ROWS_AT_ONCE)
     delivery = story.delivery
     context = _read_attempt(story, delivery.attempt_count) if delivery.attempt_count else {}
     return render(
@@ -198,7 +198,7 @@ def answer_part(delivery_id: str) -> Response:
     )
 
 
-def _read_causes(story: Story) -> Sequence[str]:
+def _read_causes(story: DetailedDelivery) -> Sequence[str]:
     """Return the hints for a customer. Only the answer knows a redirect's target."""
     delivery = story.delivery
     causes = story.explanation.causes
@@ -248,7 +248,7 @@ def _render_region(template: str, block: str, context: dict[str, Any]) -> Respon
 def as_json(delivery_id: str) -> Response:
     """Return the timeline in the API's format to a logged-in browser."""
     id_ = locate_delivery(delivery_id)
-    story = read_story(connection(), id_)
+    story = read_detailed(connection(), id_)
     return jsonify(convert.timeline_json(story.timeline, story.explanation))
 
 
@@ -277,10 +277,10 @@ def attempt(delivery_id: str, number: str) -> Response:
     return render("deliveries/attempt.html", **_read_attempt(context["story"], which), **context)
 
 
-def _read_attempt(story: Story, which: int) -> dict[str, Any]:
+def _read_attempt(story: DetailedDelivery, which: int) -> dict[str, Any]:
     conn = connection()
     rows = timelines.read_attempt(conn, story.delivery.id, which)
-    answer, fault = read_answer(story.delivery.id, which)
+    answer, fault = read_visible_response(story.delivery.id, which)
     exchange = read_exchange(
         rows,
         which,
@@ -296,7 +296,7 @@ def _read_attempt(story: Story, which: int) -> dict[str, Any]:
 def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     """Load the template context for the summary and the selected tab."""
     conn = connection()
-    story = read_story(conn, delivery_id, before=view.before, limit=ROWS_AT_ONCE)
+    story = read_detailed(conn, delivery_id, before=view.before, limit=ROWS_AT_ONCE)
     delivery, about = story.delivery, story.about
     obstacle = explanation.why_not_sendable(about)
     shows_excerpt = delivery.last_error and not is_portal()
@@ -339,7 +339,7 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     return context
 
 
-def _read_timeline_tab(story: Story, view: ViewOptions) -> dict[str, Any]:
+def _read_timeline_tab(story: DetailedDelivery, view: ViewOptions) -> dict[str, Any]:
     """Draw the waterfall. The portal shows one attempt's exchange below the whole of it."""
     timeline = story.timeline
     drawn = waterfall.draw(
@@ -393,7 +393,7 @@ def send_by_hand(
     The user fills in the masked parts of ``url`` and ``headers``. If ``body`` is None or too
     large, the commands read it from ``file_name``. ``headers`` must not include the timestamp.
     """
-    is_inline = body is not None and len(body.encode()) <= MOST_INLINE
+    is_inline = body is not None and len(body.encode()) <= MAX_INLINE
     masked = "  # fill in the masked parts" if "***" in url else ""
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
     lines = [
@@ -484,7 +484,7 @@ def act(delivery_id: str, name: str) -> BaseResponse:
     except ConflictError:
         if not is_portal():
             raise
-        if explanation.why_not_sendable(read_story(connection(), id_, limit=1).about):
+        if explanation.why_not_sendable(read_detailed(connection(), id_, limit=1).about):
             return _confirmation(id_, name, status=409)
         # It is on its way already, as after a double click, and its page says so.
     return go(url_for("deliveries.show", delivery_id=id_))
@@ -517,7 +517,7 @@ def reveal(delivery_id: str) -> Response:
 
 
 def _command(
-    story: Story, content: Content, content_type: str, file_name: str, tenant: str | None
+    story: DetailedDelivery, content: Content, content_type: str, file_name: str, tenant: str | None
 ) -> str:
     subscription = story.about.subscription
     return send_by_hand(
@@ -553,7 +553,7 @@ def _file_name(stem: str, content_type: str) -> str:
     return f"{stem}.{_SUFFIXES.get(media_type, 'bin')}"
 
 
-def _available_actions(story: Story) -> list[actions.Action]:
+def _available_actions(story: DetailedDelivery) -> list[actions.Action]:
     possible = actions.of_delivery(
         story.delivery.current_state,
         is_discarded=story.delivery.discarded_at is not None,
@@ -571,7 +571,7 @@ def _confirmation(
 ) -> Response:
     if not _is_offered(name):
         abort(404)
-    told = read_story(connection(), delivery_id, limit=1)
+    told = read_detailed(connection(), delivery_id, limit=1)
     context: dict[str, Any] = {
         "delivery": told.delivery,
         "action": next((one for one in _available_actions(told) if one.name == name), None),

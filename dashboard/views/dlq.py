@@ -21,7 +21,7 @@ from fencepost.dashboard.ui import filters
 from fencepost.dashboard.ui.dead_groups import Outlook, read_shown, to_sections
 from fencepost.dashboard.ui.filters import chips, dead_letters, pinned_url, read_filter
 from fencepost.dashboard.ui.htmx import render_list, render_region, shared
-from fencepost.dashboard.ui.lists import as_csv, count_news, read_listing
+from fencepost.dashboard.ui.lists import as_csv, count_new_rows, read_listing
 from fencepost.dashboard.ui.names import names_of
 from fencepost.dashboard.ui.rows import Rows
 from fencepost.deliveries.filters import DeliveryFilter
@@ -38,7 +38,7 @@ blueprint = Blueprint("dlq", __name__)
 
 _ONE_BY_ONE: Final = {"group": "none"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
-_MOST_RUNNING: Final = 20
+_MAX_RUNNING: Final = 20
 HOUR: Final = timedelta(hours=1)
 WEEK: Final = timedelta(days=7)
 
@@ -112,7 +112,7 @@ def _frame(params: Mapping[str, list[str]]) -> dict[str, Any]:
     """Return the context that both views share."""
     return {
         "totals": read_totals(),
-        "running": ops.bulk.list_running(ctx, Discard, _MOST_RUNNING),
+        "running": ops.bulk.list_running(ctx, Discard, _MAX_RUNNING),
         "form": filters.FilterForm(params),
     }
 
@@ -152,7 +152,7 @@ def groups() -> Response:
 @requires("viewer")
 def new_rows() -> Response:
     """Count the dead letters added since the list was loaded."""
-    news = count_news(dead_letters(_chosen()))
+    news = count_new_rows(dead_letters(_chosen()))
     params = {**_chosen().to_params(), **_ONE_BY_ONE}
     return render_region("dlq/list.html", "new_rows", version=news, news=news, params=params)
 

@@ -29,7 +29,7 @@ from fencepost.dashboard.ui.htmx import render
 from fencepost.dashboard.ui.picker import described_types, event_groups, picker_form
 from fencepost.deliveries import retry
 from fencepost.errors import NotFoundError
-from fencepost.health.notices import MOST_TOLD, Notice
+from fencepost.health.notices import MAX_TOLD, Notice
 from fencepost.resources import resource
 from fencepost.store.configuration.event_types import get_event_type, get_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
@@ -40,8 +40,8 @@ blueprint = Blueprint("docs", __name__)
 T = TypeVar("T")
 _LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
 _PLACEHOLDER: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
-_MOST_INLINE: Final = 25  # a larger catalogue links to its types
-_MOST_SCHEMAS: Final = 400  # visited for one table of fields
+_MAX_INLINE: Final = 25  # a larger catalogue links to its types
+_MAX_SCHEMAS: Final = 400  # visited for one table of fields
 _NOTICES: Final = {
     "failing": "Another of your endpoints has kept failing for ten minutes.",
     "paused": "Another of your endpoints was paused. Its events wait until you resume it.",
@@ -65,13 +65,13 @@ def index() -> Response:
     groups = event_groups()
     signatures, presets, lines = _in_use()
     names = [each.name for group in groups for each in group.types]
-    inline = get_event_types(connection(), names) if len(names) <= _MOST_INLINE else ()
+    inline = get_event_types(connection(), names) if len(names) <= _MAX_INLINE else ()
     return render(
         "docs/index.html",
         groups=groups,
         inline={each.name: each for each in inline} | notices,
         notices=notices.values(),
-        most_told=MOST_TOLD,
+        max_told=MAX_TOLD,
         retry=retry,
         signatures=signatures,
         header_templates=lines,
@@ -222,7 +222,7 @@ def list_fields(root: object) -> tuple[list[Field], bool]:
     found: dict[str, tuple[tuple[int, ...], Field]] = {}
     queue: deque[tuple[Field, tuple[int, ...], set[str]]] = deque()
     queue.append((_field("", root), (), {"#"}))
-    for _ in range(_MOST_SCHEMAS):
+    for _ in range(_MAX_SCHEMAS):
         if not queue:
             break
         field, place, followed = queue.popleft()
@@ -241,7 +241,7 @@ def _children(parent: Field) -> Iterator[Field]:
     required = _part(schema, "required", list)
     for each in _part(schema, "allOf", list):
         yield _field(path, each)
-    for name, each in islice(_part(schema, "properties", dict).items(), _MOST_SCHEMAS):
+    for name, each in islice(_part(schema, "properties", dict).items(), _MAX_SCHEMAS):
         if each is not False:
             yield _field(f"{path}.{name}" if path else name, each, is_required=name in required)
     if "items" in schema:

@@ -12,13 +12,13 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.catalogue import importing
-from fencepost.catalogue.entries import MOST_COUNTED, EventType, example_problem
+from fencepost.catalogue.entries import MAX_COUNTED, EventType, example_problem
 from fencepost.catalogue.importing.parsing import parse
 from fencepost.dashboard.auth import requires
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.ui.errors import answer, status_of
+from fencepost.dashboard.ui.errors import error_page, status_of
 from fencepost.dashboard.ui.htmx import go, render
 from fencepost.dashboard.ui.stale_forms import refuse_stale, stamp
 from fencepost.errors import ConflictError, InvalidInputError
@@ -27,19 +27,19 @@ from fencepost.store.configuration import event_types
 blueprint = Blueprint("event_types", __name__)
 
 _ROWS: Final = 100
-_MOST_READ: Final = importing.MAX_BYTES + 4_000_000
+_MAX_READ: Final = importing.MAX_BYTES + 4_000_000
 """Browsers may show no answer to an upload that was cut off, so more is read than is accepted."""
 
 
 @blueprint.url_value_preprocessor
 def _allow_large_forms(_endpoint: object, _values: object) -> None:
     """Raise the limits before the CSRF check parses the form."""
-    request.max_content_length = request.max_form_memory_size = _MOST_READ
+    request.max_content_length = request.max_form_memory_size = _MAX_READ
 
 
 @blueprint.errorhandler(RequestEntityTooLarge)
 def _too_large(_error: Exception) -> Response:
-    return answer(413, importing.TOO_LARGE)
+    return error_page(413, importing.TOO_LARGE)
 
 
 @blueprint.get("/event-types")
@@ -62,7 +62,7 @@ def index() -> Response:
         page=page,
         pages=pages,
         wanted=wanted,
-        most=MOST_COUNTED,
+        maximum=MAX_COUNTED,
     )
 
 
@@ -76,7 +76,7 @@ def show(event_type: str) -> Response:
         entry=entry,
         texts=_texts(entry),
         problem=example_problem(entry.example, entry.schema),
-        most=MOST_COUNTED,
+        maximum=MAX_COUNTED,
     )
 
 

@@ -41,7 +41,7 @@ from fencepost.store.sending.refused_rows import read_refusals
 
 blueprint = Blueprint("events", __name__)
 
-MOST_SHOWN: Final = 50  # deliveries on the page; the delivery list shows the rest
+MAX_SHOWN: Final = 50  # deliveries on the page; the delivery list shows the rest
 _SAMPLE: Final = '{"id": 1}'
 _REDRAWN_EVERY: Final = 2  # seconds, while a delivery is in progress
 
@@ -172,17 +172,17 @@ def _read(event_id: UUID) -> dict[str, Any]:
     conn = connection()
     scale = one_of("scale", ("linear", "compressed"))
     event = events.get_event(conn, event_id)
-    rows = deliveries.list_of_event(conn, event.id, limit=MOST_SHOWN + 1, failures_first=True)
-    shown = rows[:MOST_SHOWN]
+    rows = deliveries.list_of_event(conn, event.id, limit=MAX_SHOWN + 1, failures_first=True)
+    shown = rows[:MAX_SHOWN]
     routing = None if rows else explain_unsent(conn, event)
     return {
         "event": event,
         "trace": event.traceparent and trace_id(event.traceparent),
         "refusals": read_refusals(conn, event.id),
-        "left_out": list_filtered(conn, event.id, limit=MOST_SHOWN + 1),
+        "left_out": list_filtered(conn, event.id, limit=MAX_SHOWN + 1),
         "routing": routing,
         "why_unsent": routing and why_unsent(event, routing),
-        "most_shown": MOST_SHOWN,
+        "max_shown": MAX_SHOWN,
         "rows": shown,
         "is_cut": len(rows) > len(shown),
         "names": names_of({row.subscription_id for row in shown}),

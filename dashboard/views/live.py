@@ -27,7 +27,7 @@ blueprint = Blueprint("live", __name__)
 _UUID: Final = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 _TOPIC: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUID}")
 _MARK: Final = re.compile("[0-9]{1,18}")
-_MOST_TOPICS: Final = 16
+_MAX_TOPICS: Final = 16
 _BEAT_SECONDS: Final = 3.0  # costs no query; live.js gives up after three are missed
 _LIFE_SECONDS: Final = 13 * 60
 _LIFE_SPREAD_SECONDS: Final = 4 * 60
@@ -41,7 +41,7 @@ _UNANSWERED_MS: Final = 15_000
 def stream() -> Response:
     """Open a stream for the topics in ``t``, unless this process is at its stream limit."""
     topics = frozenset(filter(None, request.args.get("t", "").split(",")))
-    if not all(_TOPIC.fullmatch(topic) for topic in topics) or len(topics) > _MOST_TOPICS:
+    if not all(_TOPIC.fullmatch(topic) for topic in topics) or len(topics) > _MAX_TOPICS:
         raise InvalidInputError("t", "Invalid or too many topics.")
     if g.actor.tenant is not None:
         topics = frozenset(filter(_is_visible, topics))

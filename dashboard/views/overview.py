@@ -177,7 +177,7 @@ def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, 
     return {
         "overview": read_overview(period, g.now, figures),
         "newest": db.session.scalar(newest.order_by(Subscription.id.desc()).limit(1)),
-        "most_named": _TENANTS_NAMED,
+        "max_named": _TENANTS_NAMED,
         "fenced_out": FENCED_OUT,
         "unfinished": [state.lower() for state in UNFINISHED],
     }

@@ -19,11 +19,11 @@ from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.models import ApiToken
 from fencepost.store.access import accounts
-from fencepost.store.access.duplicate_tokens import refuse_twin_token
+from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 
 blueprint = Blueprint("own_tokens", __name__, url_prefix="/tokens")
 
-MOST: Final = 20
+MAX_TOKENS: Final = 20
 _LIVES: Final = {"30": "in 30 days", "90": "in 90 days", "365": "in a year", "never": "never"}
 
 
@@ -51,7 +51,7 @@ def create() -> Response:
             made, text = accounts.create_token(
                 conn, name, role=CUSTOMER, life=life, tenant=g.actor.tenant, actor=actor
             )
-            refuse_twin_token(conn, made)
+            refuse_duplicate_token(conn, made)
     except InvalidInputError as error:
         return _list({"name": str(error)})
     return render("settings/token.html", made=made, text=text, status=201)
@@ -71,8 +71,8 @@ def revoke(token_id: str) -> BaseResponse:
 
 
 def _check_room(conn: Connection[Any]) -> None:
-    if len(_valid(conn)) >= MOST:
-        raise InvalidInputError("name", f"You can have {MOST} tokens. Revoke one first.")
+    if len(_valid(conn)) >= MAX_TOKENS:
+        raise InvalidInputError("name", f"You can have {MAX_TOKENS} tokens. Revoke one first.")
 
 
 def _valid(conn: Connection[Any]) -> list[ApiToken]:

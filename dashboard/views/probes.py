@@ -77,7 +77,7 @@ OF_SOURCES: Final = {
 """Help texts of the gauges that each source has."""
 
 
-class Health(TypedDict):
+class ProbeResult(TypedDict):
     """The check passed."""
 
     status: Literal["ok"]
@@ -92,14 +92,14 @@ class Unready(TypedDict):
 
 @blueprint.get("/healthz")
 @public
-def healthz() -> Health:
+def healthz() -> ProbeResult:
     """Check that the process is running."""
     return {"status": "ok"}
 
 
 @blueprint.get("/readyz")
 @public
-def readyz() -> Health | tuple[Unready, Literal[503]]:
+def readyz() -> ProbeResult | tuple[Unready, Literal[503]]:
     """Check that the database is reachable and has the required schema."""
     try:
         with errors_as_ours():

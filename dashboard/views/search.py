@@ -19,11 +19,17 @@ from fencepost.dashboard.ui.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.publish import time_of
-from fencepost.store.history.deliveries import MOST, NAMES_SEARCHED, Found, merge_results, search
+from fencepost.store.history.deliveries import (
+    MAX_HITS,
+    NAMES_SEARCHED,
+    Found,
+    merge_results,
+    search,
+)
 
 blueprint = Blueprint("search", __name__)
 
-_LONGEST: Final = 2_000
+_MAX_QUERY_LENGTH: Final = 2_000
 _PAGES: Final[Mapping[str, Callable[[Found], str]]] = {
     "delivery": lambda it: url_for("deliveries.show", delivery_id=it.id),
     "event": lambda it: url_for("events.show", event_id=it.id),
@@ -38,7 +44,7 @@ _PAGES: Final[Mapping[str, Callable[[Found], str]]] = {
 @requires("viewer")
 def index() -> BaseResponse:
     """List the results, or redirect to the only one if everything was searched."""
-    text = request.args.get("q", "").strip()[:_LONGEST]
+    text = request.args.get("q", "").strip()[:_MAX_QUERY_LENGTH]
     start = read_id(request.args["start"], "event") if request.args.get("start") else None
     keyring = runtime().keyring
     is_bound = bool(g.actor.tenant)
@@ -59,7 +65,7 @@ def index() -> BaseResponse:
         results=results,
         is_continued=start is not None,
         searched_to=results.next_event and time_of(results.next_event),
-        most=MOST,
+        maximum=MAX_HITS,
         names_searched=NAMES_SEARCHED,
         types=None if hits else _as_types(text),
         refusal=None if hits else ops.sources.explain_missing(ctx, text),

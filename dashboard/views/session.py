@@ -30,7 +30,7 @@ from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import cookie_options, is_framed, is_portal, portal_root, runtime
 from fencepost.dashboard.security import refuse_token
 from fencepost.dashboard.ui import layout
-from fencepost.dashboard.ui.errors import answer, entrance, safe_next
+from fencepost.dashboard.ui.errors import entrance, error_page, safe_next
 from fencepost.deliveries.retry import clean_text
 from fencepost.errors import NodeAwayError
 from fencepost.models import User
@@ -50,7 +50,7 @@ _NOT_ENDED: Final = (
     "This browser has forgotten your login, but the session could not be ended on the server."
     " It stays valid until it expires."
 )
-_LONGEST_NEXT: Final = 1500  # bytes; it must fit into a cookie
+_MAX_NEXT_BYTES: Final = 1500  # bytes; it must fit into a cookie
 _VALUES_LOGGED: Final = 20
 
 
@@ -109,7 +109,7 @@ def start_sso() -> BaseResponse:
         url, attempt = oidc.begin(settings, url_for(".finish_sso", _external=True))
     except oidc.ProviderError as error:
         return _sso_failed(str(error), wanted)
-    if len(wanted.encode()) > _LONGEST_NEXT:
+    if len(wanted.encode()) > _MAX_NEXT_BYTES:
         wanted = safe_next(None, request.script_root)
     response = make_response(redirect(url, 303))
     begun = {attempt.state: [attempt.nonce, attempt.verifier, wanted]}
@@ -180,7 +180,7 @@ def logout() -> BaseResponse:
         with fleet.on(current_node()):
             auth.end_session()
     except NodeAwayError as error:
-        response = answer(503, f"{_NOT_ENDED} {error}", for_customers=_NOT_ENDED)
+        response = error_page(503, f"{_NOT_ENDED} {error}", for_customers=_NOT_ENDED)
     else:
         ctx.put_in_force()
     auth.forget_session(response)

@@ -16,7 +16,7 @@ from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.ui import layout
 from fencepost.dashboard.ui.htmx import go, render
 from fencepost.dashboard.ui.names import read_id
-from fencepost.dashboard.ui.revealing import list_keys, list_troubles
+from fencepost.dashboard.ui.revealing import list_keys, list_kms_errors
 from fencepost.errors import InvalidInputError
 from fencepost.store.access import accounts, logins
 from fencepost.store.access.logins import list_sessions
@@ -44,7 +44,7 @@ def show(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Respo
         needs_password=not any(one.is_current and one.by_link for one in sessions),
         faults=faults or {},
         keys=list_keys(),
-        troubles=list_troubles(),
+        troubles=list_kms_errors(),
     )
 
 

@@ -31,10 +31,10 @@ from fencepost.dashboard.ui.names import locate_event, one_of, read_id, subscrip
 from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.ui.presentation import minute
 from fencepost.dashboard.ui.revealing import (
-    read_answer,
     read_hint,
     read_last_failure,
     read_outcome,
+    read_visible_response,
     whole_url,
 )
 from fencepost.dashboard.ui.rows import Rows
@@ -54,7 +54,7 @@ from fencepost.store.configuration.tenants import get_tenant
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history import deliveries
 from fencepost.store.history.events import get_event
-from fencepost.store.history.timelines import read_story
+from fencepost.store.history.timelines import read_detailed
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog
 from fencepost.store.statistics.figures import COUNTERS, read_figures_of_each, read_pulse
@@ -70,7 +70,7 @@ SORTS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
 STATES: Final = ("failing", "recovering", "degraded", "paused")
 NEWEST: Final = "newest"  # the only order that supports pagination
 # Sorting by a metric considers this many by name, and the worst failing or waiting.
-_MOST_SORTED: Final = 1_000
+_MAX_SORTED: Final = 1_000
 _RECENT_DELIVERIES: Final = 20
 _RECENT_INCIDENTS: Final = 5
 _ATTEMPTS_SHOWN: Final = 12
@@ -216,15 +216,15 @@ def _list_endpoints() -> dict[str, Any]:
             (row, answers[row.id], healths.get(row.id), success[row.id], standing[row.id])
             for row in page.rows
         ],
-        "most": backlog.CAP_OF_EACH,
+        "maximum": backlog.CAP_OF_EACH,
         "paused_reason": is_paused and get_tenant(connection(), g.actor.tenant).paused_reason,
         "why_full": ops.subscriptions.why_full(ctx),
     }
 
 
 def _completed(
-    healths: Mapping[UUID, backlog.Health], ids: Sequence[UUID]
-) -> Mapping[UUID, backlog.Health]:
+    healths: Mapping[UUID, backlog.LastKnown], ids: Sequence[UUID]
+) -> Mapping[UUID, backlog.LastKnown]:
     """Add the subscriptions whose copy has not reached their tenant's node yet."""
     missing = [id_ for id_ in ids if id_ not in healths]
     return {**healths, **backlog.read_health(connection(), missing)} if missing else healths
@@ -315,9 +315,9 @@ def read_table(
     if sort == "failing" and not name and state != Health.PAUSED:  # all of the worst match
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
-        wanted, total = _find(query, limit, worst[:_MOST_SORTED])
+        wanted, total = _find(query, limit, worst[:_MAX_SORTED])
     else:
-        wanted, total = _find(query, _MOST_SORTED, worst[:_ROWS])
+        wanted, total = _find(query, _MAX_SORTED, worst[:_ROWS])
     ids = _sorted(wanted, sort, worst, period)[:limit]
     return Table(_read_rows(ids, period, survey), total + unexamined, sort)
 
@@ -343,11 +343,11 @@ def _is_paused() -> ColumnElement[bool]:
     return (SubscriptionRow.state == "paused") | SubscriptionRow.tenant.in_(paused)
 
 
-def _find(query: Select[Any], most: int, worst: Sequence[UUID]) -> tuple[Sequence[UUID], int]:
+def _find(query: Select[Any], maximum: int, worst: Sequence[UUID]) -> tuple[Sequence[UUID], int]:
     """Return the first matches by name, then those among ``worst``, and the number of all."""
     named = query.order_by(SubscriptionRow.name, SubscriptionRow.id)
-    ids = list(db.session.scalars(named.limit(most)))
-    if len(ids) < most:
+    ids = list(db.session.scalars(named.limit(maximum)))
+    if len(ids) < maximum:
         return ids, len(ids)
     ids += db.session.scalars(named.where(is_among(SubscriptionRow.id, worst)))
     return list(dict.fromkeys(ids)), count_rows(query)
@@ -525,12 +525,12 @@ def read_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
         rows = ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows
         return context | {"rows": rows, "drawn": Rows.of(rows)}
     samples = ops.statistics.on_nodes(ctx)(
-        lambda node: backlog.count_answers(node, id_, period.window)
+        lambda node: backlog.count_statuses(node, id_, period.window)
     )
     sizes = [sum(each.count for each in sample) for sample in samples]
     return context | {
-        "answers": backlog.Answers.merged(samples),
-        "newest": sum(sizes) if backlog.ANSWERED in sizes else None,
+        "answers": backlog.StatusCount.merged(samples),
+        "newest": sum(sizes) if backlog.STATUS_SAMPLE_SIZE in sizes else None,
         "groups": ops.dead_letters.read_groups(ctx, own),
     }
 
@@ -550,7 +550,7 @@ def _find_release(rows: Sequence[Delivery]) -> Release | None:
     if waiting is None:
         return None
     with fleet.on(ctx.locate(lambda conn: deliveries.get_delivery(conn, waiting.id))):
-        story = read_story(connection(), waiting.id, limit=2)
+        story = read_detailed(connection(), waiting.id, limit=2)
     for row in story.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
         if row.state == Fact.RELEASED and reason in customer_wording.WAITS:
@@ -558,7 +558,7 @@ def _find_release(rows: Sequence[Delivery]) -> Release | None:
     return None
 
 
-def _who_paused(health: backlog.Health) -> str | None:
+def _who_paused(health: backlog.LastKnown) -> str | None:
     """Look up the current pause in the audit log, where a tenant finds only its own."""
     pauses = ActionFilter(
         action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
@@ -641,7 +641,7 @@ def test_result(subscription_id: str, event_id: str) -> Response:
 
 
 def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
-    response, _ = read_answer(delivery.id, delivery.attempt_count)
+    response, _ = read_visible_response(delivery.id, delivery.attempt_count)
     return {
         "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
         "said": read_outcome(delivery),

@@ -143,7 +143,7 @@ def _read_page(id_: str) -> dict[str, Any]:
     standing = reads.add(backlog.read_backlog, tenant=id_)()
     dead = dead_letters(DeliveryFilter(tenant=(id_,)))
     try:
-        grouped = ops.dead_letters.read_groups(ctx, dead, most=_ROWS)
+        grouped = ops.dead_letters.read_groups(ctx, dead, maximum=_ROWS)
     except NodeAwayError:
         grouped = DeadGroups(())
     table = read_table(period, limit=_ROWS)

@@ -18,11 +18,11 @@ from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access import accounts
-from fencepost.store.access.duplicate_tokens import refuse_twin_token
+from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 
 blueprint = Blueprint("tokens", __name__, url_prefix="/settings/tokens")
 
-_MOST_BOUND: Final = 200
+_MAX_BOUND: Final = 200
 
 
 @blueprint.get("")
@@ -49,7 +49,7 @@ def create() -> Response:
                 actor=actor,
                 parent=g.actor.token,
             )
-            refuse_twin_token(conn, made)
+            refuse_duplicate_token(conn, made)
     except InvalidInputError as error:
         return _list(faults={error.field: str(error)}, status=422)
     return render("settings/token.html", made=made, text=text, status=201)
@@ -78,12 +78,12 @@ def _list(
     *, faults: Mapping[str, str] | None = None, status: int = 200, children: Sequence[ApiToken] = ()
 ) -> Response:
     tenant = g.actor.tenant or request.args.get("tenant") or None
-    most = None if tenant else _MOST_BOUND
+    maximum = None if tenant else _MAX_BOUND
     return render(
         "settings/tokens.html",
         status=status,
-        tokens=accounts.list_tokens(connection(), tenant=tenant, most_bound=most),
-        most_bound=most,
+        tokens=accounts.list_tokens(connection(), tenant=tenant, max_bound=maximum),
+        max_bound=maximum,
         children=children,
         roles=TOKEN_ROLES,
         scopes=SCOPES,

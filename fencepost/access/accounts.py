@@ -40,11 +40,11 @@ SCOPES: Final = (
 )  # fmt: skip
 """The parts of the API that a token can be limited to. The others are first path segments."""
 
-LONGEST_NAME: Final = 64  # characters in a user or token name
-LONGEST_HOST_NAME: Final = 128  # characters in what a portal link says of its user and tenant
-LONGEST_TOKEN_DAYS: Final = 3650
+MAX_NAME_LENGTH: Final = 64  # characters in a user or token name
+MAX_HOST_NAME_LENGTH: Final = 128  # characters in what a portal link says of its user and tenant
+MAX_TOKEN_DAYS: Final = 3650
 PORTAL_LINK_SECONDS: Final = 3600
-LONGEST_LINK_SECONDS: Final = 7 * 86400
+MAX_LINK_SECONDS: Final = 7 * 86400
 SESSION_SECONDS: Final = 12 * 3600
 SHORTEST: Final = 12  # characters in a new password; NIST SP 800-63B requires at least 8
 _MAX_PASSWORD_BYTES: Final = 1024  # longer passwords are rejected before hashing
@@ -59,8 +59,8 @@ _ADMITTED: Final = threading.BoundedSemaphore(16)
 
 def check_name(name: object) -> str:
     """Validate a user name and return it as one NFKC-normalized line."""
-    line = check_line(name, field="name", longest=LONGEST_NAME)
-    return check_line(unicodedata.normalize("NFKC", line), field="name", longest=LONGEST_NAME)
+    line = check_line(name, field="name", longest=MAX_NAME_LENGTH)
+    return check_line(unicodedata.normalize("NFKC", line), field="name", longest=MAX_NAME_LENGTH)
 
 
 def fold_name(name: str) -> str:

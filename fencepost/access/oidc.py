@@ -37,7 +37,7 @@ _ALGORITHMS: Final = (
 )  # fmt: skip
 _ENDPOINTS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 _NAME_CLAIMS: Final = ("preferred_username", "email", "name")
-_LONGEST_SUBJECT: Final = 255  # OpenID Connect Core, section 2
+_MAX_SUBJECT_LENGTH: Final = 255  # OpenID Connect Core, section 2
 _CHECK_CLIENT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
 _CALLS: Final = threading.BoundedSemaphore(16)
 """Anyone can start a login, so a slow provider must not hold all of the server's threads."""
@@ -142,7 +142,7 @@ def _validate(client: _Client, token: Mapping[str, Any], nonce: str) -> dict[str
     if claims is None:
         raise InvalidTokenError("it sent no ID token; allow this client the scope openid")
     subject = claims["sub"]
-    if not (isinstance(subject, str) and 0 < len(subject) <= _LONGEST_SUBJECT) or (
+    if not (isinstance(subject, str) and 0 < len(subject) <= _MAX_SUBJECT_LENGTH) or (
         not subject.isprintable()
     ):
         raise InvalidTokenError("its ID token is not valid (the subject is malformed)")

@@ -19,7 +19,7 @@ from fencepost.errors import FencepostError
 _NUMBER: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
 _CLOSING: Final = re.compile(rb"\r\n(?i:connection: *close)")
 _TIMEOUT: Final = 60.0
-_LONGEST_IDLE: Final = 1.0  # the server may be about to close an older connection
+_MAX_IDLE: Final = 1.0  # the server may be about to close an older connection
 
 
 class CallError(FencepostError):
@@ -115,7 +115,7 @@ class Caller:
     def _free_connection(self) -> socket.socket:
         while self._idle:
             sock, since = self._idle.popitem()
-            if time.perf_counter() - since < _LONGEST_IDLE:
+            if time.perf_counter() - since < _MAX_IDLE:
                 return sock
             self._drop(sock)
         return self._add(socket.create_connection(self._api), self._on_response)

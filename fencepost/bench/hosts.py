@@ -140,9 +140,9 @@ class Hosts:
             if number * _FOR_FAILURE % 1 < self.failing:
                 status = _FAILED
         response = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
-        least, most = self.latency
-        if most:
-            wait = least * (most / least) ** (number * _FOR_LATENCY % 1)
+        least, maximum = self.latency
+        if maximum:
+            wait = least * (maximum / least) ** (number * _FOR_LATENCY % 1)
             heapq.heappush(self.responses, (now + wait, next(self.order), peer, response))
         else:
             self._respond(peer, response)

@@ -74,9 +74,9 @@ class Responder(asyncio.Protocol):
         if self._status is None:
             return
         requests, self._unread = split_messages(self._unread + data)
-        self._transport.write(b"".join(map(self._answer_to, requests)))
+        self._transport.write(b"".join(map(self._response_to, requests)))
 
-    def _answer_to(self, request: bytes) -> bytes:
+    def _response_to(self, request: bytes) -> bytes:
         Responder.requests += 1
         if request.startswith(b"GET /-/count "):
             body = b" 1 1 %d \n" % Responder.requests

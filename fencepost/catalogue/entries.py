@@ -19,9 +19,9 @@ from fencepost.text import check_line, keep_lines, one_line
 
 Validation = Literal["off", "note", "refuse"]
 VALIDATIONS: Final = get_args(Validation)
-LONGEST_DESCRIPTION: Final = 20_000
-LONGEST_GROUP: Final = 100
-MOST_COUNTED: Final = 1000
+MAX_DESCRIPTION_LENGTH: Final = 20_000
+MAX_GROUP_LENGTH: Final = 100
+MAX_COUNTED: Final = 1000
 FEATURE: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
 _MAX_JSON_BYTES: Final = 500_000  # of an example, and of a schema
@@ -81,7 +81,7 @@ class Entry(EventType):
     described: bool = True
     has_schema: bool = False
     last_published_at: datetime | None = None
-    mismatches: int = 0  # retained events that broke the schema; stops after MOST_COUNTED
+    mismatches: int = 0  # retained events that broke the schema; stops after MAX_COUNTED
     findings: Sequence[Any] = ()  # the newest of them, from store.events.list_findings
 
 
@@ -149,9 +149,10 @@ def _name(value: object) -> str:
 
 
 def _description(value: object) -> str:
-    if not isinstance(value, str) or len(value) > LONGEST_DESCRIPTION:
+    if not isinstance(value, str) or len(value) > MAX_DESCRIPTION_LENGTH:
         raise InvalidInputError(
-            "description", f"description must be text of at most {LONGEST_DESCRIPTION} characters"
+            "description",
+            f"description must be text of at most {MAX_DESCRIPTION_LENGTH} characters",
         )
     text = "\n".join(value.splitlines()).strip()
     if keep_lines(text) != text:
@@ -160,11 +161,11 @@ def _description(value: object) -> str:
 
 
 def _group(value: object) -> str:
-    return "" if value == "" else check_line(value, field="group", longest=LONGEST_GROUP)
+    return "" if value == "" else check_line(value, field="group", longest=MAX_GROUP_LENGTH)
 
 
 def _label(value: object) -> str:
-    label = "" if value == "" else check_line(value, field="label", longest=LONGEST_GROUP)
+    label = "" if value == "" else check_line(value, field="label", longest=MAX_GROUP_LENGTH)
     if not label.isascii():
         raise InvalidInputError("label", "label must be ASCII, since it goes in a header")
     return label

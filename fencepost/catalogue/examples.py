@@ -14,8 +14,8 @@ from urllib.parse import unquote
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
-_DEEPEST: Final = 8  # optional fields end here; required ones go on
-_MOST_STEPS: Final = 20_000  # schemas visited and characters made
+_MAX_DEPTH: Final = 8  # optional fields end here; required ones go on
+_MAX_STEPS: Final = 20_000  # schemas visited and characters made
 _VARIANTS: Final = 3  # of each anyOf and oneOf
 _FORMATS: Final = {
     "date-time": "2026-01-02T09:30:00Z", "date": "2026-01-02", "time": "09:30:00Z",
@@ -31,7 +31,7 @@ def make_example(schema: object) -> object:
     if not isinstance(schema, dict):
         return None
     for variant in range(_VARIANTS):
-        for depth in (_DEEPEST, 2, 0):
+        for depth in (_MAX_DEPTH, 2, 0):
             # Schemas can contradict themselves, be endless, or use what is not supported here.
             with suppress(
                 InvalidInputError, ArithmeticError, LookupError, RecursionError, TypeError,
@@ -61,7 +61,7 @@ class _Maker:
 
     def _spend(self, steps: int = 1) -> int:
         self._steps += steps
-        if self._steps > _MOST_STEPS:
+        if self._steps > _MAX_STEPS:
             raise ValueError("too large")
         return steps
 

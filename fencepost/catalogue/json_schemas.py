@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from jsonschema_rs import ValidationError, Validator
 
 _BACKTRACKS: Final = 100_000  # only patterns with look-around or back references need any
-_LONGEST: Final = 120  # characters of a path, and of an explanation
+_MAX_PATH_LENGTH: Final = 120  # characters of a path, and of an explanation
 _QUOTING_KEYS: Final = frozenset({"additionalProperties", "unevaluatedProperties", "propertyNames"})
 
 
@@ -38,7 +38,7 @@ def compile_schema(schema: object) -> Validator:
             reason = f"{_path(error.instance_path)}: {reason}"
     except (ValueError, jsonschema_rs.ReferencingError) as error:
         reason = str(error)
-    reason = _short(reason, 2 * _LONGEST)
+    reason = _short(reason, 2 * _MAX_PATH_LENGTH)
     raise InvalidInputError("schema", f"schema is not a valid JSON Schema: {reason}")
 
 
@@ -92,6 +92,6 @@ def _path(steps: Iterable[str | int]) -> str:
     return "$" + "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
 
 
-def _short(text: str, longest: int = _LONGEST) -> str:
+def _short(text: str, longest: int = _MAX_PATH_LENGTH) -> str:
     text = one_line(text).encode("ascii", "backslashreplace").decode()
     return text if len(text) <= longest else f"{text[: longest - 3]}..."

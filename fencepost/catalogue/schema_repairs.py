@@ -48,7 +48,9 @@ def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> o
         if _OPENAPI_DIALECT.fullmatch(str(part.get("$schema"))):
             part["$schema"] = _DRAFT_2020  # the dialect only adds annotations
         if isinstance(named := part.get("patternProperties"), dict):
-            part["patternProperties"] = {_respelt(key): value for key, value in named.items()}
+            part["patternProperties"] = {
+                _escape_literals(key): value for key, value in named.items()
+            }
         if isinstance(pattern := part.get("pattern"), str) and not _repair_pattern(part):
             if on_dropped is None:
                 raise InvalidInputError(
@@ -78,13 +80,13 @@ def _parts(schema: object) -> Iterator[dict[str, Any]]:
 
 def _repair_pattern(schema: dict[str, Any]) -> bool:
     """Return whether the schema's pattern can be compiled afterwards."""
-    pattern = schema["pattern"] = _respelt(schema["pattern"])
+    pattern = schema["pattern"] = _escape_literals(schema["pattern"])
     # The validator makes a copy of a class for each repetition, and runs out of room.
     if not _compiles(pattern) and (counted := _COUNTED.fullmatch(pattern)):
-        one, least, comma, most = counted.groups()
+        one, least, comma, maximum = counted.groups()
         lengths = {"minLength": int(least)}
-        if most or not comma:
-            lengths["maxLength"] = int(most or least)
+        if maximum or not comma:
+            lengths["maxLength"] = int(maximum or least)
         schema["pattern"] = f"^{one}*$"
         for key, length in lengths.items():
             known = schema[key] if isinstance(schema.get(key), int) else length
@@ -92,7 +94,7 @@ def _repair_pattern(schema: dict[str, Any]) -> bool:
     return _compiles(schema["pattern"])
 
 
-def _respelt(pattern: str) -> str:
+def _escape_literals(pattern: str) -> str:
     r"""Escape what JavaScript takes literally, such as the hyphen in ``[\w-.]``."""
     if _compiles(pattern):
         return pattern

@@ -28,7 +28,7 @@ from fencepost.settings import values
 from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
 from fencepost.store.access import accounts
 from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
-from fencepost.store.access.duplicate_tokens import refuse_twin_token
+from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 from fencepost.store.access.logins import end_sessions, list_sessions
 
 _NAME = click.argument("name")
@@ -254,7 +254,7 @@ def create(
         token, text = create_token(
             conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor
         )
-        refuse_twin_token(conn, token)
+        refuse_duplicate_token(conn, token)
     if as_json:
         print_json(new_token_json(token, text))
     else:

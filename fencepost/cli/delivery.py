@@ -37,7 +37,7 @@ from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.shapes.convert import delivery_json, timeline_json, to_shape
 from fencepost.store.history.deliveries import get_delivery, list_of_event
-from fencepost.store.history.timelines import read_story
+from fencepost.store.history.timelines import read_detailed
 
 _REASON = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
 _ID = click.argument("delivery_id", metavar="ID", type=click.UUID)
@@ -108,7 +108,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
     with connected() as db:
         id_ = _find(db, delivery_id)
         with db.snapshot():
-            story = read_story(db.conn, id_)
+            story = read_detailed(db.conn, id_)
     delivery = story.delivery
     timeline = story.timeline
     subscription = story.about.subscription

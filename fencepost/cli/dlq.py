@@ -40,7 +40,7 @@ B = TypeVar("B", bound=BulkAction)
 _DEFAULT_REASON: Final = "from the command line"
 _EPOCH: Final = "1970-01-01T00:00Z"
 _POLL_SECONDS: Final = 0.25
-_MOST_NAMED: Final = 3
+_MAX_NAMED: Final = 3
 _COUNTS: Final = ("matched", "eligible", "not_eligible", "discarded")
 
 _bulk_options = combine(
@@ -68,7 +68,7 @@ def _confirm_and_start(
         return action
     kind = type(action)
     count = action.eligible
-    for other in ops.bulk.list_running(db, kind, _MOST_NAMED):
+    for other in ops.bulk.list_running(db, kind, _MAX_NAMED):
         say(f"{_name(other)} is not finished yet; it has {other.remaining} to go.")
     try:
         confirm(f"{kind.thing} {count}", str(count), yes=yes, hint="preview with --dry-run, then")

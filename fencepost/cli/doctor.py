@@ -41,11 +41,11 @@ from fencepost.settings import Settings
 from fencepost.settings.secrets import has_database
 from fencepost.store.access import accounts
 from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads
-from fencepost.store.connections import is_lent
+from fencepost.store.connections import is_through_pooler
 from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, nodes, read_fleet
 from fencepost.store.fleet.membership import slot_of
 from fencepost.store.fleet.moves import list_moves
-from fencepost.store.fleet.nodes import Health, Problem, Reached
+from fencepost.store.fleet.nodes import NodeHealth, Problem, Reached
 from fencepost.store.health import diagnoses, mail
 from fencepost.store.installation import checks as database_checks
 from fencepost.store.installation import environment
@@ -174,7 +174,7 @@ def _examine_database(
 ) -> Iterator[Finding]:
     yield from check_encryption(conn)
     yield from check_server(conn)
-    yield from check_bell(conn)
+    yield from check_notify(conn)
     yield from check_replication(conn, our_slots)
     yield from check_replica(settings)
     yield from check_rights(conn, settings.schema)
@@ -305,9 +305,9 @@ def check_server(conn: Connection[Any]) -> Iterator[Finding]:
     yield Finding("ok", "database", f"PostgreSQL {server.version // 10000} is reachable")
 
 
-def check_bell(conn: Connection[Any]) -> Iterator[Finding]:
+def check_notify(conn: Connection[Any]) -> Iterator[Finding]:
     """Check that LISTEN/NOTIFY works on this connection."""
-    if is_lent(conn):
+    if is_through_pooler(conn):
         yield Finding(
             "warning",
             "doorbell",
@@ -342,7 +342,7 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
             f"it is at {current}, newer than this version needs ({needed}) but compatible",
             "upgrade this installation, too",
         )
-    disabled = database_checks.sleeping_guards(conn)
+    disabled = database_checks.list_disabled_triggers(conn)
     for trigger in disabled:
         table, _, name = trigger.partition(".")
         yield Finding(
@@ -392,7 +392,7 @@ def check_health(
     conn: Connection[Any], *, with_pauses: bool = True, owner: Connection[Any] | None = None
 ) -> Iterator[Finding]:
     """Report each reason why deliveries fail or wait. Only the sender's own are problems."""
-    survey = diagnoses.read_survey(conn, most=None)
+    survey = diagnoses.read_survey(conn, maximum=None)
     totals = diagnoses.count_subscriptions(conn)
     if owner is not None and owner is not conn:
         survey = diagnoses.update_survey(owner, survey)
@@ -563,7 +563,7 @@ def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[F
 
 def _missing_endpoint_keys(conn: Connection[Any], endpoint_keyring: Keyring) -> Iterator[Finding]:
     unreadable = []
-    for endpoint in (endpoints := database_checks.read_sealed_endpoints(conn, most=_SAMPLE)):
+    for endpoint in (endpoints := database_checks.read_sealed_endpoints(conn, maximum=_SAMPLE)):
         try:
             endpoint_keyring.open(endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id)))
         except (KeyUnavailableError, UndecryptableError):
@@ -670,7 +670,7 @@ def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
             f" pg_replication_slots), then: VACUUM {table.name}",
         )
     # Index sizes are misleading until dead rows have been vacuumed.
-    swollen = [] if crowded else database_checks.swollen_indexes(conn)
+    swollen = [] if crowded else database_checks.list_bloated_indexes(conn)
     for index in swollen:
         yield Finding(
             "warning",
@@ -700,7 +700,7 @@ def check_replication(conn: Connection[Any], our_slots: Collection[str] = ()) ->
             f"every commit waits for a standby ({replication.waits_for}), and none is connected",
             "start it, or set synchronous_standby_names to '' and reload",
         )
-    for slot in database_checks.greedy_slots(conn):
+    for slot in database_checks.list_stalled_slots(conn):
         if slot.name in our_slots:  # check_fleet has the right fix for these
             continue
         yield Finding(
@@ -766,7 +766,7 @@ def check_certificates(conn: Connection[Any]) -> Iterator[Finding]:
 
 def check_mail(conn: Connection[Any]) -> Iterator[Finding]:
     """Warn of e-mail that the mail server has not taken."""
-    count, error = mail.read_trouble(conn)
+    count, error = mail.read_failures(conn)
     if count:
         yield Finding(
             "warning",
@@ -857,7 +857,7 @@ def _rejoin(name: str) -> str:
     return f"run on the owner: fencepost node join {name} URL"
 
 
-def _check_copies(one: Health, *, is_behind: bool) -> Iterator[Finding]:
+def _check_copies(one: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
     problems = one.problems
     fix = _rejoin(one.node.name)
     if lost := problems.get(Problem.SLOT_LOST):

@@ -42,7 +42,7 @@ from fencepost.store.history.deliveries import list_of_event
 from fencepost.store.history.events import erase_event, get_event, read_finding, read_refs
 from fencepost.store.sending.bodies import list_filtered
 
-_MOST_LINES: Final = 100_000
+_MAX_LINES: Final = 100_000
 
 
 @click.group("event", cls=Group)
@@ -230,7 +230,7 @@ def _publish_lines(file: BinaryIO, address: Address, *, as_json: bool) -> None:
     except TooLargeError as error:
         why = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
         raise click.BadParameter(why, param_hint="--ndjson") from None
-    if not (entries := read_entries(body, limits.max_payload_bytes, _MOST_LINES)):
+    if not (entries := read_entries(body, limits.max_payload_bytes, _MAX_LINES)):
         raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
     with connected(require=("keys",), role="producer") as db:
         try:

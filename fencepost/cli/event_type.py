@@ -11,7 +11,7 @@ import click
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.catalogue import importing
-from fencepost.catalogue.entries import MOST_COUNTED, VALIDATIONS, Entry
+from fencepost.catalogue.entries import MAX_COUNTED, VALIDATIONS, Entry
 from fencepost.cli.root import Group
 from fencepost.cli.session import connected, reading
 from fencepost.cli.terminal import (
@@ -164,8 +164,8 @@ def _print(entry: Entry, *, as_json: bool) -> None:
         print_json(entry_json(entry))
         return
     facts: dict[str, object] = {**to_shape(shapes.CatalogueEntry, entry, description=None)}
-    if entry.mismatches > MOST_COUNTED:
-        facts["mismatches"] = f"more than {MOST_COUNTED}"
+    if entry.mismatches > MAX_COUNTED:
+        facts["mismatches"] = f"more than {MAX_COUNTED}"
     print_facts({name.replace("_", " "): value for name, value in facts.items() if value != ""})
     if entry.description:
         click.echo(f"\n{keep_lines(entry.description)}")

@@ -14,7 +14,7 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
 from fencepost.store.fleet import at_address, membership
-from fencepost.store.fleet.nodes import Health, Status
+from fencepost.store.fleet.nodes import NodeHealth, Status
 
 
 def _url(text: str) -> str:
@@ -101,7 +101,7 @@ def list_nodes(*, as_json: bool) -> None:
         say(f"Node {name} is away: {why}")
 
 
-def _row(one: Health) -> tuple[object, ...]:
+def _row(one: NodeHealth) -> tuple[object, ...]:
     node, status = one.node, one.status
     named = node.name, "owner" if node.is_owner else "copy", node.address
     if status is None:
@@ -111,7 +111,7 @@ def _row(one: Health) -> tuple[object, ...]:
     return *named, status.revision, status.workers, tenants, copied, one.verdict
 
 
-def _json(one: Health) -> dict[str, object]:
+def _json(one: NodeHealth) -> dict[str, object]:
     unknown = dict.fromkeys(field.name for field in fields(Status))
     return {
         "name": one.node.name,

@@ -44,7 +44,7 @@ from fencepost.store.access.accounts import (
 from fencepost.store.access.logins import LINK_LIFE
 from fencepost.store.fleet import read_fleet
 from fencepost.store.installation.checks import read_workers
-from fencepost.subscriptions.options import LONGEST_DEADLINE
+from fencepost.subscriptions.options import MAX_DEADLINE
 
 DRAIN_MARGIN: Final = 30.0
 """Seconds a process gets after the last request's deadline before it is killed."""
@@ -124,7 +124,7 @@ def running(
 
 
 def _patience(settings: Settings) -> float:
-    return settings.deadline_seconds + LONGEST_DEADLINE + DRAIN_MARGIN  # a subscription has its own
+    return settings.deadline_seconds + MAX_DEADLINE + DRAIN_MARGIN  # a subscription has its own
 
 
 def _drain(supervisor: Supervisor, stop: StopSignal, settings: Settings) -> None:

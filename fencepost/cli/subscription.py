@@ -45,7 +45,7 @@ from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.snapshot import all_subscriptions
 from fencepost.store.configuration.subscriptions import open_urls, revoke_secret
 from fencepost.store.history.deliveries import count_by_state
-from fencepost.store.sending.bodies import MOST_TRIED, TRIED
+from fencepost.store.sending.bodies import MAX_TRIED, TRIED
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.options import Terms
@@ -235,7 +235,7 @@ def _merge_headers(
 @tenant_option("Use this tenant's events, or all with '*'.")
 @expression_options
 @click.option(
-    "--limit", type=click.IntRange(1, MOST_TRIED), default=TRIED, help="How many events to try."
+    "--limit", type=click.IntRange(1, MAX_TRIED), default=TRIED, help="How many events to try."
 )
 @json_option
 def try_(

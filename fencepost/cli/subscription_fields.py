@@ -18,7 +18,7 @@ from fencepost.files import read_at_most
 from fencepost.settings.table import decode
 from fencepost.store.configuration.typos import warn_unknown
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import CLIENT_AUTHS, LARGEST_FILE
+from fencepost.subscriptions.credentials import CLIENT_AUTHS, MAX_FILE_BYTES
 from fencepost.subscriptions.options import (
     OPTIONS,
     Authorities,
@@ -34,7 +34,7 @@ from fencepost.subscriptions.options import (
 )
 
 _FILE: Final = click.File("rb")
-_MOST_TRIALS: Final = 20  # subscriptions of one command; each trial searches the newest events
+_MAX_TRIALS: Final = 20  # subscriptions of one command; each trial searches the newest events
 
 
 def text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
@@ -73,7 +73,7 @@ def _from_variable(_ctx: click.Context, option: click.Parameter, name: str | Non
 
 def _read(file: BinaryIO, option: str) -> str:
     try:
-        text = _trimmed(decode(read_at_most(file, LARGEST_FILE)), option)
+        text = _trimmed(decode(read_at_most(file, MAX_FILE_BYTES)), option)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from None
     if not text:
@@ -225,7 +225,7 @@ def warn_about(db: Session, all_terms: Iterable[Terms]) -> None:
     to_try = [terms for terms in all_terms if terms.filter or terms.transform]
     if not to_try:
         return
-    for terms in to_try[:_MOST_TRIALS]:
+    for terms in to_try[:_MAX_TRIALS]:
         try:
             trials = ops.subscriptions.run_trials(db, terms)
         except SettingsError:
@@ -241,7 +241,5 @@ def warn_about(db: Session, all_terms: Iterable[Terms]) -> None:
                     " recent events; such events go to the DLQ. See why with"
                     " `fencepost subscription try`."
                 )
-    if len(to_try) > _MOST_TRIALS:
-        say(
-            f"Only the first {_MOST_TRIALS} subscriptions' expressions were tried on recent events."
-        )
+    if len(to_try) > _MAX_TRIALS:
+        say(f"Only the first {_MAX_TRIALS} subscriptions' expressions were tried on recent events.")

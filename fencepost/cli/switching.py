@@ -36,7 +36,7 @@ from fencepost.subscriptions.signing import FIELDS
 from fencepost.text import one_line
 
 INCOMPLETE: Final = 3
-_MOST_SHOWN: Final = 20
+_MAX_SHOWN: Final = 20
 _PROGRESS_EVERY: Final = 1000
 
 _output_options = combine(
@@ -214,7 +214,7 @@ def _finish(draft: Draft, output: str, recipient: Recipient | None) -> None:
         say(f"{count:,} will be signed as {signature.in_words()}.")
     for note, count in (+draft.notes).items():
         say(one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
-    for entry in left_out[:_MOST_SHOWN]:
+    for entry in left_out[:_MAX_SHOWN]:
         whose = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
         say(one_line(f"Left out {entry['from']}{whose}: {entry['why']}"))
     kinds = {"subscriptions": "endpoints", "event_types": "event types"}

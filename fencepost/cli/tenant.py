@@ -13,7 +13,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost import operations as ops
-from fencepost.access.accounts import LONGEST_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
+from fencepost.access.accounts import MAX_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
 from fencepost.cli import health_words
 from fencepost.cli.root import Group
 from fencepost.cli.session import actor as actor_name
@@ -268,7 +268,7 @@ def resume(tenant: str, waiting: str | None) -> None:
 @click.option("--read-only", is_flag=True, help="Allow no changes, and show no secrets.")
 @click.option(
     "--expires-in",
-    type=click.IntRange(1, LONGEST_LINK_SECONDS),
+    type=click.IntRange(1, MAX_LINK_SECONDS),
     default=PORTAL_LINK_SECONDS,
     metavar="SECONDS",
     help="How long the link can be used.",

@@ -53,7 +53,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
         with administering(settings.database_url or "", schema, ddl.PATIENCE) as conn:
             conn.execute("SET ROLE fencepost_owner")
             uninstall.drop_objects(conn, schema, _survey(conn, schema), is_forced=force)
-            kept = uninstall.drop_surroundings(conn, schema)
+            kept = uninstall.drop_schemas_and_roles(conn, schema)
     click.echo("\n".join([f"Fencepost is removed from the database {name}.", *kept]))
 
 

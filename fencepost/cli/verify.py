@@ -73,7 +73,7 @@ def verify_command(
     with connected() as db:
         check_revision(db.conn)
         start = read_clock(db.conn) - bound if isinstance(bound, timedelta) else bound
-        check = partial(_verify, since=start, most=None if wants_all else _SAMPLE)
+        check = partial(_verify, since=start, maximum=None if wants_all else _SAMPLE)
         fleet = read_fleet(db.conn)
         nodes = []
         if node is not None:
@@ -97,7 +97,7 @@ def verify_command(
 
 
 def _verify(
-    conn: Connection[Any], node: str | None, *, since: datetime | None, most: int | None
+    conn: Connection[Any], node: str | None, *, since: datetime | None, maximum: int | None
 ) -> Verified:
     pause = threading.Event()
     where = f" on node {node}" if node else ""
@@ -106,7 +106,7 @@ def _verify(
     return verify(
         conn,
         since=since,
-        most=most,
+        maximum=maximum,
         watch=lambda what, total: progress(f"Checking {what}{where}", total),
         rest=lambda took: pause.wait(_REST * took),
     )

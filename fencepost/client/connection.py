@@ -33,8 +33,8 @@ PREFIX: Final = "/api/v1"
 
 _TIMEOUTS: Final = (5.0, 30.0)  # seconds to connect, and for each read
 _LOOPBACK: Final = re.compile(r"(.+\.)?localhost|127(\.\d+){3}|::1")
-_LARGEST_PAGE: Final = 100
-_LONGEST_WAIT: Final = timedelta(minutes=1)
+_MAX_PAGE_SIZE: Final = 100
+_MAX_WAIT: Final = timedelta(minutes=1)
 _RETRYABLE: Final = frozenset({429, 502, 503, 504})
 _NOT_PROCESSED: Final = frozenset({429, 503})
 _IDEMPOTENT: Final = "idempotent"  # the query parameter
@@ -100,7 +100,7 @@ class Connection:
 
     def _back_off(self, attempt: int, retry_after: timedelta | None) -> None:
         wait = max(self._policy.delay(attempt, self._random), retry_after or timedelta())
-        threading.Event().wait(min(wait, _LONGEST_WAIT).total_seconds())
+        threading.Event().wait(min(wait, _MAX_WAIT).total_seconds())
 
     def _request(self, method: str, path: str, options: dict[str, Any]) -> requests.Response:
         for name, value in options.get("headers", {}).items():
@@ -144,7 +144,7 @@ class Connection:
 
     def list(self, _shape: type[Shape], *segments: object, **params: object) -> Iterator[Shape]:
         """Iterate over all pages of a list."""
-        window: dict[str, object] = {"limit": _LARGEST_PAGE}
+        window: dict[str, object] = {"limit": _MAX_PAGE_SIZE}
         while True:
             page = self.get(dict[str, Any], *segments, **params, **window)
             yield from page["data"]

@@ -87,7 +87,7 @@ def _of_replays(parts: Sequence[Replay]) -> dict[str, Any]:
     failures = [id_ for each in parts for id_ in each.first_failures]
     return {
         "not_eligible": dict(sum((Counter(each.not_eligible) for each in parts), Counter[str]())),
-        "first_failures": failures[: Replay.most_failures],
+        "first_failures": failures[: Replay.max_failures],
         "paused_reason": next((each.paused_reason for each in parts if each.paused_reason), None),
     }
 

@@ -156,13 +156,13 @@ def _by_cause(
     return grouped
 
 
-def merge_causes(of_nodes: Sequence[Causes], most: int) -> Causes:
+def merge_causes(of_nodes: Sequence[Causes], maximum: int) -> Causes:
     """Add up the causes of several nodes. A subscription or host on several counts once."""
     if len(of_nodes) == 1:
         return of_nodes[0]
     return Causes(
-        _add_up(row for each in of_nodes for row in each.rows)[:most],
-        all(each.is_exact and len(each.rows) < most for each in of_nodes),
+        _add_up(row for each in of_nodes for row in each.rows)[:maximum],
+        all(each.is_exact and len(each.rows) < maximum for each in of_nodes),
     )
 
 

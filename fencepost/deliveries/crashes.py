@@ -18,7 +18,7 @@ SUSPECT_FROM: Final = 2
 ALONE_FROM: Final = 8
 """Expiries in a row after which a suspect's group, which halves with each, is only itself."""
 
-LARGEST_GROUP: Final = 2 ** (ALONE_FROM - SUSPECT_FROM)
+MAX_GROUP_SIZE: Final = 2 ** (ALONE_FROM - SUSPECT_FROM)
 
 FREE_CRASHES: Final = 5
 """Crashes in a row after which a delivery is still due at once."""

@@ -72,7 +72,7 @@ class DeadGroups:
     tallies: Sequence[Tally] = ()
 
 
-def merge_groups(of_nodes: Sequence[DeadGroups], most: int) -> DeadGroups:
+def merge_groups(of_nodes: Sequence[DeadGroups], maximum: int) -> DeadGroups:
     """Add up the groups of several nodes. Tallies supply those that a node's rows left out."""
     if len(of_nodes) == 1:
         return of_nodes[0]
@@ -83,10 +83,10 @@ def merge_groups(of_nodes: Sequence[DeadGroups], most: int) -> DeadGroups:
     latest = {_key(row): row for row in by_age}
     rows = [_with_totals(row, tallies[key]) for key, row in latest.items()]
     return DeadGroups(
-        sorted(rows, key=lambda row: (-row.count, _key(row)))[:most],
+        sorted(rows, key=lambda row: (-row.count, _key(row)))[:maximum],
         as_of=min((each.as_of for each in of_nodes if each.as_of), default=None),
         newest=min((each.newest for each in of_nodes if each.newest), default=None),
-        is_cut=len(rows) > most or any(each.is_cut for each in of_nodes),
+        is_cut=len(rows) > maximum or any(each.is_cut for each in of_nodes),
     )
 
 

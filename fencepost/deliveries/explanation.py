@@ -29,8 +29,8 @@ from fencepost.text import format_moment, one_line
 FENCED_OUT: Final = "FENCED_OUT"  # labels a refused write; not a state, never in the trail
 _STATE_WIDTH: Final = 9
 _LONG_WAIT_MS: Final = 1_000
-_MOST_EXPIRIES: Final = 3
-_MOST_NAMED: Final = 4
+_MAX_EXPIRIES: Final = 3
+_MAX_NAMED: Final = 4
 # After these failures, the receiver may still have processed the request.
 _UNKNOWN_OUTCOMES: Final = frozenset(
     {ErrorClass.TIMEOUT, ErrorClass.RESET, ErrorClass.BAD_RESPONSE}
@@ -358,7 +358,7 @@ def _expiries(timeline: Timeline) -> Iterator[str]:
         if (ending := timeline.ended_by(segment)) is not None and ending.state == Fact.LEASE_EXPIRED
     ]
     late = {(write.worker_id, write.fencing_token): write for write in timeline.fenced}
-    for segment, ending in lost[:_MOST_EXPIRIES]:
+    for segment, ending in lost[:_MAX_EXPIRIES]:
         when = (
             "while its request was in flight"
             if segment.kind is SegmentKind.IN_FLIGHT
@@ -374,8 +374,8 @@ def _expiries(timeline: Timeline) -> Iterator[str]:
             yield f"{text}; it noticed {gap} later and dropped its result."
         else:
             yield f"{text}; {gap} later its write of {write.would_write} was refused."
-    if len(lost) > _MOST_EXPIRIES:
-        yield f"{len(lost) - _MOST_EXPIRIES} more leases expired without an outcome."
+    if len(lost) > _MAX_EXPIRIES:
+        yield f"{len(lost) - _MAX_EXPIRIES} more leases expired without an outcome."
 
 
 def _failures(timeline: Timeline) -> Iterator[str]:
@@ -415,8 +415,8 @@ def _which(numbers: list[int]) -> str:
         return f"Attempt {numbers[0]}"
     if numbers == list(range(numbers[0], numbers[-1] + 1)) and len(numbers) > 2:  # noqa: PLR2004
         return f"Attempts {numbers[0]} to {numbers[-1]}"
-    named = [str(number) for number in numbers[:_MOST_NAMED]]
-    if len(numbers) > _MOST_NAMED:
+    named = [str(number) for number in numbers[:_MAX_NAMED]]
+    if len(numbers) > _MAX_NAMED:
         return f"{len(numbers)} attempts ({', '.join(named)}, …)"
     return f"Attempts {', '.join(named[:-1])} and {named[-1]}"
 
@@ -481,7 +481,7 @@ def _releases(rows: Iterable[TrailRow]) -> Iterator[str]:
 
 def _operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
     acts = [row for row in rows if row.state in (Fact.REPLAYED, Fact.DISCARDED)]
-    for row in acts[-_MOST_NAMED:]:
+    for row in acts[-_MAX_NAMED:]:
         yield f"{describe(row)}."
 
 

@@ -32,9 +32,9 @@ DURATIONS: Final = (*(str(kind) for kind in SegmentKind if kind is not SegmentKi
 FIGURES: Final = (*COUNTS, *DURATIONS)
 """The figures of the statistics whose deliveries can be listed."""
 
-MOST_ATTEMPTS: Final = 2**31 - 1
-LONGEST_TEXT: Final = 200
-MOST_VALUES: Final = 100  # per parameter
+MAX_ATTEMPTS: Final = 2**31 - 1
+MAX_TEXT_LENGTH: Final = 200
+MAX_VALUES: Final = 100  # per parameter
 
 Value = TypeVar("Value")
 Row = TypeVar("Row")
@@ -133,7 +133,7 @@ class DeliveryFilter:
         )
         if _is_after(result.since, result.until):
             raise InvalidInputError("from", "from is later than to")
-        if (result.min_attempts or 0) > (result.max_attempts or MOST_ATTEMPTS):
+        if (result.min_attempts or 0) > (result.max_attempts or MAX_ATTEMPTS):
             raise InvalidInputError("min_attempts", "min_attempts is more than max_attempts")
         return result
 
@@ -160,7 +160,7 @@ class DeliveryFilter:
         return tuple(dict.fromkeys([*stored, *self.err]))
 
     @property
-    def is_5xx_answered(self) -> bool | None:
+    def has_5xx_status(self) -> bool | None:
         """Whether a stored ``http_5xx`` must have a status, or must not. None if either will do."""
         answered = ErrorClass.HTTP_5XX in self.err
         tokenless = ErrorClass.TOKEN_UNAVAILABLE in self.err
@@ -233,7 +233,7 @@ class Codes:
     high: int
 
     def __str__(self) -> str:
-        if self == NO_ANSWER:
+        if self == NO_RESPONSE:
             return "none"
         if self.low == self.high:
             return str(self.low)
@@ -242,7 +242,7 @@ class Codes:
         return f"{self.low}-{self.high}"
 
 
-NO_ANSWER: Final = Codes(0, 0)
+NO_RESPONSE: Final = Codes(0, 0)
 
 
 def _select_params(
@@ -260,7 +260,7 @@ def _select_params(
         if name not in known:
             raise InvalidInputError(name, f"there is no filter {name[:40]!r}")
         kept = [value for value in values if value] if known_only else list(values)
-        if len(kept) > (MOST_VALUES if name in repeatable else 1):
+        if len(kept) > (MAX_VALUES if name in repeatable else 1):
             raise InvalidInputError(name, f"{name} is given too often")
         if kept:
             given[name] = kept
@@ -306,7 +306,7 @@ def codes(name: str, texts: Iterable[str]) -> tuple[Codes, ...]:
 
 def _codes(text: str) -> Codes | None:
     if text == "none":
-        return NO_ANSWER
+        return NO_RESPONSE
     if not _CODE.fullmatch(text):
         return None
     first, last = text.replace("xx", "00"), text.replace("xx", "99")
@@ -351,14 +351,14 @@ def count(name: str, text: str | None) -> int | None:
     """Parse a non-negative integer."""
     if text is None:
         return None
-    if not (text.isascii() and text.isdigit() and len(text) <= 10 and int(text) <= MOST_ATTEMPTS):  # noqa: PLR2004
+    if not (text.isascii() and text.isdigit() and len(text) <= 10 and int(text) <= MAX_ATTEMPTS):  # noqa: PLR2004
         raise InvalidInputError(name, f"{name} must be a whole number")
     return int(text)
 
 
 def text(name: str, value: str | None) -> str | None:
     """Validate and strip search text."""
-    return None if value is None else check_line(value, field=name, longest=LONGEST_TEXT)
+    return None if value is None else check_line(value, field=name, longest=MAX_TEXT_LENGTH)
 
 
 def flag(name: str, text: str | None) -> bool | None:
@@ -431,7 +431,7 @@ def _tenants(_name: str, texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def _globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
-    return tuple(sorted(check_globs(texts, field=name, most=MOST_VALUES)))
+    return tuple(sorted(check_globs(texts, field=name, maximum=MAX_VALUES)))
 
 
 def _figure(name: str, text: str) -> str:

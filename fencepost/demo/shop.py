@@ -20,7 +20,7 @@ _TOKEN: Final = "demo-shop"  # noqa: S105 - a name
 
 def make_token(conn: Connection[Any], *, actor: str) -> str:
     """Create the application's token, and revoke that of the last run."""
-    for old in list_tokens(conn, most_bound=0):
+    for old in list_tokens(conn, max_bound=0):
         if old.name == _TOKEN and old.revoked_at is None:
             revoke_token(conn, old.id, actor=actor)
     life = timedelta(days=7)

@@ -17,7 +17,7 @@ from fencepost.deliveries.states import State
 from fencepost.models import Delivery
 from fencepost.store.history.deliveries import list_of_event, read_fenced
 
-_LONGEST_FREEZE: Final = 60.0  # seconds, in case the user pauses or breaks that endpoint meanwhile
+_MAX_FREEZE: Final = 60.0  # seconds, in case the user pauses or breaks that endpoint meanwhile
 
 
 def play(
@@ -44,7 +44,7 @@ def play(
         return None
     with frozen(pid_of(held.worker_id)):
         tell(f"Worker {held.worker_id} is frozen in the middle of a request.")
-        until = time.monotonic() + _LONGEST_FREEZE
+        until = time.monotonic() + _MAX_FREEZE
         ended = yield from wait_for(
             lambda one: one.current_state is State.DELIVERED or time.monotonic() > until
         )

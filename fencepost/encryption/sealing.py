@@ -49,7 +49,7 @@ HEAD_MAX: Final = 6 + KEY_ID_MAX + _NONCE_BYTES + _WRAPPED_BYTES
 """The maximum header size. Rewrapping needs only this many bytes of a blob."""
 
 _CHECK_BYTES: Final = 4
-_MOST_FLIPPED_BITS: Final = 4
+_MAX_FLIPPED_BITS: Final = 4
 """The check values of two different keys are this close once in 100,000 times."""
 
 _DAMAGED: Final = "this ciphertext was changed, moved or cut"
@@ -171,7 +171,7 @@ def _unwrap(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
         # A few flipped bits in the check value mean corruption, not a different key.
         ours = int.from_bytes(check_value(key)[:_CHECK_BYTES], "big")
         theirs = int.from_bytes(blob[start : start + _CHECK_BYTES], "big")
-        if (ours ^ theirs).bit_count() <= _MOST_FLIPPED_BITS:
+        if (ours ^ theirs).bit_count() <= _MAX_FLIPPED_BITS:
             raise UndecryptableError(_DAMAGED) from None
         raise WrongKeyError(f"another key that is also called {key_id} sealed this") from None
 

@@ -18,11 +18,11 @@ NOT_A_BODY: Final = 'the result must be a map, list or string: {"id": event.id}'
 _SYNTAX: Final = re.compile(
     r"ERROR: <input>:(\d+):(\d+): (?:Syntax error: )?(.*?)(?: expecting|\n|$)"
 )
-_COMPLAINT: Final = re.compile(
+_PARSER_ERROR: Final = re.compile(
     r"(?:missing (?P<missing>'.+?') at|(?P<unknown>token recognition error at:)|[a-z ]+ input)"
     r" '(?P<text>.*)'"
 )
-_HABITS: Final = {  # of other languages
+_OTHER_LANGUAGES_SYNTAX: Final = {  # of other languages
     token: advice
     for words, advice in {
         "= ===": "compare with ==",
@@ -59,13 +59,19 @@ def syntax_error(text: str, error: ValueError) -> ExpressionError:
     if found:
         message = f"line {found[1]}, column {found[2]}: {_in_words(found[3])}"
     words = ["", *(token[0].lower() for token in tokens(text))]
-    habits = [word for n, word in enumerate(words) if word in _HABITS and words[n - 1] != "."]
-    return ExpressionError(f"{message}; {_HABITS[habits[0]]}" if habits else message)
+    habits = [
+        word
+        for n, word in enumerate(words)
+        if word in _OTHER_LANGUAGES_SYNTAX and words[n - 1] != "."
+    ]
+    return ExpressionError(
+        f"{message}; {_OTHER_LANGUAGES_SYNTAX[habits[0]]}" if habits else message
+    )
 
 
 def _in_words(complaint: str) -> str:
     """Replace the parser's terms."""
-    found = _COMPLAINT.fullmatch(complaint)
+    found = _PARSER_ERROR.fullmatch(complaint)
     if found is None:
         return "this cannot be read"
     if found["missing"]:

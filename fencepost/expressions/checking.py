@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from fencepost.expressions import advice
-from fencepost.expressions.functions import LONGEST_DURATION
+from fencepost.expressions.functions import MAX_DURATION
 from fencepost.expressions.programs import evaluate, read
 from fencepost.expressions.signatures import (
     ANY,
@@ -166,7 +166,7 @@ def _refuse_pitfalls(node: Node, types: tuple[Types, ...], result: Types) -> Non
     if node.name == "getMilliseconds" and types[0] == {"duration"}:
         raise ExpressionError("CEL's libraries disagree on this; use getSeconds()", node.at)
     is_fixed_span = node.kind == "operator" and result == {"duration"} and _is_constant(node)
-    if is_fixed_span and abs(evaluate(node, {})) > LONGEST_DURATION:
+    if is_fixed_span and abs(evaluate(node, {})) > MAX_DURATION:
         raise ExpressionError("a duration is at most 292 years long", node.at)
     if node.name in {"/", "%"} and node.parts[1].text == "0":
         raise advice.refused(node)

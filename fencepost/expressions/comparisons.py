@@ -18,8 +18,8 @@ from fencepost.expressions.source import read_source
 from fencepost.expressions.syntax import ExpressionError, Node, parse
 from fencepost.expressions.values import decode_payload
 
-_LONGEST_TEXT = 200
-_LARGEST_PAYLOAD = 16_384
+_MAX_TEXT_LENGTH = 200
+_MAX_PAYLOAD_BYTES = 16_384
 _CONSTANT: Final = re.compile(r"""true|false|-?(?:0|[1-9][0-9]{0,14})|"[^"\\]*"|'[^'\\]*'""")
 _TESTS: Final[Mapping[tuple[str, type], Callable[[Any, Any], bool]]] = {
     **{("==", type_): operator.eq for type_ in (bool, int, str)},
@@ -41,9 +41,9 @@ class _Comparison(NamedTuple):
 
 def decide(job: Job) -> Matched | Rejected | None:
     """Return what the evaluator would make of a filter, or None if it has to be asked."""
-    if job.purpose != "filter" or len(job.text) > _LONGEST_TEXT:
+    if job.purpose != "filter" or len(job.text) > _MAX_TEXT_LENGTH:
         return None
-    if len(job.subject.payload) > _LARGEST_PAYLOAD or not (comparisons := _read(job.text)):
+    if len(job.subject.payload) > _MAX_PAYLOAD_BYTES or not (comparisons := _read(job.text)):
         return None
     source = read_source(job.text)
     variables: dict[str, object] = {"event": read_event(job.subject, source)}

@@ -32,7 +32,7 @@ from fencepost.expressions.syntax import ExpressionError, Node
 from fencepost.expressions.values import read_payload
 
 _LARGE_BYTES: Final = 16_384
-_FREE_COMPILING, _LONGEST_COMPILING = 0.01, 0.25
+_FREE_COMPILING, _MAX_COMPILING = 0.01, 0.25
 """Seconds. Compiling happens once, so its usual time says nothing about an expression's cost."""
 _KILLS: Final = {-signal.SIGPROF: "slow", -signal.SIGABRT: "memory", -signal.SIGSEGV: "memory"}
 _RENEW: Final = 75
@@ -76,7 +76,7 @@ class Evaluator:
         seconds, spare = limits
         began = time.thread_time()
         try:
-            _allow(spare if purpose == "schema" else _LONGEST_COMPILING)
+            _allow(spare if purpose == "schema" else _MAX_COMPILING)
             work = self._compile(purpose, text, content_type, spare)
             began = min(began + _FREE_COMPILING, time.thread_time())
             is_large = len(payload) > _LARGE_BYTES
@@ -206,9 +206,9 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
     """
     for number in (signal.SIGINT, signal.SIGTERM):  # a draining worker still needs answers
         signal.signal(number, signal.SIG_IGN)
-    for limit, most in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_DATA, memory_bytes)):
+    for limit, maximum in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_DATA, memory_bytes)):
         with suppress(ValueError, OSError):  # the limit is lower already
-            resource.setrlimit(limit, (most, most))
+            resource.setrlimit(limit, (maximum, maximum))
     sys.setrecursionlimit(5000)  # a sum of 1,000 terms is a tree of that depth
     evaluator = Evaluator(result_bytes)
     evaluator.run(("filter", "payload.a.size() > 0", None, {}, None), b"{}", (0, 0))  # warms up

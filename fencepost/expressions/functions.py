@@ -27,7 +27,7 @@ from fencepost.expressions.values import (
     unwrapped,
 )
 
-LONGEST_DURATION: Final = timedelta(microseconds=2**63 // 1000)
+MAX_DURATION: Final = timedelta(microseconds=2**63 // 1000)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _INT64: Final = range(-(2**63), 2**63)
 _TIMESTAMP: Final = re.compile(r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:\d\d)")
@@ -90,7 +90,7 @@ def _string(value: object, text: str) -> str:
     if isinstance(value, bytes):
         return str(unwrapped(value)) if is_wrapped(value) else value.decode()
     if isinstance(value, timedelta):
-        _require(abs(value) <= LONGEST_DURATION)
+        _require(abs(value) <= MAX_DURATION)
         length = min(_nanoseconds(text), 2**64 - _nanoseconds(text))  # it wraps negative ones
         return f"{'-' * text.startswith('-')}{Decimal(length).scaleb(-9).normalize():f}s"
     return _timestamp_text(value, text) if isinstance(value, datetime) else text
@@ -173,7 +173,9 @@ _PUBLIC: Final[dict[str, Callable[..., Any]]] = {
     "int": lambda at: (at - _EPOCH) // timedelta(seconds=1),
     "string": lambda truth: str(truth).lower(),
     "toJson": lambda value: msgspec.json.format(to_json(value), indent=2).decode(),
-    "truncate": lambda text, most: text if len(text) <= most else text[: max(0, most - 1)] + "…",
+    "truncate": lambda text, maximum: (
+        text if len(text) <= maximum else text[: max(0, maximum - 1)] + "…"
+    ),
 }
 
 FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {

@@ -35,10 +35,10 @@ TURN_SECONDS: Final = 0.002
 FREE_SECONDS, DETOUR_SECONDS = 0.0005, 0.01
 """What ``try_quickly`` may spend: about what a delivery costs for each job, and so much more."""
 
-_LEAST_SECONDS: Final = 0.00002
+_MIN_SECONDS: Final = 0.00002
 _BYTES_A_SECOND: Final = 50_000_000  # at which a body is encrypted and stored
-_FADING: Final = 0.75
-_MOST_REMEMBERED: Final = 20_000
+_DECAY: Final = 0.75
+_MAX_REMEMBERED: Final = 20_000
 
 
 @dataclass(eq=False, slots=True)
@@ -63,14 +63,14 @@ class Costs:
     def of(self, job: Job) -> float:
         """Return the seconds that a job will probably take."""
         known = self._known.get((job.owner, job.purpose, hash(job.text)))
-        return self._known.get(job.owner, _LEAST_SECONDS) if known is None else known
+        return self._known.get(job.owner, _MIN_SECONDS) if known is None else known
 
     def note(self, job: Job, seconds: float) -> None:
         """Record what a job took."""
         own = job.owner, job.purpose, hash(job.text)
         for key in (own,) if own in self._known else (own, job.owner):
-            expected = max(seconds, _LEAST_SECONDS, _FADING * self._known.get(key, 0))
-            remember(self._known, key, expected, limit=_MOST_REMEMBERED)
+            expected = max(seconds, _MIN_SECONDS, _DECAY * self._known.get(key, 0))
+            remember(self._known, key, expected, limit=_MAX_REMEMBERED)
 
 
 @dataclass(slots=True)
@@ -93,7 +93,7 @@ class _Lane:
         """Remove the tasks of one turn, of which each owner gets an equal part."""
         owners = sorted(self.queues, key=lambda o: self.used[o] + cost(self.queues[o][0].job))
         self.level = min(self.used[owner] for owner in owners)
-        if len(self.used) > len(owners) + _MOST_REMEMBERED:
+        if len(self.used) > len(owners) + _MAX_REMEMBERED:
             self.used = {owner: self.used[owner] for owner in owners}
         tasks = []
         total = 0.0

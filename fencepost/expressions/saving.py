@@ -18,15 +18,15 @@ from fencepost.expressions.sandbox import (
     Subject,
 )
 
-LONGEST: Final = 4000
+MAX_LENGTH: Final = 4000
 
 _SAMPLE: Final = Subject(UUID(int=0), "a.b", "a", datetime(2000, 1, 1, tzinfo=UTC), b"{}")
 
 
 def check_expression(purpose: Purpose, text: str) -> None:
     """Raise InvalidInputError if an expression is malformed, or would fail on every event."""
-    if len(text) > LONGEST:
-        raise InvalidInputError(purpose, f"{purpose} must be at most {LONGEST} characters long")
+    if len(text) > MAX_LENGTH:
+        raise InvalidInputError(purpose, f"{purpose} must be at most {MAX_LENGTH} characters long")
     trial = Job(purpose, text, _SAMPLE, owner=str(hash(text)))  # so that it has a turn of its own
     check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
     for job in (check, trial):

@@ -25,7 +25,7 @@ _LITERALS: Final = {
     "string": re.compile(r"[rR]?['\"].*", re.DOTALL),
 }
 _NAMESPACES: Final = frozenset({"base64", "lists", "math", "sets", "strings"})
-_LONGEST_QUOTE: Final = 60
+_MAX_QUOTE_LENGTH: Final = 60
 
 LOOPS: Final = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
 ORDERINGS: Final = frozenset({"<", "<=", ">", ">="})
@@ -77,7 +77,7 @@ class Node(NamedTuple):
     def quote(self) -> str:
         """The node on one short line, for messages."""
         line = " ".join(self.text.split())
-        return line if len(line) <= _LONGEST_QUOTE else f"{line[: _LONGEST_QUOTE - 1]}…"
+        return line if len(line) <= _MAX_QUOTE_LENGTH else f"{line[: _MAX_QUOTE_LENGTH - 1]}…"
 
 
 def tokens(text: str) -> list[re.Match[str]]:

@@ -137,7 +137,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
 FIGURES_WINDOW: Final = timedelta(minutes=5)
 """The window over which rates are computed."""
 DEATH_WINDOW: Final = timedelta(hours=1)
-MOST_COUNTED: Final = 1_000
+MAX_COUNTED: Final = 1_000
 """Dead letters are counted up to this number, which then means "or more"."""
 
 
@@ -206,7 +206,7 @@ class Alert:
     @property
     def summary(self) -> str:
         """A one-sentence description, without the final period."""
-        more = " or more" if self.note or self.value >= MOST_COUNTED else ""
+        more = " or more" if self.note or self.value >= MAX_COUNTED else ""
         text = RULES[self.kind].says.format(
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",

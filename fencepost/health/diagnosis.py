@@ -231,9 +231,9 @@ class Survey:
         """Return all, in the order of ``Health``."""
         return [id_ for health in Health for id_ in self.having(health)]
 
-    def worst(self, most: int) -> list[UUID]:
+    def worst(self, maximum: int) -> list[UUID]:
         """Return the first of ``ranked``."""
-        return self.ranked()[:most]
+        return self.ranked()[:maximum]
 
     def count(self) -> Counter[str]:
         """Count subscriptions by health and by the code of each reason, estimates included."""

@@ -11,7 +11,7 @@ from uuid import UUID
 from fencepost.models import CERTIFICATE_WARNING
 from fencepost.subscriptions.conventions import Conventions
 
-MOST_TOLD: Final = 20
+MAX_TOLD: Final = 20
 """Recipients of one notice, or n endpoints that fail together would cause n * n events."""
 CERTIFICATE_STAGES: Final = (CERTIFICATE_WARNING.days, 7, 0)
 """Days before a client certificate expires at which it is announced."""

@@ -187,13 +187,13 @@ def count_missing(account: Account) -> str:
 
 def timeline(story: Story, *, for_customer: bool) -> list[Entry]:
     """Return what has happened, oldest first."""
-    teller = _Teller(story, for_customer=for_customer)
+    teller = _Narrator(story, for_customer=for_customer)
     entries = [*teller.edits(), *teller.failures(), *teller.steps()]
     entries += [*teller.mail(), *teller.replays(), *teller.end()]
     return sorted(entries, key=lambda entry: entry.at)
 
 
-class _Teller:
+class _Narrator:
     """Words a story for the operator, or for the customer whose endpoint it is."""
 
     def __init__(self, story: Story, *, for_customer: bool) -> None:

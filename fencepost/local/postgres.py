@@ -66,7 +66,7 @@ _POLL_SECONDS: Final = 0.1
 _BUILTIN_LOCALES_SINCE: Final = 17
 _NO_SUCH_PROCESS: Final = 2**31 - 1
 _SOCKET: Final = ".s.PGSQL.5432"
-_LONGEST_FOLDER: Final = 100 - len(_SOCKET)  # the limit is 107 bytes, or 103 on macOS
+_MAX_FOLDER_LENGTH: Final = 100 - len(_SOCKET)  # the limit is 107 bytes, or 103 on macOS
 _ROOT_SUBSTITUTES: Final = ("postgres", "nobody")
 """PostgreSQL refuses to run as root, so root uses the first of these users that exists."""
 
@@ -504,7 +504,7 @@ class SocketFolder:
             return False
         if self.place.is_symlink():
             self.place.unlink()
-        if len(os.fsencode(self.place)) <= _LONGEST_FOLDER:
+        if len(os.fsencode(self.place)) <= _MAX_FOLDER_LENGTH:
             self.place.mkdir(mode=0o700, exist_ok=True)
         else:
             self.place.symlink_to(tempfile.mkdtemp(prefix="fencepost-"))

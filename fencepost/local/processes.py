@@ -18,7 +18,7 @@ from typing import Final, Self
 from fencepost.local import tether
 from fencepost.local.signals import on_hang_up
 
-LONGEST_PAUSE: Final = 30.0  # seconds between restarts of a program that keeps crashing
+MAX_PAUSE: Final = 30.0  # seconds between restarts of a program that keeps crashing
 _STABLE_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
 _URGENT_SECONDS: Final = 5.0  # grace period after a second stop signal
 
@@ -156,7 +156,7 @@ class Supervisor:
             if status is not None:
                 steady = now - running.started_at >= _STABLE_SECONDS
                 running.crashes = 1 if steady else running.crashes + 1
-                pause = min(LONGEST_PAUSE, 2.0 ** (running.crashes - 1))
+                pause = min(MAX_PAUSE, 2.0 ** (running.crashes - 1))
                 running.process = None
                 running.due_at = now + pause
                 how = describe_exit(status)

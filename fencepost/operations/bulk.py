@@ -79,15 +79,15 @@ def list_started(
     return replace(page, rows=_as_wholes(ctx, kind, page.rows))
 
 
-def list_running(ctx: Context, kind: type[B], most: int) -> Sequence[B]:
+def list_running(ctx: Context, kind: type[B], maximum: int) -> Sequence[B]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
-    found = ctx.each(lambda conn: bulk.list_running(conn, kind, most))
+    found = ctx.each(lambda conn: bulk.list_running(conn, kind, maximum))
     unique = {row.id: row for rows in found for row in rows}
-    return _as_wholes(ctx, kind, [unique[id_] for id_ in sorted(unique)[:most]])
+    return _as_wholes(ctx, kind, [unique[id_] for id_ in sorted(unique)[:maximum]])
 
 
 def list_parts(
-    ctx: Context, replay: Replay, *, limit: int = bulk.MOST_PARTS
+    ctx: Context, replay: Replay, *, limit: int = bulk.MAX_PARTS
 ) -> Sequence[ReplayPart]:
     """List a replay's parts, largest first."""
     found = on_portions(ctx, replay, lambda conn: bulk.list_parts(conn, replay.id, limit=limit))

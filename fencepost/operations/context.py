@@ -113,7 +113,7 @@ class Context(ABC):
     def release(self) -> None:  # noqa: B027 - only pools need it
         """Give up the connections before slow work. They are taken again when needed."""
 
-    def refuse_repeat(self, conn: Connection[Any]) -> None:  # noqa: B027 - only HTTP has repeats
+    def refuse_used_key(self, conn: Connection[Any]) -> None:  # noqa: B027 - only HTTP has repeats
         """Raise if the request that this transaction serves was already carried out."""
 
     # The fleet
@@ -234,7 +234,7 @@ class Context(ABC):
             self.use_owner()
         try:
             with self.transaction(timeout=timeout) as conn:
-                self.refuse_repeat(conn)
+                self.refuse_used_key(conn)
                 try:
                     yield conn, caller.name
                 except ObjectInUse as in_use:  # by rows that a bound caller cannot see
@@ -294,14 +294,14 @@ def is_edit(action: str) -> bool:
     return action.startswith(_CONFIGURATION) and action not in _NO_EDITS
 
 
-def _limit_replays(conn: Connection[Any], tenant: str, most: int) -> None:
+def _limit_replays(conn: Connection[Any], tenant: str, maximum: int) -> None:
     """Refuse the replay that this transaction has logged, if it is one too many."""
-    if not most:
+    if not maximum:
         raise ForbiddenError("Replays are turned off.")
-    if (wait := read_replay_wait(conn, tenant, most)) is not None:
+    if (wait := read_replay_wait(conn, tenant, maximum)) is not None:
         seconds = max(1, math.ceil(wait.total_seconds()))
         raise RateLimitedError(
-            f"You have reached the limit on replays ({most:,} per hour)."
+            f"You have reached the limit on replays ({maximum:,} per hour)."
             f" Try again in {math.ceil(seconds / 60)} min.",
             retry_after=seconds,
         )

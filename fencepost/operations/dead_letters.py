@@ -16,7 +16,7 @@ from fencepost.operations.deliveries import nodes_for
 from fencepost.store.each_node import add_capped
 from fencepost.store.history.deliveries import count_capped
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.backlog import MOST_GROUPS, MOST_TALLIES
+from fencepost.store.statistics.backlog import MAX_GROUPS, MAX_TALLIES
 
 
 def count(ctx: Context, scope: DeliveryFilter) -> int:
@@ -31,27 +31,27 @@ def count_dead(ctx: Context) -> tuple[int, datetime | None]:
 
 
 def read_groups(
-    ctx: Context, scope: DeliveryFilter, *, most: int = MOST_GROUPS, timeout: str | None = None
+    ctx: Context, scope: DeliveryFilter, *, maximum: int = MAX_GROUPS, timeout: str | None = None
 ) -> DeadGroups:
-    """Return up to ``most`` groups of the matching dead letters."""
+    """Return up to ``maximum`` groups of the matching dead letters."""
     among = nodes_for(ctx, scope)
-    tallies = MOST_TALLIES if len(among) > 1 else 0
+    tallies = MAX_TALLIES if len(among) > 1 else 0
 
     def read(conn: Connection[Any]) -> DeadGroups:
         if timeout is None:
-            return backlog.read_groups(conn, scope, most=most, tallies=tallies)
+            return backlog.read_groups(conn, scope, maximum=maximum, tallies=tallies)
         with ctx.transaction(timeout=timeout):
-            return backlog.read_groups(conn, scope, most=most, tallies=tallies)
+            return backlog.read_groups(conn, scope, maximum=maximum, tallies=tallies)
 
-    return merge_groups(ctx.each(read, among), most)
+    return merge_groups(ctx.each(read, among), maximum)
 
 
 def read_groups_and_causes(ctx: Context, scope: DeliveryFilter) -> tuple[DeadGroups, Causes]:
     """Return the matching dead letters by subscription, and all matching failures by cause."""
 
     def read(conn: Connection[Any]) -> tuple[DeadGroups, Causes]:
-        grouped = backlog.read_groups(conn, scope, tallies=MOST_TALLIES)
+        grouped = backlog.read_groups(conn, scope, tallies=MAX_TALLIES)
         return grouped, backlog.read_causes(conn, scope, grouped)
 
     groups, causes = zip(*ctx.each(read, nodes_for(ctx, scope)), strict=True)
-    return merge_groups(groups, MOST_GROUPS), merge_causes(causes, MOST_GROUPS)
+    return merge_groups(groups, MAX_GROUPS), merge_causes(causes, MAX_GROUPS)

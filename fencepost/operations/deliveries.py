@@ -12,7 +12,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.filters import LONGEST_TEXT, DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import MAX_TEXT_LENGTH, DeliveryFilter, Page, Position
 from fencepost.deliveries.merging import merge_pages
 from fencepost.errors import ConflictError, NotFoundError, SettingsError
 from fencepost.events import check_tenant
@@ -123,7 +123,7 @@ def refresh(
 
 def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.Results:
     """Search all nodes by reference, or by id, idempotency key, tenant or name, or a prefix."""
-    text = check_line(text, field="q", longest=LONGEST_TEXT)
+    text = check_line(text, field="q", longest=MAX_TEXT_LENGTH)
     tenant = None if tenant is None else check_tenant(tenant)
     results = ctx.each(
         lambda conn: deliveries.find(conn, text, keyring=ctx.keyring, tenant=tenant),

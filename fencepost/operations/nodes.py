@@ -10,7 +10,7 @@ from psycopg import Connection
 from fencepost.errors import NodeAwayError
 from fencepost.operations.context import Context
 from fencepost.store.fleet import Node
-from fencepost.store.fleet.nodes import Health, Problem, Slot, Status, read_slots, read_status
+from fencepost.store.fleet.nodes import NodeHealth, Problem, Slot, Status, read_slots, read_status
 
 ADVICE: Final = {
     Problem.AWAY: (
@@ -34,7 +34,7 @@ ADVICE: Final = {
 }
 
 
-def read_health(ctx: Context) -> list[Health]:
+def read_health(ctx: Context) -> list[NodeHealth]:
     """Return each node's state, with the owner first. A single database has no nodes."""
     known = ctx.fleet
     statuses: dict[Node | None, Status] = {}
@@ -49,4 +49,4 @@ def read_health(ctx: Context) -> list[Health]:
     if known:
         with suppress(NodeAwayError):
             ctx.each(read)
-    return [Health(node, statuses.get(node), slots.get(node.name)) for node in known]
+    return [NodeHealth(node, statuses.get(node), slots.get(node.name)) for node in known]

@@ -22,7 +22,7 @@ from fencepost.store.each_node import earliest
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk as bulk_store
 
-MOST_COUNTED: Final = 100_000
+MAX_COUNTED: Final = 100_000
 PATIENCE_SECONDS: Final = 10.0
 """How long a request discards. Workers do the rest, and the pause stays until then."""
 
@@ -31,7 +31,7 @@ _REASON: Final = "discarded on resuming"
 
 
 class Waiting(NamedTuple):
-    """The deliveries that a resume would send. More than ``MOST_COUNTED`` are not counted."""
+    """The deliveries that a resume would send. More than ``MAX_COUNTED`` are not counted."""
 
     number: int
     oldest_at: datetime | None
@@ -43,7 +43,7 @@ class Waiting(NamedTuple):
         age = format_duration((now - self.oldest_at).total_seconds() * 1000)
         if self.number == 1:
             return f"1 event has waited for {age}."
-        count = f"Over {MOST_COUNTED:,}" if self.number > MOST_COUNTED else f"{self.number:,}"
+        count = f"Over {MAX_COUNTED:,}" if self.number > MAX_COUNTED else f"{self.number:,}"
         return f"{count} events wait, the oldest for {age}."
 
 
@@ -59,7 +59,7 @@ def of_tenant(tenant: str) -> DeliveryFilter:
 
 def read_waiting(ctx: Context, scope: DeliveryFilter) -> Waiting:
     """Count what waits on all nodes that answer."""
-    count = partial(deliveries.count_with_oldest, scope=scope, most=MOST_COUNTED + 1)
+    count = partial(deliveries.count_with_oldest, scope=scope, maximum=MAX_COUNTED + 1)
     found = ctx.each(count, nodes_for(ctx, scope))
     return Waiting(sum(number for number, _ in found), earliest(oldest for _, oldest in found))
 

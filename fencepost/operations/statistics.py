@@ -131,7 +131,7 @@ _MERGES: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {
     backlog.has_workers: any,
     backlog.read_backlog: backlog.Backlog.merged,
     backlog.read_backlogs: partial(merge_by_key, backlog.StandingOfOne.merged),
-    backlog.read_health: partial(merge_by_key, backlog.Health.merged),
+    backlog.read_health: partial(merge_by_key, backlog.LastKnown.merged),
     backlog.read_last_failures: partial(merge_by_key, partial(max, key=attrgetter("at"))),
     backlog.read_streaks: partial(merge_by_key, backlog.Streak.merged),
     diagnoses.read_diagnoses: diagnoses.merge_diagnoses,

@@ -25,7 +25,7 @@ from fencepost.store.publishing.publish import publish_test
 from fencepost.store.sending import bodies
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.options import MOST_EVENT_TYPES, OPTIONS, Terms
+from fencepost.subscriptions.options import MAX_EVENT_TYPES, OPTIONS, Terms
 from fencepost.subscriptions.spec import (
     FIELDS,
     SubscriptionChange,
@@ -38,8 +38,8 @@ from fencepost.subscriptions.spec import (
 )
 
 TESTS_PER_MINUTE: Final = 30
-LONGEST_CUSTOMER_OVERLAP: Final = timedelta(days=1)
-SHORTEST_CUSTOMER_SECRET: Final = 16
+MAX_CUSTOMER_OVERLAP: Final = timedelta(days=1)
+MIN_CUSTOMER_SECRET: Final = 16
 CUSTOMER_FIELDS: Final = frozenset(
     name for name in (*FIELDS, "secret") if name not in OPTIONS or OPTIONS[name].by_customers
 )
@@ -146,13 +146,13 @@ def endpoint_rules(ctx: Context) -> EndpointRules:
 
 def why_full(ctx: Context) -> str | None:
     """Return why the caller cannot add another endpoint, if that is so."""
-    most = ctx.settings.tenant_max_endpoints
+    maximum = ctx.settings.tenant_max_endpoints
     tenant = ctx.caller.tenant
-    if tenant is None or subscriptions.count_endpoints(ctx.conn, tenant) < most:
+    if tenant is None or subscriptions.count_endpoints(ctx.conn, tenant) < maximum:
         return None
-    if not most:
+    if not maximum:
         return "To add an endpoint, contact support."
-    return f"You have reached your endpoint limit of {most}. Remove one, or contact support."
+    return f"You have reached your endpoint limit of {maximum}. Remove one, or contact support."
 
 
 def host_of(url: str) -> str:
@@ -181,8 +181,8 @@ def _check_customer(ctx: Context, fields: Mapping[str, Any]) -> None:
             raise ForbiddenError(
                 f"Customers cannot set {name!r}; leave it out, or contact support."
             )
-    if isinstance(secret := fields.get("secret"), str) and len(secret) < SHORTEST_CUSTOMER_SECRET:
-        why = f"secret must have at least {SHORTEST_CUSTOMER_SECRET} characters"
+    if isinstance(secret := fields.get("secret"), str) and len(secret) < MIN_CUSTOMER_SECRET:
+        why = f"secret must have at least {MIN_CUSTOMER_SECRET} characters"
         raise InvalidInputError("secret", why)
 
 
@@ -221,8 +221,8 @@ def rotate_secret(
 ) -> tuple[Subscription, str]:
     """Replace the signing secret, by default with a new one. The old one stays for ``overlap``."""
     _check_customer(ctx, {"secret": secret})
-    if ctx.caller.is_customer and overlap > LONGEST_CUSTOMER_OVERLAP:
-        longest = LONGEST_CUSTOMER_OVERLAP.total_seconds()
+    if ctx.caller.is_customer and overlap > MAX_CUSTOMER_OVERLAP:
+        longest = MAX_CUSTOMER_OVERLAP.total_seconds()
         raise ForbiddenError(f"An old secret can stay valid for {longest:.0f} s at most.")
     with ctx.acting("subscription.rotate_secret", id_) as (conn, actor):
         return subscriptions.rotate_secret(
@@ -264,7 +264,7 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Tria
         )
     tenant = ctx.caller.own_tenant(read_tenant(fields.get("tenant")))
     types = fields.get("event_types") or ["*"]
-    event_types = check_globs(types, field="event_types", most=MOST_EVENT_TYPES)
+    event_types = check_globs(types, field="event_types", maximum=MAX_EVENT_TYPES)
     ctx.release()  # expressions can take seconds
     terms = Terms(
         name="",
@@ -274,7 +274,7 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Tria
         transform=read_expression("transform", fields.get("transform")),
         transform_content_type=OPTIONS[named := "transform_content_type"].read(fields.get(named)),
     )
-    trials = run_trials(ctx, terms, min(fields.get("limit", bodies.TRIED), bodies.MOST_TRIED))
+    trials = run_trials(ctx, terms, min(fields.get("limit", bodies.TRIED), bodies.MAX_TRIED))
     with ctx.acting("subscription.try") as (conn, actor):
         log_action(
             conn,

@@ -13,7 +13,7 @@ from fencepost.models import FencedWrite, Worker
 from fencepost.operations.context import Context
 from fencepost.store.sending.workers import health_of, list_fenced, list_workers
 
-_MOST_FENCED: Final = 50
+_MAX_FENCED: Final = 50
 
 
 class Seen(NamedTuple):
@@ -40,7 +40,7 @@ def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> Wo
         name = ctx.node.name if ctx.node else None
         rows = [Seen(row, health_of(row, now), name) for row in list_workers(conn)]
         is_served = any(each.health in {"alive", "late"} for each in rows)
-        fenced = list_fenced(conn, limit=_MOST_FENCED) if with_fenced else []
+        fenced = list_fenced(conn, limit=_MAX_FENCED) if with_fenced else []
         return Workers(rows, fenced, [] if is_served else [name])
 
     return _merge(ctx.each(read))
@@ -53,7 +53,7 @@ def _merge(parts: Sequence[Workers]) -> Workers:
     fenced = [each for part in parts for each in part.fenced]
     return Workers(
         sorted(rows, key=_place),
-        sorted(fenced, key=lambda each: each.noted_at, reverse=True)[:_MOST_FENCED],
+        sorted(fenced, key=lambda each: each.noted_at, reverse=True)[:_MAX_FENCED],
         [name for part in parts for name in part.unserved],
     )
 

@@ -22,7 +22,7 @@ Scheme: TypeAlias = Literal[
 _PREFIX: Final = "whsec_"
 _PUBLIC_PREFIX: Final = "whpk_"
 _PUBLIC_KEY_BYTES: Final = 32
-_MOST_SIGNATURES: Final = 20  # each v1a signature costs a pass over the body
+_MAX_SIGNATURES: Final = 20  # each v1a signature costs a pass over the body
 _CONTENT: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
 _MESSAGE_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
 _SECONDS: Final = re.compile(r"[0-9]{1,12}")
@@ -149,10 +149,10 @@ def verify(
     if signed_at is None:
         return
     age = (time.time() if now is None else now) - signed_at
-    most = tolerance.total_seconds() if isinstance(tolerance, timedelta) else tolerance
-    if age > most:
+    maximum = tolerance.total_seconds() if isinstance(tolerance, timedelta) else tolerance
+    if age > maximum:
         raise TooOldError(f"signed {age:.0f} seconds ago")
-    if -age > most:
+    if -age > maximum:
         raise TooNewError(f"signed {-age:.0f} seconds in the future")
 
 
@@ -300,7 +300,7 @@ def _is_signed(signatures: list[str], public_keys: list[bytes], signed: bytes) -
     from cryptography.hazmat.primitives.asymmetric import ed25519  # noqa: PLC0415
 
     for key in map(ed25519.Ed25519PublicKey.from_public_bytes, public_keys):
-        for signature in signatures[:_MOST_SIGNATURES]:
+        for signature in signatures[:_MAX_SIGNATURES]:
             with suppress(InvalidSignature, ValueError):
                 key.verify(base64.b64decode(signature, validate=True), signed)
                 return True

@@ -29,7 +29,7 @@ _LINE: Final = re.compile(
     re.VERBOSE,
 )
 _COLOUR: Final = re.compile(r"(?<=_ACCENT)\s*=\s+(?=#([0-9a-f]{3}){1,2}\b)", re.IGNORECASE)
-_LARGEST_FILE: Final = 1 << 20  # bytes
+_MAX_FILE_BYTES: Final = 1 << 20  # bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,8 +245,8 @@ def _read_secret(path: str, name: str, gathered: Gathered, environ: Mapping[str,
 
 def _read_small(path: str) -> str:
     with Path(path).open("rb") as file:
-        data = file.read(_LARGEST_FILE + 1)
-    if len(data) > _LARGEST_FILE:
+        data = file.read(_MAX_FILE_BYTES + 1)
+    if len(data) > _MAX_FILE_BYTES:
         raise ValueError("it is larger than 1 MiB, so it is not the file that was meant")
     return decode(data)
 

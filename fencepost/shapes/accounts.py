@@ -11,8 +11,8 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.access.accounts import (
-    LONGEST_NAME,
-    LONGEST_TOKEN_DAYS,
+    MAX_NAME_LENGTH,
+    MAX_TOKEN_DAYS,
     ROLES,
     SCOPES,
     TOKEN_ROLES,
@@ -38,7 +38,7 @@ Scopes: TypeAlias = Annotated[
     ),
 ]
 Name: TypeAlias = Annotated[
-    str, Meta(max_length=LONGEST_NAME, examples=["Dana"], extra_json_schema=LINE)
+    str, Meta(max_length=MAX_NAME_LENGTH, examples=["Dana"], extra_json_schema=LINE)
 ]
 
 
@@ -106,7 +106,7 @@ class TokenTerms(TypedDict, total=False):
     tenant: Annotated[TenantId | None, Meta(description="restricts the token to this tenant")]
     scopes: Scopes | None
     days: Annotated[
-        Annotated[int, Meta(ge=1, le=LONGEST_TOKEN_DAYS)] | None,
+        Annotated[int, Meta(ge=1, le=MAX_TOKEN_DAYS)] | None,
         Meta(description="days until it expires; null means never"),
     ]
 

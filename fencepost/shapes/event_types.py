@@ -28,7 +28,7 @@ CatalogueFile: TypeAlias = Annotated[
 TypeLabel: TypeAlias = Annotated[
     str,
     Meta(
-        max_length=entries.LONGEST_GROUP,
+        max_length=entries.MAX_GROUP_LENGTH,
         pattern=headers.VALUE,
         description="what a header template's `{event.label}` says for it; empty for its name",
     ),
@@ -38,8 +38,8 @@ TypeLabel: TypeAlias = Annotated[
 class EventTypeChange(TypedDict, total=False):
     """The fields to set. Null removes an example or a schema."""
 
-    description: Annotated[str, Meta(max_length=entries.LONGEST_DESCRIPTION)]
-    group: Annotated[str, Meta(max_length=entries.LONGEST_GROUP, examples=["Billing"])]
+    description: Annotated[str, Meta(max_length=entries.MAX_DESCRIPTION_LENGTH)]
+    group: Annotated[str, Meta(max_length=entries.MAX_GROUP_LENGTH, examples=["Billing"])]
     label: TypeLabel
     example: Annotated[Any, Meta(description="a payload, for documentation and test events")]
     schema: Annotated[Detail | bool | None, Meta(description="a self-contained JSON Schema")]

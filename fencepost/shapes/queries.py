@@ -28,17 +28,17 @@ from fencepost.shapes.common import (
     TenantOrAll,
 )
 
-Many: TypeAlias = Item | Annotated[list[Item], Meta(min_length=1, max_length=filters.MOST_VALUES)]
+Many: TypeAlias = Item | Annotated[list[Item], Meta(min_length=1, max_length=filters.MAX_VALUES)]
 """One value, or a list of alternatives. In a query string, repeat the parameter."""
 
 Text: TypeAlias = Annotated[
-    str, Meta(min_length=1, max_length=filters.LONGEST_TEXT, extra_json_schema=LINE)
+    str, Meta(min_length=1, max_length=filters.MAX_TEXT_LENGTH, extra_json_schema=LINE)
 ]
 Flag: TypeAlias = Literal["0", "1"]
-Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MOST_ATTEMPTS)]
+Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MAX_ATTEMPTS)]
 Cursor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)]
 Glob: TypeAlias = Annotated[
-    str, Meta(max_length=events.LONGEST, pattern=events.GLOB, examples=["invoice.*"])
+    str, Meta(max_length=events.MAX_GLOB_LENGTH, pattern=events.GLOB, examples=["invoice.*"])
 ]
 Bound: TypeAlias = Annotated[
     str,
@@ -80,7 +80,7 @@ class DeadTraits(TypedDict, total=False):
     max_attempts: Attempts
     min_ms: Annotated[
         int,
-        Meta(ge=0, le=filters.MOST_ATTEMPTS, description="minimum time from received to finished"),
+        Meta(ge=0, le=filters.MAX_ATTEMPTS, description="minimum time from received to finished"),
     ]
     q: Annotated[
         Text, Meta(description="delivery or event id prefix, or exact idempotency key or reference")

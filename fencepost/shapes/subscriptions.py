@@ -22,7 +22,7 @@ from fencepost.subscriptions import credentials, headers, options, signing, spec
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 
 SubscriptionName: TypeAlias = Annotated[
-    str, Meta(max_length=options.LONGEST_NAME, extra_json_schema=LINE, examples=["billing"])
+    str, Meta(max_length=options.MAX_NAME_LENGTH, extra_json_schema=LINE, examples=["billing"])
 ]
 Url: TypeAlias = Annotated[
     str,
@@ -38,7 +38,7 @@ EventTypes: TypeAlias = Annotated[
     Meta(
         description="event types to send; `*` matches any characters, including dots",
         min_length=1,
-        max_length=options.MOST_EVENT_TYPES,
+        max_length=options.MAX_EVENT_TYPES,
         extra_json_schema={"default": ["*"]},
     ),
 ]
@@ -53,17 +53,17 @@ CustomHeaders: TypeAlias = Annotated[
     Meta(max_length=headers.MAX_HEADERS),
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
-Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.LONGEST_WAIT)]
+Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_WAIT)]
 Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.PRESETS]})]
 Statuses: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=options.MOST_STATUSES)
+    list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=options.MAX_STATUSES)
 ]
 Successes: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=200, le=599)]], Meta(max_length=options.MOST_STATUSES)
+    list[Annotated[int, Meta(ge=200, le=599)]], Meta(max_length=options.MAX_STATUSES)
 ]
-Phrase: TypeAlias = Annotated[str, Meta(max_length=options.LONGEST_TEXT, extra_json_schema=LINE)]
+Phrase: TypeAlias = Annotated[str, Meta(max_length=options.MAX_TEXT_LENGTH, extra_json_schema=LINE)]
 Credential: TypeAlias = Annotated[
-    str, Meta(max_length=credentials.LONGEST_VALUE, extra_json_schema=LINE)
+    str, Meta(max_length=credentials.MAX_VALUE_LENGTH, extra_json_schema=LINE)
 ]
 ClientAuth: TypeAlias = Annotated[
     str,
@@ -75,7 +75,7 @@ ClientAuth: TypeAlias = Annotated[
 TrialOutcome: TypeAlias = Literal[
     "sent", "filtered", "filter_failed", "transform_failed", "not_tried"
 ]
-Pem: TypeAlias = Annotated[str, Meta(max_length=credentials.LONGEST_PEM)]
+Pem: TypeAlias = Annotated[str, Meta(max_length=credentials.MAX_PEM_LENGTH)]
 
 
 class NewOAuth2(TypedDict, total=False):
@@ -150,14 +150,14 @@ class Expressions(TypedDict, total=False):
 class Limits(TypedDict, total=False):
     """Limits on requests, across all workers. Null means no limit."""
 
-    max_in_flight: Annotated[int, Meta(ge=1, le=options.MOST_IN_FLIGHT)] | None
+    max_in_flight: Annotated[int, Meta(ge=1, le=options.MAX_IN_FLIGHT)] | None
     rate_limit_per_second: (
         Annotated[float, Meta(ge=options.LOWEST_RATE, le=options.HIGHEST_RATE)] | None
     )
 
 
 HeaderTemplate: TypeAlias = Annotated[
-    str, Meta(max_length=templates.LONGEST, examples=["X-Event: {event.type}"])
+    str, Meta(max_length=templates.MAX_LENGTH, examples=["X-Event: {event.type}"])
 ]
 HttpMethod: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*options.HTTP_METHODS]})]
 
@@ -185,7 +185,7 @@ class Terms(Limits, Expressions, total=False):
         CustomHeaders | None,
         Meta(description="added to every request; masked values stay unchanged"),
     ]
-    max_attempts: Annotated[int, Meta(ge=1, le=options.MOST_ATTEMPTS)] | None
+    max_attempts: Annotated[int, Meta(ge=1, le=options.MAX_ATTEMPTS)] | None
     backoff_base_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     backoff_cap_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     retry_preset: Annotated[
@@ -199,10 +199,12 @@ class Terms(Limits, Expressions, total=False):
     no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]
     ordered: Annotated[bool | None, Meta(description="deliver one at a time, in publishing order")]
     deadline_seconds: Annotated[
-        Annotated[float, Meta(ge=options.SHORTEST_DEADLINE, le=options.LONGEST_DEADLINE)] | None,
-        Meta(description=f"for one request; bound tokens may set {spec.LONGEST_CUSTOMER_DEADLINE}"),
+        Annotated[float, Meta(ge=options.MIN_DEADLINE, le=options.MAX_DEADLINE)] | None,
+        Meta(description=f"for one request; bound tokens may set {spec.MAX_CUSTOMER_DEADLINE}"),
     ]
-    user_agent: Annotated[str, Meta(max_length=options.LONGEST_TEXT, pattern=headers.VALUE)] | None
+    user_agent: (
+        Annotated[str, Meta(max_length=options.MAX_TEXT_LENGTH, pattern=headers.VALUE)] | None
+    )
     success_statuses: Annotated[Successes | None, Meta(description="empty means every 2xx")]
     success_text: Annotated[Phrase | None, Meta(description="a response's body must contain it")]
     failure_text: Annotated[Phrase | None, Meta(description="a body that contains it is a failure")]
@@ -247,7 +249,7 @@ class Rotation(TypedDict, total=False):
         Meta(
             description="how long the old secret stays valid",
             ge=0,
-            le=signing.LONGEST_OVERLAP.total_seconds(),
+            le=signing.MAX_OVERLAP.total_seconds(),
             extra_json_schema={"default": signing.OVERLAP.total_seconds()},
         ),
     ]

@@ -13,11 +13,11 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.access.accounts import (
-    LONGEST_HOST_NAME,
-    LONGEST_LINK_SECONDS,
+    MAX_HOST_NAME_LENGTH,
+    MAX_LINK_SECONDS,
     SESSION_SECONDS,
 )
-from fencepost.models import MOST_CONTACTS, MOST_FEATURES
+from fencepost.models import MAX_CONTACTS, MAX_FEATURES
 from fencepost.shapes.common import LINE, Count, Moment, TenantId
 from fencepost.shapes.event_types import Feature
 from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWord, Limits
@@ -25,7 +25,7 @@ from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWor
 Address: TypeAlias = Annotated[
     str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})
 ]
-HostName: TypeAlias = Annotated[str, Meta(max_length=LONGEST_HOST_NAME, extra_json_schema=LINE)]
+HostName: TypeAlias = Annotated[str, Meta(max_length=MAX_HOST_NAME_LENGTH, extra_json_schema=LINE)]
 
 
 class OnNode(TypedDict, total=False):
@@ -38,11 +38,11 @@ class TenantChange(Limits, total=False):
     """The settings to change. Null clears one."""
 
     contacts: Annotated[
-        Annotated[list[Address], Meta(max_length=MOST_CONTACTS)] | None,
+        Annotated[list[Address], Meta(max_length=MAX_CONTACTS)] | None,
         Meta(description="who is told by e-mail when an endpoint fails; replaces the list"),
     ]
     features: Annotated[
-        Annotated[list[Feature], Meta(max_length=MOST_FEATURES)] | None,
+        Annotated[list[Feature], Meta(max_length=MAX_FEATURES)] | None,
         Meta(description="open the event types that name one of them; replaces the list"),
     ]
 
@@ -98,7 +98,7 @@ class PortalTerms(PortalUser, total=False):
     ]
     read_only: bool
     expires_in: Annotated[
-        int, Meta(ge=1, le=LONGEST_LINK_SECONDS, description="seconds to use it; default an hour")
+        int, Meta(ge=1, le=MAX_LINK_SECONDS, description="seconds to use it; default an hour")
     ]
     session_expires_in: Annotated[
         int, Meta(ge=1, le=SESSION_SECONDS, description="seconds from login; default 12 hours")

@@ -13,7 +13,7 @@ from typing import Final, Self
 RELATIVE_ERROR: Final = 0.02
 """The maximum error of a percentile, relative to the exact nearest-rank value."""
 
-SMALLEST_MS: Final = 0.01
+MIN_MS: Final = 0.01
 """Durations up to this count as zero."""
 
 LAST: Final = 999
@@ -26,11 +26,11 @@ LOG_GAMMA: Final = math.log((1 + RELATIVE_ERROR) / (1 - RELATIVE_ERROR))
 def bucket_of(ms: float) -> int:
     """Return the bucket of a duration. ``rollups.sql`` uses the same formula.
 
-    Bucket ``n`` has the inclusive upper bound ``SMALLEST_MS * gamma ** n``.
+    Bucket ``n`` has the inclusive upper bound ``MIN_MS * gamma ** n``.
     """
-    if ms <= SMALLEST_MS:
+    if ms <= MIN_MS:
         return 0
-    return min(LAST, math.ceil(math.log(ms / SMALLEST_MS) / LOG_GAMMA))
+    return min(LAST, math.ceil(math.log(ms / MIN_MS) / LOG_GAMMA))
 
 
 def value_of(bucket: int) -> float:
@@ -41,7 +41,7 @@ def value_of(bucket: int) -> float:
     """
     if bucket == 0:
         return 0.0
-    return SMALLEST_MS * math.exp(LOG_GAMMA * bucket) * (1 - RELATIVE_ERROR)
+    return MIN_MS * math.exp(LOG_GAMMA * bucket) * (1 - RELATIVE_ERROR)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,9 @@ from typing import Final, Literal
 from fencepost.stats.figures import DAY, HOUR, MINUTE, Figures
 
 TREND_WINDOW: Final = timedelta(minutes=5)
-MOST_COUNTED: Final = 100_000
+MAX_COUNTED: Final = 100_000
 
-_LEAST_CHANGE: Final = 3
+_MIN_CHANGE: Final = 3
 _NOISE: Final = 0.005
 """A change below this share of the arrivals comes from the deliveries that are in flight."""
 
@@ -32,7 +32,7 @@ class Trend:
     @classmethod
     def of(cls, size: int, recent: Figures, covered: timedelta) -> Trend:
         """Build a trend from recent figures and the time that they cover."""
-        if not size or abs(recent.growth) < max(_LEAST_CHANGE, _NOISE * recent.received):
+        if not size or abs(recent.growth) < max(_MIN_CHANGE, _NOISE * recent.received):
             return cls(size, is_known=covered > timedelta())
         per_minute = recent.growth / max(1.0, covered / MINUTE)
         return cls(size, _rounded(per_minute))
@@ -41,7 +41,7 @@ class Trend:
     def added_up(cls, parts: Sequence[Trend]) -> Trend:
         """Return the trend of several nodes, whose rollups need not be equally far."""
         return cls(
-            min(sum(part.size for part in parts), MOST_COUNTED + 1),
+            min(sum(part.size for part in parts), MAX_COUNTED + 1),
             _rounded(sum(part.per_minute for part in parts)),
             all(part.is_known for part in parts),
         )
@@ -49,7 +49,7 @@ class Trend:
     @property
     def is_capped(self) -> bool:
         """Whether counting stopped, so that ``size`` is a lower bound."""
-        return self.size > MOST_COUNTED
+        return self.size > MAX_COUNTED
 
     @property
     def direction(self) -> Literal["growing", "shrinking", "steady"]:

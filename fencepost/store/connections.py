@@ -142,7 +142,7 @@ def prepare(
         "statement_timeout": in_words(statement_limit),
         **_LIMITS,
     }
-    is_pooled = is_lent(conn)
+    is_pooled = is_through_pooler(conn)
     if role == "worker" or not is_pooled:  # the tables' triggers cover what the others acknowledge
         settings |= _durable(conn)
     if is_pooled:
@@ -206,7 +206,7 @@ def _set(conn: Connection[Any], settings: Mapping[str, str]) -> None:
     )
 
 
-def is_lent(conn: Connection[Any]) -> bool:
+def is_through_pooler(conn: Connection[Any]) -> bool:
     """Return whether the connection goes through a pooler, which reports a made-up process id."""
     row = conn.execute("SELECT pg_backend_pid()").fetchone()
     return row is not None and row[0] != conn.info.backend_pid

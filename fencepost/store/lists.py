@@ -14,7 +14,7 @@ from psycopg.rows import RowFactory, class_row, scalar_row
 from fencepost.deliveries.filters import (
     COUNTS,
     DURATIONS,
-    NO_ANSWER,
+    NO_RESPONSE,
     Codes,
     DeliveryFilter,
     Page,
@@ -93,7 +93,7 @@ def where(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     return sql.SQL("\n AND ").join(conditions), params
 
 
-def are_told(states: Collection[State]) -> bool:
+def have_one_index(states: Collection[State]) -> bool:
     """Return whether one partial index covers all of these states."""
     return any(group.issuperset(states) for group, _ in _IMPLIED)
 
@@ -142,8 +142,8 @@ def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_err[0])}
     elif scope.err:
         yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_err]}
-    if scope.is_5xx_answered is not None:
-        yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.is_5xx_answered}
+    if scope.has_5xx_status is not None:
+        yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.has_5xx_status}
     yield from _effort(scope)
 
 
@@ -157,7 +157,7 @@ def _effort(scope: DeliveryFilter) -> Iterator[_Part]:
 
 
 def _code(code: Codes) -> sql.Composable:
-    if code == NO_ANSWER:
+    if code == NO_RESPONSE:
         return sql.SQL(_SQL.no_code)
     low, high = sql.Literal(code.low), sql.Literal(code.high)
     return sql.SQL(_SQL.code).format(low=low, high=high)

@@ -95,7 +95,7 @@ def administering(url: str, schema: str, patience: timedelta) -> Iterator[Connec
     with errors_as_ours(), connect_as_login(url) as conn:
         if conn.info.server_version < 150000:  # noqa: PLR2004 - the form libpq gives it in
             raise SchemaError("Fencepost needs PostgreSQL 15 or later.")
-        if connections.is_lent(conn):
+        if connections.is_through_pooler(conn):
             raise SchemaError(
                 "A migration cannot run through a pooler; set FENCEPOST_DATABASE_URL to the"
                 " database's own address for it."

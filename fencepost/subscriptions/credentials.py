@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.options import LONGEST_PEM
+from fencepost.subscriptions.options import MAX_PEM_LENGTH
 from fencepost.subscriptions.urls import check_new_url
 from fencepost.text import check_line, mask_url
 from fencepost.trust import empty_context
@@ -28,10 +28,10 @@ MASK: Final = "••••"
 """Shown instead of a secret value. It is not a valid value, so it cannot be saved by mistake."""
 
 CLIENT_AUTHS: Final = ("basic", "body")
-LONGEST_VALUE: Final = 1000
-LARGEST_FILE: Final = 4 * LONGEST_PEM  # a certificate and its key, in UTF-16
-MOST_PARAMETERS: Final = 20
-_FEWEST_RSA_BITS: Final = 2048
+MAX_VALUE_LENGTH: Final = 1000
+MAX_FILE_BYTES: Final = 4 * MAX_PEM_LENGTH  # a certificate and its key, in UTF-16
+MAX_PARAMETERS: Final = 20
+_MIN_RSA_BITS: Final = 2048
 _PARAMETER: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
 _SECRET_PARAMETERS: Final = ("assertion", "client_assertion", "password", "refresh_token")
 
@@ -129,7 +129,7 @@ def read_oauth2(
     try:
         given["parameters"] = _read_parameters(given.get("parameters", {}))
         for name in given.keys() - {"token_url", "parameters"}:
-            given[name] = check_line(given[name], field=name, longest=LONGEST_VALUE)
+            given[name] = check_line(given[name], field=name, longest=MAX_VALUE_LENGTH)
         if shown is None or given["token_url"] != shown["token_url"]:
             given["token_url"] = check_new_url(given["token_url"], rules).url
     except InvalidInputError as error:
@@ -146,8 +146,8 @@ def _read_parameters(value: object) -> dict[str, str]:
     def refuse(why: str) -> InvalidInputError:
         return InvalidInputError("parameters", f"parameters: {why}")
 
-    if not isinstance(value, Mapping) or len(value) > MOST_PARAMETERS:
-        raise refuse(f"expected an object of at most {MOST_PARAMETERS} names and values")
+    if not isinstance(value, Mapping) or len(value) > MAX_PARAMETERS:
+        raise refuse(f"expected an object of at most {MAX_PARAMETERS} names and values")
     for name in value:
         if not isinstance(name, str) or not _PARAMETER.fullmatch(name):
             raise refuse("a name has 1 to 100 letters, digits and _.:-")
@@ -156,7 +156,7 @@ def _read_parameters(value: object) -> dict[str, str]:
         if name in _SECRET_PARAMETERS:
             raise refuse(f"{name} is a secret, but parameters are shown and stored as they are")
     return {
-        str(name): check_line(text, field=f"parameters: {name}", longest=LONGEST_VALUE)
+        str(name): check_line(text, field=f"parameters: {name}", longest=MAX_VALUE_LENGTH)
         for name, text in value.items()
         if text not in (None, "")
     }
@@ -168,8 +168,8 @@ def read_certificate(value: object) -> ClientCertificate | None:
         return None
     given = _fields("client_certificate", value, ("certificate", "key"))
     texts = [given.get("certificate", ""), given.get("key") or given.get("certificate", "")]
-    if not all(isinstance(text, str) and len(text) <= LONGEST_PEM for text in texts):
-        raise _bad_certificate(f"certificate and key must be PEM of at most {LONGEST_PEM} bytes")
+    if not all(isinstance(text, str) and len(text) <= MAX_PEM_LENGTH for text in texts):
+        raise _bad_certificate(f"certificate and key must be PEM of at most {MAX_PEM_LENGTH} bytes")
     pem, key_pem = (text.encode("ascii", "ignore") for text in texts)
     try:
         chain = x509.load_pem_x509_certificates(pem)
@@ -200,8 +200,8 @@ def _read_private_key(pem: bytes) -> PrivateKeyTypes:
         raise _bad_key("the key has a password; remove it with: openssl pkey") from None
     except (ValueError, UnsupportedAlgorithm):
         raise _bad_key("the certificate's private key is missing; add it as PEM") from None
-    if isinstance(key, rsa.RSAPrivateKey) and key.key_size < _FEWEST_RSA_BITS:
-        raise _bad_key(f"an RSA key needs at least {_FEWEST_RSA_BITS} bits")
+    if isinstance(key, rsa.RSAPrivateKey) and key.key_size < _MIN_RSA_BITS:
+        raise _bad_key(f"an RSA key needs at least {_MIN_RSA_BITS} bits")
     return key
 
 

@@ -22,18 +22,18 @@ from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.conventions import PRESETS
 from fencepost.text import check_line
 
-LONGEST_NAME: Final = 120
-LONGEST_TEXT: Final = 200
-LONGEST_PEM: Final = 32_768
-MOST_ATTEMPTS: Final = 1000
-MOST_EVENT_TYPES: Final = 200
-MOST_STATUSES: Final = 100
-MOST_IN_FLIGHT: Final = 10_000
-LONGEST_WAIT: Final = 7 * 86_400
+MAX_NAME_LENGTH: Final = 120
+MAX_TEXT_LENGTH: Final = 200
+MAX_PEM_LENGTH: Final = 32_768
+MAX_ATTEMPTS: Final = 1000
+MAX_EVENT_TYPES: Final = 200
+MAX_STATUSES: Final = 100
+MAX_IN_FLIGHT: Final = 10_000
+MAX_WAIT: Final = 7 * 86_400
 LOWEST_RATE: Final = 0.001
 HIGHEST_RATE: Final = 10_000
-SHORTEST_DEADLINE: Final = 0.1
-LONGEST_DEADLINE: Final = 300
+MIN_DEADLINE: Final = 0.1
+MAX_DEADLINE: Final = 300
 HTTP_METHODS: Final = ("POST", "PUT", "PATCH")
 
 _HIGHEST_STATUS: Final = 599
@@ -82,7 +82,7 @@ class Text(Kind):
     def check(self, name: str, value: object) -> object:
         if value == "":
             return None
-        return super().check(name, check_line(value, field=name, longest=LONGEST_TEXT))
+        return super().check(name, check_line(value, field=name, longest=MAX_TEXT_LENGTH))
 
 
 @dataclass(frozen=True)
@@ -180,13 +180,13 @@ class Statuses(Kind):
 
     @property
     def expected(self) -> str:
-        return f"a list of up to {MOST_STATUSES} statuses from {self.lowest} to {_HIGHEST_STATUS}"
+        return f"a list of up to {MAX_STATUSES} statuses from {self.lowest} to {_HIGHEST_STATUS}"
 
     def check(self, name: str, value: object) -> object:
         one = Number(self.lowest, _HIGHEST_STATUS, is_whole=True)
         if (
             not isinstance(value, list | tuple)
-            or len(value) > MOST_STATUSES
+            or len(value) > MAX_STATUSES
             or not all(map(one.accepts, value))
         ):
             raise InvalidInputError(name, f"{name} must be {self.expected}")
@@ -202,7 +202,7 @@ class Patterns(Kind):
     def check(self, name: str, value: object) -> object:
         if not isinstance(value, list | tuple) or not value:
             raise InvalidInputError(name, f"{name} must be {self.expected}")
-        return check_globs(value, field=name, most=MOST_EVENT_TYPES)
+        return check_globs(value, field=name, maximum=MAX_EVENT_TYPES)
 
 
 class Templates(Kind):
@@ -227,14 +227,14 @@ class Authorities(Kind):
     """Certificates in PEM. Text around them is dropped."""
 
     written_as = "document"
-    expected = f"certificates in PEM, up to {LONGEST_PEM} characters"
+    expected = f"certificates in PEM, up to {MAX_PEM_LENGTH} characters"
 
     def check(self, name: str, value: object) -> object:
         if value == "":
             return None
         if isinstance(value, str) and "PRIVATE KEY" in value:
             raise InvalidInputError(name, f"{name} has a private key; give only the certificate")
-        if isinstance(value, str) and len(value) <= LONGEST_PEM:
+        if isinstance(value, str) and len(value) <= MAX_PEM_LENGTH:
             with suppress(ValueError, x509.InvalidVersion):
                 found = x509.load_pem_x509_certificates(value.encode("ascii", "ignore"))
                 return b"".join(each.public_bytes(Encoding.PEM) for each in found).decode().strip()
@@ -275,7 +275,7 @@ class Option:
         return self.default if value is None else self.kind.check(self.name, value)
 
 
-_SECONDS: Final = Number(0, LONGEST_WAIT)
+_SECONDS: Final = Number(0, MAX_WAIT)
 
 
 # fmt: off
@@ -322,7 +322,7 @@ class Sending:
         " attempts, delays or ordered.", Input(),
     )] = None
     max_attempts: Annotated[int, Option(
-        Number(1, MOST_ATTEMPTS, is_whole=True),
+        Number(1, MAX_ATTEMPTS, is_whole=True),
         "Attempts before a delivery is a dead letter.", Input("limits", "Attempts", "default"),
     )] = 5
     backoff_base_seconds: Annotated[float, Option(
@@ -354,7 +354,7 @@ class Sending:
         Input("request", "User-Agent", "default"), by_customers=True,
     )] = None
     deadline_seconds: Annotated[float | None, Option(
-        Number(SHORTEST_DEADLINE, LONGEST_DEADLINE), "How long one attempt may take.",
+        Number(MIN_DEADLINE, MAX_DEADLINE), "How long one attempt may take.",
         Input("request", "Deadline (seconds)"), by_customers=True,
     )] = None
     success_statuses: Annotated[Sequence[int], Option(
@@ -410,7 +410,7 @@ class Terms(Sending):
         Input("limits", "Requests per second", "no limit"),
     )] = None
     max_in_flight: Annotated[int | None, Option(
-        Number(1, MOST_IN_FLIGHT, is_whole=True), "Concurrent requests, over all workers.",
+        Number(1, MAX_IN_FLIGHT, is_whole=True), "Concurrent requests, over all workers.",
         Input("limits", "Max. in flight", "no limit"),
     )] = None
     ordered: Annotated[bool, Option(

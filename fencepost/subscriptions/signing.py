@@ -68,8 +68,8 @@ FIELDS: Final[tuple[str, ...]] = (
 
 OVERLAP: Final = timedelta(hours=24)
 """How long the old secret stays valid after a rotation, by default."""
-LONGEST_OVERLAP: Final = timedelta(days=30)
-LONGEST_SECRET: Final = 256
+MAX_OVERLAP: Final = timedelta(days=30)
+MAX_SECRET_LENGTH: Final = 256
 
 _PREFIX: Final = "whsec_"
 _PRIVATE_PREFIX = "whsk_"
@@ -270,9 +270,10 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
             )
     elif secret.startswith((_PRIVATE_PREFIX, _PUBLIC_PREFIX)):
         raise InvalidInputError("secret", f"this secret is a key of ed25519, not of {scheme}")
-    elif not (0 < len(secret) <= LONGEST_SECRET and secret.isprintable()):
+    elif not (0 < len(secret) <= MAX_SECRET_LENGTH and secret.isprintable()):
         raise InvalidInputError(
-            "secret", f"a secret must be 1 to {LONGEST_SECRET} characters, none of them invisible"
+            "secret",
+            f"a secret must be 1 to {MAX_SECRET_LENGTH} characters, none of them invisible",
         )
     elif not secret.strip("•*"):
         raise InvalidInputError("secret", "this secret is masked; give the real one")

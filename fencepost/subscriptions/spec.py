@@ -24,14 +24,14 @@ from fencepost.subscriptions.credentials import (
 )
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.headers import check_headers, is_name
-from fencepost.subscriptions.options import LONGEST_NAME, OPTIONS, SHORTEST_DEADLINE, Number, Terms
+from fencepost.subscriptions.options import MAX_NAME_LENGTH, MIN_DEADLINE, OPTIONS, Number, Terms
 from fencepost.subscriptions.urls import Endpoint, check_new_url, check_url
 from fencepost.text import check_line, keep_lines
 
 FIELDS: Final = ("name", "url", "tenant", "headers", *OPTIONS, "oauth2", "client_certificate")
 """The writable fields, by their API names. A new subscription also accepts ``secret``."""
 
-LONGEST_CUSTOMER_DEADLINE: Final = 30
+MAX_CUSTOMER_DEADLINE: Final = 30
 """What a tenant may set itself. A waiting request holds a slot, and delays a worker's restart."""
 
 BACKOFF: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
@@ -187,14 +187,14 @@ def _check_names(fields: object, known: Iterable[str]) -> Mapping[str, Any]:
 
 
 def _name(value: object) -> str:
-    return check_line(value, field="name", longest=LONGEST_NAME)
+    return check_line(value, field="name", longest=MAX_NAME_LENGTH)
 
 
 def _terms(given: Mapping[str, Any], old: Terms, rules: EndpointRules) -> Terms:
     """Check each option that is given, then the rules that concern several."""
     deadline = given.get("deadline_seconds")
     if rules.is_discreet and deadline not in (None, old.deadline_seconds):
-        Number(SHORTEST_DEADLINE, LONGEST_CUSTOMER_DEADLINE).check("deadline_seconds", deadline)
+        Number(MIN_DEADLINE, MAX_CUSTOMER_DEADLINE).check("deadline_seconds", deadline)
     new = replace(old, **{name: _read(name, given[name]) for name in OPTIONS if name in given})
     preset = new.retry_preset
     if "retry_preset" not in given and any(

@@ -21,7 +21,7 @@ from fencepost.subscriptions.headers import MAX_HEADERS, Header, check_name, is_
 from fencepost.subscriptions.signing import ALGORITHMS, ENCODINGS
 
 FIELD: Final = "header_templates"
-LONGEST: Final = 300
+MAX_LENGTH: Final = 300
 
 PARTS: Final = {
     "event.id": "the event's id, which is the same in every request for it",
@@ -87,8 +87,8 @@ class Signer(NamedTuple):
 def parse(line: str) -> Template:
     """Read a template, or raise InvalidInputError."""
     name, colon, text = (each.strip() for each in line.partition(":"))
-    if not (colon and text and is_value(text)) or len(line) > LONGEST:
-        raise _invalid(f"each is NAME: VALUE, in at most {LONGEST} printable ASCII characters")
+    if not (colon and text and is_value(text)) or len(line) > MAX_LENGTH:
+        raise _invalid(f"each is NAME: VALUE, in at most {MAX_LENGTH} printable ASCII characters")
     if name.lower() not in _MAY_BE_TEMPLATES:
         check_name(FIELD, name)
     return Template(name, tuple(_piece(name, token) for token in _TOKENS.finditer(text)))

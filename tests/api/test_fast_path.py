@@ -45,7 +45,7 @@ class Caller:
         self.port, self.owner = int(site.rpartition(":")[2]), owner
         self.table = "webhook_tenant_tokens" if tenant else "webhook_api_tokens"
         self.token, self.secret = make_token(owner, tenant)
-        eventually(self.post_by_short_path)
+        eventually(self.post_by_fast_path)
 
     def open(self):
         return socket.create_connection(("127.0.0.1", self.port), timeout=60)
@@ -64,7 +64,7 @@ class Caller:
     def post_by_view(self, headers=(), **parts):
         return self.post(headers={**dict(headers), "Fencepost-Delivery": "none"}, **parts)
 
-    def post_by_short_path(self, **parts):
+    def post_by_fast_path(self, **parts):
         """Return None if the view answered, which alone records the use of a token."""
         self.change_token("last_used_at = NULL")
         answer = self.post(**parts)
@@ -110,7 +110,7 @@ def test_both_paths_store_and_answer_the_same(caller, owner, api_settings, parts
         sealed = events.read_payload(owner, keyring, id_), events.read_refs(owner, keyring, id_)
         return status, headers, document, row, sealed
 
-    short = eventually(lambda: caller.post_by_short_path(**parts))
+    short = eventually(lambda: caller.post_by_fast_path(**parts))
     assert outcome(*short) == outcome(*caller.post_by_view(**parts))
 
 
@@ -143,7 +143,7 @@ def test_the_view_knows_a_key_of_the_short_path(caller):
 
     def publish():
         key["Idempotency-Key"] = uuid4()
-        return caller.post_by_short_path(headers=key)
+        return caller.post_by_fast_path(headers=key)
 
     _, _, first = eventually(publish)
     assert caller.post(headers=key)[2] == {"id": first["id"], "duplicate": True}
@@ -203,12 +203,12 @@ def test_a_call_is_not_repeated_after_a_lost_connection(caller, records):
         " WHEN (current_query() ~ 'webhook_publish_calls') EXECUTE FUNCTION cut()"
     )
     try:
-        status, headers, problem = eventually(caller.post_by_short_path)
+        status, headers, problem = eventually(caller.post_by_fast_path)
     finally:
         records.conn.execute("DROP FUNCTION cut CASCADE")
     assert (status, problem["code"]) == (503, "database_unavailable")
     assert {"Retry-After", "Content-Security-Policy"} <= dict(headers).keys()
-    assert eventually(caller.post_by_short_path)[0] == 202
+    assert eventually(caller.post_by_fast_path)[0] == 202
 
 
 @pytest.mark.parametrize(

@@ -123,10 +123,10 @@ def value_of(name: str) -> st.SearchStrategy[Any]:
     return VALUES if likely is None else mostly(st.sampled_from(likely), VALUES)
 
 
-def objects(names: st.SearchStrategy[str], most: int) -> st.SearchStrategy[dict[str, Any]]:
+def objects(names: st.SearchStrategy[str], maximum: int) -> st.SearchStrategy[dict[str, Any]]:
     """Draw an object with some of these fields."""
     member = names.flatmap(lambda name: st.tuples(st.just(name), value_of(name)))
-    return st.lists(member, max_size=most).map(dict)
+    return st.lists(member, max_size=maximum).map(dict)
 
 
 BODIES = st.one_of(

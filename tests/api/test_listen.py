@@ -98,7 +98,7 @@ def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant
                 conn.rollback()
                 open_[conn] = []
             else:
-                monkeypatch.setattr(polls, "_MOST_BYTES", rng.choice([1, 100]))
+                monkeypatch.setattr(polls, "_MAX_BYTES", rng.choice([1, 100]))
                 heard += listener.ids()
     committed += [id_ for ids in open_.values() for id_ in ids]
     while ids := listener.ids():
@@ -163,7 +163,7 @@ def test_listening_is_audited_at_the_start_and_then_hourly(api, bound, owner, te
 def test_a_cursor_that_could_miss_events_is_refused(bound, monkeypatch):
     cursor = Listener(bound).terms["cursor"]
     assert bound.post("/listen/poll", json={"cursor": cursor[:-9]}, status=422)["field"] == "cursor"
-    monkeypatch.setattr(listen, "LONGEST_PAUSE", 0)
+    monkeypatch.setattr(listen, "MAX_PAUSE", 0)
     assert bound.post("/listen/poll", json={"cursor": cursor}, status=422)["field"] == "cursor"
 
 

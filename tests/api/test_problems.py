@@ -26,7 +26,7 @@ from fencepost.dashboard.api.errors import (
     TooManyLinesError,
     describe,
     install,
-    tame,
+    printable_line,
 )
 from fencepost.dashboard.db.database import TooSlowError
 
@@ -181,4 +181,4 @@ def test_pages_are_left_to_the_application(client: FlaskClient) -> None:
 
 
 def test_text_that_is_tame_stays_as_it_is() -> None:
-    assert tame("Grüße, 日本 é", 50) == "Grüße, 日本 é"
+    assert printable_line("Grüße, 日本 é", 50) == "Grüße, 日本 é"

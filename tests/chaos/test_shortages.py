@@ -22,11 +22,11 @@ from support.waiting import eventually
 Start = Callable[..., Program]
 
 
-def limit_connections(db: Connection[Any], most: int) -> None:
+def limit_connections(db: Connection[Any], maximum: int) -> None:
     row = db.execute("SELECT current_database()").fetchone()
     assert row is not None
     statement = sql.SQL("ALTER DATABASE {} CONNECTION LIMIT {}")
-    db.execute(statement.format(sql.Identifier(row[0]), sql.Literal(most)))
+    db.execute(statement.format(sql.Identifier(row[0]), sql.Literal(maximum)))
 
 
 def test_a_worker_that_gets_too_few_connections_waits_for_them(

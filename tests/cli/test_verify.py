@@ -82,10 +82,10 @@ def test_since_a_moment_it_judges_what_has_moved(
 
 @pytest.mark.usefixtures("claimed")
 def test_of_very_many_it_judges_a_sample(owner: Connection[Any]) -> None:
-    found = verify(owner, most=200)
+    found = verify(owner, maximum=200)
     assert found.coverage == "sample"
     assert 0 < found.judged["deliveries"] <= 300
-    assert verify(owner, most=10_000).judged == {"deliveries": 300, "events": 300}
+    assert verify(owner, maximum=10_000).judged == {"deliveries": 300, "events": 300}
 
 
 @pytest.mark.usefixtures("claimed")

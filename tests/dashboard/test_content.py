@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.ui.exchange import MOST_UNPACKED, Encoding, quote, read_content
+from fencepost.dashboard.ui.exchange import MAX_UNPACKED, Encoding, quote, read_content
 from support.records import Records
 
 WORLDLY = (
@@ -74,7 +74,7 @@ def test_a_compressed_answer_is_shown_as_far_as_it_came(name: str) -> None:
 
 def test_a_compressed_answer_cannot_fill_the_memory() -> None:
     found = read_content(gzip.compress(b"a" * 50_000_000), Encoding("text/plain", "gzip"))
-    assert (len(found.text or ""), found.is_cut) == (MOST_UNPACKED, True)
+    assert (len(found.text or ""), found.is_cut) == (MAX_UNPACKED, True)
 
 
 def test_an_answer_that_is_cut_inside_a_character_is_text() -> None:

@@ -263,7 +263,7 @@ def test_a_file_that_was_cut_says_so_in_its_name(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lists, "BATCH", 2)
-    monkeypatch.setattr(lists, "MOST_ROWS", 3)
+    monkeypatch.setattr(lists, "MAX_ROWS", 3)
     records.dead(records.subscription().id, 5)
     answer = viewer.get("/dlq/export.csv")
     assert 'filename="dead-letters-first-3-of-5.csv"' in answer.headers["Content-Disposition"]

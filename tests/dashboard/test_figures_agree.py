@@ -15,7 +15,7 @@ import pytest
 from fencepost.dashboard.charts.panels import ENOUGH
 from fencepost.dashboard.ui import presentation
 from fencepost.stats.figures import Window
-from fencepost.stats.histograms import RELATIVE_ERROR, SMALLEST_MS
+from fencepost.stats.histograms import MIN_MS, RELATIVE_ERROR
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.history.deliveries import read_trail
 from support.commands import Commands
@@ -165,8 +165,8 @@ def check_stats(stats, told):
     assert percent(stats["retry_rate"] or 0, stats["retry_rate"] is not None) == retry_rate(counts)
     for kind, shown in stats["segments"].items():
         assert shown["count"] == len(told.durations[kind]), kind
-        exact = max(SMALLEST_MS, told.nearest_rank(kind, 0.95))
-        assert shown["p95_ms"] == pytest.approx(exact, rel=RELATIVE_ERROR * 1.1, abs=SMALLEST_MS)
+        exact = max(MIN_MS, told.nearest_rank(kind, 0.95))
+        assert shown["p95_ms"] == pytest.approx(exact, rel=RELATIVE_ERROR * 1.1, abs=MIN_MS)
 
 
 def check_charts(page, told):

@@ -243,13 +243,13 @@ def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(re
     conn.execute("ANALYZE")
     with conn.transaction():
         before = rows_read(conn, "webhook_subscriptions")
-        survey = diagnoses.read_survey(conn, most=20)
+        survey = diagnoses.read_survey(conn, maximum=20)
         assert rows_read(conn, "webhook_subscriptions") - before < 300
     assert (len(survey.found), survey.count()[Health.DEGRADED]) == (20, 100)
 
 
 def test_a_survey_names_the_worst_and_counts_the_rest(records, monkeypatch):
-    monkeypatch.setattr(diagnoses, "MOST_NAMED", 2)
+    monkeypatch.setattr(diagnoses, "MAX_NAMED", 2)
     subs = [records.subscription(f"hook {count}").id for count in range(7)]
     for count, sub in enumerate(subs):
         records.dead(sub, count)
@@ -257,4 +257,4 @@ def test_a_survey_names_the_worst_and_counts_the_rest(records, monkeypatch):
     survey = diagnoses.read_survey(records.conn)
     assert survey.ranked() == [subs[6], subs[5], subs[1]]
     assert survey.count() == {"failing": 5, "degraded": 1, "http_4xx": 6}
-    assert survey.count() == diagnoses.read_survey(records.conn, most=None).count()
+    assert survey.count() == diagnoses.read_survey(records.conn, maximum=None).count()

@@ -143,7 +143,7 @@ def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
     old = records.deliveries(sub.id, 2, event_type="rare.thing")
     pass_time(records.conn, 1)
     records.deliveries(sub.id, 8)
-    monkeypatch.setattr(deliveries, "LOOKED_AT", 6)
+    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 6)
     first = viewer.get("/deliveries?type=rare.*").text
     assert first.count("None found yet.") == 2
     assert "Searched back to" in first
@@ -162,7 +162,7 @@ def test_dead_letters_that_are_looked_through_lead_to_their_list(
 ) -> None:
     records.dead(records.subscription().id, 9)
     assert "No dead letters match." in viewer.get("/dlq?type=nothing").text
-    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 6)
+    monkeypatch.setattr(deliveries, "APART_SCAN_LIMIT", 6)
     groups = viewer.get("/dlq?type=nothing").text
     assert "None found yet." in groups
     assert "Searched the latest 6." in groups

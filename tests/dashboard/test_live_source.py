@@ -56,7 +56,7 @@ def test_more_than_is_counted_is_a_change_of_everything(
 ) -> None:
     sub = records.subscription()
     before = source.look(Wanted())
-    records.deliveries(sub.id, changes.MOST // 2 + 1)
+    records.deliveries(sub.id, changes.MAX_ROWS // 2 + 1)
     found = source.look(Wanted(since=before.mark))
     assert (found.trail.moved, found.trail.queue_changed) == (True, True)
     assert found.resumed is None, "too far behind to be told"

@@ -83,7 +83,7 @@ def test_one_page_has_timeline_answer_and_payload_even_if_read_only(app, records
 
 def test_a_large_payload_is_a_download(guest, records, sub):
     (id_,) = records.deliveries(sub)
-    records.give_payload(id_, b"x" * (delivery.MOST_SHOWN + 1))
+    records.give_payload(id_, b"x" * (delivery.MAX_SHOWN + 1))
     page = read(guest, f"/deliveries/{id_}")
     assert "x" * 100 not in page
     assert f"/deliveries/{id_}/payload" in page

@@ -52,7 +52,7 @@ def test_what_waits_for_a_key_or_is_set_aside_is_not_cut_off(records, monkeypatc
 
 
 def test_an_alert_says_when_it_has_not_counted_all_dead_letters(records, monkeypatch):
-    monkeypatch.setattr(alerts.alerts, "MOST_COUNTED", 110)
+    monkeypatch.setattr(alerts.alerts, "MAX_COUNTED", 110)
     ids = records.dead(records.subscription().id, 120)
     records.conn.execute(
         "UPDATE webhook_deliveries SET dead_at = fencepost_now() WHERE id = %s", ids[:1]

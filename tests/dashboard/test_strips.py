@@ -118,7 +118,7 @@ def test_the_page_draws_what_the_timelines_of_the_api_say(
 def test_a_wide_event_shows_the_first_and_leads_to_the_rest(
     viewer: FlaskClient, monkeypatch: pytest.MonkeyPatch, event: UUID
 ) -> None:
-    monkeypatch.setattr("fencepost.dashboard.views.events.MOST_SHOWN", 2)
+    monkeypatch.setattr("fencepost.dashboard.views.events.MAX_SHOWN", 2)
     page = viewer.get(f"/events/{event}?scale=compressed").text
     assert page.count('<tbody id="delivery-') == 2
     assert "Showing the first 2, failures first." in page

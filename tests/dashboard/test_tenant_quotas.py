@@ -15,7 +15,7 @@ from fencepost.dashboard.db.database import POOL_SIZE
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import IS_PAGE
 from fencepost.dashboard.server import admission
-from fencepost.dashboard.server.tenant_quotas import Limits, Shares, ShareUsedError
+from fencepost.dashboard.server.tenant_quotas import Limits, ShareUsedError, TenantQuotas
 from fencepost.expressions.sandbox import Sandbox
 from support.caller import Caller, furnish
 from support.dashboard import Api, start, stop
@@ -31,7 +31,7 @@ def publishes(route):
 def state(app):
     """One request at a time for each tenant, and none that waits."""
     found = app.extensions["fencepost_admission"]
-    found.pages, found.publishing = (Shares(Limits(running=1, admitted=1)) for _ in range(2))
+    found.pages, found.publishing = (TenantQuotas(Limits(running=1, admitted=1)) for _ in range(2))
     return found
 
 
@@ -150,7 +150,7 @@ def test_a_flood_of_slow_pages_is_its_tenants_problem(records, environ, db_url, 
 
 
 def test_requests_wait_in_order_and_then_are_refused():
-    shares, order = Shares(Limits(running=1, admitted=3)), []
+    shares, order = TenantQuotas(Limits(running=1, admitted=3)), []
 
     def ask(name):
         with shares.turn("acme"):
@@ -170,7 +170,7 @@ def test_requests_wait_in_order_and_then_are_refused():
 
 
 def test_only_requests_that_overlap_are_paced():
-    shares = Shares(Limits(running=2, admitted=2, part=1e-9, wait_seconds=0.05))
+    shares = TenantQuotas(Limits(running=2, admitted=2, part=1e-9, wait_seconds=0.05))
     for _ in range(3):
         with shares.turn("acme"):
             pass

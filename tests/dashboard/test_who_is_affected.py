@@ -17,7 +17,7 @@ from fencepost.health.incidents import MANY
 from fencepost.models import ErrorClass
 from fencepost.store.configuration.tenants import get_tenant, read_activity
 from fencepost.store.connections import confine
-from fencepost.store.history.timelines import read_story
+from fencepost.store.history.timelines import read_detailed
 from fencepost.store.sending.settlements import Settlement, settle_many
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog
@@ -210,9 +210,9 @@ def test_a_bound_operator_sees_only_its_own_causes(records):
 def test_a_refusal_before_the_request_is_no_attempt(records):
     sub = records.subscription().id
     id_ = fail(records, sub, ErrorClass.FILTER_FAILED, is_dead=True, is_sent=False)
-    causes = read_story(records.conn, id_).explanation.causes
+    causes = read_detailed(records.conn, id_).explanation.causes
     assert causes[0] == "No request was sent because of filter_failed."
-    end = replace(read_story(records.conn, id_).timeline.rows[-1], detail={"reason": "filtered"})
+    end = replace(read_detailed(records.conn, id_).timeline.rows[-1], detail={"reason": "filtered"})
     assert describe(end) == "Closed without a request, which is not a failure"
 
 

@@ -90,7 +90,7 @@ def test_stale_copies_held_wal_and_a_lost_slot_are_raised(fleet, look, monkeypat
     eventually(lambda: nodes.read_status(fleet.b.records.conn).mark_age > 3000)
     slot = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {slot} DISABLE")
-    monkeypatch.setattr(nodes, "MOST_KEPT", 0)
+    monkeypatch.setattr(nodes, "MAX_KEPT", 0)
     assert [told[:3] for told in look(*fleet)] == [
         ("a", "node.stale", "open"),
         ("a", "node.wal_held", "open"),

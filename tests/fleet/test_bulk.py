@@ -309,7 +309,7 @@ def test_other_nodes_replay_while_the_owner_is_away(fleet, api):
 def test_a_group_counts_the_nodes_where_it_is_too_small_to_be_listed(fleet, app, sub):
     scope = DeliveryFilter(sub=(UUID(sub), UUID(subscription(fleet, a=3))))
     with app.test_request_context():
-        groups = dead_letters.read_groups(ctx, scope, most=1)
+        groups = dead_letters.read_groups(ctx, scope, maximum=1)
     assert ([row.count for row in groups.rows], groups.is_cut) == ([8], True)
 
 

@@ -82,7 +82,7 @@ def test_the_doctor_follows_replication_from_a_stall_to_an_owner_that_is_away(
 
     with monkeypatch.context() as patch:
         for module in (checks, nodes):
-            patch.setattr(module, "MOST_KEPT", 0)
+            patch.setattr(module, "MAX_KEPT", 0)
         found = faults()
     assert found["b", "replication"].endswith("fencepost node leave b --lost")
     assert "pg_drop_replication_slot" not in str(found)

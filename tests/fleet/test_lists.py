@@ -155,7 +155,7 @@ def test_the_api_lists_the_same_pages_in_both_directions(simulation, many, one):
 def test_the_node_that_stops_scanning_first_ends_the_page(many, one, monkeypatch):
     path = "/deliveries?limit=50&min_attempts=1"
     everything = rows_of(walk(one.api, path))
-    monkeypatch.setattr(deliveries, "LOOKED_AT", 4)
+    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 4)
     pages = walk(many.api, path)
     assert len(pages) > 4
     assert rows_of(pages) == everything
@@ -177,7 +177,7 @@ def test_the_list_its_regions_and_its_export_are_the_same(simulation, many, one,
     }.items():
         assert text in results(one, path)
         assert results(many, path) == results(one, path)
-    monkeypatch.setattr(lists, "MOST_ROWS", 10)
+    monkeypatch.setattr(lists, "MAX_ROWS", 10)
     name = many.browser.get("/deliveries/export.csv").headers["Content-Disposition"]
     assert "deliveries-first-10-of-60.csv" in name
 

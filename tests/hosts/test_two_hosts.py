@@ -166,8 +166,8 @@ def test_together_they_keep_limits_and_one_that_is_cut_off_is_fenced_out(
         " WHERE a.state = 'LEASED' AND d.event_type = 'rate.x' ORDER BY 1"
     )
     windows = count_windows([got.at for got in two.seen("/rate")[RATE:]])
-    most = max(windows + count_windows([at for (at,) in leased]))
-    assert most <= RATE * WINDOW + RATE / 2 + 1, "half a second's worth may be saved up"
+    maximum = max(windows + count_windows([at for (at,) in leased]))
+    assert maximum <= RATE * WINDOW + RATE / 2 + 1, "half a second's worth may be saved up"
     assert min(windows) >= 0.9 * RATE * WINDOW
 
     publish(two.db, "held.x", 3 * FIRST_SHARE)

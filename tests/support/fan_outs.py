@@ -8,7 +8,7 @@ ROOM = Room(slots=100, share=100)
 
 
 def fan_out_and_lease(conn, room=ROOM, environment=None):
-    rows = fanout.within(conn, fanout.read_outbox(conn, 200), most=20_000)
+    rows = fanout.within(conn, fanout.read_outbox(conn, 200), maximum=20_000)
     fanout.list_filters(conn, rows)
     leasing = fanout.Leasing(room, LEASE, environment)
     made = fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w", leasing=leasing)

@@ -6,7 +6,7 @@ from uuid import UUID
 from fencepost.models import Lease
 from fencepost.worker.transport.call import MAX_BODY_READ, Call, Inspected, Upload
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.framing import Answer
+from fencepost.worker.transport.framing import ResponseReader
 
 REQUEST = Inspected(Lease(UUID(int=0), "worker", 1), "http://a.test/", (), b"")
 SAMPLES = [
@@ -25,7 +25,7 @@ def parse(pieces):
     """Return all that a transport learns from these reads, followed by the connection's end."""
     call = Call(REQUEST, done=None)
     call.upload = Upload.ACKNOWLEDGED
-    answer = Answer(call)
+    answer = ResponseReader(call)
     pieces = filter(None, pieces)
     error = None
     excess = None  # what follows the response on a connection that can be kept

@@ -48,8 +48,8 @@ class Site:
                 return
         raise AssertionError("the claim never rests")
 
-    def answer(self, most=None):
-        for lease in list(self.worker.desk.open)[:most]:
+    def answer(self, maximum=None):
+        for lease in list(self.worker.desk.open)[:maximum]:
             self.worker.desk.answer(lease, Reply(200))
         self.worker.steps["settle"]()
 

@@ -13,7 +13,7 @@ from support.waiting import eventually
 def _crowded(monkeypatch):
     monkeypatch.setattr(pool, "CROWDED", 0)
     monkeypatch.setattr(connection_queues, "EXPECTED_SECONDS", 600)
-    monkeypatch.setattr(connection_queues, "LONGEST_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "MAX_SECONDS", 600)
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_nothing_waits_while_few_connections_are_idle(client, server, monkeypatc
 
 
 def test_nothing_waits_long_for_a_request_that_hangs(client, server, monkeypatch):
-    monkeypatch.setattr(connection_queues, "LONGEST_SECONDS", 0.05)
+    monkeypatch.setattr(connection_queues, "MAX_SECONDS", 0.05)
     first, others = line_up(client, server, "/held", 3)
     assert ([one.reply().status for one in others], first.is_done) == ([200] * 3, False)
 
@@ -98,7 +98,7 @@ def test_a_host_that_closes_every_connection_is_not_waited_for(client, serve):
 
 def test_a_line_is_as_long_as_the_host_is_quick(monkeypatch):
     monkeypatch.setattr(connection_queues, "EXPECTED_SECONDS", 0.25)
-    waiting = connection_queues.Lines()
+    waiting = connection_queues.ConnectionQueues()
     for _ in range(4):
         waiting.start("host")
     waiting.end("host", 0.1)

@@ -33,8 +33,8 @@ def host(serve, valid, go):
 @pytest.fixture
 def client(make_client, trusted, monkeypatch):
     """A client that has just spent ten minutes on a handshake."""
-    monkeypatch.setattr(connection_queues, "LONGEST_SECONDS", 0.01)
-    monkeypatch.setattr(handshake_limit, "LONGEST_WAIT_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "MAX_SECONDS", 0.01)
+    monkeypatch.setattr(handshake_limit, "MAX_WAIT_SECONDS", 600)
     client = make_client(trust=trusted)
     client.transport.pace.note(600)
     assert client.transport.pace.admit(time.monotonic())
@@ -66,7 +66,7 @@ def test_a_waiting_request_connects_once_there_is_time(client, host):
 
 
 def test_no_request_waits_longer_than_the_limit(client, host, monkeypatch):
-    monkeypatch.setattr(handshake_limit, "LONGEST_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(handshake_limit, "MAX_WAIT_SECONDS", 0.05)
     busy = host()
     held = hold(client, busy)
     assert (client.post(busy.url).status, held.is_done) == (200, False)

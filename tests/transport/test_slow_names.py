@@ -42,7 +42,7 @@ def test_no_lookup_is_cut_short_or_uses_the_time_to_connect(make_client, serve, 
 
 
 def test_an_answer_after_the_deadline_serves_the_retry(make_client, serve, monkeypatch):
-    monkeypatch.setattr(resolver, "SLOW_ANSWER_SECONDS", 0.1)
+    monkeypatch.setattr(resolver, "SLOW_LOOKUP_SECONDS", 0.1)
     gates = [first := threading.Event()]
     names = resolving({"slow.test": lambda: gates.pop().wait(30) and ["127.0.0.1"]})
     client = make_client(resolver=names, deadline=0.2)

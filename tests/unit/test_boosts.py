@@ -13,7 +13,7 @@ from fencepost.store.sending.workers import Failure
 from fencepost.worker.in_flight import (
     BOOST_SECONDS,
     CALM_SECONDS,
-    LARGEST_SHARE,
+    MAX_SHARE,
     USUAL_SHARE,
     InFlight,
 )
@@ -53,13 +53,13 @@ class Backlog:
 def test_a_share_grows_to_its_bound_while_latency_is_flat():
     sizes = Backlog().rounds()
     assert sizes[:7] == [2, 4, 8, 16, 32, 40, 50]
-    assert sizes[-2:] == [LARGEST_SHARE] * 2
+    assert sizes[-2:] == [MAX_SHARE] * 2
     assert Backlog().rounds(9, lambda _: 5)[4:] == [32, 64, 128, 256, 400]
 
 
-@pytest.mark.parametrize(("ms_each", "most"), [(10, USUAL_SHARE), (1, 2 * USUAL_SHARE)])
-def test_a_receiver_that_queues_requests_is_not_flooded(ms_each, most):
-    assert max(Backlog().rounds(latency=lambda crowd: crowd * ms_each)) <= most
+@pytest.mark.parametrize(("ms_each", "maximum"), [(10, USUAL_SHARE), (1, 2 * USUAL_SHARE)])
+def test_a_receiver_that_queues_requests_is_not_flooded(ms_each, maximum):
+    assert max(Backlog().rounds(latency=lambda crowd: crowd * ms_each)) <= maximum
 
 
 def test_a_boost_shrinks_when_latency_rises_and_that_is_no_slowdown():
@@ -88,7 +88,7 @@ def test_only_a_backlog_waits_until_half_its_share_is_free(behind, answered, cla
     backlog = Backlog()
     backlog.rounds()
     backlog.in_flight.drop(backlog.claim(SUB, behind=behind)[:answered])
-    assert backlog.in_flight.is_stocked(SUB) is (claimed == 0)
+    assert backlog.in_flight.has_enough_in_flight(SUB) is (claimed == 0)
     assert len(backlog.claim(SUB)) == claimed
 
 

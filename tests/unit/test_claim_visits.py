@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 import pytest
 
 from fencepost.store.sending.leases import FIRST, Claims
-from fencepost.worker.claim import FEWEST_VISITS, VISITS, visits_after
+from fencepost.worker.claim import MIN_VISITS, VISITS, visits_after
 
 
 @pytest.mark.parametrize(
     ("needed", "visits"),
-    [(None, VISITS), (0, FEWEST_VISITS), (1, FEWEST_VISITS), (20, 40), (VISITS, VISITS)],
+    [(None, VISITS), (0, MIN_VISITS), (1, MIN_VISITS), (20, 40), (VISITS, VISITS)],
 )
 def test_a_claim_looks_at_twice_as_many_as_filled_all_slots_before(
     needed: int | None, visits: int

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.filters import MOST_VALUES, NAMES, DeliveryFilter
+from fencepost.deliveries.filters import MAX_VALUES, NAMES, DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass
@@ -131,7 +131,7 @@ def test_a_single_parameter_is_given_once(name: str) -> None:
 
 def test_a_repeatable_one_has_a_limit_too() -> None:
     with pytest.raises(InvalidInputError, match="too often"):
-        read(code=["503"] * (MOST_VALUES + 1))
+        read(code=["503"] * (MAX_VALUES + 1))
 
 
 def test_a_page_passes_over_what_it_does_not_know_and_what_is_empty() -> None:

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from fencepost.stats.histograms import (
     LAST,
+    MIN_MS,
     RELATIVE_ERROR,
-    SMALLEST_MS,
     Histogram,
     bucket_of,
     value_of,
@@ -34,7 +34,7 @@ def test_percentiles_are_within_the_stated_error(durations: list[float]) -> None
     for share in SHARES:
         exact = nearest_rank(durations, share)
         assert found.percentile(share) == pytest.approx(
-            exact, rel=RELATIVE_ERROR * (1 + 1e-9), abs=SMALLEST_MS
+            exact, rel=RELATIVE_ERROR * (1 + 1e-9), abs=MIN_MS
         )
 
 
@@ -68,8 +68,8 @@ def test_nothing_has_no_percentiles() -> None:
 
 
 def test_what_takes_no_time_is_no_time() -> None:
-    assert Histogram.of([-3, 0, SMALLEST_MS]).percentile(1) == 0
-    assert bucket_of(SMALLEST_MS * 1.001) == 1
+    assert Histogram.of([-3, 0, MIN_MS]).percentile(1) == 0
+    assert bucket_of(MIN_MS * 1.001) == 1
 
 
 @pytest.mark.parametrize("share", [0, -0.5, 1.01, 50])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from fencepost.worker.prepare import LONGEST, SHORTEST, KeyWaits
+from fencepost.worker.prepare import MAX_KEY_DELAY, MIN_KEY_DELAY, KeyWaits
 
 
 class Clock:
@@ -18,12 +18,12 @@ def test_it_waits_longer_the_longer_a_key_is_missing() -> None:
     clock = Clock()
     waits = KeyWaits(clock)
     looks = [waits.after("k1")]
-    while looks[-1] < LONGEST:
+    while looks[-1] < MAX_KEY_DELAY:
         clock.now += looks[-1].total_seconds()
         looks.append(waits.after("k1"))
-    assert looks[0] == SHORTEST
+    assert looks[0] == MIN_KEY_DELAY
     assert looks == sorted(looks)
-    assert waits.after("k2") == SHORTEST, "another key, another wait"
+    assert waits.after("k2") == MIN_KEY_DELAY, "another key, another wait"
     assert len(looks) < 20, "looks within the first hour"
 
 
@@ -34,4 +34,4 @@ def test_a_key_that_was_back_is_looked_for_soon_again() -> None:
     clock.now += timedelta(minutes=19).total_seconds()
     assert waits.after("k1") == timedelta(minutes=4, seconds=45)
     clock.now += timedelta(minutes=21).total_seconds()
-    assert waits.after("k1") == SHORTEST
+    assert waits.after("k1") == MIN_KEY_DELAY

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.worker.loop import LONGEST_PAUSE, Loop, pause_after
+from fencepost.worker.loop import MAX_PAUSE, Loop, pause_after
 
 LIMIT = 10.0
 
@@ -87,5 +87,5 @@ def test_a_call_to_hurry_does_not_make_a_failing_loop_spin() -> None:
 def test_pauses_grow_up_to_the_longest() -> None:
     pauses = [pause_after(failures, random.Random(1)) for failures in (1, 2, 3, 60)]
     assert pauses == sorted(pauses)
-    assert LONGEST_PAUSE / 2 <= pauses[-1] <= LONGEST_PAUSE
+    assert MAX_PAUSE / 2 <= pauses[-1] <= MAX_PAUSE
     assert pause_after(60, random.Random(1), longest=0.5) <= 0.5

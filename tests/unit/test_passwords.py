@@ -46,14 +46,14 @@ def test_nobody_knows_the_password_of_an_account_entered_by_link() -> None:
 def test_few_passwords_are_hashed_at_once_and_few_more_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    at_once, most = [0], [0]
+    at_once, maximum = [0], [0]
     admitted, go_on, lock = threading.Semaphore(0), threading.Event(), threading.Lock()
 
     class Slow:
         def verify(self, *_: object) -> bool:
             with lock:
                 at_once[0] += 1
-                most[0] = max(most[0], at_once[0])
+                maximum[0] = max(maximum[0], at_once[0])
             admitted.release()
             assert go_on.wait(30)
             with lock:
@@ -80,6 +80,6 @@ def test_few_passwords_are_hashed_at_once_and_few_more_wait(
     go_on.set()
     for thread in threads:
         thread.join(30)
-    assert most == [2]
+    assert maximum == [2]
     assert len(refused) == 40 - 16
     assert accounts.is_password(PASSWORD, HASH)  # all places are free again

@@ -11,7 +11,7 @@ import pytest
 from fencepost.deliveries.crashes import ALONE_FROM
 from fencepost.models import Lease
 from fencepost.store.sending.leases import FIRST, Claimed, Claims
-from fencepost.worker.in_flight import BUSY, PRESSED_SECONDS, SUSPECT_SECONDS, InFlight
+from fencepost.worker.in_flight import BUSY, LIMITED_SECONDS, SUSPECT_SECONDS, InFlight
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 
@@ -175,7 +175,7 @@ def test_an_outcome_cannot_wait_where_a_limit_or_an_order_waits_for_it(
     board.take(replace(claims(), kept_back=kept_back), until=9)
     assert board.can_wait(held[0].lease) is can_wait
     assert board.can_wait(held[1].lease)
-    now[0] = PRESSED_SECONDS
+    now[0] = LIMITED_SECONDS
     board.take(claims(), until=9)
     assert board.can_wait(held[0].lease)
 

@@ -9,14 +9,14 @@ from fencepost.worker.in_flight import AdaptiveLimits
 
 
 def test_a_stranger_begins_with_two() -> None:
-    board = AdaptiveLimits(most=32, concurrency=64)
+    board = AdaptiveLimits(maximum=32, concurrency=64)
     assert board.first == 2
     assert board.of(uuid4()) == 2
     assert board.all({}) == {}
 
 
 def test_a_claim_carries_only_the_grown_shares_that_are_in_use():
-    board = AdaptiveLimits(most=32, concurrency=64)
+    board = AdaptiveLimits(maximum=32, concurrency=64)
     failing, running, *others = (uuid4() for _ in range(1000))
     board.failed(failing, timed_out=False)
     for sub in (running, *others):
@@ -26,7 +26,7 @@ def test_a_claim_carries_only_the_grown_shares_that_are_in_use():
 
 
 def test_each_success_adds_one_up_to_the_most() -> None:
-    board, sub = AdaptiveLimits(most=5, concurrency=64), uuid4()
+    board, sub = AdaptiveLimits(maximum=5, concurrency=64), uuid4()
     seen = []
     for _ in range(5):
         board.succeeded(sub)
@@ -35,7 +35,7 @@ def test_each_success_adds_one_up_to_the_most() -> None:
 
 
 def test_each_failure_halves_but_leaves_one() -> None:
-    board, sub = AdaptiveLimits(most=32, concurrency=64), uuid4()
+    board, sub = AdaptiveLimits(maximum=32, concurrency=64), uuid4()
     for _ in range(14):
         board.succeeded(sub)
     seen = []
@@ -46,7 +46,7 @@ def test_each_failure_halves_but_leaves_one() -> None:
 
 
 def test_those_that_hang_hold_half_of_the_slots_together() -> None:
-    board = AdaptiveLimits(most=32, concurrency=16)
+    board = AdaptiveLimits(maximum=32, concurrency=16)
     slow = [uuid4() for _ in range(4)]
     for sub in slow:
         for _ in range(30):
@@ -60,7 +60,7 @@ def test_those_that_hang_hold_half_of_the_slots_together() -> None:
 
 
 def test_one_success_ends_the_suspicion_of_hanging() -> None:
-    board, sub = AdaptiveLimits(most=32, concurrency=2), uuid4()
+    board, sub = AdaptiveLimits(maximum=32, concurrency=2), uuid4()
     for _ in range(10):
         board.succeeded(sub)
     board.failed(sub, timed_out=True)
@@ -70,10 +70,10 @@ def test_one_success_ends_the_suspicion_of_hanging() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    board, first = AdaptiveLimits(most=32, concurrency=64), uuid4()
+    board, first = AdaptiveLimits(maximum=32, concurrency=64), uuid4()
     board.succeeded(first)
-    others = [uuid4() for _ in range(in_flight.MOST_REMEMBERED)]
+    others = [uuid4() for _ in range(in_flight.MAX_REMEMBERED)]
     for sub in others:
         board.succeeded(sub)
     assert board.of(first) == 2
-    assert len(board.all(dict.fromkeys(others, 1))) == in_flight.MOST_REMEMBERED
+    assert len(board.all(dict.fromkeys(others, 1))) == in_flight.MAX_REMEMBERED

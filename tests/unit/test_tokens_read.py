@@ -6,14 +6,14 @@ import pytest
 
 from fencepost.models import Reply
 from fencepost.subscriptions.credentials import OAuth2Client
-from fencepost.worker.oauth import LONGEST_LIFE, USUAL_LIFE, NoTokenError, read_token
+from fencepost.worker.oauth import MAX_LIFE, USUAL_LIFE, NoTokenError, read_token
 
 CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
 
 
 @pytest.mark.parametrize(
     ("expires_in", "life"),
-    [("60", 60), ('"60"', 60), ("1e999", LONGEST_LIFE)]
+    [("60", 60), ('"60"', 60), ("1e999", MAX_LIFE)]
     + [(odd, USUAL_LIFE) for odd in ("0", "-1", "null", "NaN", '"soon"', "[]", "9" * 400)],
 )
 def test_an_odd_life_does_not_spoil_the_token(expires_in, life):

@@ -83,14 +83,14 @@ class Transport(ABC):
         strict = self.rules.for_customers()
         self._own_zone = Zone(self.rules, self.resolver)
         self._tenant_zone = Zone(strict, replace(self.resolver, rules=strict))
-        self._proxy_answers = proxy.Answers(self.proxy)
+        self._proxy_answers = proxy.ProxyResponses(self.proxy)
         self._queued: deque[Call] = deque()
         self._running: set[Call] = set()
         self._dials: dict[Call, Dial] = {}
         self._lost: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
         self._pool: Pool[Connection] = Pool()
-        self._lines: connection_queues.Lines[Call] = connection_queues.Lines()
+        self._lines: connection_queues.ConnectionQueues[Call] = connection_queues.ConnectionQueues()
         self.pace = handshake_limit.HandshakePace()
         self._freed: deque[Key] = deque()  # one for each ended request that others waited for
         self._scans_at = self._stops_at = inf
@@ -265,7 +265,7 @@ class Transport(ABC):
         call.key = call.zone, to.origin, to.host, request.certificate, request.authority
         if self._join_line(call):
             call.enter(Phase.IN_LINE)
-            self._limit_phase(call, call.phase_at + connection_queues.LONGEST_SECONDS)
+            self._limit_phase(call, call.phase_at + connection_queues.MAX_SECONDS)
         else:
             self._find_connection(call)
 
@@ -284,13 +284,10 @@ class Transport(ABC):
         return call.endpoint.scheme != "https" or self.pace.admit(now)
 
     def _reconsider_line(self, call: Call, now: float) -> None:
-        if (
-            self._may_connect(call, now)
-            or now - call.phase_at >= handshake_limit.LONGEST_WAIT_SECONDS
-        ):
+        if self._may_connect(call, now) or now - call.phase_at >= handshake_limit.MAX_WAIT_SECONDS:
             self._leave_line(call)
         else:
-            self._limit_phase(call, now + connection_queues.LONGEST_SECONDS)
+            self._limit_phase(call, now + connection_queues.MAX_SECONDS)
 
     def _leave_line(self, call: Call) -> None:
         self._lines.leave(call.key, call)

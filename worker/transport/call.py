@@ -108,7 +108,7 @@ class Call:
         self.head = _NO_HEAD
         self.body = b""
         self.body_size = 0
-        self._most_kept = MAX_BODY_READ if isinstance(outgoing, Inspected) else MAX_BODY_KEPT
+        self._max_kept = MAX_BODY_READ if isinstance(outgoing, Inspected) else MAX_BODY_KEPT
 
     def enter(self, phase: Phase, timing: str | None = None) -> None:
         """Begin a phase, and record the duration of the previous one as ``timing``."""
@@ -144,7 +144,7 @@ class Call:
 
     def add_body(self, data: bytes) -> bool:
         """Record part of the response body. Return whether to read on."""
-        self.body += data[: self._most_kept - len(self.body)]
+        self.body += data[: self._max_kept - len(self.body)]
         self.body_size += len(data)
         # Hanging up on a receiver that echoes the request would keep it from reading the rest.
         return self.body_size <= MAX_BODY_READ + 2 * len(self.outgoing.body)
@@ -194,7 +194,7 @@ class Call:
             detail["reason"] = CLOSED_EARLY
             message = _CLOSED_EARLY_NOTE
         headers = self.head.pairs
-        is_truncated = error is not None or self.body_size > self._most_kept
+        is_truncated = error is not None or self.body_size > self._max_kept
         return Reply(status, None, message, headers, self.body, is_truncated, latency, detail)
 
     def _failure(self, error: BaseException | None, remark: str, latency: int) -> Reply:

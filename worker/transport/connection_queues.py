@@ -15,15 +15,15 @@ from typing import Final, Generic, TypeVar
 from fencepost.caches import remember
 
 EXPECTED_SECONDS: Final = 0.25  # a request prefers a new connection to a line that is longer
-LONGEST_SECONDS: Final = 0.4  # and leaves it after this long
-_FADING: Final = 0.9
-_MOST_HOSTS: Final = 20_000
+MAX_SECONDS: Final = 0.4  # and leaves it after this long
+_DECAY: Final = 0.9
+_MAX_HOSTS: Final = 20_000
 
 _R = TypeVar("_R")
 
 
 @dataclass(slots=True)
-class Lines(Generic[_R]):
+class ConnectionQueues(Generic[_R]):
     """Counts each host's running requests, and queues others behind them."""
 
     _running: dict[Hashable, int] = field(default_factory=dict)
@@ -62,7 +62,7 @@ class Lines(Generic[_R]):
             self._running[host] = left
         before = self._took.pop(host, 0)
         if took is not None:
-            remember(self._took, host, max(took, _FADING * before), limit=_MOST_HOSTS)
+            remember(self._took, host, max(took, _DECAY * before), limit=_MAX_HOSTS)
         return host in self._waiting
 
     def first(self, host: Hashable) -> _R | None:

@@ -25,7 +25,7 @@ from fencepost.worker.transport.proxy import Proxy, Refusal
 
 MAX_ADDRESSES: Final = 4  # tried per host
 HEAD_START_SECONDS: Final = 0.25  # that each address gets before the next one is tried too
-_NO_ANSWER: Final = Refusal("no answer", ErrorClass.TIMEOUT)
+_NO_RESPONSE: Final = Refusal("no answer", ErrorClass.TIMEOUT)
 
 
 def interleave(ips: tuple[str, ...]) -> list[str]:
@@ -47,7 +47,7 @@ class Dial:
     seconds: float  # for TCP and TLS together
     watch: Callable[[Connection, int], None]
     discard: Callable[[Connection], None]
-    proxy_answers: proxy.Answers
+    proxy_answers: proxy.ProxyResponses
     ends_at: float = inf
     wakes_at: float = inf  # when to call ``on_timer``
     _racing: dict[Connection, str] = field(default_factory=dict)  # with the address it is for
@@ -63,7 +63,7 @@ class Dial:
     def on_timer(self) -> None:
         """Add the next address to the race, or give up if the time is over."""
         if not self._untried:
-            raise self._error(next(iter(self._racing.values())), _NO_ANSWER)
+            raise self._error(next(iter(self._racing.values())), _NO_RESPONSE)
         self._try_next()
 
     def on_ready(self, connection: Connection) -> bool:
@@ -169,7 +169,7 @@ class Dial:
         return True
 
     def _connect_failed(self, address: str, code: int) -> None:
-        failure = _NO_ANSWER if code == errno.ETIMEDOUT else Refusal(os.strerror(code))
+        failure = _NO_RESPONSE if code == errno.ETIMEDOUT else Refusal(os.strerror(code))
         if self._proxy_ip:
             raise proxy.fault(f"could not be reached: {failure.reason}")
         if code == errno.ECONNREFUSED:

@@ -21,7 +21,7 @@ def cut_off() -> errors.TransportError:
     return errors.TransportError("the answer was cut off")
 
 
-class Answer:
+class ResponseReader:
     """Passes a response's head and body to its call, and finds where it ends."""
 
     def __init__(self, call: Call) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 
 SHARE: Final = 0.25
 BURST_SECONDS: Final = 0.1  # of handshakes that may start together
-LONGEST_WAIT_SECONDS: Final = 4.0  # well below the time by which a lease outlives a deadline
+MAX_WAIT_SECONDS: Final = 4.0  # well below the time by which a lease outlives a deadline
 _WEIGHT: Final = 0.05  # of the last handshake in the average
 
 

@@ -15,7 +15,7 @@ from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.call import Call, Connection, Phase, Upload
-from fencepost.worker.transport.framing import Answer
+from fencepost.worker.transport.framing import ResponseReader
 
 _READ_BYTES: Final = 16 * 1024  # a whole record of TLS
 _JOINED_BYTES: Final = 16 * 1024  # a larger body is not copied to go with its head
@@ -53,7 +53,7 @@ class _Client:
         self._socket: socket.socket = connection.socket.dup()
         self._unsent: list[memoryview] = []
         self._send_error: OSError | None = None
-        self._answer: Answer | None = None  # while it is being read
+        self._answer: ResponseReader | None = None  # while it is being read
         self._offered_session = False
         self._handshake_seconds = 0.0  # of this thread's time
         self._is_session_unproven = False  # from the handshake to the first response
@@ -63,7 +63,7 @@ class _Client:
         head = self._head(call)
         parts = [head + body] if len(body) <= _JOINED_BYTES else [head, body]
         self._unsent = [memoryview(part) for part in parts]
-        self._answer = Answer(call)
+        self._answer = ResponseReader(call)
         if call.phase is Phase.TLS:
             self._wrap(call)
             self.go_on(call)
@@ -158,7 +158,7 @@ class _Client:
         events = EVENT_READ | EVENT_WRITE if writes else EVENT_READ
         self._transport.watch(self._connection, events)
 
-    def _read(self, call: Call, answer: Answer) -> None:
+    def _read(self, call: Call, answer: ResponseReader) -> None:
         """Read once, so that a receiver that never stops talking keeps nobody waiting."""
         try:
             data = self._socket.recv(_READ_BYTES)

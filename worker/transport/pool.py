@@ -15,13 +15,13 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from fencepost.caches import remember
 
-MOST_IDLE = 800
+MAX_IDLE = 800
 CROWDED = 200
-LONGEST_IDLE_SECONDS: Final = 55.0  # many proxies close at 60, and firewalls forget in silence
+MAX_IDLE_SECONDS: Final = 55.0  # many proxies close at 60, and firewalls forget in silence
 _ASSUMED_SECONDS: Final = 2.5  # so used for 1.5: gunicorn closes after 2 s, and others later
-_SHORTEST_TIMEOUT: Final = 0.1  # a connection that dies sooner did not die of being idle
+_MIN_TIMEOUT: Final = 0.1  # a connection that dies sooner did not die of being idle
 _DISTRUST_SECONDS: Final = 3600.0
-_MOST_HOSTS: Final = 20_000
+_MAX_HOSTS: Final = 20_000
 
 _C = TypeVar("_C")
 
@@ -33,7 +33,7 @@ def with_margin(seconds: float) -> float:
 
 def idle_limit(announced: float | None) -> float:
     """Return how long an idle connection stays open."""
-    return LONGEST_IDLE_SECONDS if announced is None else min(announced, LONGEST_IDLE_SECONDS)
+    return MAX_IDLE_SECONDS if announced is None else min(announced, MAX_IDLE_SECONDS)
 
 
 class _Idle(NamedTuple):
@@ -59,7 +59,7 @@ class Pool(Generic[_C]):
         assumed = with_margin(_ASSUMED_SECONDS) if announced is None else announced
         self._idle[connection] = _Idle(host, now, min(now + idle_limit(announced), until), assumed)
         self._by_host.setdefault(host, {})[connection] = None
-        return next(iter(self._idle)) if len(self._idle) > MOST_IDLE else None
+        return next(iter(self._idle)) if len(self._idle) > MAX_IDLE else None
 
     @property
     def is_crowded(self) -> bool:
@@ -100,7 +100,7 @@ class Pool(Generic[_C]):
             del self._by_host[idle.host]
         pause = with_margin(now - idle.since)
         if by_host or pause > self._safe_pause.get(idle.host, idle.assumed_pause):
-            remember(self._safe_pause, idle.host, pause, limit=_MOST_HOSTS)
+            remember(self._safe_pause, idle.host, pause, limit=_MAX_HOSTS)
 
     def take_all(self, host: Hashable) -> list[_C]:
         """Remove and return a host's connections, and learn nothing from their age."""
@@ -111,8 +111,8 @@ class Pool(Generic[_C]):
 
     def note_close(self, host: Hashable, pause: float) -> None:
         """Learn from a connection that was taken after a pause, and turned out to be closed."""
-        if pause >= _SHORTEST_TIMEOUT:
-            remember(self._safe_pause, host, with_margin(pause), limit=_MOST_HOSTS)
+        if pause >= _MIN_TIMEOUT:
+            remember(self._safe_pause, host, with_margin(pause), limit=_MAX_HOSTS)
 
     def note_silence(self, host: Hashable, pause: float, now: float) -> None:
         """Learn from a connection that was taken after a pause, and brought no response.
@@ -121,7 +121,7 @@ class Pool(Generic[_C]):
         """
         if pause > _ASSUMED_SECONDS:
             cap = pause / 2, now + _DISTRUST_SECONDS
-            remember(self._pause_cap, host, cap, limit=_MOST_HOSTS)
+            remember(self._pause_cap, host, cap, limit=_MAX_HOSTS)
 
     def expired(self, now: float) -> list[_C]:
         """Return the connections whose time is over."""

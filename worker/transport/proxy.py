@@ -72,7 +72,7 @@ class Refusal:
     says: str = ""  # the proxy's own words, which may name internal addresses
 
 
-class Answers:
+class ProxyResponses:
     """Tells a proxy's answers about one target from those that every target would get.
 
     The first kind is the endpoint's failure and uses an attempt. The second is ours, and waits.

@@ -17,7 +17,7 @@ from fencepost.subscriptions.urls import known_addresses
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.errors import LocalFaultError, LookupFailedError, TransportError
 
-SLOW_ANSWER_SECONDS = 2.0
+SLOW_LOOKUP_SECONDS = 2.0
 """A lookup that takes longer has probably waited for a name server that is silent."""
 
 _SLOW_SECONDS: Final = 300.0  # how long a host counts as slow after a timeout
@@ -153,7 +153,7 @@ class Resolver:
         except Exception as error:  # noqa: BLE001 - passed on to the waiters
             lookup.failure = _explain(lookup.host, error)
         took = time.monotonic() - (lookup.started_at or 0)
-        lookup.is_slow = took >= min(SLOW_ANSWER_SECONDS, self.budget)
+        lookup.is_slow = took >= min(SLOW_LOOKUP_SECONDS, self.budget)
         with self._lock:
             if isinstance(lookup.failure, LookupFailedError):
                 _cache(self._known, lookup, self.remember)

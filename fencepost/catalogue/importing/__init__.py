@@ -11,20 +11,20 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from fencepost.catalogue.entries import Contents, check_fields, example_problem
-from fencepost.catalogue.importing.files import LARGEST, Files
+from fencepost.catalogue.importing.files import MAX_FILE_BYTES, Files
 from fencepost.catalogue.importing.payloads import fixed_value, given_example, made_example
 from fencepost.catalogue.importing.references import Node, bundle
 from fencepost.catalogue.schema_repairs import repair
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVENT_TYPE
 
-MAX_BYTES: Final = LARGEST
+MAX_BYTES: Final = MAX_FILE_BYTES
 TOO_LARGE: Final = (
     "The file is larger than 16 MB; nothing was imported. Keep only its webhooks and the components"
     " they use (start with: yq 'del(.paths)' FILE), or split it."
 )
-_MOST_TYPES: Final = 5000
-_MOST_BUNDLED: Final = 30_000_000  # bytes; each type has its own copy of shared schemas
+_MAX_TYPES: Final = 5000
+_MAX_BUNDLED: Final = 30_000_000  # bytes; each type has its own copy of shared schemas
 _EMPTY: Final = {
     "description": "", "group": "", "example": None, "schema": None, "deprecated": False,
 }  # fmt: skip
@@ -74,8 +74,8 @@ def read_file(
             raise node.error(f"{name} is described twice")
         contents.types[name] = fields if fields["schema"] is None else fields | chosen
         size += len(json.dumps(fields))
-        if len(contents.types) > _MOST_TYPES or size > _MOST_BUNDLED:
-            raise node.error(f"over {_MOST_TYPES} types or 30 MB of schemas; split the file")
+        if len(contents.types) > _MAX_TYPES or size > _MAX_BUNDLED:
+            raise node.error(f"over {_MAX_TYPES} types or 30 MB of schemas; split the file")
     if not contents.types:
         raise InvalidInputError(
             "file",

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from fencepost.catalogue.importing.parsing import decode, parse
 
-LARGEST: Final = 16_000_000
+MAX_FILE_BYTES: Final = 16_000_000
 """The bytes of a file, together with those that it refers to."""
 
 _BUNDLE: Final = "make one file first, with `redocly bundle` or `asyncapi bundle`"
@@ -35,7 +35,7 @@ class Files:
     def __init__(self, data: bytes, path: Path | None) -> None:
         self.root = Document(parse(decode(data)), "", self)
         self._path = path and path.resolve()
-        self._left = LARGEST - len(data)
+        self._left = MAX_FILE_BYTES - len(data)
         self._known = {self._path: self.root}
 
     def read(self, address: str, referrer: Document) -> Document:
@@ -64,7 +64,7 @@ class Files:
         with path.open("rb") as file:
             data = file.read(self._left + 1)
         if len(data) > self._left:
-            raise ValueError(f"makes the files larger than {LARGEST // 10**6} MB together")
+            raise ValueError(f"makes the files larger than {MAX_FILE_BYTES // 10**6} MB together")
         self._left -= len(data)
         try:
             return parse(decode(data))

@@ -14,9 +14,9 @@ from typing import Any, Final, Self
 
 import yaml
 
-_DEEPEST: Final = 100
-_TOO_DEEP: Final = f"nested more than {_DEEPEST} levels deep"
-_MOST_REPEATED: Final = 5_000_000  # characters that aliases may add
+_MAX_DEPTH: Final = 100
+_TOO_DEEP: Final = f"nested more than {_MAX_DEPTH} levels deep"
+_MAX_REPEATED: Final = 5_000_000  # characters that aliases may add
 _NODE_SIZE: Final = 10
 _CORE: Final = "tag:yaml.org,2002:"
 _WORDS: Final = {
@@ -158,7 +158,7 @@ class _Yaml:
         before = self._size
         if isinstance(event, yaml.AliasEvent):
             return self._alias(event)
-        if depth > _DEEPEST:
+        if depth > _MAX_DEPTH:
             raise _at(event.start_mark, _TOO_DEEP)
         tag = (event.tag or "").removeprefix(_CORE)
         if tag not in {"", "!", "str", "timestamp", "int", "float", "bool", "null", "seq", "map"}:
@@ -195,7 +195,7 @@ class _Yaml:
         value, size = self._anchors[event.anchor]
         self._size += size
         self._repeated += size
-        if self._repeated > _MOST_REPEATED:
+        if self._repeated > _MAX_REPEATED:
             fix = "use fewer or smaller ones" if self._report else "use $ref instead"
             raise _at(event.start_mark, f"aliases repeat too much; {fix}")
         return value

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from fencepost.catalogue.importing.parsing import parse
 
-_DEEPEST: Final = 6
-_MOST_VISITS: Final = 2000
+_MAX_DEPTH: Final = 6
+_MAX_VISITS: Final = 2000
 
 
 def fixed_value(schema: object, field: str) -> str | None:
@@ -38,7 +38,7 @@ def given_example(example: object, schema: object) -> object:
 def made_example(schema: object) -> object:
     """Put the examples of a schema's properties together, or return None if they have none."""
     reader = _Reader(schema)
-    example = reader.example(schema, _DEEPEST)
+    example = reader.example(schema, _MAX_DEPTH)
     return example if reader.has_examples else None
 
 
@@ -57,7 +57,7 @@ class _Reader:
     def parts(self, schema: object) -> Iterator[dict[str, Any]]:
         """Yield a schema, and those that it includes through ``$ref`` and ``allOf``."""
         pending = [schema]
-        while pending and self._visits < _MOST_VISITS:
+        while pending and self._visits < _MAX_VISITS:
             self._visits += 1
             if isinstance(part := pending.pop(0), dict):
                 yield part

@@ -16,8 +16,8 @@ from fencepost.catalogue.schema_repairs import HOLD_SCHEMAS, NAME_SCHEMAS
 from fencepost.errors import InvalidInputError
 from fencepost.text import one_line
 
-_LONGEST_CHAIN: Final = 50
-_MOST_DEFINITIONS: Final = 1000
+_MAX_CHAIN_LENGTH: Final = 50
+_MAX_DEFINITIONS: Final = 1000
 _NOTES: Final = frozenset({"$ref", "title", "summary", "description"})
 
 
@@ -110,7 +110,7 @@ class Node:
     def followed(self, *, is_schema: bool = False) -> Node:
         """Follow ``$ref``s to their end. In a schema, stop at one that has rules beside it."""
         node = self
-        for _ in range(_LONGEST_CHAIN):
+        for _ in range(_MAX_CHAIN_LENGTH):
             keys = set(node.value) if isinstance(node.value, dict) else set()
             if "$ref" not in keys or (is_schema and keys - _NOTES):
                 return node
@@ -259,8 +259,8 @@ class _Bundler:
                 target, value={k: v for k, v in target.value.items() if k != "discriminator"}
             )
         if (key := (target.path, is_base)) not in self._refs:
-            if len(self._refs) > _MOST_DEFINITIONS:
-                raise self._root.error(f"uses more than {_MOST_DEFINITIONS} other schemas")
+            if len(self._refs) > _MAX_DEFINITIONS:
+                raise self._root.error(f"uses more than {_MAX_DEFINITIONS} other schemas")
             name = re.sub(r"[^A-Za-z0-9_.-]", "_", target.name) or "_"
             while name in self._names:
                 name += f"_{len(self._names)}"

@@ -49,7 +49,7 @@ _PLACEHOLDERS: Final = {"name": "unnamed", "id": "unnamed", "url": "https://exam
 _OLD_SECRET_SIGNS: Final = (
     "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
 )
-_LONGEST_SHOWN: Final = 300
+_MAX_SHOWN_LENGTH: Final = 300
 _OPENS: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
     " or open it first"
@@ -298,9 +298,9 @@ class Plan:
                 self._add(Change("remove", "subscription", sub.name, sub.tenant, details, 1, run))
             elif self._added and sub.tenant in owners:
                 unlisted.append(sub)
-        self._find_twins(unlisted)
+        self._find_renamed(unlisted)
 
-    def _find_twins(self, unlisted: list[Subscription]) -> None:
+    def _find_renamed(self, unlisted: list[Subscription]) -> None:
         """Notice what may be an entry that somebody has renamed since the file was last applied."""
         urls = subscriptions.open_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
         for sub in unlisted:
@@ -604,4 +604,4 @@ def _show(value: object) -> str:
     if isinstance(value, tuple | list):
         return ", ".join(map(str, value))
     text = value if isinstance(value, str) else json.dumps(value).removesuffix(".0")
-    return text if len(text) <= _LONGEST_SHOWN else f"{text[:_LONGEST_SHOWN]}…"
+    return text if len(text) <= _MAX_SHOWN_LENGTH else f"{text[:_MAX_SHOWN_LENGTH]}…"

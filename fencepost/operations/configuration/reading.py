@@ -14,7 +14,7 @@ from fencepost.catalogue.importing.parsing import ParseError, Scalar, decode, pa
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings import table
-from fencepost.subscriptions.credentials import LARGEST_FILE, MASK
+from fencepost.subscriptions.credentials import MASK, MAX_FILE_BYTES
 from fencepost.subscriptions.options import OPTIONS
 from fencepost.subscriptions.spec import FIELDS
 from fencepost.text import one_line
@@ -56,13 +56,13 @@ _NEEDS_QUOTES: Final = re.compile(
     r"""(?<!\S)\#.*|"[^"]*"|'[^']*'"""  # skipped
     r"""|(?P<value>(?<![^\s\[,])(?:\*(?:\.[\w.*-]*)?(?![\w-])|[^\s\[\]{},"']*\$\{[^{}]*\}[^\s\]},]*))"""
 )
-_SLIPS: Final = {
+_COMMON_MISTAKES: Final = {
     r"^[ -]*\t": "YAML does not allow tabs here; indent with spaces",
     r"^[ -]*(\w+:)?\xa0": "this line has a no-break space; type an ordinary one",
     r"^```": "remove this line, which belongs to Markdown",
 }
-_MOST_REPAIRS: Final = 20
-_MOST_SHOWN: Final = 100
+_MAX_REPAIRS: Final = 20
+_MAX_SHOWN: Final = 100
 
 LEFT_OUT: Final = "x-left-out"
 """Where an import lists what exists, but did not move. Pruning spares it."""
@@ -108,7 +108,7 @@ class File:
 
     def _error(self) -> SettingsError:
         count = len(self._problems)
-        shown = sorted(self._problems)[:_MOST_SHOWN]
+        shown = sorted(self._problems)[:_MAX_SHOWN]
         lines = [f"{self._name}:{line}: {problem}" for line, problem in shown]
         summary = f"{count} problem{'s' * (count > 1)}; nothing was changed"
         return SettingsError("\n".join([*lines, summary]))
@@ -135,7 +135,7 @@ class File:
                 document = parse_located("\n".join(self._lines), self.report)
             except ParseError as error:
                 line = min(error.line, len(self._lines))
-                is_hopeless = line in repairs or len(repairs) == _MOST_REPAIRS
+                is_hopeless = line in repairs or len(repairs) == _MAX_REPAIRS
                 if is_hopeless or not (advice := self._repair(line)):
                     repairs.pop(line, None)  # that was not the cause
                     self._problems.update(repairs.items())
@@ -166,7 +166,7 @@ class File:
         if not problem.startswith("invalid YAML"):
             return line, problem
         for number in (line, max(1, line - 1)):  # the parser may notice it a line late
-            for pattern, advice in _SLIPS.items():
+            for pattern, advice in _COMMON_MISTAKES.items():
                 if re.search(pattern, self._lines[number - 1]):
                     return number, advice
         return line, f"{problem}; check the indentation, colons and quotes here and just above"
@@ -303,7 +303,7 @@ def read_text(path: Path) -> str:
     """Read a secret or an expression, however it was saved. Raise ValueError if that fails."""
     try:
         with path.open("rb") as file:
-            data = read_at_most(file, LARGEST_FILE)
+            data = read_at_most(file, MAX_FILE_BYTES)
         if not (text := table.decode(data).strip()):
             raise ValueError("it is empty")  # noqa: TRY301
     except (OSError, ValueError) as error:

@@ -19,7 +19,7 @@ _PAIR: Final = r' *"([^"\\]*)" *=> *("[^"\\]*"|true|false) *'
 _PAIRS: Final = re.compile(rf"\{{?(?:{_PAIR},)*{_PAIR}\}}?")  # hstore, or a hash of Ruby's
 _STRUCTURE: Final = re.compile(r"""[][{}"'=]|^---""")
 _NULLS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
-_LONGEST: Final = 100_000
+_MAX_YAML_LENGTH: Final = 100_000
 
 
 class UnclearError(ValueError):
@@ -98,7 +98,7 @@ def _parse(text: str) -> object:
         return {name: value.strip('"') for name, value in re.findall(_PAIR, text)}
     if _LIST.fullmatch(text) and not re.search(r": |=>|[\"']:", text):
         return list(map(_read_item, re.findall(_ITEM, text[1:-1])))
-    if text.startswith(("---", "{")) and len(text) <= _LONGEST:
+    if text.startswith(("---", "{")) and len(text) <= _MAX_YAML_LENGTH:
         with suppress(yaml.YAMLError, RecursionError):
             return yaml.load(text, _TextLoader)  # noqa: S506 - it makes only text
     return text

@@ -19,7 +19,7 @@ from fencepost.operations.configuration.reading import LEFT_OUT
 from fencepost.operations.subscriptions import host_of
 from fencepost.settings import Settings
 from fencepost.subscriptions.credentials import MASK
-from fencepost.subscriptions.options import LONGEST_NAME
+from fencepost.subscriptions.options import MAX_NAME_LENGTH
 from fencepost.subscriptions.signing import Signature
 from fencepost.subscriptions.spec import read_spec
 
@@ -106,7 +106,7 @@ class Draft:
         words = "".join(
             each if each.isprintable() else " " for each in fields.get("name", "")
         ).split()
-        label = (" ".join(words) or host_of(url))[: LONGEST_NAME - 20].strip()
+        label = (" ".join(words) or host_of(url))[: MAX_NAME_LENGTH - 20].strip()
         digest = hashlib.sha256(url.encode(errors="replace")).hexdigest()[:6]
         first = name = f"{label} {digest}"
         tenant = fields.get("tenant")

@@ -27,11 +27,15 @@ _NO_SUCH_ROUTE: Final = (
     HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED,
 )  # fmt: skip
 _NOT_ALLOWED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-_UNTOLD: Final = (
+_NOT_RETURNED: Final = (
     "warning: unless this is Svix's open source server, which has none, check in Svix the {}"
 )
-_UNTOLD_CREDENTIALS: Final = _UNTOLD.format("endpoints of which it hides any OAuth, mTLS or CA")
-_UNTOLD_SINKS: Final = _UNTOLD.format("applications of which it hides any FIFO or polling endpoint")
+_CREDENTIALS_NOT_RETURNED: Final = _NOT_RETURNED.format(
+    "endpoints of which it hides any OAuth, mTLS or CA"
+)
+_SINKS_NOT_RETURNED: Final = _NOT_RETURNED.format(
+    "applications of which it hides any FIFO or polling endpoint"
+)
 _SINKS: Final = {
     "fifoEndpoint": "it is a FIFO endpoint, which gets batches; an ordered subscription gets one"
     " event in each request",
@@ -153,7 +157,7 @@ def _read_sinks(svix: Svix, app: _Object) -> list[_Object] | None:
 
 
 def _list_sinks(draft: Draft, app: _Object, sinks: list[_Object] | None) -> None:
-    draft.notes[_UNTOLD_SINKS] += sinks is None
+    draft.notes[_SINKS_NOT_RETURNED] += sinks is None
     for sink in sinks or ():
         why = _SINKS.get(sink["type"], f"it is a destination of the type {sink['type']}")
         draft.leave_out(f"destination {sink['id']}", why, {"tenant": _tenant_of(app)})
@@ -250,5 +254,5 @@ def _add_endpoint(draft: Draft, one: _Endpoint, choices: Choices) -> None:
     }
     why = "; and ".join(text for text, applies in obstacles.items() if applies)
     draft.notes[_METADATA] += bool(listed.get("metadata"))
-    draft.notes[_UNTOLD_CREDENTIALS] += None in one.credentials.values()
+    draft.notes[_CREDENTIALS_NOT_RETURNED] += None in one.credentials.values()
     draft.add_endpoint(f"endpoint {listed['id']}", fields, obstacle=why or None)

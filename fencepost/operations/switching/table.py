@@ -49,7 +49,7 @@ _OF_STATE: Final = re.compile(
 _TELLS_WHEN_BLANK: Final = re.compile(r"(verified|confirmed|activated|approved|enabled)(at|on)")
 
 _DELIMITERS: Final = ",;\t|"
-_MOST_TITLE_ROWS: Final = 20
+_MAX_TITLE_ROWS: Final = 20
 _NO_DATA: Final = re.compile(r"[-+]*|\(\d+ rows?\)")  # psql's rule and footer
 _ALIGNED_SECRETS: Final = (
     "warning: aligned output hides a space at the end of a secret, so --csv is safer for these rows"
@@ -202,7 +202,7 @@ def _find_headings(text: str, choices: Choices) -> tuple[str, int, list[str]]:
     candidates = [
         (sum(bool(_matching(field, cells, choices)) for field in COLUMNS), -line, delimiter, cells)
         for delimiter in _DELIMITERS
-        for line, cells in islice(read_rows(text[:100_000], delimiter), _MOST_TITLE_ROWS)
+        for line, cells in islice(read_rows(text[:100_000], delimiter), _MAX_TITLE_ROWS)
         if _matching("url", cells, choices)
     ]
     if not candidates:

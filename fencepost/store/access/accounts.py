@@ -22,9 +22,9 @@ from psycopg import Connection, sql
 from fencepost.access.accounts import (
     CUSTOMER,
     CUSTOMER_SCOPES,
-    LONGEST_HOST_NAME,
-    LONGEST_NAME,
-    LONGEST_TOKEN_DAYS,
+    MAX_HOST_NAME_LENGTH,
+    MAX_NAME_LENGTH,
+    MAX_TOKEN_DAYS,
     PORTAL_LINK_SECONDS,
     ROLES,
     SCOPES,
@@ -54,7 +54,7 @@ _PROVIDER: Final = "single sign-on"  # the actor of changes that follow from cla
 INVITATION_LIFE: Final = timedelta(days=1)
 
 _TOKEN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
-_LONGEST_TOKEN_LIFE: Final = timedelta(days=LONGEST_TOKEN_DAYS)
+_MAX_TOKEN_LIFE: Final = timedelta(days=MAX_TOKEN_DAYS)
 
 
 def check_role(role: object, among: Collection[str] = ROLES) -> str:
@@ -182,7 +182,7 @@ def _numbered(name: str) -> Iterator[str]:
     line = " ".join(unicodedata.normalize("NFKC", name).split()) or "user"
     for number in count(1):
         suffix = f" ({number})" if number > 1 else ""
-        yield clean_text(line, limit=LONGEST_NAME - len(suffix)) + suffix
+        yield clean_text(line, limit=MAX_NAME_LENGTH - len(suffix)) + suffix
 
 
 def _refuse_sso(user: User, fix: str = "add another user for a login with a password") -> None:
@@ -259,7 +259,7 @@ def create_token(
         _check_life_fits(life, parent.expires_at - read_clock(conn))
     secret = secrets.token_urlsafe(32)
     params = {
-        "name": check_line(name, field="name", longest=LONGEST_NAME),
+        "name": check_line(name, field="name", longest=MAX_NAME_LENGTH),
         "role": check_role(role, TOKEN_ROLES),
         "scopes": scopes,
         "secret_hash": _hash_secret(secret, role),
@@ -287,10 +287,8 @@ def _check_customer_scopes(scopes: Collection[str]) -> None:
 
 
 def _check_life(life: timedelta | None) -> None:
-    if life is not None and not timedelta(0) < life <= _LONGEST_TOKEN_LIFE:
-        raise InvalidInputError(
-            "life", f"life must be above 0 and at most {LONGEST_TOKEN_DAYS} days"
-        )
+    if life is not None and not timedelta(0) < life <= _MAX_TOKEN_LIFE:
+        raise InvalidInputError("life", f"life must be above 0 and at most {MAX_TOKEN_DAYS} days")
 
 
 def _check_life_fits(life: timedelta, left_to_parent: timedelta) -> None:
@@ -323,12 +321,12 @@ def _hash_secret(secret: str, role: str) -> bytes:
 
 
 def list_tokens(
-    conn: Connection[Any], *, tenant: str | None = None, most_bound: int | None = None
+    conn: Connection[Any], *, tenant: str | None = None, max_bound: int | None = None
 ) -> list[ApiToken]:
     """List all tokens or one tenant's, newest first, including revoked and expired ones."""
-    params = {"tenant": None if tenant is None else check_tenant(tenant), "most": most_bound}
+    params = {"tenant": None if tenant is None else check_tenant(tenant), "maximum": max_bound}
     bound = fetch_all(conn, ApiToken, _on(_BOUND, _SQL.list_tokens), params)
-    unbound = fetch_all(conn, ApiToken, _on(_UNBOUND, _SQL.list_tokens), params | {"most": None})
+    unbound = fetch_all(conn, ApiToken, _on(_UNBOUND, _SQL.list_tokens), params | {"maximum": None})
     return sorted(bound + unbound, key=lambda token: token.id, reverse=True)
 
 
@@ -359,11 +357,11 @@ def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> Ap
 
 
 def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> list[str] | None:
-    most = parent.scopes if parent else None
+    maximum = parent.scopes if parent else None
     if scopes is None:
-        return None if most is None else list(most)
-    if most is not None and not set(scopes) <= set(most):
-        raise InvalidInputError("scopes", f"your token can pass on only {', '.join(most)}")
+        return None if maximum is None else list(maximum)
+    if maximum is not None and not set(scopes) <= set(maximum):
+        raise InvalidInputError("scopes", f"your token can pass on only {', '.join(maximum)}")
     if not scopes or not set(scopes) <= set(SCOPES):
         raise InvalidInputError("scopes", f"scopes must be one or more of {', '.join(SCOPES)}")
     return [each for each in SCOPES if each in scopes]
@@ -462,7 +460,7 @@ def end_portal_sessions(
 
 def _check_names(**names: str | None) -> dict[str, str | None]:
     return {
-        field: None if text is None else check_line(text, field=field, longest=LONGEST_HOST_NAME)
+        field: None if text is None else check_line(text, field=field, longest=MAX_HOST_NAME_LENGTH)
         for field, text in names.items()
     }
 

@@ -89,7 +89,7 @@ used AS (
 SELECT * FROM found
 
 -- name: list_tokens
-SELECT {columns} FROM {tokens} WHERE %(tenant)s::text IS NULL OR tenant = %(tenant)s ORDER BY id DESC LIMIT %(most)s
+SELECT {columns} FROM {tokens} WHERE %(tenant)s::text IS NULL OR tenant = %(tenant)s ORDER BY id DESC LIMIT %(maximum)s
 
 -- name: revoke_token
 UPDATE {tokens} SET revoked_at = fencepost_now()

@@ -14,7 +14,7 @@ from fencepost.store.access.accounts import list_tokens
 _RECENT: Final = timedelta(hours=1)  # an older one is being replaced
 
 
-def refuse_twin_token(conn: Connection[Any], new: ApiToken) -> None:
+def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:
     """Raise InvalidInputError if a token like this uncommitted one was made a moment ago."""
     conn.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"token {new.name}",))
     for old in list_tokens(conn, tenant=new.tenant):

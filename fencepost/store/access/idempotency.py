@@ -61,6 +61,6 @@ def read(conn: Connection[Any], keyring: Keyring, key: Key) -> tuple[bytes | Non
     return sealed and keyring.open(sealed, context=key.context), age
 
 
-def forget_answers(conn: Connection[Any]) -> None:
+def delete_expired_keys(conn: Connection[Any]) -> None:
     """Delete the keys that have expired, and their answers."""
-    conn.execute(_SQL.forget_answers, {"life": LIFE})
+    conn.execute(_SQL.delete_expired_keys, {"life": LIFE})

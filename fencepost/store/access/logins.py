@@ -34,9 +34,9 @@ _COLUMNS = sql.SQL(load("access/accounts.sql").user_columns)
 _PARTS: Final = {"columns": _COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
 
 IDLE: Final = timedelta(minutes=30)
-LONGEST: Final = timedelta(seconds=SESSION_SECONDS)
-_LIMITS: Final = {"idle": IDLE, "longest": LONGEST}
-_LONGEST_AGENT: Final = 200
+MAX_SESSION_LIFE: Final = timedelta(seconds=SESSION_SECONDS)
+_LIMITS: Final = {"idle": IDLE, "longest": MAX_SESSION_LIFE}
+_MAX_AGENT_LENGTH: Final = 200
 
 LINK_LIFE: Final = timedelta(minutes=15)
 
@@ -94,7 +94,7 @@ def open_session(
         "token_hash": session_key(token),
         "user_id": user_id,
         "address": client.address,
-        "agent": clean_text(client.agent or "", limit=_LONGEST_AGENT) or None,
+        "agent": clean_text(client.agent or "", limit=_MAX_AGENT_LENGTH) or None,
         "by_link": by_link,
     }
     conn.execute(_SQL.open_session, params)
@@ -104,8 +104,8 @@ def open_session(
 def read_session(conn: Connection[Any], token: str) -> User | None:
     """Return the session's user with their current role, or None if it is unknown or has ended.
 
-    It ends after ``IDLE`` without use, after ``LONGEST`` in total, and when the user is disabled or
-    their role or password changes.
+    It ends after ``IDLE`` without use, after ``MAX_SESSION_LIFE`` in total, and when the user is
+    disabled or their role or password changes.
     """
     query = sql.SQL(_SQL.read_session).format(**_PARTS)
     params = {"token_hash": session_key(token), **_LIMITS}

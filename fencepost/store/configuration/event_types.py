@@ -15,7 +15,7 @@ from psycopg.errors import UntranslatableCharacter
 from psycopg.rows import class_row
 
 from fencepost.catalogue.entries import (
-    MOST_COUNTED,
+    MAX_COUNTED,
     Contents,
     Entry,
     EventType,
@@ -64,7 +64,7 @@ def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
     On a tenant's connection, nothing counts as published.
     """
     cursor = conn.cursor(row_factory=class_row(Entry))
-    return cursor.execute(_SQL.list_entries, {"name": name, "most": MOST_COUNTED}).fetchall()
+    return cursor.execute(_SQL.list_entries, {"name": name, "maximum": MAX_COUNTED}).fetchall()
 
 
 def merge_entries(parts: Sequence[Sequence[Entry]]) -> list[Entry]:
@@ -76,7 +76,7 @@ def merge_entries(parts: Sequence[Sequence[Entry]]) -> list[Entry]:
         for name, each in entries.items()
         if name not in described and each.last_published_at
     ]
-    newest = nlargest(MOST_COUNTED, others, key=attrgetter("last_published_at"))
+    newest = nlargest(MAX_COUNTED, others, key=attrgetter("last_published_at"))
     known = [each for name, each in entries.items() if name in described]
     return known + sorted(newest, key=attrgetter("name"))
 
@@ -85,7 +85,7 @@ def _merge_entry(same: Sequence[Entry]) -> Entry:
     return replace(
         same[0],
         last_published_at=latest(each.last_published_at for each in same),
-        mismatches=add_capped((each.mismatches for each in same), MOST_COUNTED),
+        mismatches=add_capped((each.mismatches for each in same), MAX_COUNTED),
     )
 
 

@@ -19,7 +19,7 @@ SELECT * FROM (
            true AS described,
            t.schema IS NOT NULL AS has_schema, p.last_published_at,
            (SELECT count(*) FROM (SELECT FROM webhook_schema_findings f WHERE f.event_type BETWEEN t.name AND t.name
-                                   ORDER BY f.event_type LIMIT %(most)s + 1) f) AS mismatches
+                                   ORDER BY f.event_type LIMIT %(maximum)s + 1) f) AS mismatches
       FROM webhook_event_types t LEFT JOIN webhook_published_types p USING (name)
      WHERE %(name)s::text IS NULL OR name = %(name)s
     UNION ALL
@@ -27,7 +27,7 @@ SELECT * FROM (
       FROM webhook_published_types p
      WHERE (%(name)s::text IS NULL OR name = %(name)s)
        AND NOT starts_with(name, 'fencepost.') AND NOT EXISTS (SELECT FROM webhook_event_types t WHERE t.name = p.name)
-     ORDER BY last_published_at DESC LIMIT %(most)s)
+     ORDER BY last_published_at DESC LIMIT %(maximum)s)
 ) e
  ORDER BY NOT described, "group" = '', "group", name
 

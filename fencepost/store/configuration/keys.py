@@ -280,10 +280,12 @@ def count_by_key(conn: Connection[Any], kind: Kind, ring: Keyring) -> Counter[st
     return counts
 
 
-def count_newest_payloads(conn: Connection[Any], ring: Keyring, most: int) -> Counter[str | None]:
+def count_newest_payloads(
+    conn: Connection[Any], ring: Keyring, maximum: int
+) -> Counter[str | None]:
     """Like ``count_by_key``, for the newest payloads only."""
     with conn.cursor(row_factory=class_row(Sealed), binary=True) as cur:
-        rows = cur.execute(_SQL.read_newest_payloads, {"most": most}).fetchall()
+        rows = cur.execute(_SQL.read_newest_payloads, {"maximum": maximum}).fetchall()
     return Counter(_key_id(KINDS[0], ring, row) for row in rows)
 
 
@@ -328,11 +330,11 @@ def _write_heads(
     return [conn.execute(statement, params).rowcount]
 
 
-def _batches(conn: Connection[Any], kind: Kind, most: int) -> Iterator[list[Sealed]]:
+def _batches(conn: Connection[Any], kind: Kind, maximum: int) -> Iterator[list[Sealed]]:
     after: dict[str, object] = {"id": kind.first, "part": kind.first_part}
     while True:
         with conn.cursor(row_factory=class_row(Sealed), binary=True) as cur:
-            rows = cur.execute(kind.read, {**after, "most": most}).fetchall()
+            rows = cur.execute(kind.read, {**after, "maximum": maximum}).fetchall()
         if not rows:
             return
         yield rows

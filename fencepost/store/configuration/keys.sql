@@ -24,10 +24,10 @@ SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head
   FROM webhook_payloads
  WHERE event_id > %(id)s
  ORDER BY event_id
- LIMIT %(most)s;
+ LIMIT %(maximum)s;
 
 -- name: read_newest_payloads
-SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head FROM webhook_payloads ORDER BY event_id DESC LIMIT %(most)s;
+SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head FROM webhook_payloads ORDER BY event_id DESC LIMIT %(maximum)s;
 
 -- name: rewrap_payloads
 UPDATE webhook_payloads p
@@ -41,7 +41,7 @@ SELECT {id} AS id, {part} AS part, substring({column} FOR 98) AS head
   FROM {table}
  WHERE {id} > %(id)s AND {column} IS NOT NULL
  ORDER BY {id}
- LIMIT %(most)s;
+ LIMIT %(maximum)s;
 
 -- name: rewrap_column
 -- Requests are unaffected, so a subscription's config_version and updated_at stay as they are.
@@ -56,7 +56,7 @@ SELECT delivery_id AS id, attempt AS part, substring(sealed FOR 98) AS head
   FROM webhook_responses
  WHERE (delivery_id, attempt) > (%(id)s, %(part)s)
  ORDER BY delivery_id, attempt
- LIMIT %(most)s;
+ LIMIT %(maximum)s;
 
 -- name: rewrap_responses
 UPDATE webhook_responses r
@@ -71,7 +71,7 @@ SELECT tenant AS id, encode(key_hash, 'hex') AS part, substring(answer FOR 98) A
   FROM webhook_answers
  WHERE (tenant, key_hash) > (%(id)s, decode(%(part)s, 'hex')) AND answer IS NOT NULL
  ORDER BY tenant, key_hash
- LIMIT %(most)s;
+ LIMIT %(maximum)s;
 
 -- name: rewrap_answers
 UPDATE webhook_answers a
@@ -85,11 +85,11 @@ UPDATE webhook_answers a
 (SELECT key AS id, '' AS part, mac AS head
    FROM webhook_idempotency_keys
   WHERE key > %(id)s AND mac IS NOT NULL
-  ORDER BY key LIMIT %(most)s)
+  ORDER BY key LIMIT %(maximum)s)
 UNION ALL
 (SELECT key, tenant, mac
    FROM webhook_tenant_idempotency_keys
   WHERE (key, tenant) > (%(id)s, %(part)s::text) AND mac IS NOT NULL
-  ORDER BY key, tenant LIMIT %(most)s)
+  ORDER BY key, tenant LIMIT %(maximum)s)
  ORDER BY id, part
- LIMIT %(most)s;
+ LIMIT %(maximum)s;

@@ -39,21 +39,21 @@ from fencepost.store.sending.workers import keyring_for_workers
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.credentials import MASK, ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
-from fencepost.subscriptions.options import LONGEST_NAME, Terms, needed_revision
+from fencepost.subscriptions.options import MAX_NAME_LENGTH, Terms, needed_revision
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
     read_tenant,
 )
 from fencepost.subscriptions.urls import Endpoint
-from fencepost.text import LONGEST_REASON, check_line, format_moment, one_line
+from fencepost.text import MAX_REASON_LENGTH, check_line, format_moment, one_line
 
 _SQL = load("configuration/subscriptions.sql")
 _NAMES = [each.name for each in fields(Terms)]
 _TERMS = sql.SQL(", ").join(map(sql.Identifier, _NAMES))
 _VALUES = sql.SQL(", ").join(map(sql.Placeholder, _NAMES))
 _COLUMNS = sql.SQL(_SQL.columns).format(terms=_TERMS)
-_MOST_NAMESAKES = 5
+_MAX_NAMESAKES = 5
 _CONFLICTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
 
 
@@ -162,12 +162,12 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
             raise NotFoundError(f"This tenant has no subscription {wanted}.")
         return found
     try:
-        name = check_line(text, field="subscription", longest=LONGEST_NAME)
+        name = check_line(text, field="subscription", longest=MAX_NAME_LENGTH)
     except InvalidInputError as error:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
     query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
-        params = {"name": name, "tenants": among or None, "most": _MOST_NAMESAKES + 1}
+        params = {"name": name, "tenants": among or None, "maximum": _MAX_NAMESAKES + 1}
         matches = cur.execute(query, params).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
@@ -181,9 +181,9 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
 def _ambiguous(name: str, matches: Sequence[Subscription]) -> ConflictError:
     listed = ", ".join(
         f"{one.id} (tenant {one.tenant})" if one.tenant else f"{one.id} (no tenant)"
-        for one in matches[:_MOST_NAMESAKES]
+        for one in matches[:_MAX_NAMESAKES]
     )
-    more = " and others" if matches[_MOST_NAMESAKES:] else ""
+    more = " and others" if matches[_MAX_NAMESAKES:] else ""
     hint = ", or its tenant" if len({one.tenant for one in matches}) > 1 else ""
     return ConflictError(
         f"Several subscriptions are named {name!r}: {listed}{more}. Give the id of one{hint}."
@@ -314,7 +314,7 @@ def pause_subscription(
     With ``is_new`` it counts as paused from its beginning, which causes no alert and no notice.
     """
     previous = lock_subscription(conn, subscription_id)
-    why = check_line(reason or f"paused by {actor}", field="reason", longest=LONGEST_REASON)
+    why = check_line(reason or f"paused by {actor}", field="reason", longest=MAX_REASON_LENGTH)
     paused = _run(
         conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why, "is_new": is_new}
     )
@@ -337,7 +337,7 @@ def turn_off(
     With ``is_quiet`` its customer gets no notice.
     """
     previous = lock_subscription(conn, subscription_id)
-    why = check_line(reason or f"turned off by {actor}", field="reason", longest=LONGEST_REASON)
+    why = check_line(reason or f"turned off by {actor}", field="reason", longest=MAX_REASON_LENGTH)
     off = _run(conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet})
     if off is None:
         return previous
@@ -596,8 +596,8 @@ def rotate_secret(
     The old secret stays valid for ``overlap`` (0 to 30 days). At most three are valid at a time;
     older ones expire immediately.
     """
-    if not timedelta(0) <= overlap <= signing.LONGEST_OVERLAP:
-        longest = int(signing.LONGEST_OVERLAP.total_seconds())
+    if not timedelta(0) <= overlap <= signing.MAX_OVERLAP:
+        longest = int(signing.MAX_OVERLAP.total_seconds())
         raise InvalidInputError("overlap_seconds", f"overlap_seconds must be from 0 to {longest}")
     endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     sub = lock_subscription(conn, subscription_id)

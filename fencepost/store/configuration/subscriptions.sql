@@ -35,7 +35,7 @@ SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s
 -- name: find_by_name
 SELECT {columns} FROM webhook_subscriptions
  WHERE name = %(name)s AND removed_at IS NULL AND (%(tenants)s::text[] IS NULL OR tenant = ANY (%(tenants)s))
- ORDER BY coalesce(tenant, '*') <> '*', id LIMIT %(most)s
+ ORDER BY coalesce(tenant, '*') <> '*', id LIMIT %(maximum)s
 
 -- name: list_named
 SELECT id FROM webhook_subscriptions WHERE name = %(name)s AND tenant = %(tenant)s AND removed_at IS NULL

@@ -18,7 +18,7 @@ from fencepost.catalogue.entries import check_feature
 from fencepost.deliveries.filters import Page, Position
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
-from fencepost.models import COUNT_CAP, MOST_CONTACTS, MOST_FEATURES, Tenant, TenantActivity
+from fencepost.models import COUNT_CAP, MAX_CONTACTS, MAX_FEATURES, Tenant, TenantActivity
 from fencepost.store.access import accounts
 from fencepost.store.fleet import read_fleet
 from fencepost.store.history.audit import check_reason, log_action, need_transaction
@@ -38,12 +38,12 @@ BATCH: Final = 500
 
 def read_settings(given: Mapping[str, object]) -> dict[str, Any]:
     """Validate any of a tenant's limits, contacts and features."""
-    lists = {"contacts": (check_address, MOST_CONTACTS), "features": (check_feature, MOST_FEATURES)}
+    lists = {"contacts": (check_address, MAX_CONTACTS), "features": (check_feature, MAX_FEATURES)}
     checked: dict[str, Any] = read_limits({k: v for k, v in given.items() if k not in lists})
     for name in lists.keys() & given.keys():
-        (check, most), values = lists[name], given[name] or []
-        if not isinstance(values, list | tuple) or len(values) > most:
-            raise InvalidInputError(name, f"{name} must be a list of at most {most}")
+        (check, maximum), values = lists[name], given[name] or []
+        if not isinstance(values, list | tuple) or len(values) > maximum:
+            raise InvalidInputError(name, f"{name} must be a list of at most {maximum}")
         checked[name] = sorted({check(each, field=name) for each in values})
     return checked
 
@@ -93,7 +93,7 @@ def read_activity(
     conn: Connection[Any], tenant: Tenant, backlog: Backlog | None = None
 ) -> TenantActivity:
     """Return how its endpoints and any removal are doing. Pass ``backlog`` if it is loaded."""
-    params = {"id": tenant.id, "most": COUNT_CAP + 1}
+    params = {"id": tenant.id, "maximum": COUNT_CAP + 1}
     ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
     backlog = backlog or read_backlog(conn, tenant=tenant.id)
     to_erase = fetch_value(conn, _SQL.count_to_erase, params) if tenant.removed_at else None
@@ -211,14 +211,14 @@ def pick_to_erase(conn: Connection[Any]) -> str | None:
     return fetch_value(conn, _SQL.pick_to_erase)
 
 
-def erase_batch(conn: Connection[Any], tenant: str, *, most: int = BATCH) -> bool:
+def erase_batch(conn: Connection[Any], tenant: str, *, maximum: int = BATCH) -> bool:
     """Discard and erase a batch of a removed tenant's data. Return whether more can be done now.
 
     An event is left for later while it is in the outbox, being sent, or on its way to ``*``.
     """
     try:
         with conn.transaction():
-            return bool(fetch_value(conn, _SQL.erase_batch, {"id": tenant, "most": most}))
+            return bool(fetch_value(conn, _SQL.erase_batch, {"id": tenant, "maximum": maximum}))
     except psycopg.Error as error:
         if is_transient(error):
             return False

@@ -65,12 +65,12 @@ SELECT (SELECT count(*) FROM subs) AS endpoints,
 
 -- name: count_to_erase
 SELECT count(*)
-  FROM ((SELECT FROM webhook_erasures q WHERE q.tenant = %(id)s ORDER BY q.due_at LIMIT %(most)s)
+  FROM ((SELECT FROM webhook_erasures q WHERE q.tenant = %(id)s ORDER BY q.due_at LIMIT %(maximum)s)
         UNION ALL
         (SELECT FROM webhook_events e
           WHERE e.tenant = %(id)s AND e.id > (SELECT r.last_id FROM webhook_removals r WHERE r.tenant = %(id)s)
-          ORDER BY e.id LIMIT %(most)s)
-        LIMIT %(most)s) c
+          ORDER BY e.id LIMIT %(maximum)s)
+        LIMIT %(maximum)s) c
 
 -- name: register
 INSERT INTO webhook_tenants (id, node) VALUES (%(id)s, %(node)s) ON CONFLICT DO NOTHING
@@ -149,4 +149,4 @@ SELECT p.tenant
  LIMIT 1
 
 -- name: erase_batch
-SELECT webhook_erase_removed(%(id)s, %(most)s::integer)
+SELECT webhook_erase_removed(%(id)s, %(maximum)s::integer)

@@ -11,7 +11,7 @@ from psycopg import Connection
 
 from fencepost.store.configuration.event_types import list_entries
 
-_MOST_SUGGESTIONS: Final = 3  # each compares a pattern with the whole catalogue
+_MAX_SUGGESTIONS: Final = 3  # each compares a pattern with the whole catalogue
 
 
 def warn_unknown(conn: Connection[Any], patterns: Iterable[str]) -> dict[str, str]:
@@ -23,7 +23,7 @@ def warn_unknown(conn: Connection[Any], patterns: Iterable[str]) -> dict[str, st
     names = [each.name for each in known]
     unknown = [each for each in wanted if not fnmatch.filter(names, each)]
     warnings = {each: f"{each} matches no known event type." for each in unknown}
-    for each in unknown[:_MOST_SUGGESTIONS]:
+    for each in unknown[:_MAX_SUGGESTIONS]:
         warnings[each] += _suggestion(each, names)
     return warnings
 

@@ -23,7 +23,7 @@ _ADDRESS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
 _POLL_SECONDS: Final = 0.005
 COPY_SECONDS: Final = 2.0
 """How long an edit waits for the other nodes to get it."""
-MOST_REPORTS: Final = 200
+MAX_REPORTS: Final = 200
 MARK_INTERVAL: Final = timedelta(seconds=10)
 
 
@@ -137,7 +137,7 @@ def send_reports(conn: Connection[Any], owner: Connection[Any]) -> int:
     if mark_copies(owner) is None:  # as with an address on localhost
         raise DatabaseUnavailableError("its address leads to another database")
     with conn.cursor(row_factory=dict_row) as cur:
-        reports = cur.execute(_SQL.list_reports, {"most": MOST_REPORTS}).fetchall()
+        reports = cur.execute(_SQL.list_reports, {"maximum": MAX_REPORTS}).fetchall()
     for report in reports:
         owner.execute(_SQL.take_report, report)
         conn.execute(_SQL.forget_report, report)

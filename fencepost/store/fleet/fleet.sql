@@ -21,7 +21,7 @@ SELECT EXISTS (SELECT FROM webhook_reports) OR n.marked_at < fencepost_now() - %
   FROM webhook_nodes n WHERE n.is_owner
 
 -- name: list_reports
-SELECT relation, id, learned::text FROM webhook_reports ORDER BY relation, id LIMIT %(most)s
+SELECT relation, id, learned::text FROM webhook_reports ORDER BY relation, id LIMIT %(maximum)s
 
 -- name: take_report
 SELECT webhook_take_report(%(relation)s, %(id)s, %(learned)s::jsonb)

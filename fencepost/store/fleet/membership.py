@@ -218,7 +218,7 @@ def _publication(fleet: Fleet) -> str:
 @contextmanager
 def _as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[Connection[Any]]:
     with connections.errors_as_ours(), connections.connect_as_login(url, timeout=10) as conn:
-        if connections.is_lent(conn):
+        if connections.is_through_pooler(conn):
             raise SettingsError(f"{address_of(url)} is a pooler; this needs the server's address")
         connections.prepare_for_migration(conn)
         _execute(conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema))

@@ -29,7 +29,7 @@ def make_up(conn: Connection[Any], tenant: str | None = None) -> bool:
         if (late := cur.execute(_SQL.take_late, {"tenant": tenant}).fetchone()) is None:
             return False
         # Not prepared: the right index depends on the tenant.
-        ((made,),) = conn.execute(_SQL.make_up, late | {"most": BATCH}, prepare=False)
+        ((made,),) = conn.execute(_SQL.make_up, late | {"maximum": BATCH}, prepare=False)
     if made:
         log.warning("copies.made_up subscription=%s deliveries=%d", late["subscription_id"], made)
     return True

@@ -28,7 +28,7 @@ unread AS NOT MATERIALIZED (
 ),
 -- Ids within one millisecond are in no order, so a batch ends between two milliseconds.
 edge AS MATERIALIZED (
-    SELECT (left(id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id FROM unread ORDER BY unread.id OFFSET %(most)s - 1 LIMIT 1
+    SELECT (left(id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id FROM unread ORDER BY unread.id OFFSET %(maximum)s - 1 LIMIT 1
 ),
 missed AS MATERIALIZED (
     SELECT e.id, e.event_type, e.node, e.sealed_by, e.created_at

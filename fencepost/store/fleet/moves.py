@@ -402,7 +402,7 @@ class Transfer:
                 self._copy_new_keys(earlier)
             closed_at = None
             if not self.has_closed():
-                self._tend_source()
+                self._run_source_jobs()
                 with _step(self._to) as target:
                     self._set_state(target, "arriving")
                     target.execute(_SQL.stop_sending, self.params)
@@ -461,7 +461,7 @@ class Transfer:
                         f"an event of tenant {self.tenant!r} is still being sent, and an ordered"
                         " subscription for every tenant depends on it; try again"
                     )
-                self._tend_source()
+                self._run_source_jobs()
 
     def _open(self, horizon: object) -> None:
         target = self._to
@@ -546,11 +546,13 @@ class Transfer:
             if self.events == before:
                 yield Phase.WAITING
                 threading.Event().wait(_POLL_SECONDS)
-            self._tend_source()
+            self._run_source_jobs()
 
     def _list(self, query: LiteralString, after: UUID) -> list[tuple[UUID, UUID]]:
         with _step(self._from) as source:
-            return source.execute(query, {**self.params, "after": after, "most": _BATCH}).fetchall()
+            return source.execute(
+                query, {**self.params, "after": after, "maximum": _BATCH}
+            ).fetchall()
 
     def _divide(self, events: Sequence[UUID]) -> list[list[UUID]]:
         with _step(self._from, PATIENCE) as source:
@@ -651,7 +653,7 @@ class Transfer:
             with _step(conn):
                 conn.execute(statement, self.params)
 
-    def _tend_source(self) -> None:
+    def _run_source_jobs(self) -> None:
         """Do the workers' part that packing waits for, since the source may have none."""
         conn = self._mover.at(self.source, "upkeep")
         leases.reap_expired(conn, worker_id="tenant move", silence=_SILENCE)

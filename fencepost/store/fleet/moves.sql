@@ -202,15 +202,15 @@ SELECT d.event_id
 -- name: list_backlog
 (SELECT d.id, d.event_id FROM webhook_deliveries d
   WHERE d.tenant = %(tenant)s AND d.id > %(after)s AND {waits_with_tenant}
-  ORDER BY d.id LIMIT %(most)s)
+  ORDER BY d.id LIMIT %(maximum)s)
 UNION ALL
 SELECT d.id, d.event_id FROM webhook_deliveries d WHERE d.tenant = %(tenant)s AND d.worker_id IS NOT NULL AND d.id > %(after)s
- ORDER BY id LIMIT %(most)s
+ ORDER BY id LIMIT %(maximum)s
 
 -- name: list_history
 SELECT e.id, e.id FROM webhook_events e
  WHERE (e.tenant, e.id) > (%(tenant)s, %(after)s) AND e.tenant <= %(tenant)s   -- rules out the primary key
- ORDER BY e.tenant, e.id LIMIT %(most)s
+ ORDER BY e.tenant, e.id LIMIT %(maximum)s
 
 -- name: divide_events
 -- Divide events into parcels of at most a few megabytes.

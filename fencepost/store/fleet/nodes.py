@@ -20,7 +20,7 @@ from fencepost.models import SILENT_AFTER
 from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_mark
 from fencepost.store.fleet.membership import COPIED, NOTED, slot_of
 from fencepost.store.fleet.moves import list_moves
-from fencepost.store.installation.checks import MOST_KEPT, list_fleet_triggers
+from fencepost.store.installation.checks import MAX_KEPT, list_fleet_triggers
 from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.queries import load
 
@@ -86,7 +86,7 @@ class Problem(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Health:
+class NodeHealth:
     """A node's state. It has no status while away, and no slot while the owner is."""
 
     node: Node
@@ -104,7 +104,7 @@ class Health:
             found[Problem.MOVE_STALLED] = f"the move of tenant {stalled[0]!r}{more} was interrupted"
         if status and not status.workers:
             found[Problem.NO_WORKERS] = "no workers"
-        if slot and slot.wal_bytes > min(MOST_KEPT, slot.spare_bytes or MOST_KEPT):
+        if slot and slot.wal_bytes > min(MAX_KEPT, slot.spare_bytes or MAX_KEPT):
             found[Problem.WAL_HELD] = f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
         return found
 
@@ -166,7 +166,7 @@ class Reached:
     conns: Mapping[str, Connection[Any]]
     away: Mapping[str, str]
 
-    def read_health(self) -> list[Health]:
+    def read_health(self) -> list[NodeHealth]:
         """Return every node's state. One that fails to answer now counts as away."""
         statuses = {}
         slots = {}
@@ -177,7 +177,9 @@ class Reached:
                     slots = read_slots(conn, self.fleet)
             except psycopg.OperationalError:
                 continue
-        return [Health(node, statuses.get(node.name), slots.get(node.name)) for node in self.fleet]
+        return [
+            NodeHealth(node, statuses.get(node.name), slots.get(node.name)) for node in self.fleet
+        ]
 
     def wait_for_mark(self, mark: int, *, seconds: float) -> list[str]:
         """Return the nodes that are away, or whose copies do not reach a mark in time."""

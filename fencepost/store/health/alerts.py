@@ -19,7 +19,7 @@ from fencepost.health.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Readi
 from fencepost.health.incidents import TELL_AFTER
 from fencepost.models import SILENT_AFTER
 from fencepost.stats.figures import OURS
-from fencepost.store.fleet.nodes import Health, Problem, Reached
+from fencepost.store.fleet.nodes import NodeHealth, Problem, Reached
 from fencepost.store.health.diagnoses import read_survey
 from fencepost.store.installation import checks
 from fencepost.store.lists import fetch_value
@@ -61,7 +61,7 @@ def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
         for row in conn.execute(_composed(kind), _params(kind)).fetchall()
     ]
     readings += _read_failing(conn)
-    readings += alerts.readings_of(read_survey(conn, most=None))
+    readings += alerts.readings_of(read_survey(conn, maximum=None))
     for source in list_sources(conn):
         readings += alerts.readings_of_source(source)
     age = checks.oldest_transaction(conn)
@@ -107,7 +107,7 @@ def read_wrong_nodes(reached: Reached) -> Sequence[Reading]:
     return readings
 
 
-def _measure(one: Health, problem: Problem) -> float:
+def _measure(one: NodeHealth, problem: Problem) -> float:
     if problem is Problem.WAL_HELD and one.slot:
         return float(one.slot.wal_bytes)
     return (one.status.mark_age or 0.0) if problem is Problem.STALE and one.status else 0.0
@@ -158,7 +158,7 @@ def _params(kind: AlertKind) -> dict[str, object]:
         "among": RULES[kind].among,
         "figures_window": alerts.FIGURES_WINDOW,
         "death_window": DEATH_WINDOW,
-        "most": alerts.MOST_COUNTED,
+        "maximum": alerts.MAX_COUNTED,
         "silence": SILENT_AFTER,
     }
 

@@ -11,12 +11,12 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ou
 -- name: dlq_growing
 -- Counts the newest entries, except those that were replayed or discarded since. The note says that there are older ones.
 SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 AS value,
-       CASE count(*) WHEN %(most)s THEN 'or more' END AS note
+       CASE count(*) WHEN %(maximum)s THEN 'or more' END AS note
   FROM (SELECT d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%' AS counts
           FROM webhook_deliveries d
          WHERE d.dead_at >= fencepost_now() - %(death_window)s
          ORDER BY d.dead_at DESC
-         LIMIT %(most)s) d
+         LIMIT %(maximum)s) d
 HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
 
 -- name: retries_high

@@ -26,10 +26,10 @@ _SQL = load("health/diagnoses.sql")
 NOTE_EVERY: Final = timedelta(seconds=5)
 """How often a worker notes one reason for one subscription."""
 
-MOST_EXAMINED: Final = 5_000
+MAX_EXAMINED: Final = 5_000
 """Pages and metrics examine this many subscriptions with waits, and estimate the rest."""
 
-MOST_NAMED: Final = 500
+MAX_NAMED: Final = 500
 """They name this many with an incident of each health, and count the rest."""
 
 _BATCH: Final = 1_000
@@ -45,7 +45,7 @@ _PARAMS: Final[dict[str, Any]] = {
     "late": diagnosis.LATE,
     "fresh": 3 * NOTE_EVERY,
     "newest": 10,  # of a subscription's lost deliveries
-    "most": 1_000,  # rows of the outbox, and rows that are set aside
+    "maximum": 1_000,  # rows of the outbox, and rows that are set aside
 }
 
 
@@ -94,7 +94,7 @@ def read_survey(
     *,
     tenant: str | None = None,
     sub: UUID | None = None,
-    most: int | None = MOST_EXAMINED,
+    maximum: int | None = MAX_EXAMINED,
 ) -> Survey:
     """Find the unhealthy subscriptions, or a tenant's. A bound request must name its tenant."""
     if tenant is not None:
@@ -103,8 +103,8 @@ def read_survey(
     if sub is not None:
         return Survey(_unhealthy(read_diagnoses(conn, [sub])))
     suspects = fetch_column(conn, _composed(_SQL.list_suspects), _PARAMS)
-    examined = suspects[:most]
-    troubled = _read_troubled(conn, suspects, named=most and MOST_NAMED)
+    examined = suspects[:maximum]
+    troubled = _read_troubled(conn, suspects, named=maximum and MAX_NAMED)
     found = {**troubled.found, **_unhealthy(read_diagnoses(conn, examined))}
     estimates = troubled.estimates
     if others := len(suspects) - len(examined):

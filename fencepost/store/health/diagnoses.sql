@@ -61,7 +61,7 @@ obstacles AS MATERIALIZED (SELECT * FROM webhook_obstacles),
 -- The oldest events that await fan-out, under their tenant ('' for none) and again under '*'.
 unfanned AS MATERIALIZED (
     SELECT w.whose, e.event_type, e.only_subscription_id, min(o.created_at) AS since, r.error AS refusal
-      FROM (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(most)s) o
+      FROM (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s) o
      CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = o.event_id AND o.created_at < (SELECT late FROM t) OFFSET 0) e
       LEFT JOIN LATERAL (SELECT r.error FROM webhook_set_aside r WHERE r.step = 'fan-out' AND r.id = o.event_id OFFSET 0) r ON true
      CROSS JOIN LATERAL unnest(ARRAY[coalesce(o.tenant, ''), '*']) AS w(whose)
@@ -70,7 +70,7 @@ unfanned AS MATERIALIZED (
 ),
 set_aside AS MATERIALIZED (
     SELECT DISTINCT ON (d.subscription_id) d.subscription_id, r.since, r.error, r.id
-      FROM (SELECT * FROM webhook_set_aside r WHERE r.step IN ('claim', 'settle', 'reap') LIMIT %(most)s) r
+      FROM (SELECT * FROM webhook_set_aside r WHERE r.step IN ('claim', 'settle', 'reap') LIMIT %(maximum)s) r
      CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = r.id OFFSET 0) d
      WHERE d.next_attempt_at IS NOT NULL AND d.updated_at <= r.refused_at
      ORDER BY d.subscription_id, r.since
@@ -207,7 +207,7 @@ suspects (id, rank) AS (
     UNION ALL
     SELECT (SELECT l.subscription_id FROM webhook_deliveries l WHERE l.id = d.id), 0
       FROM (SELECT d.id, d.last_error FROM webhook_deliveries d
-             WHERE d.dead_at > (SELECT now FROM t) - %(lost_for)s ORDER BY d.dead_at DESC LIMIT 10 * %(most)s) d
+             WHERE d.dead_at > (SELECT now FROM t) - %(lost_for)s ORDER BY d.dead_at DESC LIMIT 10 * %(maximum)s) d
      WHERE d.last_error = ANY (%(losses)s::text[])
 )
 SELECT o.id

@@ -101,7 +101,7 @@ def read_account(conn: Connection[Any], id_: UUID) -> Account:
         name: sql.SQL(_SQL.count).format(conditions=where(scope)[0])
         for name, scope in parts.items()
     }
-    params = where(DeliveryFilter(incident=id_))[1] | {"most": MAX_COUNTED + 1}
+    params = where(DeliveryFilter(incident=id_))[1] | {"maximum": MAX_COUNTED + 1}
     query = sql.SQL(_SQL.read_account).format(**counts)
     return cast("Account", fetch_one(conn, Account, query, params))
 

@@ -36,11 +36,11 @@ AND (SELECT s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = i.sub
 SELECT s.incident_id, s.at, s.kind, s.note FROM webhook_incident_steps s WHERE s.incident_id = %(id)s ORDER BY s.at
 
 -- name: count
-(SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(most)s) d)
+(SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(maximum)s) d)
 
 -- name: read_account
 -- One statement, so that a delivery that moves is counted once.
-SELECT {arrived} AS arrived, least({queued} + {held}, %(most)s) AS waiting, {dead} AS dead, {discarded} AS discarded
+SELECT {arrived} AS arrived, least({queued} + {held}, %(maximum)s) AS waiting, {dead} AS dead, {discarded} AS discarded
 
 -- name: read_failure
 SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status, f.detail ->> 'class' AS error, f.error_message AS message,

@@ -26,7 +26,7 @@ class Pace(NamedTuple):
     """How often a recipient gets a message."""
 
     gap: timedelta
-    most_a_day: int
+    max_a_day: int
 
 
 TENANT_PACE: Final = Pace(timedelta(minutes=10), 6)
@@ -37,8 +37,8 @@ TEST_LIFE: Final = timedelta(minutes=5)
 """How long a test waits for a worker."""
 _LEASE: Final = timedelta(minutes=5)  # after which another worker tries, if this one is gone
 _FIRST_WAIT = timedelta(minutes=1)
-_LONGEST_WAIT = timedelta(hours=1)
-_MOST_ITEMS: Final = 1000
+_MAX_WAIT = timedelta(hours=1)
+_MAX_ITEMS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ def _tell(
     waiting = {recipient: (id_, items) for id_, recipient, items in _lock_waiting(conn, tenant)}
     for recipient in recipients:
         id_, items = waiting.get(recipient, (None, []))
-        items = messages.gather(items, news)[-_MOST_ITEMS:]
+        items = messages.gather(items, news)[-_MAX_ITEMS:]
         if id_:
             _set_items(conn, id_, items)
         elif items:
@@ -127,7 +127,7 @@ def settle(conn: Connection[Any], mail: Mail, error: str | None, *, is_final: bo
     """Record that a message was sent, or why not. Unless that is final, it is tried again."""
     wait = None
     if not (is_final or mail.is_test):
-        wait = min(_LONGEST_WAIT, _FIRST_WAIT * 2 ** min(mail.attempts - 1, 10))
+        wait = min(_MAX_WAIT, _FIRST_WAIT * 2 ** min(mail.attempts - 1, 10))
     params = {"id": mail.id, "attempts": mail.attempts, "error": error, "wait": wait}
     conn.execute(_SQL.settle, params | {"patience": PATIENCE})
     if mail.is_test and error is None:
@@ -147,9 +147,9 @@ def forget_mail(conn: Connection[Any], *, keep: timedelta) -> None:
 # Reading
 
 
-def read_trouble(conn: Connection[Any]) -> tuple[int, str | None]:
+def read_failures(conn: Connection[Any]) -> tuple[int, str | None]:
     """Return how many messages are being retried or lately failed, and the newest one's error."""
-    count, error = conn.execute(_SQL.read_trouble).fetchone() or (0, None)
+    count, error = conn.execute(_SQL.read_failures).fetchone() or (0, None)
     return count, error
 
 

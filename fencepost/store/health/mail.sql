@@ -29,7 +29,7 @@ earlier AS MATERIALIZED (
 ),
 planned AS (
     SELECT greatest(fencepost_now(), (SELECT max(at) FROM earlier WHERE is_bad OR NOT %(is_bad)s) + %(gap)s,
-                    (SELECT at FROM earlier ORDER BY at DESC OFFSET %(most_a_day)s - 1 LIMIT 1) + interval '24 hours') AS at
+                    (SELECT at FROM earlier ORDER BY at DESC OFFSET %(max_a_day)s - 1 LIMIT 1) + interval '24 hours') AS at
 )
 INSERT INTO webhook_mail (tenant, recipient, items, next_attempt_at, created_at)
 SELECT %(tenant)s, %(recipient)s, %(items)s, p.at, p.at FROM planned p

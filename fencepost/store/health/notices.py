@@ -19,7 +19,7 @@ from fencepost.events import JSON, encode
 from fencepost.health import incidents
 from fencepost.health.incidents import PauseCause, Step, StepKind
 from fencepost.health.messages import Item, describe, topic_of
-from fencepost.health.notices import CERTIFICATE_STAGES, MOST_TOLD, Notice
+from fencepost.health.notices import CERTIFICATE_STAGES, MAX_TOLD, Notice
 from fencepost.models import CERTIFICATE_WARNING
 from fencepost.publish import NewEvent, Producer, Sealed, publish_own
 from fencepost.store.health import mail
@@ -32,7 +32,7 @@ _SQL = load("health/notices.sql")
 
 _PARAMS: Final = {
     "limit": 200,  # of each kind at a time
-    "most_told": MOST_TOLD,
+    "max_told": MAX_TOLD,
     "warning": CERTIFICATE_WARNING,
     "stages": list(CERTIFICATE_STAGES),
     "tell_after": incidents.TELL_AFTER,

@@ -11,7 +11,7 @@ ARRAY(SELECT o.id FROM webhook_subscriptions o
        WHERE o.tenant = nullif(s.tenant, '*') AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
          AND (NOT o.ordered OR 'fencepost.endpoint.' || n.kind LIKE ANY (o.tenant_patterns))
        ORDER BY (SELECT true FROM webhook_open_incidents f WHERE f.subscription_id = o.id) NULLS FIRST, o.id
-       LIMIT %(most_told)s) AS recipients
+       LIMIT %(max_told)s) AS recipients
 
 -- name: claim_failing
 WITH

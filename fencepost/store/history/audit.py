@@ -19,7 +19,7 @@ from fencepost.errors import NotInTransactionError
 from fencepost.models import Action
 from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import load
-from fencepost.text import LONGEST_REASON, check_line
+from fencepost.text import MAX_REASON_LENGTH, check_line
 
 _SQL = load("history/audit.sql")
 
@@ -41,7 +41,7 @@ def check_reason(reason: object | None) -> str | None:
     """Validate an optional one-line reason, or raise InvalidInputError."""
     if reason is None or reason == "":
         return None
-    return check_line(reason, field="reason", longest=LONGEST_REASON)
+    return check_line(reason, field="reason", longest=MAX_REASON_LENGTH)
 
 
 def need_transaction(conn: Connection[Any]) -> None:
@@ -92,13 +92,13 @@ def log_change(
     log_action(conn, actor=actor, action=action, target=str(target), params=params, affected=1)
 
 
-def read_replay_wait(conn: Connection[Any], tenant: str, most: int) -> timedelta | None:
-    """Return how long the tenant must wait, if it has more than ``most`` replays in the last hour.
+def read_replay_wait(conn: Connection[Any], tenant: str, maximum: int) -> timedelta | None:
+    """Return how long the tenant must wait, if it has over ``maximum`` replays in the last hour.
 
     Call this after logging a replay and before committing. Its lock counts concurrent ones in turn.
     """
     conn.execute(_SQL.lock_replays, {"tenant": tenant})
-    return fetch_value(conn, _SQL.read_replay_wait, {"tenant": tenant, "most": most})
+    return fetch_value(conn, _SQL.read_replay_wait, {"tenant": tenant, "maximum": maximum})
 
 
 def list_actions(

@@ -41,4 +41,4 @@ SELECT created_at + interval '1 hour' - fencepost_now()
  WHERE tenant = %(tenant)s AND action IN ('delivery.replay', 'replay.start') AND outcome = 'done'
    AND created_at > fencepost_now() - interval '1 hour'
  ORDER BY created_at DESC
-OFFSET %(most)s LIMIT 1
+OFFSET %(maximum)s LIMIT 1

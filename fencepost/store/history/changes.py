@@ -21,7 +21,7 @@ from fencepost.store.queries import load
 
 _SQL = load("history/changes.sql")
 
-MOST: Final = 5_000
+MAX_ROWS: Final = 5_000
 """The most rows that one poll counts. Beyond that, everything is treated as changed."""
 
 _NEVER: Final = 2**63 - 1
@@ -35,7 +35,7 @@ class Changes:
         mark: the snapshot's xmin.
         upto: the snapshot's xmax.
         pending: transactions below ``upto`` that were in progress.
-        rows: new trail rows, up to ``MOST``.
+        rows: new trail rows, up to ``MAX_ROWS``.
         died: entries into the DLQ among them.
         left_queue: replays and discards among them.
         fenced: whether fencing refused a stale write.
@@ -55,7 +55,7 @@ class Changes:
     @property
     def is_full(self) -> bool:
         """Whether the count reached its cap."""
-        return self.rows >= MOST
+        return self.rows >= MAX_ROWS
 
     @property
     def moved(self) -> bool:
@@ -89,5 +89,5 @@ def _read(
     conn: Connection[Any], upto: int, pending: list[int], *, by_tenant: bool = False
 ) -> Changes:
     conn.execute(_SQL.pin_plan)
-    params = {"upto": upto, "pending": pending, "most": MOST, "by_tenant": by_tenant}
+    params = {"upto": upto, "pending": pending, "maximum": MAX_ROWS, "by_tenant": by_tenant}
     return cast("Changes", fetch_one(conn, Changes, _SQL.read_changes, params))

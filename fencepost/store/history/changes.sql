@@ -14,7 +14,7 @@ new AS MATERIALIZED (
       FROM webhook_delivery_attempts a
      WHERE (a.written_in >= %(upto)s AND a.written_in < (SELECT pg_snapshot_xmax(s.snapshot)::text::bigint FROM s))
         OR a.written_in = ANY (%(pending)s::bigint[])
-     LIMIT %(most)s
+     LIMIT %(maximum)s
 ),
 fenced AS NOT MATERIALIZED (
     SELECT f.delivery_id
@@ -26,7 +26,7 @@ owned AS (
     SELECT (SELECT d.tenant FROM webhook_deliveries d WHERE d.id = n.delivery_id) AS tenant,
            count(*) FILTER (WHERE n.state = 'DLQ') - count(*) FILTER (WHERE n.state = 'DISCARDED') AS died,
            count(*) FILTER (WHERE n.state IN ('REPLAYED', 'DISCARDED')) AS left_queue
-      FROM (TABLE new UNION ALL (SELECT NULL, delivery_id FROM fenced LIMIT %(most)s)) n
+      FROM (TABLE new UNION ALL (SELECT NULL, delivery_id FROM fenced LIMIT %(maximum)s)) n
      WHERE %(by_tenant)s
      GROUP BY 1
 )

@@ -35,7 +35,7 @@ from fencepost.text import format_moment
 _SQL = load("history/deliveries.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
 
-MOST: Final = 50
+MAX_HITS: Final = 50
 """The most search results of each kind."""
 SHORTEST: Final = 3
 """The minimum length of a search prefix. An exact match may be shorter."""
@@ -49,13 +49,13 @@ _VISIBLE = re.compile(r"[!-~]{1,255}")
 
 Kind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
 
-LOOKED_AT: Final = 150_000
+SCAN_LIMIT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
-APART_LOOKED_AT: Final = 40_000
+APART_SCAN_LIMIT: Final = 40_000
 """The scan limit for scattered rows: dead letters, or those of one subscription."""
-TENANT_LOOKED_AT: Final = 5_000
+TENANT_SCAN_LIMIT: Final = 5_000
 """The scan limit for a tenant's deliveries, each of which may be on a page of its own."""
-TRAILS_LOOKED_AT: Final = 4_000
+TRAIL_SCAN_LIMIT: Final = 4_000
 """The scan limit when each row needs a trail lookup."""
 
 
@@ -71,7 +71,7 @@ def list_deliveries(
 ) -> Page[Delivery]:
     """List deliveries, newest first. A list of only dead letters is sorted by DLQ entry time.
 
-    If no index covers the filter, a page scans at most ``rows_looked_at`` rows. See ``fetch_page``.
+    If no index covers the filter, a page scans at most ``scan_limit`` rows. See ``fetch_page``.
     """
     scope = pin(conn, scope)
     each: Sequence[object] = ()
@@ -141,11 +141,11 @@ def list_of_event(
         return cur.execute(query, params).fetchall()
 
 
-def list_of_events(conn: Connection[Any], ids: Sequence[UUID], *, most: int) -> list[Delivery]:
+def list_of_events(conn: Connection[Any], ids: Sequence[UUID], *, maximum: int) -> list[Delivery]:
     """List the first deliveries of each of these events."""
     query = sql.SQL(_SQL.list_of_events).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
-        return cur.execute(query, {"ids": list(ids), "most": most}).fetchall()
+        return cur.execute(query, {"ids": list(ids), "maximum": maximum}).fetchall()
 
 
 def read_trail(conn: Connection[Any], delivery_id: UUID) -> list[TrailRow]:
@@ -196,7 +196,7 @@ def count_capped(conn: Connection[Any], scope: DeliveryFilter, cap: int = COUNT_
     """Count the matching deliveries. A result of ``cap + 1`` means "more than ``cap``"."""
     conditions, params = where(pin(conn, scope))
     query = sql.SQL(_SQL.count_capped).format(conditions=conditions)
-    return cast("int", fetch_value(conn, query, params | {"most": cap + 1}))
+    return cast("int", fetch_value(conn, query, params | {"maximum": cap + 1}))
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +223,7 @@ def count_in_reach(conn: Connection[Any], scope: DeliveryFilter, cap: int = COUN
     conditions, params = where(scope)
     bound = lists.bound_of(is_by_entry=scope.is_by_entry, ascending=False)
     query = sql.SQL(_SQL.count_within).format(conditions=conditions, bound=bound, order=order)
-    params |= {"most": cap + 1, "reach_id": reach.id, "reach_at": reach.at}
+    params |= {"maximum": cap + 1, "reach_id": reach.id, "reach_at": reach.at}
     count = cast("int", fetch_value(conn, query, params))
     return Matches(count, is_whole=count > cap)
 
@@ -365,9 +365,9 @@ def search(
         return Results(exact)
     params = {
         "text": text,
-        "limit": MOST,
+        "limit": MAX_HITS,
         "names": NAMES_SEARCHED,
-        "events": TENANT_LOOKED_AT if is_bound else EVENTS_SEARCHED,
+        "events": TENANT_SCAN_LIMIT if is_bound else EVENTS_SEARCHED,
         "start": start or UUID(int=2**128 - 1),
     }
     results = Results(
@@ -383,7 +383,7 @@ def search(
         in_keys=events,
         types=[row[0] for row in conn.execute(_SQL.inside_types, params)],
         next_event=_event_before(events[-1])
-        if len(events) == MOST
+        if len(events) == MAX_HITS
         else fetch_value(conn, _SQL.first_unsearched, params),
     )
 
@@ -405,14 +405,14 @@ def merge_results(parts: Sequence[Results]) -> Results:
         by_prefix=_merge_hits(part.by_prefix for part in parts),
         in_names=parts[0].in_names,
         in_keys=in_keys,
-        types=sorted({name for part in parts for name in part.types})[:MOST],
-        next_event=_event_before(in_keys[-1]) if len(in_keys) == MOST else stop,
+        types=sorted({name for part in parts for name in part.types})[:MAX_HITS],
+        next_event=_event_before(in_keys[-1]) if len(in_keys) == MAX_HITS else stop,
         has_more_names=parts[0].has_more_names,
     )
 
 
 def _merge_hits(parts: Iterable[Sequence[Found]]) -> list[Found]:
-    """Keep the first ``MOST`` of each group, in the order of the statements that find them."""
+    """Keep the first ``MAX_HITS`` of each group, in the order of the statements that find them."""
     unique: dict[tuple[str, str], Found] = {}
     for hit in chain(*parts):
         unique.setdefault((hit.kind, hit.id), hit)
@@ -425,7 +425,7 @@ def _merge_hits(parts: Iterable[Sequence[Found]]) -> list[Found]:
         [hit for hit in keys if hit.tenant is not None],
         *_by_kind(hits, "tenant", "subscription", "worker"),
     ]
-    return [hit for group in groups for hit in group[:MOST]]
+    return [hit for group in groups for hit in group[:MAX_HITS]]
 
 
 def _by_kind(hits: Collection[Found], *kinds: str) -> list[list[Found]]:
@@ -438,7 +438,7 @@ def _look_up(
     """Return the exact matches and the prefix matches."""
     if not text or "\0" in text:
         return [], []
-    params: dict[str, object] = {"limit": MOST, "tenant": tenant, "text": text}
+    params: dict[str, object] = {"limit": MAX_HITS, "tenant": tenant, "text": text}
     exact: list[Found] = []
     if keyring is not None:
         # The outbox first, or an event that is fanned out in between would be missed.
@@ -479,18 +479,18 @@ def find_reach(
     query = sql.SQL(_SQL.find_reach).format(
         at=sql.SQL(at), found=conditions, keyset=keyset, order=order
     )
-    rows = rows_looked_at(scope)
+    rows = scan_limit(scope)
     return fetch_one(conn, Position, query, {**params, **place, "reach": rows - 1})
 
 
-def rows_looked_at(scope: DeliveryFilter) -> int:
+def scan_limit(scope: DeliveryFilter) -> int:
     """Return the scan limit for one page."""
     if scope.worker is not None or scope.counted in DURATIONS:
-        return TRAILS_LOOKED_AT
+        return TRAIL_SCAN_LIMIT
     if scope.is_bound or len(scope.tenant) == 1:
-        return TENANT_LOOKED_AT
+        return TENANT_SCAN_LIMIT
     is_costly = scope.is_by_entry or len(scope.sub) == 1 or scope.counted
-    return APART_LOOKED_AT if is_costly else LOOKED_AT
+    return APART_SCAN_LIMIT if is_costly else SCAN_LIMIT
 
 
 def _matches_few(scope: DeliveryFilter) -> bool:
@@ -508,7 +508,7 @@ _UNINDEXED: Final[Mapping[str, Any]] = {
 def _needs_scan(scope: DeliveryFilter) -> bool:
     if _matches_few(scope):
         return False
-    are_rare = State.DELIVERED not in scope.state and not lists.are_told(scope.state)
+    are_rare = State.DELIVERED not in scope.state and not lists.have_one_index(scope.state)
     return (
         bool(scope.discarded or (scope.state and are_rare))
         or scope != replace(scope, **_UNINDEXED)
@@ -520,7 +520,7 @@ def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
     """Reduce a filter to the conditions that an index can serve in list order."""
     return replace(
         scope.with_own_times(),
-        state=scope.state if lists.are_told(scope.state) else (),
+        state=scope.state if lists.have_one_index(scope.state) else (),
         phase=None if scope.phase is Phase.PARKED else scope.phase,
         **_UNINDEXED,
         discarded=None,
@@ -532,10 +532,10 @@ def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
 
 
 def count_with_oldest(
-    conn: Connection[Any], scope: DeliveryFilter, most: int
+    conn: Connection[Any], scope: DeliveryFilter, maximum: int
 ) -> tuple[int, datetime | None]:
-    """Count up to ``most`` of a pinned filter's deliveries, and find the oldest of those."""
+    """Count up to ``maximum`` of a pinned filter's deliveries, and find the oldest of those."""
     conditions, params = where(scope)
     query = sql.SQL(_SQL.count_with_oldest).format(conditions=conditions)
-    ((count, oldest),) = conn.execute(query, params | {"most": most})
+    ((count, oldest),) = conn.execute(query, params | {"maximum": maximum})
     return count, oldest

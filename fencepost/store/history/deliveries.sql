@@ -63,7 +63,7 @@ SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = %(event_id)s
 SELECT d.*
   FROM unnest(%(ids)s::uuid[]) AS e(id)
  CROSS JOIN LATERAL (SELECT * FROM (SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = e.id OFFSET 0) d
-                      ORDER BY d.id LIMIT %(most)s) d
+                      ORDER BY d.id LIMIT %(maximum)s) d
 
 -- name: read_trail
 SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
@@ -91,10 +91,10 @@ SELECT d.current_state, count(*)
  GROUP BY d.current_state
 
 -- name: count_capped
-SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(most)s) c
+SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(maximum)s) c
 
 -- name: count_within
-SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} AND {bound} ORDER BY {order} LIMIT %(most)s) c
+SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} AND {bound} ORDER BY {order} LIMIT %(maximum)s) c
 
 -- name: by_id
 (SELECT 'delivery' AS kind, d.id::text AS id, d.event_type AS label, d.created_at AS at, d.tenant
@@ -296,4 +296,4 @@ true
 
 -- name: count_with_oldest
 SELECT count(*), min(d.created_at)
-  FROM (SELECT d.created_at FROM webhook_deliveries d WHERE {conditions} ORDER BY d.next_attempt_at LIMIT %(most)s) d
+  FROM (SELECT d.created_at FROM webhook_deliveries d WHERE {conditions} ORDER BY d.next_attempt_at LIMIT %(maximum)s) d

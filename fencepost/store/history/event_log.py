@@ -23,9 +23,9 @@ from fencepost.store.sending.bodies import FilteredSubscription
 
 _SQL = load("history/event_log.sql")
 
-MOST_OF_EACH: Final = 100
+MAX_OF_EACH: Final = 100
 """The deliveries, and the filtered subscriptions, that are listed for one event."""
-LOOKED_AT: Final = 20_000
+SCAN_LIMIT: Final = 20_000
 """No index has the type, so a page of one type searches this many events. The next goes on."""
 
 
@@ -86,7 +86,7 @@ def list_events(
         *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
     ) -> Position | None:
         query = sql.SQL(_SQL.find_reach).format(conditions=indexed, keyset=keyset, order=order)
-        return fetch_one(conn, Position, query, {**params, **place, "reach": LOOKED_AT - 1})
+        return fetch_one(conn, Position, query, {**params, **place, "reach": SCAN_LIMIT - 1})
 
     page = fetch_page(
         conn,
@@ -111,9 +111,9 @@ def complete(conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]) -> 
     refs = events.read_all_refs(conn, keyring, ids)
     deliveries = _of(ids)
     filtered = _of(ids)
-    for delivery in list_of_events(conn, ids, most=MOST_OF_EACH):
+    for delivery in list_of_events(conn, ids, maximum=MAX_OF_EACH):
         deliveries[delivery.event_id].append(delivery)
-    for id_, sub, *rest in conn.execute(_SQL.list_filtered, {"ids": ids, "most": MOST_OF_EACH}):
+    for id_, sub, *rest in conn.execute(_SQL.list_filtered, {"ids": ids, "maximum": MAX_OF_EACH}):
         if all(each.subscription_id != sub for each in deliveries[id_]):  # by a later backfill
             filtered[id_].append(FilteredSubscription(sub, *rest))
     unsent = [one for one in rows if not (deliveries[one.id] or filtered[one.id])]

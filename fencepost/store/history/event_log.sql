@@ -41,7 +41,7 @@ SELECT i.id, f.*
  CROSS JOIN LATERAL (
        SELECT f.subscription_id, s.name, f.condition
          FROM webhook_filtered f JOIN webhook_subscriptions s ON s.id = f.subscription_id
-        WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(most)s) f
+        WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(maximum)s) f
 
 -- name: explain_unsent
 -- A type that has been opened since was private then, if a subscription of that time wants it.

@@ -279,7 +279,7 @@ def find_waiting(
 ) -> list[UUID]:
     """Return the events with this reference that await fan-out. See ``WAITING_SEARCHED``."""
     found = []
-    params = {"most": WAITING_SEARCHED, "tenant": tenant}
+    params = {"maximum": WAITING_SEARCHED, "tenant": tenant}
     for row in fetch_all(conn, StoredRefs, _SQL.read_waiting_refs, params):
         with suppress(KeyUnavailableError, UndecryptableError):
             if _term(text) in _terms(row.open(keyring)):

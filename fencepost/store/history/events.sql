@@ -76,7 +76,7 @@ SELECT r.event_id, r.clear, r.sealed
   FROM webhook_references r
  WHERE r.event_id = ANY (ARRAY(SELECT o.event_id FROM webhook_tenant_outbox o
                                 WHERE %(tenant)s::text IS NULL OR o.tenant = %(tenant)s
-                                ORDER BY o.id DESC LIMIT %(most)s))
+                                ORDER BY o.id DESC LIMIT %(maximum)s))
 
 -- name: read_unhashed
 -- Also the references that were missed for lack of a key. They are locked, or an erasure could delete them before their hashes are

@@ -27,7 +27,7 @@ from fencepost.store.queries import load
 _SQL = load("history/listen.sql")
 
 PAGE: Final = 100
-LONGEST_PAUSE: Final = 24 * 3600
+MAX_PAUSE: Final = 24 * 3600
 """Seconds after a poll for which events record their transaction; see ``webhook_listen``."""
 
 _UNREAD: Final = UUID(int=0)
@@ -125,7 +125,7 @@ def read_new(
 def _check_position(position: Position, now: float, xmax: int) -> None:
     if position.upto > xmax:
         raise InvalidInputError("cursor", "The database was restored; start without a cursor.")
-    if now - position.polled_at > LONGEST_PAUSE:
+    if now - position.polled_at > MAX_PAUSE:
         raise InvalidInputError("cursor", "The cursor is over a day old; start without it.")
 
 

@@ -16,7 +16,7 @@ from fencepost.store.queries import load
 
 _SQL = load("history/outages.sql")
 SAMPLE: Final = 200
-_MOST_SUBSCRIPTIONS: Final = 20
+_MAX_SUBSCRIPTIONS: Final = 20
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
@@ -53,7 +53,7 @@ def find_start_of_tenant(conn: Connection[Any], tenant: str, nodes: Each | None 
 
     Raises InvalidInputError if none of its deliveries has failed.
     """
-    params = {"tenant": tenant, "most": _MOST_SUBSCRIPTIONS}
+    params = {"tenant": tenant, "maximum": _MAX_SUBSCRIPTIONS}
     suspects = (nodes or each_of(conn))(lambda node: fetch_column(node, _SQL.suspects, params))
     subs = {sub for some in suspects for sub in some}
     if not subs:

@@ -5,7 +5,7 @@
 (SELECT s.id
    FROM webhook_subscriptions s JOIN webhook_open_incidents f ON f.subscription_id = s.id
   WHERE s.tenant = %(tenant)s
-  ORDER BY f.began_at LIMIT %(most)s)
+  ORDER BY f.began_at LIMIT %(maximum)s)
 UNION
 (SELECT d.subscription_id FROM webhook_deliveries d
   WHERE d.tenant = %(tenant)s AND d.last_error IS NOT NULL

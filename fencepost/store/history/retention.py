@@ -17,7 +17,7 @@ from fencepost.store.sending.refused_rows import is_about_no_row, is_transient, 
 
 _SQL = load("history/retention.sql")
 
-LARGEST_BATCH: Final = 500
+MAX_BATCH_SIZE: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,21 +37,21 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
     next pass.
     """
     try:
-        return _expire(conn, keep, LARGEST_BATCH)
+        return _expire(conn, keep, MAX_BATCH_SIZE)
     except psycopg.Error as error:
         if not _is_refusal(conn, error):
             raise
     with conn.transaction():
         conn.execute(_SQL.lock_pass)
-        most = LARGEST_BATCH
+        maximum = MAX_BATCH_SIZE
         while True:
-            most = max(1, most // 8)
+            maximum = max(1, maximum // 8)
             try:
-                return _expire(conn, keep, most)
+                return _expire(conn, keep, maximum)
             except psycopg.Error as error:
                 if not _is_refusal(conn, error):
                     raise
-                if most == 1:
+                if maximum == 1:
                     ((event_id,),) = conn.execute(_SQL.skip_event).fetchall()
                     note_refused(conn, "expire", {event_id: error})
                     return Expired(0, 0, is_over=False)
@@ -63,10 +63,10 @@ def _is_refusal(conn: Connection[Any], error: psycopg.Error) -> bool:
     return not (is_wrong_call or is_transient(error) or is_about_no_row(conn, error))
 
 
-def _expire(conn: Connection[Any], keep: timedelta, most: int) -> Expired:
+def _expire(conn: Connection[Any], keep: timedelta, maximum: int) -> Expired:
     with conn.transaction(), conn.cursor(row_factory=class_row(Expired)) as cur:
         give_way(conn)
-        expired = cur.execute(_SQL.expire_events, {"keep": keep, "most": most}).fetchone()
+        expired = cur.execute(_SQL.expire_events, {"keep": keep, "maximum": maximum}).fetchone()
     return expired or Expired(0, 0, is_over=True)
 
 

@@ -1,7 +1,7 @@
 -- The functions called here are documented in the migrations.
 
 -- name: expire_events
-SELECT events, deliveries, is_over FROM webhook_expire_events(%(keep)s, %(most)s::int)
+SELECT events, deliveries, is_over FROM webhook_expire_events(%(keep)s, %(maximum)s::int)
 
 -- name: expire_trail
 SELECT webhook_expire_trail(%(keep)s)

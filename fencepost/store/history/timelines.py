@@ -34,12 +34,12 @@ _SQL = load("history/timelines.sql")
 ROWS_AT_ONCE: Final = 500
 """Trail rows per page. A delivery that keeps being released for days has tens of thousands."""
 
-LONGEST: Final = 200
+MAX_TRAIL_ROWS: Final = 200
 """``read_timelines`` skips deliveries with more trail rows than this."""
 
 
 @dataclass(frozen=True, slots=True)
-class Story:
+class DetailedDelivery:
     """A delivery with its timeline (or one page of it), context and explanation."""
 
     delivery: Delivery
@@ -62,9 +62,9 @@ class Story:
         return min(rows[-1].seq + ROWS_AT_ONCE, self.delivery.seq) + 1
 
 
-def read_story(
+def read_detailed(
     conn: Connection[Any], delivery_id: UUID, *, before: int | None = None, limit: int | None = None
-) -> Story:
+) -> DetailedDelivery:
     """Return a delivery with its timeline, or raise NotFoundError.
 
     With ``limit``, include only that many trail rows: the newest, or those below seq ``before``.
@@ -88,7 +88,7 @@ def read_story(
         excerpt=excerpt,
     )
     tell = customer_wording.explain if context.is_bound else explain
-    return Story(delivery, timeline, context, tell(delivery, timeline, context))
+    return DetailedDelivery(delivery, timeline, context, tell(delivery, timeline, context))
 
 
 def _read_excerpt(
@@ -124,11 +124,11 @@ def read_timelines(
     conn: Connection[Any], rows: Sequence[Delivery], now: datetime
 ) -> Mapping[UUID, Timeline]:
     """Return many timelines in three queries. Open segments end at ``now``, the database's time."""
-    included = [row for row in rows if row.seq <= LONGEST]
+    included = [row for row in rows if row.seq <= MAX_TRAIL_ROWS]
     ids = [row.id for row in included]
     trails: dict[UUID, list[TrailRow]] = defaultdict(list)
     with conn.cursor(row_factory=dict_row) as cur:
-        for row in cur.execute(_SQL.read_trails, {"ids": ids, "most": LONGEST}):
+        for row in cur.execute(_SQL.read_trails, {"ids": ids, "maximum": MAX_TRAIL_ROWS}):
             trails[row.pop("delivery_id")].append(TrailRow(**row))
     fenced: dict[UUID, list[FencedWrite]] = defaultdict(list)
     for write in fetch_all(conn, FencedWrite, _SQL.read_fenced_of_many, {"ids": ids}):

@@ -63,7 +63,7 @@ SELECT a.delivery_id, a.seq, a.state, a.created_at, a.worker_id, a.fencing_token
          FROM webhook_delivery_attempts a
         WHERE a.delivery_id = o.id AND a.delivery_id = ANY (%(ids)s)
         ORDER BY a.seq
-        LIMIT %(most)s) a
+        LIMIT %(maximum)s) a
  ORDER BY a.delivery_id, a.seq
 
 -- name: read_fenced_of_many

@@ -197,7 +197,7 @@ def verify(
     conn: Connection[Any],
     *,
     since: datetime | None = None,
-    most: int | None = None,
+    maximum: int | None = None,
     grace: timedelta = GRACE,
     watch: Watch = lambda _what, _total: nullcontext(lambda _done: None),
     rest: Callable[[float], object] = lambda _took: None,
@@ -205,7 +205,7 @@ def verify(
     """Check all invariants, in short read-only statements on an autocommit connection.
 
     ``since`` limits the check to rows created or changed since then. Otherwise, a table with more
-    than ``most`` rows is sampled. ``rest`` is called after each batch with its duration in seconds.
+    than ``maximum`` rows is sampled. ``rest`` gets the seconds that each batch took.
     """
     judges: dict[str, _Judge] = {
         "deliveries": verify_deliveries,
@@ -213,17 +213,17 @@ def verify(
     }
     start = _FIRST if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
     estimates = {what: _estimate(conn, what, start) for what in judges}
-    is_sample = since is None and most is not None and max(estimates.values()) > most
+    is_sample = since is None and maximum is not None and max(estimates.values()) > maximum
     extent: Literal["sample", "all"] = "sample" if is_sample else "all"
     result = Verified("since" if since else extent, estimates)
     for what, judge in judges.items():
         batcher = _Batcher(conn, judge, rest)
         total = estimates[what]
         stretches = batcher.through(_table(what), start)
-        if is_sample and most is not None and total > most:
+        if is_sample and maximum is not None and total > maximum:
             sample = sql.SQL(_SQL.some_ids).format(table=_table(what))
-            stretches = batcher.over(_ids(conn, sample, percent=100 * most / total))
-            total = most
+            stretches = batcher.over(_ids(conn, sample, percent=100 * maximum / total))
+            total = maximum
         with watch(what, total) as show:
             for stretch in stretches:
                 result.add(batcher.judge(stretch))
@@ -254,9 +254,9 @@ class _Batcher:
         """Yield batches of all ids above ``after``. The last batch has no upper bound."""
         query = sql.SQL(_SQL.next_ids).format(table=table)
         while after != _LAST:
-            most = self._length
-            ids = _ids(self._conn, query, after=after, most=most)
-            last = ids[-1] if len(ids) == most else _LAST
+            maximum = self._length
+            ids = _ids(self._conn, query, after=after, maximum=maximum)
+            last = ids[-1] if len(ids) == maximum else _LAST
             yield Stretch(after, last, ids, is_whole=True)
             after = last
 

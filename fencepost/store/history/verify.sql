@@ -270,7 +270,7 @@ SELECT r.id, r.eligible, r.discarded, r.skipped, NULL
  WHERE r.state = 'DONE' AND r.discarded + r.skipped <> r.eligible
 
 -- name: next_ids
-SELECT d.id FROM {table} d WHERE d.id > %(after)s ORDER BY d.id LIMIT %(most)s
+SELECT d.id FROM {table} d WHERE d.id > %(after)s ORDER BY d.id LIMIT %(maximum)s
 
 -- name: some_ids
 SELECT d.id FROM {table} d TABLESAMPLE SYSTEM (%(percent)s) ORDER BY d.id

@@ -16,11 +16,11 @@ from fencepost.store.queries import load
 
 _SQL = load("installation/checks.sql")
 
-MOST_DEAD: Final = 50_000
+MAX_DEAD: Final = 50_000
 """The number of dead rows tolerated in a table of any size."""
-MOST_SWOLLEN: Final = 64 * 1024**2
+MAX_SWOLLEN: Final = 64 * 1024**2
 """The bytes of bloat tolerated in an index of any size."""
-MOST_KEPT: Final = 1024**3
+MAX_KEPT: Final = 1024**3
 """The bytes of WAL that a replication slot may retain while its standby restarts."""
 
 
@@ -60,9 +60,9 @@ def read_server(conn: Connection[Any]) -> Server:
     return cast("Server", fetch_one(conn, Server, _SQL.read_server))
 
 
-def sleeping_guards(conn: Connection[Any]) -> list[str]:
+def list_disabled_triggers(conn: Connection[Any]) -> list[str]:
     """List the triggers on deliveries and the trail that were disabled or weakened."""
-    return fetch_column(conn, _SQL.sleeping_guards)
+    return fetch_column(conn, _SQL.list_disabled_triggers)
 
 
 def read_workers(conn: Connection[Any]) -> list[WorkerSign]:
@@ -95,15 +95,15 @@ def oldest_expired_lease(conn: Connection[Any]) -> float | None:
     return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease))
 
 
-def read_sealed_endpoints(conn: Connection[Any], *, most: int = 1000) -> list[SealedUrl]:
+def read_sealed_endpoints(conn: Connection[Any], *, maximum: int = 1000) -> list[SealedUrl]:
     """Read the sealed URLs of subscriptions that were not removed."""
     with conn.cursor(row_factory=class_row(SealedUrl), binary=True) as cur:
-        return cur.execute(_SQL.read_sealed_endpoints, {"most": most}).fetchall()
+        return cur.execute(_SQL.read_sealed_endpoints, {"maximum": maximum}).fetchall()
 
 
-def waiting_key_ids(conn: Connection[Any], *, most: int = 1000) -> list[str]:
+def waiting_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:
     """List the keys that a sample of the waiting deliveries needs."""
-    return fetch_column(conn, _SQL.waiting_key_ids, {"most": most})
+    return fetch_column(conn, _SQL.waiting_key_ids, {"maximum": maximum})
 
 
 # Bloat, replication and connectivity
@@ -119,7 +119,7 @@ class Crowded:
 
 
 @dataclass(frozen=True, slots=True)
-class Swollen:
+class Oversized:
     """An index or replication slot that uses too much space."""
 
     name: str
@@ -161,13 +161,13 @@ def other_tables(conn: Connection[Any]) -> list[str]:
 
 
 def crowded_tables(conn: Connection[Any]) -> list[Crowded]:
-    """List tables whose dead rows exceed half the live rows plus ``MOST_DEAD``."""
-    return fetch_all(conn, Crowded, _SQL.crowded_tables, {"most": MOST_DEAD})
+    """List tables whose dead rows exceed half the live rows plus ``MAX_DEAD``."""
+    return fetch_all(conn, Crowded, _SQL.crowded_tables, {"maximum": MAX_DEAD})
 
 
-def swollen_indexes(conn: Connection[Any]) -> list[Swollen]:
-    """List indexes larger than five times the size of their entries plus ``MOST_SWOLLEN``."""
-    return fetch_all(conn, Swollen, _SQL.swollen_indexes, {"most": MOST_SWOLLEN})
+def list_bloated_indexes(conn: Connection[Any]) -> list[Oversized]:
+    """List indexes larger than five times the size of their entries plus ``MAX_SWOLLEN``."""
+    return fetch_all(conn, Oversized, _SQL.list_bloated_indexes, {"maximum": MAX_SWOLLEN})
 
 
 def read_replication(conn: Connection[Any]) -> Replication:
@@ -175,9 +175,9 @@ def read_replication(conn: Connection[Any]) -> Replication:
     return cast("Replication", fetch_one(conn, Replication, _SQL.read_replication))
 
 
-def greedy_slots(conn: Connection[Any]) -> list[Swollen]:
-    """List inactive replication slots that retain more than ``MOST_KEPT`` bytes of WAL."""
-    return fetch_all(conn, Swollen, _SQL.greedy_slots, {"most": MOST_KEPT})
+def list_stalled_slots(conn: Connection[Any]) -> list[Oversized]:
+    """List inactive replication slots that retain more than ``MAX_KEPT`` bytes of WAL."""
+    return fetch_all(conn, Oversized, _SQL.list_stalled_slots, {"maximum": MAX_KEPT})
 
 
 def list_fleet_triggers(conn: Connection[Any]) -> list[str]:

@@ -47,14 +47,14 @@ SELECT id, name, endpoint_sealed
   FROM webhook_subscriptions
  WHERE removed_at IS NULL
  ORDER BY id
- LIMIT %(most)s;
+ LIMIT %(maximum)s;
 
 -- name: waiting_key_ids
 -- A sample is enough: a missing key blocks everything that it sealed.
 SELECT DISTINCT p.key_id
   FROM (SELECT event_id FROM webhook_deliveries
          WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL
-         LIMIT %(most)s) d
+         LIMIT %(maximum)s) d
   JOIN webhook_payloads p ON p.event_id = d.event_id
  ORDER BY 1;
 
@@ -97,7 +97,7 @@ SELECT format('%I.%I', n.nspname, c.relname)
 SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead, s.n_live_tup AS live
   FROM pg_stat_user_tables s
  WHERE s.schemaname = current_schema() AND s.relname LIKE 'webhook%%'
-   AND s.n_dead_tup > %(most)s + s.n_live_tup / 2
+   AND s.n_dead_tup > %(maximum)s + s.n_live_tup / 2
  ORDER BY s.n_dead_tup DESC;
 
 -- name: swollen_indexes
@@ -111,7 +111,7 @@ SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes
   JOIN pg_stat_user_tables u ON u.relid = t.oid
  CROSS JOIN LATERAL (SELECT pg_relation_size(i.oid) AS bytes) s
  WHERE t.relnamespace = current_schema()::regnamespace AND t.relname LIKE 'webhook%%' AND i.relkind = 'i'
-   AND s.bytes > %(most)s + 5 * 60 * greatest(i.reltuples, CASE WHEN x.indpred IS NULL THEN u.n_live_tup END)
+   AND s.bytes > %(maximum)s + 5 * 60 * greatest(i.reltuples, CASE WHEN x.indpred IS NULL THEN u.n_live_tup END)
  ORDER BY s.bytes DESC;
 
 -- name: read_replication
@@ -127,7 +127,7 @@ SELECT r.slot_name::text AS name, k.bytes
   FROM pg_replication_slots r
  CROSS JOIN LATERAL (SELECT pg_wal_lsn_diff(CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,
                                             r.restart_lsn)::bigint AS bytes) k
- WHERE NOT r.active AND k.bytes > %(most)s
+ WHERE NOT r.active AND k.bytes > %(maximum)s
  ORDER BY k.bytes DESC;
 
 -- name: list_fleet_triggers

@@ -73,7 +73,7 @@ def drop_objects(
         ) from error
 
 
-def drop_surroundings(conn: Connection[Any], schema: str) -> list[str]:
+def drop_schemas_and_roles(conn: Connection[Any], schema: str) -> list[str]:
     """Drop the schemas if they are empty and the roles if they are unused. Return what stays."""
     conn.execute("RESET ROLE")
     roles = sql.SQL(", ").join(map(sql.Identifier, ALL_ROLES))

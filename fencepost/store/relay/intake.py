@@ -24,7 +24,7 @@ from fencepost.store.relay.sources import Lease, LeaseLostError
 _SQL: Final = load("relay/intake.sql")
 _PREPARE: Final = _SQL.prepare.format(is_our_environment=environments.IS_OURS)
 _PUBLISH: Final = _SQL.publish.format(server=_SQL.server)
-_LONGEST_TYPE: Final = 128
+_MAX_TYPE_LENGTH: Final = 128
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ def prepare(
     """Read what is needed to relay these rows. Raises LeaseLostError."""
     codec = codec_of(conn.info.parameter_status("server_encoding") or "UTF8")
     by_tenant = {row.tenant: row for row in rows}
-    types = {row.event_type[:_LONGEST_TYPE] for row in rows}
+    types = {row.event_type[:_MAX_TYPE_LENGTH] for row in rows}
     params = lease.key | {
         "ids": uuids(row.event_id for row in rows),
         "tenants": texts(valid_tenant(row, codec) for row in by_tenant.values()),
@@ -160,6 +160,6 @@ def _refusals(
             yield row, RefusedError(Code.INVALID, refusal)
             continue
         try:
-            producer.check_repeat(sealed.event, first_mac, is_alike=is_alike)
+            producer.check_same_event(sealed.event, first_mac, is_alike=is_alike)
         except IdempotencyConflictError as error:
             yield row, RefusedError(Code.KEY_REUSED, str(error))

@@ -29,7 +29,7 @@ from fencepost.subscriptions.options import Sending
 _SQL = load("sending/bodies.sql")
 
 TRIED = 10
-MOST_TRIED = 100
+MAX_TRIED = 100
 TRIAL_SECONDS = 5.0
 """After this long, a trial leaves out its remaining events."""
 SEARCHED: Final = 5000
@@ -174,7 +174,7 @@ def read_samples(
         "tenant": tenant,
         "patterns": [to_like(glob) for glob in event_types],
         "searched": SEARCHED,
-        "limit": min(limit, MOST_TRIED),
+        "limit": min(limit, MAX_TRIED),
     }
     trials: list[Subject | Trial] = []
     rows = conn.execute(query, params).fetchall()

@@ -31,7 +31,7 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import to_like
 from fencepost.models import (
-    FASTEST_REPLAY,
+    MAX_REPLAY_RATE,
     BulkAction,
     Discard,
     Replay,
@@ -52,13 +52,13 @@ _PAGING = load("lists.sql")
 
 DRAFT_LIFE: Final = timedelta(minutes=15)
 
-MOST_SET_ASIDE: Final = 10_000
+MAX_SET_ASIDE: Final = 10_000
 """Limit per bulk action. With more refusals than this, individual rows are not the problem."""
 
-MOST_PARTS: Final = 20
+MAX_PARTS: Final = 20
 """How many parts of a replay are listed. It may have thousands."""
 
-LARGEST_BATCH: Final = 2000
+MAX_BATCH_SIZE: Final = 2000
 """About 80 ms of requeueing, which a pause or a cancel has to wait for."""
 
 DISCARD_BATCH: Final = 500
@@ -70,8 +70,8 @@ FAILED_SINCE: Final = "failed_since"
 MISSED_SINCE: Final = "missed_since"
 """Keys of a stored filter that lists do not have. The second makes a replay a backfill."""
 
-MOST_FAILED, RECENT = 40, 50
-"""A replay pauses itself when more than ``MOST_FAILED`` of its last ``RECENT`` attempts failed."""
+MAX_FAILED, RECENT = 40, 50
+"""A replay pauses itself when more than ``MAX_FAILED`` of its last ``RECENT`` attempts failed."""
 
 Move = Literal["pause", "resume", "cancel"]
 """Only replays can be paused and resumed."""
@@ -114,10 +114,10 @@ def get_many(conn: Connection[Any], kind: type[B], ids: Sequence[UUID]) -> Seque
     return _query(conn, kind, _SQL.get_many, {"ids": list(ids)})
 
 
-def list_running(conn: Connection[Any], kind: type[B], most: int) -> Sequence[B]:
+def list_running(conn: Connection[Any], kind: type[B], maximum: int) -> Sequence[B]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
     is_stuck = sql.SQL(_SQL.is_stuck if kind.thing == "replay" else "false")
-    return _query(conn, kind, _SQL.list_running, {"most": most}, is_stuck=is_stuck)
+    return _query(conn, kind, _SQL.list_running, {"maximum": maximum}, is_stuck=is_stuck)
 
 
 def list_started(
@@ -384,7 +384,7 @@ def _set_aside(
     """Record the locked and refused deliveries of a batch, and return whether there are any."""
     trial = sql.SQL(_SQL.try_moves).format(moves=moves)
     with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
-        if (cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0) >= MOST_SET_ASIDE:
+        if (cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0) >= MAX_SET_ASIDE:
             return False
         refused_rows.limit_lock_waits(conn)
         ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=picked), params).fetchall()
@@ -598,7 +598,7 @@ def is_redraft(action: BulkAction) -> bool:
 
 
 def list_parts(
-    conn: Connection[Any], replay_id: UUID, *, limit: int = MOST_PARTS
+    conn: Connection[Any], replay_id: UUID, *, limit: int = MAX_PARTS
 ) -> Sequence[ReplayPart]:
     """List a replay's parts, largest first."""
     with conn.cursor(row_factory=class_row(ReplayPart)) as cur:
@@ -646,9 +646,9 @@ def check_rate(rate: object) -> float | None:
         return None
     if isinstance(rate, bool) or not isinstance(rate, int | float):
         raise InvalidInputError("rate_per_second", "rate_per_second must be a number")
-    if not (math.isfinite(rate) and 0 < rate <= FASTEST_REPLAY):
+    if not (math.isfinite(rate) and 0 < rate <= MAX_REPLAY_RATE):
         raise InvalidInputError(
-            "rate_per_second", f"rate_per_second must be above 0 and at most {FASTEST_REPLAY:.0f}"
+            "rate_per_second", f"rate_per_second must be above 0 and at most {MAX_REPLAY_RATE:.0f}"
         )
     return float(rate)
 
@@ -722,7 +722,7 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         "reason": replay.reason,
         "with_discarded": bool(scope.discarded),
         "limit": limit,
-        "looks": max(limit, LARGEST_BATCH),
+        "looks": max(limit, MAX_BATCH_SIZE),
     }
     moves = sql.SQL(_MOVES.replay_moves).format(guard=guard)
     statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
@@ -732,8 +732,8 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
 def _batch_size(replay: Replay, part: _Part) -> int:
     """Return about a second's worth of deliveries."""
     if replay.rate_per_second is None:
-        return LARGEST_BATCH
-    return max(1, min(LARGEST_BATCH, int(replay.rate_per_second * part.fraction)))
+        return MAX_BATCH_SIZE
+    return max(1, min(MAX_BATCH_SIZE, int(replay.rate_per_second * part.fraction)))
 
 
 def _index_range(scope: DeliveryFilter) -> DeliveryFilter:
@@ -761,12 +761,12 @@ def _order(replay: Replay, scope: DeliveryFilter) -> str:
 
 def fold_outcomes(conn: Connection[Any]) -> None:
     """Add the outcomes that a trigger has collected to their replays' counters."""
-    conn.execute(_SQL.fold_outcomes, {"recent": RECENT, "shown": Replay.most_failures})
+    conn.execute(_SQL.fold_outcomes, {"recent": RECENT, "shown": Replay.max_failures})
 
 
 def pause_failing(conn: Connection[Any], *, worker_id: str) -> list[tuple[UUID, str]]:
     """Pause replays whose recent attempts mostly failed. Return their ids and the reasons."""
-    params = {"recent": RECENT, "most": MOST_FAILED, "worker_id": worker_id}
+    params = {"recent": RECENT, "maximum": MAX_FAILED, "worker_id": worker_id}
     with conn.cursor(row_factory=tuple_row) as cur:
         rows = cur.execute(_SQL.pause_failing, params).fetchall()
     return [(UUID(id_), reason) for id_, reason in rows]

@@ -102,7 +102,7 @@ SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_
 RETURNING {columns}
 
 -- name: list_running
-SELECT {columns} FROM {table} WHERE state = 'RUNNING' OR {is_stuck} ORDER BY id LIMIT %(most)s
+SELECT {columns} FROM {table} WHERE state = 'RUNNING' OR {is_stuck} ORDER BY id LIMIT %(maximum)s
 
 -- name: is_stuck
 state = 'PAUSED' AND paused_reason IS NOT NULL
@@ -403,7 +403,7 @@ WITH paused AS (
              WHERE r.state = 'RUNNING' AND cardinality(r.recent) = %(recent)s
                FOR NO KEY UPDATE SKIP LOCKED) f
      WHERE r.id = f.id AND r.state = 'RUNNING'
-       AND f.failures > %(most)s
+       AND f.failures > %(maximum)s
     RETURNING r.id, r.paused_reason, r.requeued
 )
 INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)

@@ -95,8 +95,8 @@ class Sealed:
     mac: bytes | None
 
 
-def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, most: int) -> list[OutboxRow]:
-    """Return the oldest rows that yield at most ``most`` deliveries, but at least one row.
+def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, maximum: int) -> list[OutboxRow]:
+    """Return the oldest rows that yield at most ``maximum`` deliveries, but at least one row.
 
     Where order allows, each tenant gets a share, and those with few deliveries go first.
     """
@@ -105,7 +105,7 @@ def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, most: int) -> li
     sizes = _count_deliveries(conn, rows)
     if any(row.tenant for row in rows) and not _keeps_one_order(conn):
         rows = _in_turn(rows, sizes)
-    fitting = takewhile(lambda total: total <= most, accumulate(sizes[row.id] for row in rows))
+    fitting = takewhile(lambda total: total <= maximum, accumulate(sizes[row.id] for row in rows))
     read = accumulate(row.size if row.needs_large_read else 0 for row in rows)
     count = min(sum(1 for _ in fitting), sum(total <= BATCH_BYTES for total in read))
     return sorted(rows[: max(1, count)], key=lambda row: row.id)
@@ -198,7 +198,7 @@ def add_turns(
 
     Return all rows in publishing order, and ``after`` for the next call. It starts out empty.
     """
-    found = conn.execute(_SQL.waiting_tenants, {"after": after, "most": TENANTS_PER_TURN})
+    found = conn.execute(_SQL.waiting_tenants, {"after": after, "maximum": TENANTS_PER_TURN})
     tenants = [tenant for (tenant,) in found]
     if not tenants or _keeps_one_order(conn):
         return oldest, ""

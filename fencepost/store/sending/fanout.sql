@@ -102,7 +102,7 @@ WITH RECURSIVE found AS (
     SELECT o.tenant, f.n + 1
       FROM found f
      CROSS JOIN LATERAL (SELECT o.tenant FROM webhook_tenant_outbox o WHERE o.tenant > f.tenant ORDER BY o.tenant LIMIT 1) o
-     WHERE f.n < %(most)s
+     WHERE f.n < %(maximum)s
 )
 SELECT f.tenant FROM found f WHERE f.n > 0 ORDER BY f.n;
 

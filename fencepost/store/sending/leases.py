@@ -273,7 +273,7 @@ def _room_parameters(room: Room) -> dict[str, object]:
         "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
         "depth": _DEPTH // 2 if has_little_room else _DEPTH,
         "takes_replays": room.takes_replays,
-        "suspects": crashes.LARGEST_GROUP if room.may_take_suspect else 0,
+        "suspects": crashes.MAX_GROUP_SIZE if room.may_take_suspect else 0,
         "suspect_from": crashes.SUSPECT_FROM,
         "slots_full_at": room.slots_full_at,
     }

@@ -284,7 +284,7 @@ allowed AS (
 -- A suspect may crash its worker, so a worker takes one group at a time. The group halves with each further expiry.
 suspects AS MATERIALIZED (
     SELECT place, subscription_id, n, k, tenant, due_by, resumed_at, waited_at, waited_for
-      FROM (SELECT *, row_number() OVER so_far AS place_in_group, max(expiries) OVER so_far AS most_expiries
+      FROM (SELECT *, row_number() OVER so_far AS place_in_group, max(expiries) OVER so_far AS max_expiries
               FROM (SELECT d.*, o.subscription_id, o.n, o.k, o.tenant, o.due_by, o.resumed_at, o.waited_at, o.waited_for
                       FROM able o
                      CROSS JOIN LATERAL (
@@ -298,7 +298,7 @@ suspects AS MATERIALIZED (
                               FOR NO KEY UPDATE OF d SKIP LOCKED) d
                      LIMIT least(%(suspects)s, %(slots)s)) x
             WINDOW so_far AS (ROWS UNBOUNDED PRECEDING)) x
-     WHERE place_in_group <= ceil(%(suspects)s / 2 ^ least(30, greatest(0, most_expiries - %(suspect_from)s)))
+     WHERE place_in_group <= ceil(%(suspects)s / 2 ^ least(30, greatest(0, max_expiries - %(suspect_from)s)))
 ),
 -- Leave a fifth of a subscription's room to old work (replays, retries and backlog), and give the rest to live deliveries. If the
 -- room is below five, old work gets its fifth on average over several turns. It also gets whatever live deliveries leave unused.

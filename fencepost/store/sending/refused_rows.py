@@ -44,8 +44,8 @@ _VERBS: Final[Mapping[str, str]] = {
 }
 """Wording for the steps whose names an operator would not understand."""
 
-SHORTEST_WAIT: Final = timedelta(seconds=5)
-LONGEST_WAIT: Final = timedelta(minutes=5)
+MIN_WAIT: Final = timedelta(seconds=5)
+MAX_WAIT: Final = timedelta(minutes=5)
 """Bounds of a refused row's retry delay, which equals the time since its first refusal."""
 
 _MEMORY: Final = timedelta(minutes=2)
@@ -168,8 +168,8 @@ def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycop
         "step": step,
         "ids": list(reasons),
         "errors": list(reasons.values()),
-        "shortest": SHORTEST_WAIT,
-        "longest": LONGEST_WAIT,
+        "shortest": MIN_WAIT,
+        "longest": MAX_WAIT,
     }
     conn.execute(_SQL.note_refused, params)
     for reason in dict.fromkeys(reasons.values()):

@@ -177,7 +177,7 @@ def read_keyless(conn: Connection[Any]) -> Sequence[Keyless]:
     """Return the few missing keys that block the most deliveries."""
     with conn.cursor(row_factory=class_row(Keyless)) as cur:
         return cur.execute(
-            _SQL.read_keyless, {"most": COUNT_CAP + 1, "few": _MAX_REASONS}
+            _SQL.read_keyless, {"maximum": COUNT_CAP + 1, "few": _MAX_REASONS}
         ).fetchall()
 
 

@@ -211,9 +211,9 @@ ON CONFLICT (delivery_id) DO UPDATE
 
 -- name: read_keyless
 -- Checks a limited number of records, and takes them for a sample of all.
-SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deliveries)::numeric / %(most)s))::bigint AS count,
+SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deliveries)::numeric / %(maximum)s))::bigint AS count,
        min(k.since) AS since
-  FROM (SELECT delivery_id, seq, why, since FROM webhook_keyless_deliveries LIMIT %(most)s) k
+  FROM (SELECT delivery_id, seq, why, since FROM webhook_keyless_deliveries LIMIT %(maximum)s) k
  CROSS JOIN LATERAL (
        -- seq + 1 covers a delivery that was just claimed and is about to be released again.
        SELECT FROM webhook_deliveries d WHERE d.id = k.delivery_id AND d.seq BETWEEN k.seq AND k.seq + 1 OFFSET 0) d

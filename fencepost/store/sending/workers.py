@@ -23,12 +23,12 @@ _SQL = load("sending/workers.sql")
 
 LATE_AFTER: Final = timedelta(seconds=15)
 """Allows some delay beyond the heartbeat interval: a third of a lease, 10 s by default."""
-_MOST: Final = 500
+_MAX_WORKERS: Final = 500
 
 
 def list_workers(conn: Connection[Any]) -> Sequence[Worker]:
     """List the workers, latest heartbeat first and stopped ones last."""
-    return fetch_all(conn, Worker, _SQL.list_workers, {"limit": _MOST})
+    return fetch_all(conn, Worker, _SQL.list_workers, {"limit": _MAX_WORKERS})
 
 
 def list_fenced(conn: Connection[Any], *, limit: int = 50) -> Sequence[FencedWrite]:

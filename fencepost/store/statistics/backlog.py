@@ -25,7 +25,7 @@ from fencepost.models import COUNT_CAP, SILENT_AFTER
 from fencepost.stats.figures import Window
 from fencepost.store import lists
 from fencepost.store.each_node import add_capped, earliest, latest, merge_by_key
-from fencepost.store.history.deliveries import count_capped, find_reach, rows_looked_at
+from fencepost.store.history.deliveries import count_capped, find_reach, scan_limit
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
 from fencepost.store.queries import load, uuids
 from fencepost.store.statistics.figures import COUNTERS, read_figures, read_sources
@@ -45,17 +45,17 @@ LATELY: Final = timedelta(hours=1)
 NEWEST: Final = 50
 """How many of a subscription's deliveries are searched for its last failure or answer."""
 
-ANSWERED: Final = 2_000
-"""The sample size of ``count_answers``. Each row may cost a disk read."""
+STATUS_SAMPLE_SIZE: Final = 2_000
+"""The sample size of ``count_statuses``. Each row may cost a disk read."""
 
 _DISCARDED_SCAN_LIMIT: Final = 100
 
 FEW: Final = 10_000
 """Up to this many dead letters are counted on request (about 10 ms). A worker counts more."""
 
-MOST_GROUPS: Final = 50
+MAX_GROUPS: Final = 50
 
-MOST_TALLIES: Final = 1_000
+MAX_TALLIES: Final = 1_000
 """How many groups of dead letters are merged into causes."""
 
 FAILED: Final = 3_000
@@ -148,7 +148,7 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True)
-class Health:
+class LastKnown:
     """Since when a subscription is paused or has only failed, and its last known answer."""
 
     id: UUID
@@ -162,7 +162,7 @@ class Health:
     changed_at: datetime | None = None  # its last edit
 
     @classmethod
-    def merged(cls, parts: Sequence[Health]) -> Health:
+    def merged(cls, parts: Sequence[LastKnown]) -> LastKnown:
         """Return its health on several nodes, of which one may have paused it on its own."""
         answered = [(part.at, place) for place, part in enumerate(parts) if part.at]
         streaks = [
@@ -220,7 +220,7 @@ class Fenced:
 
 
 @dataclass(frozen=True, slots=True)
-class Answers:
+class StatusCount:
     """The number of deliveries with this last HTTP status, or without one, this error class."""
 
     status: int | None
@@ -228,7 +228,7 @@ class Answers:
     error: str | None = None
 
     @classmethod
-    def merged(cls, parts: Sequence[Sequence[Answers]]) -> Sequence[Answers]:
+    def merged(cls, parts: Sequence[Sequence[StatusCount]]) -> Sequence[StatusCount]:
         """Add up the samples of several nodes."""
         counts = Counter[tuple[int | None, str | None]]()
         for part in parts:
@@ -252,7 +252,7 @@ def read_backlog(
     cap: int | None = None,
 ) -> Backlog:
     """Return the backlog. Counts stop one above ``cap``, which is ``COUNT_CAP`` by default."""
-    most = (cap or COUNT_CAP) + 1
+    maximum = (cap or COUNT_CAP) + 1
     scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
     lanes = sql.SQL(_SQL.busy_lanes)
     lane = sql.SQL("lane")
@@ -268,8 +268,8 @@ def read_backlog(
         "sub": sub,
         "tenant": tenant,
         "subs": list(read_sources(conn, sub, tenant)),
-        "most": most,
-        "most_dead": most if counts_dead else 0,
+        "maximum": maximum,
+        "max_dead": maximum if counts_dead else 0,
         "lately": LATELY,
         "few": _DISCARDED_SCAN_LIMIT,
     }
@@ -295,7 +295,7 @@ def read_backlogs(
 ) -> Mapping[UUID, StandingOfOne]:
     """Return the backlog of each of these subscriptions. ``tenant`` is that of a bound request."""
     query = _in_lanes(_SQL.read_backlogs, tenant)
-    params = {"subs": uuids(subs), "tenant": tenant, "most": CAP_OF_EACH + 1}
+    params = {"subs": uuids(subs), "tenant": tenant, "maximum": CAP_OF_EACH + 1}
     rows = fetch_all(conn, StandingOfOne, query, params)
     return {row.id: row for row in rows}
 
@@ -316,7 +316,7 @@ def count_waiting(conn: Connection[Any], *, tenant: str | None = None) -> Sequen
         lane=sql.SQL("lane" if tenant is None else "tenant"),
     )
     subs = list(read_sources(conn, None, tenant))
-    params = {"subs": subs, "tenant": tenant, "most": CAP_OF_EACH + 1}
+    params = {"subs": subs, "tenant": tenant, "maximum": CAP_OF_EACH + 1}
     return fetch_all(conn, Waiting, query, params)
 
 
@@ -334,9 +334,9 @@ def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping
     return {row.id: row for row in rows}
 
 
-def read_health(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Health]:
+def read_health(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, LastKnown]:
     """Return the pauses and last answer of each subscription. See also ``read_diagnoses``."""
-    rows = fetch_all(conn, Health, _SQL.read_health, {"subs": uuids(subs), "newest": NEWEST})
+    rows = fetch_all(conn, LastKnown, _SQL.read_health, {"subs": uuids(subs), "newest": NEWEST})
     return {row.id: row for row in rows}
 
 
@@ -349,7 +349,7 @@ def count_fenced(
     conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
 ) -> Fenced:
     """Count the stale writes that fencing refused within ``LATELY``."""
-    params = {"sub": sub, "tenant": tenant, "most": CAP_OF_EACH + 1, "lately": LATELY}
+    params = {"sub": sub, "tenant": tenant, "maximum": CAP_OF_EACH + 1, "lately": LATELY}
     found = cast("Fenced", fetch_one(conn, Fenced, _SQL.count_fenced, params))
     if (sub or tenant) and count_fenced(conn).count > CAP_OF_EACH:  # those of others fill the cap
         now = read_clock(conn)
@@ -360,10 +360,15 @@ def count_fenced(
     return found
 
 
-def count_answers(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[Answers]:
-    """Count a window's newest ``ANSWERED`` deliveries by last status, most frequent first."""
-    params = {"sub": sub, "since": window.since, "until": window.until, "most": ANSWERED}
-    return fetch_all(conn, Answers, _SQL.count_answers, params)
+def count_statuses(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[StatusCount]:
+    """Count a sample of a window's newest deliveries by last status, most frequent first."""
+    params = {
+        "sub": sub,
+        "since": window.since,
+        "until": window.until,
+        "maximum": STATUS_SAMPLE_SIZE,
+    }
+    return fetch_all(conn, StatusCount, _SQL.count_statuses, params)
 
 
 def list_affected(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
@@ -393,9 +398,9 @@ def recount(conn: Connection[Any]) -> None:
 
 
 def read_groups(
-    conn: Connection[Any], scope: DeliveryFilter, *, most: int = MOST_GROUPS, tallies: int = 0
+    conn: Connection[Any], scope: DeliveryFilter, *, maximum: int = MAX_GROUPS, tallies: int = 0
 ) -> DeadGroups:
-    """Return up to ``most`` groups of the matching dead letters, excluding discarded ones.
+    """Return up to ``maximum`` groups of the matching dead letters, excluding discarded ones.
 
     Large sets come from a worker's last count if the filter uses only subscription, error and
     status. Otherwise the newest are counted now, within the scan limit of a list's first page.
@@ -413,30 +418,32 @@ def read_groups(
         keyset, order = lists.from_the_start(is_by_entry=True)
         reach = find_reach(conn, scope, keyset=keyset, order=order, place={})
         if reach is not None:
-            newest = rows_looked_at(scope)
+            newest = scan_limit(scope)
             params |= {"reach_id": reach.id, "reach_at": reach.at}
             bound = lists.bound_of(is_by_entry=True, ascending=False)
             conditions = sql.SQL("{} AND {}").format(conditions, bound)
     statement = _SQL.of_latest if as_of is None else _SQL.of_tally
     query = sql.SQL(statement).format(conditions=conditions)
     with conn.cursor(row_factory=dict_row) as cur:
-        params |= {"most": max(most + 1, tallies), "shown": most + 1, "newest": FEW}
+        params |= {"maximum": max(maximum + 1, tallies), "shown": maximum + 1, "newest": FEW}
         rows = cur.execute(query, params, binary=True).fetchall()
         for row in rows:
             is_all = row.pop("is_all")
-        ids = [row["sample_id"] for row in rows[:most]]
+        ids = [row["sample_id"] for row in rows[:maximum]]
         samples = {
             row.pop("id"): row for row in cur.execute(_SQL.describe, {"ids": ids}).fetchall()
         }
     groups = [
         DeadGroup(**row, **samples[row["sample_id"]])
-        for row in rows[:most]
+        for row in rows[:maximum]
         if row["sample_id"] in samples  # drop a group whose sample was just deleted
     ]
     newest = newest if is_all else FEW
     columns = itemgetter(*(field.name for field in fields(Tally)))
     counted = [Tally(*columns(row)) for row in rows[:tallies]]
-    return DeadGroups(groups, as_of=as_of, newest=newest, is_cut=len(rows) > most, tallies=counted)
+    return DeadGroups(
+        groups, as_of=as_of, newest=newest, is_cut=len(rows) > maximum, tallies=counted
+    )
 
 
 def read_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) -> Causes:
@@ -461,9 +468,9 @@ def read_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) 
     about = conn.execute(_SQL.list_origins, {"subs": uuids(subs)}, binary=True).fetchall()
     origins = {id_: origin for id_, origin, _ in about}
     removed = {id_ for id_, _, is_removed in about if is_removed}
-    is_all_dead = not (dead.as_of or dead.newest) and len(dead.tallies) < MOST_TALLIES
+    is_all_dead = not (dead.as_of or dead.newest) and len(dead.tallies) < MAX_TALLIES
     is_exact = is_all_dead and all(row[-1] for row in rows)
-    return Causes(merge(dead.tallies, retrying, origins, removed)[:MOST_GROUPS], is_exact)
+    return Causes(merge(dead.tallies, retrying, origins, removed)[:MAX_GROUPS], is_exact)
 
 
 def count_dead(conn: Connection[Any]) -> tuple[int, datetime | None]:
@@ -496,7 +503,7 @@ def _tallied(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     params = {
         "f_sub": list(scope.sub),
         "f_err": [str(error) for error in scope.stored_err],
-        "f_answered": scope.is_5xx_answered,
+        "f_answered": scope.has_5xx_status,
         "f_code_low": [codes.low for codes in scope.code],
         "f_code_high": [codes.high for codes in scope.code],
     }

@@ -77,7 +77,7 @@ largest AS MATERIALIZED (
       FROM (SELECT c.* FROM webhook_dead_groups c
              WHERE {conditions}
              ORDER BY c.count DESC, c.subscription_id, c.error, c.status
-             LIMIT %(most)s) c
+             LIMIT %(maximum)s) c
 ),
 shown AS MATERIALIZED (
     SELECT c.rank, f.dead_at AS first_at, l.dead_at AS last_at, l.id
@@ -116,7 +116,7 @@ SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) A
          LIMIT %(newest)s) d
  GROUP BY d.subscription_id, d.error, d.status
  ORDER BY count DESC, d.subscription_id, d.error, d.status
- LIMIT %(most)s
+ LIMIT %(maximum)s
 
 -- name: describe
 -- Each sample's last error message, and whether its subscription still exists. The ids are repeated so that the planner
@@ -201,10 +201,10 @@ due AS NOT MATERIALIZED (
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
               AND d.subscription_id = p.subscription_id AND d.{lane} = p.lane AND d.next_attempt_at <= p.now
             ORDER BY d.next_attempt_at
-            LIMIT %(most)s) d
+            LIMIT %(maximum)s) d
 )
-SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(most)s) c) AS waiting,
-       (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(most)s) c) AS held,
+SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
+       (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(maximum)s) c) AS held,
        (SELECT min(p.head) FROM place p WHERE NOT p.is_paused) AS oldest_due_at,
        (SELECT count(*)
           FROM (SELECT
@@ -215,8 +215,8 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(most)s) c) AS waiting,
                         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
                           AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane AND d.next_attempt_at > t.now
                         ORDER BY d.next_attempt_at
-                        LIMIT %(most)s) d
-                 LIMIT %(most)s) c) AS sleeping,
+                        LIMIT %(maximum)s) d
+                 LIMIT %(maximum)s) c) AS sleeping,
        (SELECT min(CASE WHEN l.head > t.now THEN l.head ELSE (
                    SELECT d.next_attempt_at
                      FROM webhook_deliveries d
@@ -230,20 +230,20 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(most)s) c) AS waiting,
                   FROM webhook_deliveries d
                  WHERE d.worker_id IS NOT NULL AND {scope}
                  ORDER BY d.subscription_id, d.id
-                 LIMIT %(most)s) c) AS in_flight,
+                 LIMIT %(maximum)s) c) AS in_flight,
        (SELECT count(*)
           FROM (SELECT
                   FROM webhook_deliveries d
                  WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND {scope}
                  -- Matches the group index, for an index-only scan.
                  ORDER BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
-                 LIMIT %(most_dead)s) c) AS dead,
+                 LIMIT %(max_dead)s) c) AS dead,
        (SELECT count(*)
           FROM (SELECT
                   FROM webhook_deliveries d
                  WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {by_time}
                  ORDER BY d.dead_at DESC
-                 LIMIT %(most_dead)s) c) AS dead_lately,
+                 LIMIT %(max_dead)s) c) AS dead_lately,
        -- Looks past a limited number of discarded deliveries.
        (SELECT min(d.dead_at) FILTER (WHERE d.discarded_at IS NULL)
           FROM (SELECT d.dead_at, d.discarded_at
@@ -286,8 +286,8 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
                        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
                          AND d.subscription_id = o.id AND d.{lane} = l.lane AND d.next_attempt_at <= t.now
                        ORDER BY d.next_attempt_at
-                       LIMIT %(most)s) d
-                LIMIT %(most)s) c) waiting
+                       LIMIT %(maximum)s) d
+                LIMIT %(maximum)s) c) waiting
  CROSS JOIN LATERAL (
        SELECT count(*)
          FROM (SELECT
@@ -298,15 +298,15 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
                        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
                          AND d.subscription_id = o.id AND d.{lane} = l.lane AND d.next_attempt_at > t.now
                        ORDER BY d.next_attempt_at
-                       LIMIT %(most)s) d
-                LIMIT %(most)s) c) sleeping
+                       LIMIT %(maximum)s) d
+                LIMIT %(maximum)s) c) sleeping
  CROSS JOIN LATERAL (
        SELECT count(*)
          FROM (SELECT
                  FROM webhook_deliveries d
                 WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND d.subscription_id = o.id
                 ORDER BY coalesce(d.last_error, ''), coalesce(d.last_status, 0)
-                LIMIT %(most)s) c) dead
+                LIMIT %(maximum)s) c) dead
 
 -- name: read_last_failures
 -- Failure time is not indexed, so search the newest failed deliveries and the newest dead letter.
@@ -385,7 +385,7 @@ SELECT o.id, f.began_at AS failing_since,
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes})
-SELECT l.subscription_id AS id, least(count(*), %(most)s) AS count, min(d.next_attempt_at) AS since
+SELECT l.subscription_id AS id, least(count(*), %(maximum)s) AS count, min(d.next_attempt_at) AS since
   FROM lane l
  CROSS JOIN t
  CROSS JOIN LATERAL (
@@ -394,7 +394,7 @@ SELECT l.subscription_id AS id, least(count(*), %(most)s) AS count, min(d.next_a
         WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
           AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane AND d.next_attempt_at <= t.now
         ORDER BY d.next_attempt_at
-        LIMIT %(most)s) d
+        LIMIT %(maximum)s) d
  GROUP BY l.subscription_id
  ORDER BY count DESC, since, l.subscription_id
 
@@ -442,7 +442,7 @@ SELECT d.last_status AS status, count(*), CASE WHEN d.last_status IS NULL THEN w
            AND d.id >= fencepost_uuid7_floor(%(since)s) AND d.created_at >= %(since)s
            AND d.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND d.created_at < %(until)s
          ORDER BY d.id DESC
-         LIMIT %(most)s) d
+         LIMIT %(maximum)s) d
  GROUP BY 1, 3
  ORDER BY count(*) DESC, 1, 3
 
@@ -452,7 +452,7 @@ SELECT count(*) AS count, max(f.noted_at) AS last_at, (array_agg(f.delivery_id O
           FROM webhook_fenced_writes f
          WHERE f.noted_at > (SELECT fencepost_now() - %(lately)s)
          ORDER BY f.noted_at DESC
-         LIMIT %(most)s) f
+         LIMIT %(maximum)s) f
  WHERE (%(sub)s::uuid IS NULL
         OR (SELECT d.subscription_id FROM webhook_deliveries d WHERE d.id = f.delivery_id) = %(sub)s)
    AND (%(tenant)s::text IS NULL OR (SELECT d.tenant FROM webhook_deliveries d WHERE d.id = f.delivery_id) = %(tenant)s)

@@ -52,7 +52,7 @@ _REASONS: Final = len(figures.REASONS) + 1
 
 WINDOW: Final = timedelta(hours=24)
 
-_LONGEST_TRANSACTION: Final = timedelta(hours=1)
+_MAX_TRANSACTION: Final = timedelta(hours=1)
 """An upper bound on the duration of a transaction that creates deliveries."""
 
 _LENGTHS: Final = (HALF_HOUR, *figures.LENGTHS)
@@ -311,7 +311,7 @@ def _find_hours(
     # Hourly rollups outlive their deliveries by up to a day and an hour.
     kept_from = (reach.kept_from or reach.begun_at) + MINUTES_KEPT + HOUR
     since = figures.ceil(max(window.since, begun_at, kept_from), HOUR)
-    until = figures.floor(min(window.until, reach.as_of - _LONGEST_TRANSACTION), HOUR)
+    until = figures.floor(min(window.until, reach.as_of - _MAX_TRANSACTION), HOUR)
     return Window(since, until), reach.as_of
 
 

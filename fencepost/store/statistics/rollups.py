@@ -34,7 +34,7 @@ from psycopg.rows import class_row
 from fencepost.deliveries.timeline import RULES
 from fencepost.stats import figures
 from fencepost.stats.figures import BY_KIND, BY_WAIT, DAY, LENGTHS, MINUTE, WIDTH, Measure, floor
-from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS
+from fencepost.stats.histograms import LAST, LOG_GAMMA, MIN_MS
 from fencepost.store.lists import fetch_one, fetch_value
 from fencepost.store.queries import load
 
@@ -180,7 +180,7 @@ def _composed(name: str) -> sql.Composed:
         "total": int(Measure.TOTAL),
         "width": WIDTH,
         "cell": sql.SQL(_SQL.cell).format(
-            width=WIDTH, last=LAST, log_gamma=LOG_GAMMA, smallest=SMALLEST_MS / 1000
+            width=WIDTH, last=LAST, log_gamma=LOG_GAMMA, smallest=MIN_MS / 1000
         ),
         "everything": EVERYTHING,
         "lengths": [length // MINUTE for length in LENGTHS],

@@ -12,7 +12,7 @@ from psycopg import Connection, sql
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.stats.figures import MINUTE, Measure, Window, floor
-from fencepost.stats.trends import MOST_COUNTED, TREND_WINDOW, Trend
+from fencepost.stats.trends import MAX_COUNTED, TREND_WINDOW, Trend
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value, read_clock, where
 from fencepost.store.queries import load
 from fencepost.store.statistics.figures import read_as_of, read_figures, read_sources
@@ -47,13 +47,13 @@ def read_trend(
     """Return the backlog (waiting, sleeping and in flight) and how it is changing."""
     scope, params = _scope(sub, tenant)
     query = sql.SQL(_SQL.count_unfinished).format(scope=scope, lane=_lane(tenant))
-    size = cast("int", fetch_value(conn, query, params | {"most": MOST_COUNTED + 1}))
+    size = cast("int", fetch_value(conn, query, params | {"maximum": MAX_COUNTED + 1}))
     if not size:
         return Trend(0)
     now = read_clock(conn)
     window = Window(floor(now - TREND_WINDOW, MINUTE), now)
     recent = read_figures(conn, window, sub, of=(Measure.PARKED,), tenant=tenant)
-    return Trend.of(min(size, MOST_COUNTED + 1), recent, read_as_of(conn) - window.since)
+    return Trend.of(min(size, MAX_COUNTED + 1), recent, read_as_of(conn) - window.since)
 
 
 def list_overdue(

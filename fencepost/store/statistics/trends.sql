@@ -5,12 +5,12 @@ SELECT (SELECT count(*)
           FROM (SELECT FROM webhook_deliveries d
                  WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
                  ORDER BY d.subscription_id, d.{lane}, d.next_attempt_at
-                 LIMIT %(most)s) c)
+                 LIMIT %(maximum)s) c)
      + (SELECT count(*)
           FROM (SELECT FROM webhook_deliveries d
                  WHERE d.worker_id IS NOT NULL AND {scope}
                  ORDER BY d.subscription_id, d.id
-                 LIMIT %(most)s) c)
+                 LIMIT %(maximum)s) c)
 
 -- name: list_overdue
 -- The first rows overall are in the lanes whose heads are first, so only that many lanes are read.

@@ -107,7 +107,7 @@ def test_the_rate_is_that_of_each_subscription(
 def test_it_pauses_resumes_and_is_cancelled(
     db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "LARGEST_BATCH", 2)
+    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 2)
     bury(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
@@ -141,7 +141,7 @@ def test_it_pauses_resumes_and_is_cancelled(
 def test_several_take_turns(
     db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "LARGEST_BATCH", 1)
+    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 1)
     subs = [make_subscription(db), make_subscription(db)]
     for sub in subs:
         bury(db, make_deliveries(db, sub, 3))

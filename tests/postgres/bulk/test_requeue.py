@@ -41,7 +41,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def test_all_that_match_are_sent_again_and_nothing_else(
     db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "LARGEST_BATCH", 3)
+    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 3)
     sub, other = make_subscription(db), make_subscription(db)
     dead = make_deliveries(db, sub, 10)
     bury(db, dead)
@@ -75,7 +75,7 @@ def test_it_goes_in_order(
     state: str,
     newest_first: bool,  # noqa: FBT001
 ) -> None:
-    monkeypatch.setattr(bulk, "LARGEST_BATCH", 4)
+    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 10))
     if state == "delivered":
         deliver(db, made)
@@ -179,7 +179,7 @@ def test_waiting_and_delivered_ones_are_sent_when_asked_for(
 def test_a_stretch_where_few_are_meant_is_looked_at_in_bounded_batches(
     db: Connection[Any], replay_step: ReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "LARGEST_BATCH", 4)
+    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 11))
     bury(db, made)
     db.execute("UPDATE webhook_deliveries SET last_status = 500 WHERE id = %s", (made[9],))

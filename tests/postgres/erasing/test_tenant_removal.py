@@ -142,7 +142,7 @@ def test_a_late_commit_is_erased_but_nothing_after_creating_it_again(records):
 def test_a_worker_continues_where_a_batch_ended(records, db_url):
     records.deliveries(records.subscription(tenant="acme").id, 5)
     removed = change(records, tenants.remove_tenant)
-    assert tenants.erase_batch(records.conn, "acme", most=2)
+    assert tenants.erase_batch(records.conn, "acme", maximum=2)
     assert tenants.read_activity(records.conn, removed).events_to_erase == 3
     with pytest.raises(ConflictError, match="still erasing"):
         change(records, tenants.create_tenant, {})

@@ -91,7 +91,7 @@ def test_a_worker_that_freezes_there_holds_up_no_other(db, worker, send):
 def test_a_batch_that_another_worker_took_in_part_is_read_again(db, worker, send, monkeypatch):
     def take_one():
         with monkeypatch.context() as patch:
-            patch.setattr("fencepost.worker.fanout.LARGEST_BATCH", 1)
+            patch.setattr("fencepost.worker.fanout.MAX_BATCH_SIZE", 1)
             patch.setattr(fanout, "add_turns", lambda _, rows, **__: (rows, ""))
             other()
 
@@ -120,7 +120,7 @@ def test_an_event_that_has_the_position_of_a_lost_one_is_not_taken_for_it(db, wo
 def test_locked_events_wait_while_more_than_a_batch_of_them_is_passed(
     db, superuser_url, worker, send, monkeypatch
 ):
-    monkeypatch.setattr("fencepost.worker.fanout.LARGEST_BATCH", 2)
+    monkeypatch.setattr("fencepost.worker.fanout.MAX_BATCH_SIZE", 2)
     locked = [send() for _ in range(3)]
     step = worker("w")
     with psycopg.connect(superuser_url) as other:

@@ -121,18 +121,18 @@ def test_tenants_share_the_slots_and_keep_to_their_room(conn, send, limits, leas
     )
 
 
-@pytest.mark.parametrize(("most", "outcome"), [(1, "too_many"), (2, "done")])
+@pytest.mark.parametrize(("maximum", "outcome"), [(1, "too_many"), (2, "done")])
 def test_a_batch_with_too_many_deliveries_to_lease_is_untouched(
-    conn, send, monkeypatch, most, outcome
+    conn, send, monkeypatch, maximum, outcome
 ):
-    monkeypatch.setattr(fanout, "TENANT_SHARE", most)
+    monkeypatch.setattr(fanout, "TENANT_SHARE", maximum)
     make_subscription(conn)
     send(conn, 2)
     rows = [(row, None) for row in fanout.read_outbox(conn, 9)]
     leasing = fanout.Leasing(ROOM, LEASE)
     assert fanout.fan_out(conn, rows, worker_id="w", leasing=leasing).outcome == outcome
     is_written = conn.execute("SELECT FROM webhook_delivery_attempts").rowcount > 0
-    assert (is_written, fanout.look(conn).is_waiting) == (most == 2, most == 1)
+    assert (is_written, fanout.look(conn).is_waiting) == (maximum == 2, maximum == 1)
 
 
 def test_a_worker_of_the_release_before_is_told_to_use_its_own_fan_out(conn, send):

@@ -38,10 +38,10 @@ def publish(conn: Connection[Any], event_type: str, *, only: UUID | None = None)
     )
 
 
-def fan_out(conn: Connection[Any], *, most: int = 100) -> int:
+def fan_out(conn: Connection[Any], *, maximum: int = 100) -> int:
     """Fan one batch out; give how many events it was."""
     with conn.transaction():
-        rows = fanout.within(conn, fanout.read_outbox(conn, 200), most=most)
+        rows = fanout.within(conn, fanout.read_outbox(conn, 200), maximum=maximum)
         fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w")
     return len(rows)
 
@@ -107,12 +107,12 @@ def test_a_batch_is_as_large_as_what_its_events_meet_allows(db: Connection[Any])
     for event_type in ("rare", "rare", "popular", "rare", "popular", "nobody"):
         publish(db, event_type)
     # 1 + 1 + 4, then 1 + 4 + 0
-    assert [fan_out(db, most=6), fan_out(db, most=6), fan_out(db, most=6)] == [3, 3, 0]
+    assert [fan_out(db, maximum=6), fan_out(db, maximum=6), fan_out(db, maximum=6)] == [3, 3, 0]
     assert len(met(db)) == 11
     # One that meets more than may be made at once is fanned out alone.
     publish(db, "popular")
     publish(db, "rare")
-    assert [fan_out(db, most=2), fan_out(db, most=2)] == [1, 1]
+    assert [fan_out(db, maximum=2), fan_out(db, maximum=2)] == [1, 1]
 
 
 def test_a_tenants_events_read_no_subscription_without_a_tenant(db, keyring):

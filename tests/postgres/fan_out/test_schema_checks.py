@@ -51,7 +51,7 @@ def fan_out(db, keyring):
     db.execute("SET ROLE fencepost_worker")
     link = Mock(opened=0, use=lambda: nullcontext(db))
     fanout.FanOut(link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock())()
-    check = payload_checks.SchemaChecks(link, keyring=keyring, clock=time.monotonic)
+    check = payload_checks.PayloadChecks(link, keyring=keyring, clock=time.monotonic)
     while check() == 0:
         pass
     check.close()

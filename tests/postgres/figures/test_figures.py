@@ -32,7 +32,7 @@ from fencepost.stats.figures import (
     Window,
     floor,
 )
-from fencepost.stats.histograms import LAST, LOG_GAMMA, SMALLEST_MS, Histogram, bucket_of, value_of
+from fencepost.stats.histograms import LAST, LOG_GAMMA, MIN_MS, Histogram, bucket_of, value_of
 from fencepost.store.lists import read_clock
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
@@ -327,9 +327,9 @@ def test_postgresql_and_python_agree_on_buckets(db: Connection[Any]) -> None:
     query = sql.SQL(
         "SELECT least({last}, ceil(ln(greatest(1, ms / {smallest})) / {log_gamma}))::integer"
         " FROM unnest(%s::double precision[]) AS ms"
-    ).format(last=LAST, smallest=SMALLEST_MS, log_gamma=LOG_GAMMA)
+    ).format(last=LAST, smallest=MIN_MS, log_gamma=LOG_GAMMA)
     chance = random.Random(3)
-    durations = [0.0, SMALLEST_MS, 1e300, *map(value_of, range(800))]
+    durations = [0.0, MIN_MS, 1e300, *map(value_of, range(800))]
     durations += [10 ** chance.uniform(-4, 12) for _ in range(2000)]
     found = [row[0] for row in db.execute(query, (durations,))]
     assert found == [bucket_of(ms) for ms in durations]

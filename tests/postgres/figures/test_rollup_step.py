@@ -86,7 +86,7 @@ def test_who_comes_second_leaves_it_to_the_first(db: Connection[Any], make_step:
 def test_a_backlog_is_worked_off_at_once_and_in_larger_parts(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "FIRST", 4)
+    monkeypatch.setattr(upkeep, "FIRST_BATCH_SIZE", 4)
     sub = make_subscription(db)
     step, as_of = make_step(), read_as_of(db)
     for _ in range(20):
@@ -161,7 +161,7 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
 def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "FIRST", 64)
+    monkeypatch.setattr(upkeep, "FIRST_BATCH_SIZE", 64)
     monkeypatch.setattr(upkeep, "ENOUGH", 40)
     asked: list[int] = []
     limit = 0
@@ -193,7 +193,7 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
         step()
     limit = 0
     step()
-    assert asked[-1] == max(upkeep.FEWEST, small // 4)
+    assert asked[-1] == max(upkeep.MIN_BATCH_SIZE, small // 4)
 
 
 @pytest.mark.slow

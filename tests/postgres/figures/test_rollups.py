@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.timeline import WaitedFor
 from fencepost.stats.figures import MEASURES, Figures, Measure, Window
-from fencepost.stats.histograms import RELATIVE_ERROR, SMALLEST_MS, Histogram
+from fencepost.stats.histograms import MIN_MS, RELATIVE_ERROR, Histogram
 from fencepost.store.lists import read_clock
 from fencepost.store.sending.leases import reap_expired
 from fencepost.store.statistics.figures import read_figures, read_figures_of_each, read_stats
@@ -70,7 +70,7 @@ def compare(histogram: Histogram, told: Told, kind: str) -> None:
     assert histogram.total == len(told.durations[kind]), kind
     for share in SHARES if histogram.total else ():
         assert histogram.percentile(share) == pytest.approx(
-            told.nearest_rank(kind, share), rel=RELATIVE_ERROR * (1 + 1e-6), abs=SMALLEST_MS
+            told.nearest_rank(kind, share), rel=RELATIVE_ERROR * (1 + 1e-6), abs=MIN_MS
         ), (kind, share)
 
 

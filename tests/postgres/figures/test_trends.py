@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from fencepost.stats.figures import HOUR, MINUTE, Figures, Measure, Window
-from fencepost.stats.trends import MOST_COUNTED, Trend, sizes_before
+from fencepost.stats.trends import MAX_COUNTED, Trend, sizes_before
 from fencepost.store.statistics.figures import read_figures
 from fencepost.store.statistics.trends import read_trend
 from support.factories import stop_time
@@ -62,7 +62,7 @@ def test_each_subscription_has_its_own_trend(records: Records) -> None:
     [
         (200, Figures(received=300_000, delivered=299_900), "steady"),
         (900, Figures(received=6_000), "growing by 1,200 a minute"),
-        (MOST_COUNTED + 1, Figures(delivered=500),
+        (MAX_COUNTED + 1, Figures(delivered=500),
          "shrinking by 100 a minute, empty in more than 17 h"),
     ],
 )  # fmt: skip

@@ -57,7 +57,7 @@ def link(db_url):
 
 @pytest.fixture(params=MOVES)
 def kind(request, monkeypatch):
-    monkeypatch.setattr(bulk, "LARGEST_BATCH", 3)
+    monkeypatch.setattr(bulk, "MAX_BATCH_SIZE", 3)
     monkeypatch.setattr(bulk.discard_batch, "__defaults__", (3,))
     return request.param
 
@@ -154,7 +154,7 @@ def test_a_bulk_action_comes_back_to_a_locked_delivery(db, other, link, kind):
 
 
 def test_a_bulk_action_fails_when_too_much_is_refused(db, link, kind, monkeypatch):
-    monkeypatch.setattr(bulk, "MOST_SET_ASIDE", 3)
+    monkeypatch.setattr(bulk, "MAX_SET_ASIDE", 3)
     run, _ = start(db, kind, 7)
     refuse(db, "UPDATE ON webhook_deliveries", "true")
     assert work(db, link, run) == ("FAILED", 0, 0)

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.crashes import LARGEST_GROUP
+from fencepost.deliveries.crashes import MAX_GROUP_SIZE
 from fencepost.models import Lease
 from fencepost.store.sending.leases import FIRST, Room, claim_due
 from support.factories import make_deliveries, make_subscription, trail
@@ -195,9 +195,9 @@ def test_replays_alone_get_all_the_room(db: Connection[Any]) -> None:
 def test_a_worker_takes_one_group_of_suspects_at_a_time(db: Connection[Any]) -> None:
     for _ in range(3):
         make_deliveries(db, make_subscription(db), 50, lane=2)
-    assert [one.is_suspect for one in claim(db)] == [True] * LARGEST_GROUP
+    assert [one.is_suspect for one in claim(db)] == [True] * MAX_GROUP_SIZE
     assert claim(db, may_take_suspect=False) == ()
-    assert len(claim(db, "b")) == LARGEST_GROUP
+    assert len(claim(db, "b")) == MAX_GROUP_SIZE
 
 
 def test_two_workers_never_claim_the_same(db_url: str) -> None:

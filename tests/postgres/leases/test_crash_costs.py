@@ -282,8 +282,8 @@ def test_suspects_do_not_wait_for_those_that_hang(simulation):
         simulation.wait(LEASE + 1)
     worker = simulation.workers[0]
     for wait, sent in (
-        (0, crashes.LARGEST_GROUP),
-        (0, crashes.LARGEST_GROUP),
+        (0, crashes.MAX_GROUP_SIZE),
+        (0, crashes.MAX_GROUP_SIZE),
         (SUSPECT_SECONDS, 100),
     ):
         simulation.wait(wait)

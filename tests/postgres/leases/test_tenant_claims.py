@@ -18,7 +18,7 @@ from fencepost.store.configuration.tenants import remove_tenant
 from fencepost.store.connections import prefer_indexes
 from fencepost.store.fleet.moves import _LIST_BACKLOG
 from fencepost.store.health.alerts import _composed
-from fencepost.store.history.timelines import read_story
+from fencepost.store.history.timelines import read_detailed
 from fencepost.store.sending.leases import FIRST, LiveStart, Room, claim_due, find_live
 from fencepost.worker.in_flight import LONG_TURN, SHORT_TURN, AdaptiveLimits, InFlight
 from fencepost.worker.prepare import Preparer
@@ -112,7 +112,7 @@ def test_turns_are_short_while_others_are_served(db):
 
 
 def test_an_endpoint_that_timed_out_does_not_queue_behind_all_of_another_tenant():
-    limits, other = AdaptiveLimits(most=32, concurrency=8), uuid4()
+    limits, other = AdaptiveLimits(maximum=32, concurrency=8), uuid4()
     for _ in range(100):
         limits.failed(uuid4(), timed_out=True, tenant="acme")
     limits.failed(other, timed_out=True, tenant="zeta")
@@ -255,7 +255,7 @@ def test_other_searches_of_a_tenants_backlog_stop_at_their_limit_too(own, search
     change(own, "paused_reason = 'operator', paused_at = now()")
     query, params = {
         "alert": (_composed(AlertKind.TENANT_PAUSED), {"least": 0}),
-        "move": (_LIST_BACKLOG, {"tenant": "acme", "after": FIRST, "most": 1}),
+        "move": (_LIST_BACKLOG, {"tenant": "acme", "after": FIRST, "maximum": 1}),
     }[search]
     with own.transaction():
         before = rows_read(own, "webhook_deliveries")
@@ -371,7 +371,7 @@ def test_a_rate_holds_over_workers_and_the_trail_names_it(db):
         stop_time(db, began + timedelta(seconds=seconds))
         claimed = claim(db, room, worker=f"w{count}").claimed
         assert len(claimed) == count
-    story = read_story(db, claimed[0].lease.delivery_id)
+    story = read_detailed(db, claimed[0].lease.delivery_id)
     assert story.about.tenant_rate == 8
     assert "its tenant's rate limit" in story.explanation.causes[0]
 
@@ -386,14 +386,14 @@ def test_a_paused_tenant_waits_and_then_its_new_events_overtake_the_backlog(db):
     change(db, "paused_reason = 'unpaid'")
     before = claim(db)
     assert (by_tenant(before), before.due_in) == ({"zeta": 5}, None)
-    story = read_story(db, held[0])
+    story = read_detailed(db, held[0])
     assert "tenant is paused (unpaid)" in story.explanation.state
     assert story.timeline.segments[-1].is_tenant_wait
 
     change(db, "paused_reason = NULL, resumed_at = fencepost_now()")
     after = claim(db, Room(slots=1, share=1))
     assert after.behind == {sub}
-    story = read_story(db, after.claimed[0].lease.delivery_id)
+    story = read_detailed(db, after.claimed[0].lease.delivery_id)
     assert "its tenant to be resumed" in describe(story.timeline.rows[-1])
     new = make_deliveries(db, sub)
     live = find_live(db, {sub: LiveStart()}, since=before.now - timedelta(days=1))

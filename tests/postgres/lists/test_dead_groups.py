@@ -14,7 +14,7 @@ from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.health.alerts import MOST_COUNTED, AlertKind
+from fencepost.health.alerts import MAX_COUNTED, AlertKind
 from fencepost.store.health import alerts
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries
@@ -131,7 +131,7 @@ def test_many_that_nobody_counted_are_represented_by_the_latest(conn: Connection
 
 def test_the_smaller_groups_are_cut_off_and_it_says_so(conn: Connection[Any]) -> None:
     shop, _, _ = make_some(conn)
-    found = read_groups(conn, DeliveryFilter(), most=1)
+    found = read_groups(conn, DeliveryFilter(), maximum=1)
     assert found.is_cut
     assert [(row.subscription_id, row.count) for row in found.rows] == [(shop, 3)]
 
@@ -216,7 +216,7 @@ def test_a_crowd_is_counted_from_the_index_alone(crowd: Explained) -> None:
     assert scan["Index Name"] == "webhook_deliveries_dead_of_group"
     assert scan["Heap Fetches"] == 0
     crowd.plans.clear()
-    found = read_groups(crowd.conn, DeliveryFilter(), most=200)
+    found = read_groups(crowd.conn, DeliveryFilter(), maximum=200)
     assert found.as_of is not None
     assert counted(crowd.conn) == actually(crowd.conn)[:50]
     assert sum(row.count for row in found.rows) == DEAD
@@ -249,6 +249,6 @@ def test_a_look_for_alerts_touches_few_pages(
     monkeypatch.setattr(alerts, "DEATH_WINDOW", timedelta(hours=30))
     crowd.plans.clear()
     (dead,) = alerts.read_wrong(crowd.conn)
-    assert (dead.kind, dead.value) == (AlertKind.DLQ_GROWING, MOST_COUNTED)
+    assert (dead.kind, dead.value) == (AlertKind.DLQ_GROWING, MAX_COUNTED)
     assert crowd.whole_tables() == []
     assert crowd.blocks() < 500

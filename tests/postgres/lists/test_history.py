@@ -20,7 +20,7 @@ from fencepost.deliveries.states import State
 from fencepost.stats.figures import WIDTH
 from fencepost.store.access import accounts, logins
 from fencepost.store.connections import connect
-from fencepost.store.history.timelines import read_story
+from fencepost.store.history.timelines import read_detailed
 from fencepost.store.statistics import rollups
 from support import invariants
 
@@ -76,7 +76,7 @@ def test_every_timeline_can_be_told(history: Connection[Any]) -> None:
         "SELECT DISTINCT ON (current_state, seq, expiries, lane) id FROM webhook_deliveries"
     ).fetchall()
     for (id_,) in ids:
-        story = read_story(history, id_)
+        story = read_detailed(history, id_)
         assert [row.seq for row in story.timeline.rows] == list(range(1, story.delivery.seq + 1))
         assert all(segment.duration_ms >= 0 for segment in story.timeline.segments)
         assert story.timeline.segments[-1].outcome is None or story.delivery.dead_at is None

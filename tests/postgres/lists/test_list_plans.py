@@ -180,9 +180,9 @@ JUDGED: dict[str, dict[str, str | list[str]]] = {
 def test_what_nobody_matches_is_looked_for_no_further_than_said(
     explained: Explained, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deliveries, "LOOKED_AT", 2_000)
-    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 400)
-    monkeypatch.setattr(deliveries, "TRAILS_LOOKED_AT", 200)
+    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 2_000)
+    monkeypatch.setattr(deliveries, "APART_SCAN_LIMIT", 400)
+    monkeypatch.setattr(deliveries, "TRAIL_SCAN_LIMIT", 200)
     params = dict(JUDGED[name])
     if "sub" in params:
         params["sub"] = [str(explained.subs[int(n)]) for n in params["sub"]]
@@ -260,7 +260,7 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     assert len(failures) == 50
     now = read_clock(conn)
     hour = Window(now - timedelta(hours=1), now)
-    backlog.count_answers(conn, explained.subs[0], hour)
+    backlog.count_statuses(conn, explained.subs[0], hour)
     backlog.count_fenced(conn)
     backlog.read_streaks(conn, explained.subs[:50])
     backlog.count_waiting(conn)

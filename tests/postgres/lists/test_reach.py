@@ -80,9 +80,9 @@ def test_short_pages_lead_through_the_whole_list(
     expected = [row.id for row in list_deliveries(db, scope, limit=200).rows]
     assert count_in_reach(db, scope) == Matches(len(expected), is_whole=True)
     assert expected or params == {"worker": ["worker-a"]}
-    monkeypatch.setattr(deliveries, "LOOKED_AT", 3)
-    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 3)
-    monkeypatch.setattr(deliveries, "TRAILS_LOOKED_AT", 2)
+    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 3)
+    monkeypatch.setattr(deliveries, "APART_SCAN_LIMIT", 3)
+    monkeypatch.setattr(deliveries, "TRAIL_SCAN_LIMIT", 2)
     forth = walk(db, scope, back=False)
     assert [row.id for page in forth for row in page.rows] == expected
     back = walk(db, scope, back=True)
@@ -96,7 +96,7 @@ def test_a_count_says_whether_it_is_whole(
 ) -> None:
     made = make_deliveries(db, subs[0], 4)
     scope = DeliveryFilter.from_params({"max_attempts": ["0"]})
-    monkeypatch.setattr(deliveries, "LOOKED_AT", 3)
+    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 3)
     assert count_in_reach(db, scope) == Matches(3, is_whole=False)
     # What is more than the limit is known to be.
     assert count_in_reach(db, scope, cap=2) == Matches(3, is_whole=True)
@@ -111,7 +111,7 @@ def test_groups_say_how_many_were_looked_at(
     scope = DeliveryFilter.from_params({"type": ["rare.*"]})
     found = read_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (None, [2, 2])
-    monkeypatch.setattr(deliveries, "APART_LOOKED_AT", 7)
+    monkeypatch.setattr(deliveries, "APART_SCAN_LIMIT", 7)
     found = read_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (7, [2])
     nothing = read_groups(db, DeliveryFilter.from_params({"type": ["nothing.*"]}))

@@ -15,13 +15,13 @@ from fencepost.errors import DatabaseUnavailableError
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.fanout import (
-    BREATH_SECONDS,
     BURST,
     IDLE_SECONDS,
     MARK_SECONDS,
     PROOF_SECONDS,
     SLEEPING_SECONDS,
     STANDBY_SECONDS,
+    YIELD_SECONDS,
     FanOut,
     IdleWait,
     NotifyListener,
@@ -295,8 +295,8 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
     assert fanout.look(db).is_marked
     for _ in range(BURST):
         publish(db)
-    assert step() == BREATH_SECONDS
-    assert step() == BREATH_SECONDS
+    assert step() == YIELD_SECONDS
+    assert step() == YIELD_SECONDS
     now[0] += 1
     assert not fanout.look(db).is_marked
     assert not fanout.look(db).is_waiting

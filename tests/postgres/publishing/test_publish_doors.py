@@ -394,7 +394,7 @@ def test_a_worker_delivers_types_with_slashes_hyphens_and_colons(
     url, superuser_url, environ, endpoint_keyring, tmp_path
 ):
     names = {"orders/create", "pod-created", "customer:created"}
-    globs = check_globs(["orders/*", "pod-created", "*:created"], field="event_types", most=3)
+    globs = check_globs(["orders/*", "pod-created", "*:created"], field="event_types", maximum=3)
     with (
         psycopg.connect(superuser_url, autocommit=True) as db,
         Receiver() as receiver,

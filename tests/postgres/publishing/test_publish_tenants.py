@@ -199,7 +199,7 @@ def test_a_subscription_that_is_given_a_tenant_gets_only_later_events(db, in_sql
 
 @pytest.fixture
 def small_batches(monkeypatch):
-    monkeypatch.setattr("fencepost.worker.fanout.LARGEST_BATCH", 10)
+    monkeypatch.setattr("fencepost.worker.fanout.MAX_BATCH_SIZE", 10)
     monkeypatch.setattr(fanout, "TENANT_SHARE", 6)
     monkeypatch.setattr(fanout, "TENANTS_PER_TURN", 2)
 

@@ -16,7 +16,7 @@ from werkzeug.serving import make_server
 
 from fencepost.deliveries import customer_wording, explanation
 from fencepost.store.connections import confine
-from fencepost.store.history.timelines import read_story
+from fencepost.store.history.timelines import read_detailed
 from fencepost.worker import oauth
 from support.factories import publish
 from support.ports import free_port
@@ -215,13 +215,13 @@ def test_operator_and_tenant_are_told_why_and_that_nothing_was_sent(sending):
     assert receiver.requests == []
     query = "SELECT id, subscription_id FROM webhook_deliveries"
     for id_, subscription_id in sending.db.execute(query).fetchall():
-        story = read_story(sending.db, id_)
+        story = read_detailed(sending.db, id_)
         told = explanation.explain(story.delivery, story.timeline, story.about)
         assert "no request was sent to the endpoint" in told.state
         assert ids[subscription_id] in told.causes[0]
         with sending.db.transaction(force_rollback=True):
             confine(sending.db, "acme")
-            story = read_story(sending.db, id_)
+            story = read_detailed(sending.db, id_)
         told = customer_wording.explain(story.delivery, story.timeline, story.about)
         assert told.state.startswith("Nothing was sent")
         assert told.state.rstrip(".").endswith(ids[subscription_id].rstrip("."))

@@ -373,10 +373,10 @@ def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLo
 @pytest.mark.programs
 def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login: MakeLogin) -> None:
     with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
-        (found,) = doctor.check_bell(conn)
+        (found,) = doctor.check_notify(conn)
         assert (found.level, found.subject) == ("warning", "doorbell")
     with connect(db_url, role="dashboard") as conn:
-        assert list(doctor.check_bell(conn)) == []
+        assert list(doctor.check_notify(conn)) == []
 
 
 @pytest.mark.programs
