@@ -1,4 +1,4 @@
-"""HTML without the spaces that a browser ignores, so that no test depends on a template's layout."""
+"""HTML without the spaces that a browser ignores, so that tests do not depend on its layout."""
 
 import re
 
