@@ -70,7 +70,7 @@ class DatabaseUnavailableError(FencepostError):
 
 
 class NodeAwayError(DatabaseUnavailableError):
-    """The answer needs a node of the fleet that cannot be reached."""
+    """The operation needs a node of the fleet that cannot be reached."""
 
 
 class SchemaError(FencepostError):
@@ -78,7 +78,7 @@ class SchemaError(FencepostError):
 
 
 class WrongNodeError(ConflictError):
-    """This belongs on another node of the fleet. ``node`` is its name."""
+    """The operation must run on another node of the fleet, whose name is ``node``."""
 
     def __init__(self, node: str, message: str) -> None:
         super().__init__(message)

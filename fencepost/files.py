@@ -1,4 +1,4 @@
-"""Reads what people hand us only as far as it may be long."""
+"""Reads user-supplied files with a size limit."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _CHUNK_BYTES: Final = 1 << 20
 
 
 class TooLargeError(ValueError):
-    """A file is larger than its purpose allows."""
+    """A file exceeds its size limit."""
 
 
 def read_at_most(file: IO[bytes], limit: int) -> bytes:

@@ -17,9 +17,9 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Final
 
-_STRUCTURED: Final = re.compile(r"[\w.%]+( \w+=\S+)+")
-_BARE: Final = re.compile(r'[^ ="\\]+')
-_PRIORITIES: Final = (
+_STRUCTURED_MESSAGE: Final = re.compile(r"[\w.%]+( \w+=\S+)+")
+_NEEDS_NO_QUOTES: Final = re.compile(r'[^ ="\\]+')
+_SYSLOG_PRIORITIES: Final = (
     (logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6)
 )  # fmt: skip
 
@@ -50,7 +50,7 @@ class LineFormatter(logging.Formatter):
         message = record.msg
         args = record.args
         if isinstance(message, Lines):
-            if write is _logfmt:  # A busy worker logs thousands of these a second.
+            if write is _logfmt:  # fast path: a busy worker logs thousands of lines a second
                 return str(Lines(f"{write(head)} msg={message.template}", message.rows))
             return "\n".join(
                 [write({**head, **_fields(message.template, row)}) for row in message.rows]
@@ -58,7 +58,7 @@ class LineFormatter(logging.Formatter):
         if (
             isinstance(message, str)
             and isinstance(args, tuple)
-            and _STRUCTURED.fullmatch(message)
+            and _STRUCTURED_MESSAGE.fullmatch(message)
             and message.count("%") == len(args)
         ):
             fields = _fields(message, args)
@@ -78,16 +78,16 @@ class _Handler(logging.StreamHandler):  # type: ignore[type-arg]
 
 
 def prioritized(text: str, level: int) -> str:
-    """If stderr is systemd's journal, begin each line with the priority that it filters by."""
+    """If stderr is systemd's journal, prefix each line with its syslog priority."""
     if not _is_journal():
         return text
-    prefix = f"<{next((number for least, number in _PRIORITIES if level >= least), 7)}>"
+    prefix = f"<{next((number for least, number in _SYSLOG_PRIORITIES if level >= least), 7)}>"
     return prefix + text.replace("\n", f"\n{prefix}")
 
 
 @cache
 def _is_journal() -> bool:
-    """Compare the stream itself: a child whose stderr was redirected inherits the variable."""
+    """Return whether stderr is the journal. JOURNAL_STREAM is inherited even after a redirect."""
     try:
         status = os.fstat(2)
     except OSError:
@@ -96,7 +96,7 @@ def _is_journal() -> bool:
 
 
 def install(level: int) -> None:
-    """Send this process's log and warnings to stderr. For programs, never for ``publish``."""
+    """Send this process's log and warnings to stderr. Library code must not call this."""
     handler = _Handler()
     handler.setFormatter(_FORMATTER)
     logging.basicConfig(level=level, handlers=[handler])
@@ -109,7 +109,7 @@ def set_format(log_format: str) -> None:
 
 
 def warn_of_settings(warnings: Sequence[str]) -> None:
-    """Log what this process found odd. ``fencepost doctor`` may run with other rights."""
+    """Log the settings' warnings, which ``fencepost doctor`` may miss if run as another user."""
     for warning in warnings:
         logging.getLogger("fencepost.settings").warning("settings.doubtful warning=%s", warning)
 
@@ -139,4 +139,4 @@ def _logfmt(fields: Mapping[str, object]) -> str:
 def _quoted(text: str) -> str:
     if not text.isprintable():
         return json.dumps(text)
-    return text if _BARE.fullmatch(text) else json.dumps(text, ensure_ascii=False)
+    return text if _NEEDS_NO_QUOTES.fullmatch(text) else json.dumps(text, ensure_ascii=False)

@@ -40,7 +40,7 @@ class LineError(InvalidInputError):
 
 
 class LongLineError(LineError):
-    """A line is longer than any with a payload that is allowed."""
+    """A line is too long for its payload to be within the size limit."""
 
 
 class TooManyLinesError(InvalidInputError):
@@ -48,7 +48,7 @@ class TooManyLinesError(InvalidInputError):
 
 
 class Address(NamedTuple):
-    """Whom an event is for, and what it can be found by."""
+    """An event's tenant, references and target subscription."""
 
     tenant: str | None = None
     refs: Mapping[str, str] | None = None
@@ -56,7 +56,7 @@ class Address(NamedTuple):
 
 
 def read_address(tenant: object, refs: object, subscription: object) -> Address:
-    """Validate what is given of an address."""
+    """Validate an event's tenant, references and subscription, each of which may be None."""
     return Address(
         None if tenant is None else payloads.check_tenant(tenant),
         None if refs is None else payloads.check_refs(refs),
@@ -96,14 +96,15 @@ def read_entries(
     """
     entries: list[Entry] = []
     body = body.removeprefix(codecs.BOM_UTF8)
-    longest = 3 * max_payload_bytes + _OTHER_FIELDS_BYTES  # base64, even with escaped slashes
+    longest = 3 * max_payload_bytes + _OTHER_FIELDS_BYTES  # fits base64 with escaped slashes
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
         if number > max_lines:
             message = f"A batch has at most {max_lines} lines; split it into several."
             raise TooManyLinesError("body", message)
         if _BLANK.fullmatch(line):
             continue
-        # Parsed JSON takes up to 35 times the memory of its text. An array is refused unparsed.
+        # Check the length first: parsed JSON takes up to 35 times the memory of its text. An array
+        # is exempt, because _entry rejects it without parsing and with a better message.
         if len(line) > longest and not line.lstrip().startswith(b"["):
             message = (
                 f"it has {len(line)} bytes, and the limit for a payload is {max_payload_bytes}."
@@ -205,15 +206,15 @@ def scan_object(text: str) -> dict[str, Member]:
     ``JSONDecodeError``, ``DuplicateKeyError`` or, for deep nesting, ``RecursionError``.
     """
     members: dict[str, Member] = {}
-    for key, member in _walk(text):
+    for key, member in _iter_members(text):
         if key in members:
             raise DuplicateKeyError(key)
         members[key] = member
     return members
 
 
-def _walk(text: str) -> Iterator[tuple[str, Member]]:
-    at = _expect(text, _skip(text, 0), "{", "Expected an object")
+def _iter_members(text: str) -> Iterator[tuple[str, Member]]:
+    at = _expect(text, _skip_whitespace(text, 0), "{", "Expected an object")
     if text[at : at + 1] == "}":
         at += 1
     else:
@@ -221,20 +222,20 @@ def _walk(text: str) -> Iterator[tuple[str, Member]]:
             if text[at : at + 1] != '"':
                 raise json.JSONDecodeError("Expected a name in double quotes", text, at)
             key, at = _DECODER.raw_decode(text, at)
-            start = _expect(text, _skip(text, at), ":", "Expected a colon")
+            start = _expect(text, _skip_whitespace(text, at), ":", "Expected a colon")
             value, end = _value(text, start)
             yield key, Member(value, start, end)
-            at = _skip(text, end)
+            at = _skip_whitespace(text, end)
             if text[at : at + 1] == "}":
                 at += 1
                 break
             at = _expect(text, at, ",", "Expected a comma or the end of the object")
-    at = _skip(text, at)
+    at = _skip_whitespace(text, at)
     if at != len(text):
         raise json.JSONDecodeError("Expected the end of the line", text, at)
 
 
-def _skip(text: str, at: int) -> int:
+def _skip_whitespace(text: str, at: int) -> int:
     space = _SPACE.match(text, at)
     return space.end() if space else at
 
@@ -243,30 +244,31 @@ def _expect(text: str, at: int, mark: str, message: str) -> int:
     """Skip ``mark`` and any whitespace after it."""
     if text[at : at + 1] != mark:
         raise json.JSONDecodeError(message, text, at)
-    return _skip(text, at + 1)
+    return _skip_whitespace(text, at + 1)
 
 
 def _value(text: str, at: int) -> tuple[object, int]:
     try:
         return _DECODER.raw_decode(text, at)
-    except _ConstantError:
+    except _NonFiniteNumberError:
         message = "NaN and Infinity are not JSON, in the value"
         raise json.JSONDecodeError(message, text, at) from None
 
 
-class _ConstantError(Exception):
+class _NonFiniteNumberError(Exception):
     """NaN or Infinity, which Python accepts but RFC 8259 does not."""
 
 
 def _refuse_constant(_name: str) -> NoReturn:
-    raise _ConstantError
+    raise _NonFiniteNumberError
 
 
 def _integer(digits: str) -> float:
     return int(digits) if len(digits) <= _MAX_ID_LENGTH else 0.0
 
 
-# Only numbers that can be ids are used. Not converting others makes 5,000 digits cheap and safe.
+# Parsed numbers are only used as ids, so floats and very long integers are not converted. That
+# keeps a number with 5,000 digits cheap and safe to parse.
 _DECODER: Final = json.JSONDecoder(
     parse_constant=_refuse_constant, parse_int=_integer, parse_float=lambda _digits: 0.0
 )

@@ -42,7 +42,7 @@ class Service:
                 log.warning("service.unheard error=%s", error)
 
     def show(self, status: str, *before: str) -> None:
-        """Set the line that ``systemctl status`` shows, if it changed. ``before`` goes with it."""
+        """Update the line in ``systemctl status``, and send the ``before`` lines with it."""
         if before or status != self._status:
             self._status = status
             self.notify(*before, f"STATUS={' '.join(status.split())[:500]}")

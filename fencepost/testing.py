@@ -32,13 +32,13 @@ _SQL: Final = load("publishing/publish.sql")
 _OUTBOX_SQL: Final = load("relay/outbox.sql")
 
 
-class _Pair(NamedTuple):
+class _TypeAndPayload(NamedTuple):
     event_type: str
     payload: Any
     """Decoded JSON, or bytes for any other content type."""
 
 
-class PublishedEvent(_Pair):
+class PublishedEvent(_TypeAndPayload):
     """An event as it was published. It compares and unpacks as (event type, payload)."""
 
     tenant: str | None = None

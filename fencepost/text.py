@@ -21,9 +21,9 @@ _ADDRESS: Final = re.compile(
 _UNSAFE: Final = re.compile(
     "[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]"
 )
-_UNSAFE_BUT_LINES: Final = re.compile(f"(?![\t\n\r]){_UNSAFE.pattern}")
-_SHORT: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r"}
-_REORDERING: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
+_UNSAFE_EXCEPT_WHITESPACE: Final = re.compile(f"(?![\t\n\r]){_UNSAFE.pattern}")
+_SHORT_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r"}
+_BIDI_CONTROLS: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
 """Unicode's bidirectional controls, which can make text display misleadingly."""
 _ANY_URL: Final = re.compile(r"([^:/?#]+:)?(?://([^/?#]*))?([^?#]*)(.*)", re.DOTALL)
 """Scheme, authority, path and the rest: RFC 3986 appendix B."""
@@ -39,11 +39,11 @@ def one_line(text: str) -> str:
 
 def keep_lines(text: str) -> str:
     """Like ``one_line``, but keep tabs and line breaks."""
-    return text if text.isprintable() else _UNSAFE_BUT_LINES.sub(_escape, text)
+    return text if text.isprintable() else _UNSAFE_EXCEPT_WHITESPACE.sub(_escape, text)
 
 
 def _escape(match: re.Match[str]) -> str:
-    return _SHORT.get(match[0]) or f"\\u{ord(match[0]):04x}"
+    return _SHORT_ESCAPES.get(match[0]) or f"\\u{ord(match[0]):04x}"
 
 
 def mask_path(path: str) -> str:
@@ -65,7 +65,7 @@ def _may_be_token(segment: str) -> bool:
     mixes_case = segment.lower() != segment != segment.upper()
     longest = max(map(len, words))
     return (
-        (len(segment) >= 8 and has_digit)  # noqa: PLR2004 - shorter ones are v2, 2026, order2
+        (len(segment) >= 8 and has_digit)  # noqa: PLR2004 - allows v2, 2026, order2
         or (len(segment) >= 12 and mixes_case)  # noqa: PLR2004
         or longest >= 20  # noqa: PLR2004 - too long for a real word
         or bool(set(segment) & set("%=:;,@!$&'()*+~"))
@@ -78,7 +78,7 @@ def check_line(value: object, *, field: str, longest: int) -> str:
         raise InvalidInputError(field, f"{field} must be text")
     line = " ".join(value.split())
     # Cc: control, Cs: half of a surrogate pair, which PostgreSQL cannot store.
-    if _REORDERING & set(line) or {"Cc", "Cs"} & set(map(unicodedata.category, line)):
+    if _BIDI_CONTROLS & set(line) or {"Cc", "Cs"} & set(map(unicodedata.category, line)):
         raise InvalidInputError(field, f"{field} must not contain control characters")
     if not line:
         raise InvalidInputError(field, f"{field} must not be empty")

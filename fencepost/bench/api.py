@@ -1,4 +1,4 @@
-"""The parts that publish one event per HTTP call.
+"""The benchmark parts that publish one event per HTTP call.
 
 They set up Fencepost through its command line and API, so they can also measure another release.
 """
@@ -111,7 +111,7 @@ class _Run:
 def cpu_by_program(
     conn: Connection[Any], programs: Processes, others: Mapping[str, int]
 ) -> dict[str, float]:
-    """Return the CPU seconds that each program has used so far, this one included."""
+    """Return the CPU seconds that each program has used so far, including this process."""
     if not results.is_measurable():
         return {}
     server = results.postmaster(conn.info.backend_pid)

@@ -1,7 +1,8 @@
-"""An application whose connections each commit an invoice and an event, in a process of their own.
+"""The benchmark's application: client processes that commit an invoice and an event together.
 
 It is run by path, with the Python of the release that is measured, so it uses only ``publish``.
-The first line on stdin has its terms. Each further line orders a round, and gets a line on stdout.
+The first line on stdin is its configuration. Each further line is an order for one round of
+commits, whose timings are printed as one line on stdout.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _STATEMENTS: Final = {
 
 
 def payload(number: int, size: int) -> dict[str, object]:
-    """Return an invoice of about ``size`` bytes. Even in ``jsonb``, it begins with "n" and "at"."""
+    """Return an invoice of about ``size`` bytes. "n" and "at" stay first, even in ``jsonb``."""
     lines = [
         {"id": f"il_{uuid.uuid4().hex}", "amount": 1999, "description": f"Seat {n}, December"}
         for n in range(max(1, size // 96))
@@ -45,17 +46,17 @@ def payload(number: int, size: int) -> dict[str, object]:
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """One connection. Plain SQL goes straight to libpq, so that it costs what pgbench would."""
+    """One connection. Plain SQL goes straight to libpq, for as little overhead as pgbench has."""
 
     conn: psycopg.Connection[Any]
-    place: int  # among the clients
+    place: int  # this client's index
     clients: int
     tenants: list[str]
     size: int
     event_type: str
 
     def run(self, order: dict[str, Any]) -> dict[int, float]:
-        """Commit this client's part of a round. Return each event's seconds before its COMMIT."""
+        """Run this client's share of a round. Return the seconds from BEGIN to COMMIT by event."""
         invoice = payload(0, order.get("size", self.size))
         lines = json.dumps(invoice["lines"])
         before_commit = {}
@@ -86,7 +87,7 @@ class Client:
         return before_commit
 
     def _numbers(self, order: dict[str, Any]) -> Iterator[int]:
-        """Yield each event's number when it is due: at its moment, or else until the round ends."""
+        """Yield event numbers at their scheduled times, or at full speed until the round ends."""
         clients = order.get("clients", self.clients)
         if self.place >= clients:
             return

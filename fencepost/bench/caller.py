@@ -16,10 +16,10 @@ from typing import Final, cast
 from fencepost.bench.responder import response, split_messages
 from fencepost.errors import FencepostError
 
-_NUMBER: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
+_EVENT_NUMBER: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
 _CLOSING: Final = re.compile(rb"\r\n(?i:connection: *close)")
 _TIMEOUT: Final = 60.0
-_MAX_IDLE: Final = 1.0  # the server may be about to close an older connection
+_MAX_IDLE_SECONDS: Final = 1.0  # the server may be about to close a connection idle longer
 
 
 class CallError(FencepostError):
@@ -41,8 +41,8 @@ class Caller:
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._unread: dict[socket.socket, bytes] = {}
         self._busy: set[socket.socket] = set()
-        self._idle: dict[socket.socket, float] = {}  # since when
-        self._arrivals: dict[int, float] = {}  # by event number
+        self._idle: dict[socket.socket, float] = {}  # when each connection became idle
+        self._arrivals: dict[int, float] = {}  # webhook arrival times by event number
 
     def close(self) -> None:
         """Close all sockets."""
@@ -56,11 +56,11 @@ class Caller:
         self._wait_until(lambda: not self._busy)
 
     def saturate(self, path: str, body: bytes, *, connections: int, seconds: float) -> int:
-        """Keep a call open on each connection, and return how many were made."""
+        """Keep one call in flight per connection, and return the number of calls made."""
         return self.call_for(repeat(self.request(path, body)), seconds, connections=connections)
 
     def call_for(self, calls: Iterator[bytes], seconds: float, *, connections: int) -> int:
-        """Like ``saturate``, with calls that differ."""
+        """Like ``saturate``, but take each request from ``calls``."""
         count = 0
         until = time.perf_counter() + seconds
         while not count or time.perf_counter() < until:
@@ -99,23 +99,23 @@ class Caller:
         return [(self._arrivals[number] - start) * 1000 for number, start in starts.items()]
 
     def request(self, path: str, body: bytes, *, key: str | None = None) -> bytes:
-        """Return a call as it goes over the wire, with ``key`` as its idempotency key."""
+        """Return the raw bytes of an HTTP request, with ``key`` as its idempotency key."""
         headers = self._headers + (f"Idempotency-Key: {key}\r\n" if key else "")
         head = f"POST /api/v1/{path} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n"
         return head.encode() + body
 
     def _send(self, request: bytes) -> None:
         try:
-            sock = self._free_connection()
+            sock = self._get_connection()
             sock.sendall(request)
         except OSError as error:
             raise CallError(f"cannot call the API: {error}") from error
         self._busy.add(sock)
 
-    def _free_connection(self) -> socket.socket:
+    def _get_connection(self) -> socket.socket:
         while self._idle:
             sock, since = self._idle.popitem()
-            if time.perf_counter() - since < _MAX_IDLE:
+            if time.perf_counter() - since < _MAX_IDLE_SECONDS:
                 return sock
             self._drop(sock)
         return self._add(socket.create_connection(self._api), self._on_response)
@@ -142,7 +142,7 @@ class Caller:
                 raise CallError(f"no response or webhook arrived for {_TIMEOUT:g} s")
 
     def _poll(self, timeout: float) -> bool:
-        """Handle what arrives first, and return whether anything did."""
+        """Wait for socket activity and handle it. Return False on timeout."""
         ready = self._selector.select(timeout)
         for key, _ in ready:
             sock = cast("socket.socket", key.fileobj)
@@ -171,6 +171,6 @@ class Caller:
             self._idle[sock] = time.perf_counter()
 
     def _on_webhook(self, sock: socket.socket, request: bytes) -> None:
-        if number := _NUMBER.search(request):
+        if number := _EVENT_NUMBER.search(request):
             self._arrivals.setdefault(int(number[1]), time.perf_counter())
         sock.sendall(response())

@@ -23,7 +23,7 @@ class Certificate:
 
     @property
     def pem(self) -> bytes:
-        """The certificate alone."""
+        """The certificate as PEM, without its key."""
         return self.signed.public_bytes(Encoding.PEM)
 
     @property
@@ -33,7 +33,7 @@ class Certificate:
 
 
 def issue(name: str, by: Certificate | None = None, addresses: Sequence[str] = ()) -> Certificate:
-    """Return a server's certificate for ``addresses``, or without any an authority's."""
+    """Issue a server certificate for ``addresses``, or a CA certificate if there are none."""
     key = ec.generate_private_key(ec.SECP256R1())
     now = datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])

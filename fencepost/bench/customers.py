@@ -20,21 +20,21 @@ from fencepost.bench.responder import HEADERS
 from fencepost.local.processes import bound_to_parent
 
 _FIRST_ADDRESS: Final = IPv4Address("127.16.0.1")
-_PER_CERTIFICATE: Final = 100  # addresses, as behind a CDN
+_ADDRESSES_PER_CERTIFICATE: Final = 100  # addresses that share a certificate, as behind a CDN
 _PATIENCE: Final = 180.0  # seconds for a backlog to arrive
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traffic:
-    """Who the customers are, and how their servers behave."""
+    """The number of customers, their event rate, and how their servers behave."""
 
     tenants: int = 100
     is_tls: bool = False
-    latency: tuple[float, float] = (0, 0)  # seconds; spread evenly on a logarithmic scale
+    latency: tuple[float, float] = (0, 0)  # minimum and maximum seconds; log-uniform in between
     failing: float = 0.0  # the share of first attempts that get a 503
-    idle_seconds: Sequence[float] = (75,)  # hosts close idle connections after one of these
+    idle_seconds: Sequence[float] = (75,)  # keep-alive timeouts, assigned to the hosts in turn
     is_zipf: bool = False  # the nth tenant has one nth of the first one's events
-    rate: float | None = None  # events per second, or else as many as can be published
+    rate: float | None = None  # events per second, or None for full speed
 
 
 OVER_HTTPS: Final = Traffic(is_tls=True, latency=(0.1, 0.1))
@@ -42,15 +42,15 @@ OVER_HTTPS: Final = Traffic(is_tls=True, latency=(0.1, 0.1))
 
 @dataclass(frozen=True, slots=True)
 class Customers:
-    """The running hosts. The workers of ``db`` trust their certificates."""
+    """The process with the customers' servers. The workers of ``db`` trust its certificates."""
 
     process: subprocess.Popen[str]
     tenants: Sequence[str]
     db: Database
 
     def ask(self, value: object) -> str:
-        """Send the hosts a line, and return their response."""
-        assert self.process.stdin  # noqa: S101 - both are pipes
+        """Send a line of JSON to the hosts process, and return its reply."""
+        assert self.process.stdin  # noqa: S101 - stdin and stdout are pipes
         assert self.process.stdout  # noqa: S101
         print(json.dumps(value), file=self.process.stdin, flush=True)
         if not (response := self.process.stdout.readline()):
@@ -58,11 +58,11 @@ class Customers:
         return response
 
     def report(self, since: int | None = None) -> Any:  # noqa: ANN401
-        """Return their counters, and by number the delays of the events from ``since`` on."""
+        """Return the hosts' counters, and the delay of each event from number ``since`` on."""
         return json.loads(self.ask(since))
 
     def wait_for(self, events: int, programs: Processes, *, seconds: float) -> None:
-        """Wait until ``events`` have arrived in all, after publishing for ``seconds``."""
+        """Wait for a total of ``events``. The timeout grows with the ``seconds`` of publishing."""
         programs.wait_for(
             f"{events} webhooks",
             lambda: self.report()["events"] >= events,
@@ -81,7 +81,7 @@ def customers(db: Database, name: str, traffic: Traffic) -> Iterator[Customers]:
     scheme = "http"
     if traffic.is_tls:
         root = db.folder / "root.pem"
-        files = _certify(addresses, root)
+        files = _write_certificates(addresses, root)
         db = replace(db, environ={**db.environ, "SSL_CERT_FILE": str(root)})
         scheme = "https"
     urls = {f"{name}-{n}": f"{scheme}://{one}:{port}/webhooks" for n, one in enumerate(addresses)}
@@ -112,14 +112,14 @@ def _subscribe(db: Database, urls: dict[str, str]) -> None:
     db.run("apply", "-f", str(path))
 
 
-def _certify(addresses: Sequence[str], root_file: Path) -> dict[str, str]:
-    """Write the root's certificate, and return the file with each address's key and chain."""
+def _write_certificates(addresses: Sequence[str], root_file: Path) -> dict[str, str]:
+    """Write all certificates, and return the path of each address's key and chain."""
     root = issue("Benchmark root")
     root_file.write_bytes(root.pem)
     middle = issue("Benchmark intermediate", root)
     files: dict[str, str] = {}
-    for first in range(0, len(addresses), _PER_CERTIFICATE):
-        group = addresses[first : first + _PER_CERTIFICATE]
+    for first in range(0, len(addresses), _ADDRESSES_PER_CERTIFICATE):
+        group = addresses[first : first + _ADDRESSES_PER_CERTIFICATE]
         leaf = issue("Receiver", middle, group)
         path = root_file.with_name(f"host-{first}.pem")
         path.write_bytes(leaf.key_pem + leaf.pem + middle.pem)

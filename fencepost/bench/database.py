@@ -35,7 +35,7 @@ _INHERITED: Final = (
 )  # fmt: skip
 """Settings inherited from the environment because they affect the results."""
 
-_LOG_FILES: Final = 32  # WAL segments, enough for about 100,000 deliveries
+_WAL_SEGMENTS: Final = 32  # WAL segments, enough for about 100,000 deliveries
 _SQL: Final = load("bench.sql")
 _START_TIMEOUT: Final = 60.0
 _DRAIN_MARGIN: Final = 30.0
@@ -48,8 +48,8 @@ class Database:
     settings: Settings
     environ: Mapping[str, str] = field(repr=False)
     folder: Path  # temporary, for logs and configuration files
-    python: str = sys.executable  # has the release of Fencepost that is measured
-    admin_url: str = field(default="", repr=False)  # of a login that may make a checkpoint
+    python: str = sys.executable  # the interpreter with the Fencepost release to measure
+    admin_url: str = field(default="", repr=False)  # a login that may run CHECKPOINT
 
     def run(self, *arguments: str) -> str:
         """Run a ``fencepost`` command on this database and return its output."""
@@ -73,10 +73,10 @@ def own_database(
     try:
         folder.chmod(0o711)  # nginx and PostgreSQL may run as other users
         url = None if configured.is_embedded else configured.database_url
-        if url is not None and not _may_create(url):
+        if url is not None and not _may_create_database(url):
             say("this login may not create databases; using an embedded server instead")
             url = None
-        server = _on_embedded(folder) if url is None else _on_server(url)
+        server = _create_on_embedded(folder) if url is None else _create_on_server(url)
         with server as (database_url, admin_url):
             environ = environ_for(plan, folder, database_url)
             settings = Settings.load(environ)
@@ -84,7 +84,8 @@ def own_database(
                 migrate(database_url, settings.schema)
             else:
                 if "0.2.0" in run_command(python, os.environ, "--version"):
-                    del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]  # it refuses what is unknown
+                    # Version 0.2.0 lacks this setting, and rejects unknown ones.
+                    del environ["FENCEPOST_TENANT_ALLOW_NETWORKS"]
                 run_command(python, environ, "migrate")
             yield Database(settings, environ, folder, python, admin_url)
     finally:
@@ -92,7 +93,7 @@ def own_database(
 
 
 @contextmanager
-def _on_embedded(folder: Path) -> Iterator[tuple[str, str]]:
+def _create_on_embedded(folder: Path) -> Iterator[tuple[str, str]]:
     with Embedded(folder / "home") as server:
         make_log_files(server.superuser_url())
         yield server.url(), server.superuser_url()
@@ -105,13 +106,13 @@ def make_log_files(url: str) -> None:
     a checkpoint the segments are recycled.
     """
     with errors_as_ours(), connect_as_login(url) as conn:
-        for _ in range(_LOG_FILES):
+        for _ in range(_WAL_SEGMENTS):
             conn.execute("SELECT pg_logical_emit_message(true, 'bench', ''), pg_switch_wal()")
         conn.execute("CHECKPOINT")
 
 
 @contextmanager
-def _on_server(url: str) -> Iterator[tuple[str, str]]:
+def _create_on_server(url: str) -> Iterator[tuple[str, str]]:
     name = f"fencepost_bench_{secrets.token_hex(4)}"
     _execute(url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
     try:
@@ -125,7 +126,7 @@ def _execute(url: str, statement: sql.Composed) -> None:
         conn.execute(statement)
 
 
-def _may_create(url: str) -> bool:
+def _may_create_database(url: str) -> bool:
     with errors_as_ours(), connect_as_login(url, timeout=5) as conn:
         row = conn.execute(
             "SELECT rolsuper OR rolcreatedb AND rolcreaterole FROM pg_roles"
@@ -195,7 +196,7 @@ class Processes:
         """Raise ProcessError if a process has exited."""
         for log, process in self._processes.items():
             if (status := process.poll()) is not None:
-                raise ProcessError(f"{log.stem} {describe_exit(status)}: {_end_of(log)}")
+                raise ProcessError(f"{log.stem} {describe_exit(status)}: {_log_tail(log)}")
 
     def cpu_seconds(self) -> float:
         """Return the total CPU time used so far."""
@@ -270,6 +271,6 @@ def _start(argv: list[str], environ: Mapping[str, str], log: Path) -> subprocess
         return subprocess.Popen(bound_to_parent(argv), env=environ, stdout=out, stderr=out)  # noqa: S603 - our own program
 
 
-def _end_of(log: Path) -> str:
+def _log_tail(log: Path) -> str:
     lines = log.read_text(encoding="utf-8", errors="replace").split("\n")
     return " / ".join(line for line in lines if line)[-500:]

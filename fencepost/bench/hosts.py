@@ -1,7 +1,7 @@
 """Many receivers in one process, each on a loopback address of its own.
 
 It is run by path, and shares the CPU with what is measured, so it uses bare sockets on one thread.
-The first line on stdin has its terms. Each further line asks for a report, as a line on stdout.
+The first line on stdin is its configuration. Each further line asks for a report on stdout.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ _LENGTH: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _DONE: Final = "HTTP/1.1 204 No Content\r\n"
 _FAILED: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
 _SWEEP_SECONDS: Final = 0.25
-# Multiples of these spread evenly mod 1, and independently of each other.
-_FOR_LATENCY = 0.7548776662466927
-_FOR_FAILURE = 0.5698402909980532
+# An event's number times one of these, mod 1, acts as a repeatable random number. The two
+# sequences are evenly spread and independent of each other.
+_LATENCY_MULTIPLIER = 0.7548776662466927
+_FAILURE_MULTIPLIER = 0.5698402909980532
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """How one address behaves. It tells nobody when it closes idle connections."""
+    """One address's TLS context and keep-alive timeout, which it does not announce to clients."""
 
     context: ssl.SSLContext | None
     idle_seconds: float
@@ -45,7 +46,7 @@ class Peer:
     sock: socket.socket
     host: Host
     in_handshake: bool
-    idle_since: float | None  # None while it waits for a response
+    idle_since: float | None  # None while a response is pending
     unread: bytes = b""
 
 
@@ -53,14 +54,14 @@ class Peer:
 class Hosts:
     """Responds to each request after a latency, and fails a share of the first attempts."""
 
-    latency: Sequence[float]  # the least and the most, in seconds
+    latency: Sequence[float]  # minimum and maximum, in seconds
     failing: float
-    headers: str  # the end of each response, with a place for its request id
+    headers: str  # the response headers, in which "ID" is replaced by a request id
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
     peers: set[Peer] = field(default_factory=set)
     responses: list[tuple[float, int, Peer, bytes]] = field(default_factory=list)
     order: itertools.count[int] = field(default_factory=itertools.count)
-    delays_ms: dict[int, float] = field(default_factory=dict)  # of first arrivals, by event
+    delays_ms: dict[int, float] = field(default_factory=dict)  # until first arrival, by event
     first_at: float = 0.0
     last_at: float = 0.0
     connections: int = 0
@@ -137,12 +138,12 @@ class Hosts:
             self.delays_ms[number] = (now - sent_at) * 1000
             self.last_at = now
             self.first_at = self.first_at or now
-            if number * _FOR_FAILURE % 1 < self.failing:
+            if number * _FAILURE_MULTIPLIER % 1 < self.failing:
                 status = _FAILED
         response = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
         least, maximum = self.latency
         if maximum:
-            wait = least * (maximum / least) ** (number * _FOR_LATENCY % 1)
+            wait = least * (maximum / least) ** (number * _LATENCY_MULTIPLIER % 1)
             heapq.heappush(self.responses, (now + wait, next(self.order), peer, response))
         else:
             self._respond(peer, response)
@@ -173,7 +174,7 @@ def _context(certificate: str) -> ssl.SSLContext:
 
 
 def main() -> None:
-    """Read the terms, listen, and serve."""
+    """Read the configuration from stdin, listen, and serve."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     terms = json.loads(sys.stdin.readline())

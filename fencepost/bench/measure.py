@@ -40,7 +40,7 @@ from fencepost.store.queries import load as load_sql
 
 _SQL: Final = load_sql("bench.sql")
 _TICK: Final = 0.1
-_STALLED_AFTER: Final = 90.0  # seconds without a request
+_STALL_SECONDS: Final = 90.0  # seconds without a request
 
 WORKER: Final = "worker"
 STORE: Final = "store"
@@ -58,7 +58,8 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
         server.pop("now")
         run = _Run(db, plan, to, watch, subscriptions, conn, results.postmaster(server.pop("pid")))
         run.prepare()
-        began = run.now()  # excludes the sleeping backlog, which has no payloads to verify
+        # Verification starts here, to skip the --sleeping backlog, which has no payloads.
+        began = run.now()
         drained, published, steady, peak = run.default_parts()
         one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
         called = measure_api(db, plan, to) | measure_traffic(db, plan)
@@ -68,7 +69,7 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
             committed, relayed = measure_relay(db, plan)
             called |= committed
         producers = None
-        if "transaction" in plan.parts:  # last, because it leaves events waiting
+        if "transaction" in plan.parts:  # runs last, because it leaves events in the outbox
             committed, producers = measure_transaction(db, plan)
             called |= committed
         return Figures(
@@ -101,24 +102,24 @@ class _Run:
     server: int | None
 
     @property
-    def _drained(self) -> int:
+    def _drain_count(self) -> int:
         return self.plan.deliveries if "drain" in self.plan.parts else 0
 
     @property
-    def _is_endless(self) -> bool:
+    def _has_due_backlog(self) -> bool:
         return bool(self.plan.backlog) and not self.plan.is_sleeping
 
     def prepare(self) -> None:
         """Create the backlog before any worker starts."""
-        if self._drained:
-            with self.watch("Creating deliveries", self._drained) as show:
-                load.add_due(self.db, self.plan, self._drained, show=show)
+        if self._drain_count:
+            with self.watch("Creating deliveries", self._drain_count) as show:
+                load.add_due(self.db, self.plan, self._drain_count, show=show)
         if self.plan.backlog:
             with self.watch("Creating the extra backlog", self.plan.backlog) as show:
                 if self.plan.is_sleeping:
                     load.add_waiting(self.db, self.plan.backlog, show=show)
                 else:
-                    start = self._drained
+                    start = self._drain_count
                     load.add_due(self.db, self.plan, self.plan.backlog, start=start, show=show)
 
     def drain_one_endpoint(self) -> Drained | None:
@@ -143,16 +144,16 @@ class _Run:
                 conn=self.conn,
                 pool=pool,
                 well=[id_ for name, id_ in self.subscriptions.items() if name.startswith(WELL)],
-                is_endless=self._is_endless,
+                is_endless=self._has_due_backlog,
                 watch=self.watch,
             )
-            if self._drained:
-                series = follow("Draining", self.plan.count_healthy(self._drained), sampler)
+            if self._drain_count:
+                series = follow("Draining", self.plan.count_healthy(self._drain_count), sampler)
                 drained = self._figures_of(series, since)
             # New events would queue behind a backlog that is due.
-            if "published" in self.plan.parts and not self._is_endless:
+            if "published" in self.plan.parts and not self._has_due_backlog:
                 published = self._publish_and_deliver(follow)
-            if "steady" in self.plan.parts and not self._is_endless:
+            if "steady" in self.plan.parts and not self._has_due_backlog:
                 reached = published or (drained.per_second if drained else None) or 0.0
                 steady = self._deliver_steadily(follow, self.plan.rate or reached / 2)
             return drained, published, steady, pool.memory_mb(peak=True)
@@ -185,7 +186,7 @@ class _Run:
         return Steady(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
     def _publish(self, what: str, count: int, rate: float | None, follow: Follower) -> None:
-        start = self._drained
+        start = self._drain_count
         sampler = Sampler(self.to, self.server, follow.pool)
         with producing(self.db, self.plan, count, start=start, rate=rate) as producer:
             follow(what, self.plan.count_healthy(count, start=start), sampler, producer)
@@ -259,7 +260,7 @@ class Follower:
                     return Series(sampler.samples, expected)
                 if sample.done > moved.done:
                     moved = sample
-                if sample.at - moved.at > _STALLED_AFTER:
+                if sample.at - moved.at > _STALL_SECONDS:
                     raise StalledError(f"{what}: stalled at {sample.done} of {expected}")
                 ticker.wait(_TICK)
 

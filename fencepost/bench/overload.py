@@ -1,7 +1,7 @@
-"""The part that offers workers more than they can send to customers over HTTPS.
+"""The benchmark part that publishes more events than the workers can send over HTTPS.
 
-Events are encrypted beforehand and inserted in batches. The producers' own work would otherwise
-take the processors from the workers, which it does not where they have machines of their own.
+Events are encrypted beforehand and inserted in batches. Otherwise publishing would take CPU from
+the workers, which does not happen when producers run on their own machines.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ _SQL: Final = load("bench.sql")
 _EVENT_TYPE: Final = "bench.overload"
 _BATCHES_PER_SECOND: Final = 50
 _BACKLOG_BATCH: Final = 500
-_STEP: Final = 1.2  # from one offered rate to the next
-_KEEPS_UP: Final = 0.95  # of the offered rate
+_STEP: Final = 1.2  # factor between one offered rate and the next
+_KEEP_UP_FRACTION: Final = 0.95  # fraction of the offered rate that counts as keeping up
 
 _Batch = Mapping[str, object]
 
@@ -37,7 +37,7 @@ def measure_overload(db: Database, plan: Plan) -> Overload:
     """Deliver a backlog, find the best sustained rate, and offer twice that."""
     traffic = replace(OVER_HTTPS, tenants=plan.tenants or OVER_HTTPS.tenants)
     with customers(db, "overload", traffic) as to, db.connect("owner") as conn:
-        source = _Source(plan, to, conn, Producer.of(db.settings))
+        source = _LoadGenerator(plan, to, conn, Producer.of(db.settings))
         for first in range(0, plan.deliveries, _BACKLOG_BATCH):
             source.insert(source.seal(min(_BACKLOG_BATCH, plan.deliveries - first)))
         with workers(to.db, plan.workers) as programs:
@@ -47,10 +47,10 @@ def measure_overload(db: Database, plan: Plan) -> Overload:
             while True:
                 delivered = source.offer(offered, programs)
                 best = max(best, delivered)
-                if delivered < _KEEPS_UP * offered:
+                if delivered < _KEEP_UP_FRACTION * offered:
                     break
                 offered *= _STEP
-            # A worker that now sends much more had only stumbled.
+            # A much higher rate now means that a hiccup ended the search early, so try again.
             while (overloaded := source.offer(2 * best, programs)) > _STEP * best:
                 best = overloaded
             programs.wait_for_records(conn, _EVENT_TYPE, source.sealed)
@@ -58,15 +58,15 @@ def measure_overload(db: Database, plan: Plan) -> Overload:
 
 
 @dataclass(slots=True)
-class _Source:
+class _LoadGenerator:
     plan: Plan
     to: Customers
     conn: Connection[Any]
     producer: Producer
-    sealed: int = 0  # events so far
+    sealed: int = 0  # number of events encrypted so far
 
     def seal(self, count: int) -> _Batch:
-        """Return the parameters of the next batch."""
+        """Encrypt the next ``count`` events, and return the parameters for ``insert``."""
         numbers = range(self.sealed, self.sealed + count)
         self.sealed += count
         invoice = payload(0, self.plan.tenant_payload)
@@ -88,7 +88,7 @@ class _Source:
         run(self.conn, _SQL.publish_batch, batch, tuple_row)
 
     def time_backlog(self, programs: Processes) -> float:
-        """Return the deliveries per second of what waits, from the first arrival to the last."""
+        """Wait for the backlog, and return deliveries per second from first to last arrival."""
         self.to.wait_for(self.sealed, programs, seconds=self.sealed / 1000)
         report = self.to.report()
         return float(self.sealed / max(report["last_at"] - report["first_at"], 0.001))
@@ -109,7 +109,8 @@ class _Source:
         before = self.to.report()["events"]
         since = time.monotonic()
         publish(range(count // 4, count))
-        self.to.wait_for(before + 1, programs, seconds=0)  # a stall counts as slow, not as nothing
+        # Wait for at least one webhook, so that a stall gives a low rate instead of zero.
+        self.to.wait_for(before + 1, programs, seconds=0)
         delivered = (self.to.report()["events"] - before) / (time.monotonic() - since)
         self.to.wait_for(self.sealed, programs, seconds=self.plan.seconds)
         return float(delivered)

@@ -28,7 +28,7 @@ _CONNECTIONS: Final = 64
 _STATUS_LINE: Final = b"HTTP/1.1 2"
 _SENT_BY_NGINX: Final = ("Date", "Server", "Connection")
 
-_NGINX: Final = """
+_NGINX_CONFIG: Final = """
 daemon off; worker_processes 1; pid {folder}/nginx.pid; error_log {folder}/nginx.log;
 worker_rlimit_nofile 65536;
 events {{ worker_connections 16384; }}
@@ -52,12 +52,12 @@ class ReceiverError(FencepostError):
 
 @dataclass(frozen=True, slots=True)
 class Receivers:
-    """The running receivers. Fields without a prefix describe the healthy one."""
+    """The running receivers. ``kind``, ``port`` and ``pid`` describe the healthy receiver."""
 
     kind: str
     port: int
     hanging_port: int
-    alone_per_second: float  # its throughput without Fencepost
+    alone_per_second: float  # the healthy receiver's throughput without Fencepost
     failing_port: int
     pid: int
 
@@ -106,15 +106,15 @@ def receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
             kind = "fencepost"
             argv = _own(port, "--body", str(plan.response))
         else:
-            kind = _version(nginx)
+            kind = _nginx_version(nginx)
             argv = [nginx, "-p", str(folder), "-c", _write(plan, folder, port)]
-        pid = stack.enter_context(_program(argv, folder / "receiver.log", port))
+        pid = stack.enter_context(_run_receiver(argv, folder / "receiver.log", port))
         if plan.hanging:
             argv = _own(hanging_port, "--hang")
-            stack.enter_context(_program(argv, folder / "hanging.log", hanging_port))
+            stack.enter_context(_run_receiver(argv, folder / "hanging.log", hanging_port))
         if plan.failing:
             argv = _own(failing_port, "--fail")
-            stack.enter_context(_program(argv, folder / "failing.log", failing_port))
+            stack.enter_context(_run_receiver(argv, folder / "failing.log", failing_port))
         alone = requests_per_second(port, payload=plan.payload)
         yield Receivers(kind, port, hanging_port, alone, failing_port, pid)
 
@@ -123,7 +123,7 @@ def _own(port: int, *options: str) -> list[str]:
     return [sys.executable, "-I", "-S", responder.__file__, "--port", str(port), *options]
 
 
-def _version(nginx: str) -> str:
+def _nginx_version(nginx: str) -> str:
     done = subprocess.run([nginx, "-v"], capture_output=True, text=True, check=False)  # noqa: S603 - found on the path
     return done.stderr.strip().removeprefix("nginx version: ")
 
@@ -135,24 +135,24 @@ def _write(plan: Plan, folder: Path, port: int) -> str:
         f'add_header {name} "{value}";' for name, value in pairs if name not in _SENT_BY_NGINX
     ).replace("ID", "${request_id}")
     path = folder / "nginx.conf"
-    text = _NGINX.format(folder=folder, port=port, headers=headers, answer=answer)
+    text = _NGINX_CONFIG.format(folder=folder, port=port, headers=headers, answer=answer)
     path.write_text(text, encoding="utf-8")
     return str(path)
 
 
 @contextmanager
-def _program(argv: list[str], log: Path, port: int) -> Iterator[int]:
+def _run_receiver(argv: list[str], log: Path, port: int) -> Iterator[int]:
     with log.open("ab") as out:
-        process = subprocess.Popen(bound_to_parent(argv), stdout=out, stderr=out)  # noqa: S603 - see above
+        process = subprocess.Popen(bound_to_parent(argv), stdout=out, stderr=out)  # noqa: S603 - nginx or our responder
     try:
-        _await(process, log, port)
+        _wait_until_listening(process, log, port)
         yield process.pid
     finally:
         process.terminate()
         process.wait()
 
 
-def _await(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
+def _wait_until_listening(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
     until = time.monotonic() + _TIMEOUT
     tick = threading.Event()
     while not is_listening(port):

@@ -1,4 +1,4 @@
-"""The part that publishes as ``transaction`` does, but to an outbox on a server of its own."""
+"""The benchmark part that publishes like ``transaction``, but to an outbox on a second server."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from fencepost.store.relay.outbox import table_sql
 
 _SQL: Final = load("bench.sql")
 _EVENT_TYPE: Final = "bench.relay"
-_WAYS: Final[tuple[Way, ...]] = ("insert", "python")
+_PUBLISH_METHODS: Final[tuple[Way, ...]] = ("insert", "python")
 _SMALL_PAYLOAD: Final = 500
-_SILENCE_SECONDS: Final = 2.5  # after which the relay polls at its slowest
+_SILENCE_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
 _QUARTERS: Final = 4
 
 
 def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, Called], Relayed]:
-    """Publish with workers, drain a backlog, then publish without workers. None may be running."""
+    """Publish with workers, drain a backlog, then publish without. No worker may be running."""
     traffic = replace(OVER_HTTPS, tenants=plan.tenants or OVER_HTTPS.tenants)
     with (
         _source(db) as (url, source),
@@ -45,8 +45,8 @@ def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, Called], Relayed]
         with running_application(to, plan, environ=environ, event_type=_EVENT_TYPE) as app:
             with workers(to.db, plan.workers) as programs:
                 run = Run(replace(plan, aged=0), app, to, programs, conn, source)
-                called = {f"relay-{way}-latency": run.paced(way) for way in _WAYS}
-                called |= {f"relay-{way}": run.flat_out(way) for way in _WAYS}
+                called = {f"relay-{way}-latency": run.paced(way) for way in _PUBLISH_METHODS}
+                called |= {f"relay-{way}": run.flat_out(way) for way in _PUBLISH_METHODS}
                 wal_kb = _measure_wal(run)
                 after_silence_ms = _measure_after_silence(run)
                 idle = _measure_idle(source)
@@ -57,7 +57,7 @@ def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, Called], Relayed]
                     timeout=60 + plan.deliveries / 100,
                 )
             db.run("source", "remove", "bench", "--yes")
-            producers = measure_producers(app, plan.seconds, _WAYS)
+            producers = measure_producers(app, plan.seconds, _PUBLISH_METHODS)
     return called, Relayed(
         producers=producers,
         wal_kb=wal_kb,
@@ -81,7 +81,7 @@ def _source(db: Database) -> Iterator[tuple[str, Connection[Any]]]:
 
 
 def _measure_wal(run: Run) -> float:
-    """Return the source's WAL for a small event, from its insert to its vacuum, in kB."""
+    """Return the kB of WAL that one small event costs the source, from insert to vacuum."""
 
     def wal_of(way: Way) -> float:
         before = run.wal_bytes()
@@ -94,7 +94,7 @@ def _measure_wal(run: Run) -> float:
 
 
 def _measure_after_silence(run: Run) -> float:
-    """Return the longest time from commit to request of a few lone events, in milliseconds."""
+    """Publish a few events after idle gaps, and return the longest delay to a webhook, in ms."""
     rng = random.Random(0)  # noqa: S311 - the same moments in every run
     count = max(1, round(run.plan.seconds))
     gaps = (_SILENCE_SECONDS + rng.random() / 2 for _ in range(count))
@@ -106,7 +106,7 @@ def _measure_after_silence(run: Run) -> float:
 
 
 def _measure_idle(source: Connection[Any]) -> tuple[int, list[str]]:
-    """Return how many transactions have written in a silence, and the relay's sessions' states."""
+    """Return the number of write transactions while idle, and the relay's session states."""
     before = fetch_value(source, _SQL.read_next_transaction) or 0
     threading.Event().wait(_SILENCE_SECONDS)
     writes = (fetch_value(source, _SQL.read_next_transaction) or 0) - before
@@ -116,7 +116,7 @@ def _measure_idle(source: Connection[Any]) -> tuple[int, list[str]]:
 def _drain_backlog(
     db: Database, plan: Plan, url: str, source: Connection[Any], programs: Processes
 ) -> Backlog:
-    """Relay rows that nobody subscribes to, beside a long transaction that has published too."""
+    """Relay a backlog without subscribers, while a transaction that has published stays open."""
     rows = max(plan.deliveries, _QUARTERS)
     db.run("source", "pause", "bench")
     with connect_as_login(url) as long, long.transaction(force_rollback=True):
@@ -129,7 +129,7 @@ def _drain_backlog(
         for quarter in range(_QUARTERS + 1):
             programs.wait_for(
                 "the backlog",
-                partial(_is_gone, source, first + (rows - 1) * quarter // _QUARTERS),
+                partial(_is_row_gone, source, first + (rows - 1) * quarter // _QUARTERS),
                 timeout=60 + rows / 100,
             )
             moments.append(time.monotonic())
@@ -142,5 +142,5 @@ def _drain_backlog(
     )
 
 
-def _is_gone(source: Connection[Any], id_: int) -> bool:
+def _is_row_gone(source: Connection[Any], id_: int) -> bool:
     return not fetch_value(source, _SQL.has_row, {"id": id_})

@@ -31,19 +31,19 @@ HEADERS: Final = (
     "X-Amzn-Trace-Id: Root=1-6930f1c0-ID\r\n"
     "CF-Ray: ID-FRA\r\n\r\n"
 )
-"""What every receiver sends, with the request's own id for each ID. So no two heads are equal."""
+"""Every receiver's response headers. "ID" is replaced per request, so no two responses match."""
 
 _HEADERS: Final = HEADERS.encode()
 _request_ids: Final = itertools.count()
 
 
 def response(status: bytes = _NO_CONTENT, body: bytes = b"") -> bytes:
-    """Return a response with a new request id. ``status`` has the first lines of its head."""
+    """Return a response with a new request id. ``status`` is the status line and first headers."""
     return status + _HEADERS.replace(b"ID", b"%016x" % next(_request_ids)) + body
 
 
 def split_messages(unread: bytes) -> tuple[list[bytes], bytes]:
-    """Return the complete HTTP messages in a buffer, and the rest. None may be chunked."""
+    """Return the complete HTTP messages in a buffer, and the rest. Chunking is unsupported."""
     messages = []
     while (head := unread.find(_END)) >= 0:
         length = _LENGTH.search(unread, 0, head + 2)

@@ -28,15 +28,15 @@ from fencepost.store.queries import load
 _PACKAGES: Final = ("psycopg", "requests", "urllib3", "cryptography")
 _SQL: Final = load("bench.sql")
 _RECEIVER_HEADROOM: Final = 2.0  # how much faster the receiver must be not to affect the result
-_BEGINS: Final = 0.1  # fraction done when warm-up ends
+_WARM_UP_END: Final = 0.1  # fraction done when warm-up ends
 _ENDS: Final = 0.9  # fraction done when wind-down begins
 _PROC: Final = Path("/proc")
 _PARENT: Final = 1  # field indexes in /proc/PID/stat, counted after the process name
-_USED: Final = slice(11, 13)
-_USED_BY_ENDED: Final = slice(13, 15)
+_OWN_CPU_FIELDS: Final = slice(11, 13)
+_CHILDREN_CPU_FIELDS: Final = slice(13, 15)
 
 _GOLDEN: Final = 0.6180339887498949
-"""Multiples of the golden ratio spread evenly mod 1, so fractions hold in any range of events."""
+"""Its multiples spread evenly mod 1, so any range of events gets the planned share of failures."""
 
 Part = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
@@ -58,7 +58,7 @@ HANGING: Final = "hanging"
 class Plan:
     """The parameters of a run. See ``fencepost bench --help``."""
 
-    transport: str = "curl"  # the name of the default that earlier releases know too
+    transport: str = "curl"  # an alias of "native" that earlier releases accept too
     workers: int = 1
     parts: tuple[Part, ...] = DEFAULT_PARTS
     deliveries: int = 20_000
@@ -140,18 +140,18 @@ class Called:
     per_second: float  # from the first call to the last webhook, or else the last fan-out
     latency_ms: Waits | None  # from the start of a call, or of a COMMIT, to its webhook's arrival
     cpu_seconds_per_1000: Mapping[str, float]  # by program
-    rss_mb: float | None = None  # of all worker and API processes, at the end
-    pss_mb: float | None = None  # the same, with shared pages divided among their users
+    rss_mb: float | None = None  # total of all worker and API processes, at the end
+    pss_mb: float | None = None  # like rss_mb, with shared pages divided among the processes
     worker_mb: float | None = None  # peak RSS of the largest worker
-    connections_per_1000: float | None = None  # that the receivers accepted
+    connections_per_1000: float | None = None  # new connections at the receivers, per 1,000 events
     wal_kb: float | None = None  # per event, the application's own row included
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Producers:
-    """Results of ``transaction`` without a worker, by the way of publishing."""
+    """Results of ``transaction`` without a worker, keyed by publishing method."""
 
-    per_second: Mapping[str, float]  # commits, also with a plain table as "outbox"
+    per_second: Mapping[str, float]  # commits; the key "outbox" is a plain table, as a baseline
     added_ms: Mapping[str, float]  # what publishing adds to a transaction that runs alone
 
 
@@ -166,13 +166,13 @@ class Backlog:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Relayed:
-    """Results of ``relay`` that ``Called`` has no place for."""
+    """Results of ``relay`` that do not fit into ``Called``."""
 
     producers: Producers
     wal_kb: float  # at the source, for an event of 500 bytes
-    after_silence_ms: float  # the longest time from a commit to its request
-    idle_writes: int  # transactions at the source, in a silence
-    idle_sessions: Sequence[str]  # the state of each of the relay's connections to it
+    after_silence_ms: float  # the longest time from commit to webhook after an idle period
+    idle_writes: int  # write transactions at the source while nothing is published
+    idle_sessions: Sequence[str]  # the state of each of the relay's connections to the source
     backlog: Backlog
 
 
@@ -211,8 +211,8 @@ class Figures:
     receiver: str
     receiver_per_second: float  # without Fencepost running
     server: Mapping[str, str]  # PostgreSQL's version and durability settings
-    broken: Mapping[str, Sequence[object]] = field(default_factory=dict)  # rows by invariant
-    timeline: Sequence[str] = ()  # of a random delivery
+    broken: Mapping[str, Sequence[object]] = field(default_factory=dict)  # violations by invariant
+    timeline: Sequence[str] = ()  # the timeline of a random delivery
 
     @property
     def parts(self) -> dict[str, Drained | Called]:
@@ -340,7 +340,7 @@ class Series:
 
     def steady(self) -> Self:
         """Trim warm-up and wind-down, unless the run is too short."""
-        begins = self.at_share(_BEGINS)
+        begins = self.at_share(_WARM_UP_END)
         ends = self.at_share(_ENDS)
         if begins.done >= ends.done or ends.at - begins.at < 1:  # CPU time comes in 10 ms ticks
             return self
@@ -370,10 +370,10 @@ class Series:
 
 def cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process and its reaped children, or 0 if it has exited."""
-    stat = _stat(pid)
+    stat = _read_proc_stat(pid)
     if stat is None:
         return 0.0
-    ticks = (*stat[_USED], *stat[_USED_BY_ENDED])
+    ticks = (*stat[_OWN_CPU_FIELDS], *stat[_CHILDREN_CPU_FIELDS])
     return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
@@ -421,7 +421,7 @@ def postmaster(backend: int) -> int | None:
         title = (_PROC / str(backend) / "cmdline").read_bytes()
     except OSError:
         return None
-    stat = _stat(backend)
+    stat = _read_proc_stat(backend)
     if stat is None or not title.startswith(b"postgres:"):
         return None
     return int(stat[_PARENT])
@@ -432,7 +432,7 @@ def is_measurable() -> bool:
     return (_PROC / "self" / "stat").exists()
 
 
-def _stat(pid: int) -> list[str] | None:
+def _read_proc_stat(pid: int) -> list[str] | None:
     try:
         text = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
     except OSError:

@@ -1,4 +1,4 @@
-"""The parts with customers' traffic: many tenants, a host for each, one HTTP call per event.
+"""The benchmark parts with many tenants, a host for each, and one HTTP call per event.
 
 Like ``api``, they use only the command line and the API, so they can also measure another release.
 """
@@ -97,7 +97,7 @@ class _Run:
         )
 
     def _calls(self) -> Iterator[bytes]:
-        """Yield the same calls in every run, each with the time at which it is taken."""
+        """Yield the same calls in every run, each stamped with the time it is generated."""
         tenants, rng = range(self.traffic.tenants), random.Random(0)  # noqa: S311
         weights = list(accumulate(1 / (n + 1) if self.traffic.is_zipf else 1 for n in tenants))
         for number in count():
@@ -108,7 +108,7 @@ class _Run:
             yield self.caller.request(path, body.encode(), key=f"{self.part}-{number}")
 
     def _publish(self, calls: Iterator[bytes], seconds: float, *, done: int) -> int:
-        """Publish for a while, wait until the receivers have it all, and return the count."""
+        """Publish for ``seconds``, wait for all the webhooks, and return the number of events."""
         if rate := self.traffic.rate:
             made = self.caller.call_at_rate(calls, max(1, int(rate * seconds)), rate=rate)
         else:

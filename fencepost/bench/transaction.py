@@ -1,4 +1,4 @@
-"""The part that publishes as the README recommends: in the application's own transactions.
+"""The benchmark part that publishes inside the application's own transactions.
 
 Like ``traffic``, it uses only public interfaces, so it can also measure another release.
 """
@@ -36,15 +36,16 @@ _TURNS: Final = 5
 _AGED_BATCH: Final = 100_000
 
 Way = Literal["invoice", "outbox", "sql", "python", "insert"]
-"""What a transaction writes: the invoice alone, or also a row of a plain outbox, or an event.
+"""What a transaction writes besides its invoice.
 
-``insert`` is an event as a row of ``fencepost_outbox``."""
+``invoice`` adds nothing, and ``outbox`` a row in a plain table. The rest publish an event: by the
+SQL function, by ``publish()``, or by an ``insert`` into ``fencepost_outbox``."""
 
-_PUBLISHING: Final[tuple[Way, ...]] = ("sql", "python")
+_PUBLISH_METHODS: Final[tuple[Way, ...]] = ("sql", "python")
 
 
 def measure_transaction(db: Database, plan: Plan) -> tuple[dict[str, Called], Producers]:
-    """Publish with workers and then without, which leaves events waiting. None may be running."""
+    """Publish with workers, then without, which leaves events queued. No worker may be running."""
     traffic = replace(OVER_HTTPS, tenants=plan.tenants or OVER_HTTPS.tenants)
     with (
         customers(db, "transaction", traffic) as to,
@@ -61,10 +62,10 @@ def measure_transaction(db: Database, plan: Plan) -> tuple[dict[str, Called], Pr
         with running_application(to, plan, environ=to.db.environ) as app:
             with workers(to.db, plan.workers) as programs:
                 run = Run(plan, app, to, programs, conn, admin)
-                called = {f"transaction-{way}-latency": run.paced(way) for way in _PUBLISHING}
-                called |= {f"transaction-{way}": run.flat_out(way) for way in _PUBLISHING}
+                called = {f"transaction-{way}-latency": run.paced(way) for way in _PUBLISH_METHODS}
+                called |= {f"transaction-{way}": run.flat_out(way) for way in _PUBLISH_METHODS}
             conn.execute(_SQL.clear_sleep_mark)
-            return called, measure_producers(app, plan.seconds, _PUBLISHING)
+            return called, measure_producers(app, plan.seconds, _PUBLISH_METHODS)
 
 
 @dataclass(slots=True)
@@ -81,7 +82,7 @@ class Application:
 
     def commit(self, way: Way, **order: object) -> dict[int, float]:
         """Run a round, and return the seconds that each transaction took before its COMMIT."""
-        assert self.process.stdout  # noqa: S101 - it is a pipe
+        assert self.process.stdout  # noqa: S101 - stdout is a pipe
         self.tell({"way": way, "first": self.next_number, **order})
         if not (line := self.process.stdout.readline()):
             raise ProcessError("the application failed; its error is above")
@@ -116,7 +117,7 @@ def running_application(
 
 
 def measure_producers(app: Application, seconds: float, ways: Sequence[Way]) -> Producers:
-    """Measure the ways in short turns, since a shared machine's speed changes within seconds."""
+    """Measure the publishing methods in short turns, since a shared machine's speed fluctuates."""
     rates: dict[str, list[float]] = defaultdict(list)
     lone: dict[str, list[float]] = defaultdict(list)
     for _ in range(_TURNS):
@@ -134,7 +135,7 @@ def measure_producers(app: Application, seconds: float, ways: Sequence[Way]) -> 
 
 @dataclass(slots=True)
 class Run:
-    """Measurements with workers. ``admin`` is on the application's server, whose WAL counts."""
+    """Measurements with workers. ``admin`` reads the WAL position of the application's server."""
 
     plan: Plan
     app: Application
@@ -146,7 +147,7 @@ class Run:
 
     @property
     def rate(self) -> float:
-        """The fixed rate."""
+        """The events per second of the ``paced`` measurements."""
         return self.plan.rate or _RATE
 
     def paced(self, way: Way) -> Called:
@@ -186,7 +187,7 @@ class Run:
     def publish(
         self, way: Way, seconds: float, rate: float | None, **order: object
     ) -> dict[int, float]:
-        """Commit for so long, wait for the webhooks, and return what ``commit`` returns."""
+        """Commit for ``seconds``, wait for the webhooks, and return what ``commit`` returns."""
         if rate is None:
             committed = self.app.commit_for(way, seconds)
         else:

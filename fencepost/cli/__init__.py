@@ -11,7 +11,7 @@ from fencepost import logs
 from fencepost.local import memory
 from fencepost.local.signals import interrupt_on_signals
 
-_EXTRA: Final = frozenset(
+_SERVER_EXTRA_PACKAGES: Final = frozenset(
     {"alembic", "argon2", "click", "flask", "gunicorn", "requests", "rich"} | {"sqlalchemy"}
 )
 
@@ -23,12 +23,12 @@ def main() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")  # stderr does this by default
     logs.install(logging.WARNING)
     try:
-        from fencepost.cli.root import cli  # noqa: PLC0415 - it needs the extra
+        from fencepost.cli.root import cli  # noqa: PLC0415 - needs the server extra
 
         interrupt_on_signals()
         cli(prog_name="fencepost")
     except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] not in _EXTRA:
+        if (error.name or "").partition(".")[0] not in _SERVER_EXTRA_PACKAGES:
             raise
         sys.stderr.write(
             f"fencepost: the command line needs the package {error.name}:"

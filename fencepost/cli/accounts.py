@@ -36,9 +36,9 @@ _ROLES_HELP = (
     "A viewer can read, an operator can also publish, replay and discard, and an admin can also"
     " change the configuration."
 )
-_ROLE = click.option("--role", type=click.Choice(ROLES), required=True, help=_ROLES_HELP)
-_OF_TENANT = tenant_option("Only this tenant's tokens.")
-_PASSWORD = click.option(
+_ROLE_OPTION = click.option("--role", type=click.Choice(ROLES), required=True, help=_ROLES_HELP)
+_TENANT_OPTION = tenant_option("Only this tenant's tokens.")
+_PASSWORD_OPTION = click.option(
     "--password-stdin", is_flag=True, help="Read the password from standard input."
 )
 
@@ -59,14 +59,14 @@ def user_command() -> None:
     ),
 )
 @_NAME
-@_ROLE
-@_PASSWORD
+@_ROLE_OPTION
+@_PASSWORD_OPTION
 def add(name: str, role: str, *, password_stdin: bool) -> None:
     """Add a user.
 
     Prompts for a password of at least 12 characters.
     """
-    password_hash = hash_password(_password(from_stdin=password_stdin))
+    password_hash = hash_password(_read_password(from_stdin=password_stdin))
     with connected() as db, db.acting("user.add", asked={"name": name}) as (conn, actor):
         user = accounts.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
     click.echo(f"Added {user.name}, {user.role}.")
@@ -110,7 +110,7 @@ def show(name: str, *, as_json: bool) -> None:
 
 @user_command.command("set-role", examples=("fencepost user set-role dana --role admin",))
 @_NAME
-@_ROLE
+@_ROLE_OPTION
 def set_role(name: str, role: str) -> None:
     """Change a user's role."""
     with connected() as db:
@@ -122,10 +122,10 @@ def set_role(name: str, role: str) -> None:
 
 @user_command.command("set-password", examples=("fencepost user set-password dana",))
 @_NAME
-@_PASSWORD
+@_PASSWORD_OPTION
 def set_password(name: str, *, password_stdin: bool) -> None:
     """Change a user's password."""
-    password_hash = hash_password(_password(from_stdin=password_stdin))
+    password_hash = hash_password(_read_password(from_stdin=password_stdin))
     with connected() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.set_password", user.id) as (conn, actor):
@@ -196,7 +196,7 @@ def logout(name: str) -> None:
     click.echo(f"{ended} session{'' if ended == 1 else 's'} of {user.name} ended.")
 
 
-def _password(*, from_stdin: bool) -> str:
+def _read_password(*, from_stdin: bool) -> str:
     """Read a password from a prompt or stdin. An argument would show in the process list."""
     if from_stdin:
         return sys.stdin.readline(65_536).rstrip("\r\n")
@@ -262,7 +262,7 @@ def create(
 
 
 @token_command.command("list", examples=("fencepost token list", "fencepost token list --json"))
-@_OF_TENANT
+@_TENANT_OPTION
 @json_option
 def token_list(*, tenant: str | None, as_json: bool) -> None:
     """List all tokens, including revoked and expired ones."""
@@ -283,7 +283,7 @@ def _print_tokens(tokens: list[ApiToken]) -> None:
 
 @token_command.command("revoke", examples=("fencepost token revoke ci",))
 @click.argument("which", metavar="NAME|ID")
-@_OF_TENANT
+@_TENANT_OPTION
 def revoke(which: str, tenant: str | None) -> None:
     """Revoke one token by id, or all tokens with a name.
 
@@ -304,10 +304,11 @@ def revoke(which: str, tenant: str | None) -> None:
 
 
 def _choose_tokens(listed: Sequence[ApiToken], which: str) -> list[ApiToken]:
-    """Return the valid tokens that an id or a name means. They all have one tenant, or none."""
+    """Return the unrevoked tokens with this id or name. Raise if they span several tenants."""
     named = [token for token in listed if token.id == parse_id(which)]
     named = named or [token for token in listed if token.name == which]
-    # An unbound token wins even if it is revoked, so that a repeated command hits no tenant's.
+    # An unbound token takes precedence even if it is revoked, so that repeating the command
+    # cannot revoke a tenant's token of the same name.
     unbound = [token for token in named if token.tenant is None]
     tokens = [token for token in unbound or named if token.revoked_at is None]
     if len({token.tenant for token in tokens}) > 1:

@@ -17,7 +17,7 @@ MAY_BE_BLANK: Final = frozenset(
         if isinstance(each.kind, Text) and not name.endswith("_header")
     }
 )
-"""The options for which empty text is a value of its own."""
+"""The options for which an empty string is a meaningful value."""
 
 
 def refuse_blank_options(ctx: click.Context) -> None:

@@ -81,7 +81,7 @@ def apply_command(
         name = "stdin" if path == "-" else path
         file = File(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
         check_expressions_ahead(file)
-        # A dry run makes the changes too, so that it meets every refusal of a real one.
+        # A dry run makes the changes and rolls them back, so it hits the same errors as a real run.
         with suppress(UndoError), db.acting("configuration.apply"):
             plan = Plan(db, file, prune=prune, tenant=tenant)
             plan.run()

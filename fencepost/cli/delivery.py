@@ -139,11 +139,11 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
     for line in as_text(timeline.rows, timeline.fenced):
         click.echo(line)
     click.echo()
-    click.echo(_where_the_time_went(timeline))
+    click.echo(_format_time_breakdown(timeline))
 
 
 def _find(db: Session, id_: UUID) -> UUID:
-    """Go to the node of a delivery, or of an event's only one, and return that delivery's id."""
+    """Resolve a delivery or event id to a delivery id, and switch the session to its node."""
     db.use(db.locate(lambda conn: get_delivery(conn, _only_delivery(conn, id_))))
     return _only_delivery(db.conn, id_)
 
@@ -164,7 +164,7 @@ def _state(delivery: Delivery) -> str:
     return f"{delivery.current_state} after {used}{why}"
 
 
-def _where_the_time_went(timeline: Timeline) -> str:
+def _format_time_breakdown(timeline: Timeline) -> str:
     spent: Counter[str] = Counter()
     for segment in timeline.segments:
         if segment.kind is not SegmentKind.FENCED:

@@ -83,7 +83,7 @@ def demo_command(seconds: float | None) -> None:
     home = Settings.load(os.environ).home
     with receivers(home / "demo.json") as targets:
         port = Port(home / "shop_port").choose(_free_port())
-        # On the dashboard's site, since WebKit stores no cookies for a frame on another.
+        # The shop shares the dashboard's host, since WebKit stores no cookies in cross-site frames.
         environ = _environ(targets, f"http://127.0.0.1:{port},http://localhost:{port}")
         logs = home / "logs"
         with running(environ, logs=logs, fill=partial(_fill, targets)) as services:
@@ -120,7 +120,7 @@ def _environ(targets: Receivers, shop_origins: str) -> dict[str, str]:
 
 
 def _free_address(settings: Settings) -> str:
-    """Return the configured address, with a free port instead if its own is in use."""
+    """Return the configured address, with a free port if the configured one is in use."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -187,7 +187,7 @@ def _print_received(targets: Receivers) -> None:
 
 
 class Show:
-    """The live part: it publishes events, freezes a worker once, and points out what to look at."""
+    """Runs the live demo: publishes events, freezes a worker once, and prints links to results."""
 
     def __init__(
         self,
@@ -206,9 +206,9 @@ class Show:
         self._began = read_clock(self._conn())
         self._scenes = [
             self._traffic(),
-            self._first_retry(),
-            self._takeover(environ),
-            self._repairs(targets),
+            self._show_first_retry(),
+            self._show_takeover(environ),
+            self._publish_on_toggle(targets),
         ]
 
     def step(self) -> None:
@@ -220,7 +220,7 @@ class Show:
             try:
                 with errors_as_ours():
                     next(scene, None)
-            except DatabaseUnavailableError as error:  # which ends that scene
+            except DatabaseUnavailableError as error:  # the error has ended that scene's generator
                 say(f"{error} Trying again.")
                 self._disconnect()
                 self._scenes[0] = self._traffic()
@@ -249,20 +249,20 @@ class Show:
             )
             self._publish(tenant)
 
-    def _repairs(self, targets: Receivers) -> Generator[None, None, None]:
-        """Send an event as soon as the broken server is repaired or broken, so that it shows."""
+    def _publish_on_toggle(self, targets: Receivers) -> Generator[None, None, None]:
+        """Publish an event whenever the user repairs or breaks the server, to show the effect."""
         while True:
             was_down = targets.is_down
             while targets.is_down == was_down:
                 yield
             self._publish(DOWN.tenant)
 
-    def _first_retry(self) -> Generator[None, None, None]:
+    def _show_first_retry(self) -> Generator[None, None, None]:
         while not (delivery := self._newest(State.DELIVERED, 2)) or delivery.tenant == SLOW.tenant:
             yield
-        self._point_out("A delivery failed, waited and then arrived:", delivery)
+        self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
 
-    def _takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
+    def _show_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
         supervisor = self._services.supervisor
         logs = self._services.logs
         argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER)
@@ -280,7 +280,7 @@ class Show:
                 pid_of=lambda id_: supervisor.pid(_SECOND_WORKER if id_ in new else "worker"),
                 tell=lambda text: click.echo(f"\n{text}"),
             )
-        self._point_out(
+        self._print_delivery_link(
             "The other took over. The first woke up, and its write was fenced:", delivery
         )
 
@@ -301,7 +301,7 @@ class Show:
         rows = list_deliveries(self._conn(), scope, limit=1).rows
         return next((row for row in rows if row.updated_at > self._began), None)
 
-    def _point_out(self, what: str, delivery: Delivery) -> None:
+    def _print_delivery_link(self, what: str, delivery: Delivery) -> None:
         click.echo(
             f"\n{what}\n  {self._services.url}/deliveries/{delivery.id}\n"
             f"  {pasteable(f'delivery show {delivery.id}', os.environ)}"

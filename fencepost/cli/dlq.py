@@ -213,7 +213,7 @@ def _follow(db: Session, action: Replay, *, as_json: bool) -> None:
 
 
 def _print_json(action: Mapping[str, object]) -> None:
-    """Print a bulk action. Of a draft, which was rolled back, only the counts are true."""
+    """Print a bulk action as JSON. A draft was rolled back, so print only its counts."""
     is_draft = action["state"] == "DRAFT"
     print_json({name: value for name, value in action.items() if name in _COUNTS or not is_draft})
 
@@ -228,7 +228,7 @@ def _matches(draft: BulkAction) -> str:
 
 @contextmanager
 def _watching(action: BulkAction, what: str) -> Iterator[Show]:
-    """Show progress. Ctrl-C ends only the watching, so say how to end the action."""
+    """Show progress. Ctrl-C does not stop the bulk action, so explain how to cancel it."""
     try:
         with progress(what, action.eligible) as show:
             yield show
@@ -279,7 +279,7 @@ def _watch(db: Session, started: Replay) -> Replay:
 
 
 def _checked(action: B) -> B:
-    """Return an action that was watched to its end. Raise if it failed, or a node went away."""
+    """Return the bulk action, or raise if it failed or one of its nodes is unreachable."""
     name = _name(action)
     if action.state == "FAILED":
         raise ConflictError(f"{name} failed: {action.failure}")

@@ -62,10 +62,10 @@ from fencepost.store.sending.workers import (
 from fencepost.subscriptions.urls import check_url
 from fencepost.text import format_moment
 
-_SKEW: Final = 5.0  # seconds, like the next three
-_STUCK: Final = 60.0
+_MAX_CLOCK_SKEW: Final = 5.0  # seconds, like the next three
+_STUCK_SECONDS: Final = 60.0
 _LONG: Final = 600.0
-_NODE_SKEW: Final = 1.0
+_MAX_NODE_CLOCK_SKEW: Final = 1.0
 _SAMPLE: Final = 1000  # URLs and payloads whose keys are checked
 _OLDEST_SERVER: Final = 150000
 _NAMED: Final = 3
@@ -114,11 +114,11 @@ def _examine() -> Iterator[Finding]:
             )
             return
         yield from check_home(settings.home)
-    yield from _guarded(_examine_databases(settings))
+    yield from _catch_errors(_examine_databases(settings))
 
 
-def _guarded(findings: Iterator[Finding]) -> Iterator[Finding]:
-    """Turn an error that ends the checks into a last finding."""
+def _catch_errors(findings: Iterator[Finding]) -> Iterator[Finding]:
+    """Yield the findings, and turn an error that aborts the checks into a final finding."""
     try:
         yield from findings
     except SchemaError as error:
@@ -139,9 +139,9 @@ def _examine_databases(settings: Settings) -> Iterator[Finding]:
         with closing(Session(conn, resolved, "dashboard")) as db:
             reached = db.reach()
             for node in fleet:
-                found = _guarded(_examine_node(reached, node, settings_at(resolved, node)))
+                found = _catch_errors(_examine_node(reached, node, settings_at(resolved, node)))
                 yield from (replace(finding, node=node.name) for finding in found)
-            yield from _guarded(check_fleet(reached, resolved))
+            yield from _catch_errors(check_fleet(reached, resolved))
 
 
 def _examine_node(reached: Reached, node: Node, settings: Settings) -> Iterator[Finding]:
@@ -150,7 +150,8 @@ def _examine_node(reached: Reached, node: Node, settings: Settings) -> Iterator[
         yield Finding("problem", "database", f"it is away: {reached.away[node.name]}", fix)
         return
     conn = reached.conns[node.name]
-    if (current := revision(conn) or "") < head():  # the order of the nodes matters
+    # Suggest --all-nodes, because nodes must be migrated in order, the owner last.
+    if (current := revision(conn) or "") < head():
         message = f"it is at {current}, and this version needs {head()}"
         yield Finding("problem", "schema", message, "fencepost migrate --all-nodes")
         return
@@ -184,7 +185,9 @@ def _examine_database(
     found = environment.read(conn, settings.environment)
     yield from check_environment(found)
     if found is None or (found.mismatch and not found.is_sending):
-        return  # the other findings would follow from this, and ask for the original's keys
+        # This may be a copy: further checks would only report symptoms, and ask for the original
+        # database's keys.
+        return
     yield from check_keys(conn, settings, is_detached=found.is_detached)
     yield from check_work(conn)
     yield from check_jobs(conn)
@@ -194,7 +197,7 @@ def _examine_database(
     yield from check_egress(conn)
     yield from check_mail(conn)
     yield from check_health(conn, with_pauses=with_configuration, owner=owner)
-    if with_configuration:  # it is the same on every node
+    if with_configuration:  # the configuration is the same on every node, so check it once
         yield from check_tenant_endpoints(conn, settings)
         yield from check_certificates(conn)
         yield from check_mail_tried(owner or conn, settings)
@@ -276,7 +279,7 @@ def check_server(conn: Connection[Any]) -> Iterator[Finding]:
             fix = f"set {name} = on in postgresql.conf"
             yield Finding("problem", "database", f"{name} is off: {risk}", fix)
     skew = max(before - server.clock, server.clock - after, 0.0)
-    if skew > _SKEW:
+    if skew > _MAX_CLOCK_SKEW:
         yield Finding(
             "warning",
             "clock",
@@ -356,7 +359,7 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
 
 
 def check_environment(found: environment.Environment | None) -> Iterator[Finding]:
-    """Check that the database belongs to this environment, and that a copy would hold back."""
+    """Check that the database belongs to this environment, and that a copy would not send."""
     if found is None:
         yield Finding("problem", "environment", "it is not recorded", "fencepost migrate")
         return
@@ -382,7 +385,7 @@ def check_jobs(conn: Connection[Any]) -> Iterator[Finding]:
 
 
 def check_refused(conn: Connection[Any]) -> Iterator[Finding]:
-    """Report the rows that are set aside, with the database's reason."""
+    """Report the deliveries and events that were set aside because the database refused them."""
     for each in read_refused(conn):
         message = f"{each.summary} (see: fencepost {each.thing} show {each.example})"
         yield Finding("problem", "set aside", message, each.advice)
@@ -391,7 +394,7 @@ def check_refused(conn: Connection[Any]) -> Iterator[Finding]:
 def check_health(
     conn: Connection[Any], *, with_pauses: bool = True, owner: Connection[Any] | None = None
 ) -> Iterator[Finding]:
-    """Report each reason why deliveries fail or wait. Only the sender's own are problems."""
+    """Report why deliveries fail or wait. Reasons outside the sender are only warnings."""
     survey = diagnoses.read_survey(conn, maximum=None)
     totals = diagnoses.count_subscriptions(conn)
     if owner is not None and owner is not conn:
@@ -415,7 +418,7 @@ def check_health(
 
 
 def check_conventions(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
-    """Check that all workers send under the names that are set here."""
+    """Check that all workers use the same header names and conventions as this command."""
     for worker, names in find_unlike_workers(conn, settings.conventions).items():
         yield Finding(
             "problem",
@@ -444,7 +447,7 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
                 f"{worker.worker_id} runs {worker.version}, this is {__version__}",
                 "restart it once the upgrade is done",
             )
-        if abs(worker.clock_ahead or 0) > _SKEW:
+        if abs(worker.clock_ahead or 0) > _MAX_CLOCK_SKEW:
             yield Finding(
                 "warning",
                 "clock",
@@ -453,7 +456,7 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
                 "sync both with NTP",
             )
     waited = database_checks.oldest_in_outbox(conn)
-    if waited is not None and waited > _STUCK:
+    if waited is not None and waited > _STUCK_SECONDS:
         yield Finding(
             "problem",
             "outbox",
@@ -465,7 +468,7 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
     else:
         yield Finding("ok", "outbox", "no event is stuck")
     expired = database_checks.oldest_expired_lease(conn)
-    if expired is not None and expired > _STUCK:
+    if expired is not None and expired > _STUCK_SECONDS:
         yield Finding(
             "problem",
             "leases",
@@ -489,12 +492,13 @@ def check_keys(
         yield Finding("problem", "keys", str(error))
         return
     rings = {"FENCEPOST_KEYS": keyring, "FENCEPOST_ENDPOINT_KEYS": endpoint_keyring}
-    problems = [problem for name, ring in rings.items() if (problem := _without_kms(name, ring))]
+    problems = [problem for name, ring in rings.items() if (problem := _kms_problem(name, ring))]
     if not problems:
-        if not is_detached:  # a copy is better off without the keys of the original's payloads
+        # A detached copy is not meant to have the original database's payload keys.
+        if not is_detached:
             problems += _missing_payload_keys(conn, keyring)
         problems += _missing_endpoint_keys(conn, endpoint_keyring)
-    problems += _unknown_to_workers(conn, {"payloads": keyring, "endpoints": endpoint_keyring})
+    problems += _check_worker_keys(conn, {"payloads": keyring, "endpoints": endpoint_keyring})
     problems += [
         Finding(
             "problem",
@@ -515,14 +519,14 @@ def check_keys(
             yield Finding("ok", "keys", f"{name}: {ring.sealing_id} seals{opens}")
 
 
-def _without_kms(name: str, ring: Keyring) -> Finding | None:
+def _kms_problem(name: str, ring: Keyring) -> Finding | None:
     if ring.can_seal:
         return None
     message = f"{name}: {ring.trouble}. New processes will wait; running ones keep their keys"
     return Finding("problem", "keys", message)
 
 
-def _unknown_to_workers(
+def _check_worker_keys(
     conn: Connection[Any], rings: Mapping[Purpose, Keyring]
 ) -> Iterator[Finding]:
     """Check that workers can decrypt what the local keys encrypt."""
@@ -586,7 +590,7 @@ def check_provider(settings: Settings) -> Iterator[Finding]:
     """Check that the OpenID provider publishes usable metadata and keys."""
     if not settings.oidc_issuer:
         return
-    from fencepost.access import oidc  # noqa: PLC0415  # only if it is configured
+    from fencepost.access import oidc  # noqa: PLC0415  # only needed with single sign-on
 
     try:
         oidc.check(settings)
@@ -734,7 +738,7 @@ def check_replica(settings: Settings) -> Iterator[Finding]:
 
 
 def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
-    """Check the endpoints of tenants that can be judged without a DNS lookup."""
+    """Check tenants' endpoints against the URL rules, as far as possible without DNS lookups."""
     rules = settings.endpoint_rules.of_tenants()
     refusals = []
     for origin in database_checks.list_tenant_addresses(conn):
@@ -765,7 +769,7 @@ def check_certificates(conn: Connection[Any]) -> Iterator[Finding]:
 
 
 def check_mail(conn: Connection[Any]) -> Iterator[Finding]:
-    """Warn of e-mail that the mail server has not taken."""
+    """Warn of e-mail that the mail server has not accepted."""
     count, error = mail.read_failures(conn)
     if count:
         yield Finding(
@@ -778,7 +782,7 @@ def check_mail(conn: Connection[Any]) -> Iterator[Finding]:
 
 
 def check_mail_tried(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
-    """Warn of a mail server that nothing has tried. Only workers can reach it."""
+    """Warn if no e-mail was tried lately. Only workers can reach the mail server to test it."""
     if settings.mail_from and not mail.was_tried(conn):
         yield Finding(
             "warning",
@@ -817,13 +821,13 @@ def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
 
 
 def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Finding]:
-    """Check a node's triggers, and on the owner the moves and the limit on retained WAL."""
+    """Check a node's triggers. On the owner, also check tenant moves and the WAL limit."""
     if missing := nodes.missing_triggers(conn, node):
         yield Finding(
             "problem",
             "schema",
             f"triggers are missing or off, so it may accept what it must not: {', '.join(missing)}",
-            _rejoin(fleet.nodes[-1].name if node.is_owner else node.name),
+            _rejoin_advice(fleet.nodes[-1].name if node.is_owner else node.name),
         )
     if node.is_owner and database_checks.keeps_all_wal(conn):
         yield Finding(
@@ -837,7 +841,7 @@ def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Find
 
 
 def check_fleet(reached: Reached, settings: Settings) -> Iterator[Finding]:
-    """Check replication, and compare the nodes with the owner or, without it, the next one."""
+    """Check replication, and compare each node with the owner or else the first reachable node."""
     owner = reached.conns.get(reached.fleet.owner.name)
     mark = None if owner is None else mark_copies(owner)
     behind = [] if mark is None else reached.wait_for_mark(mark, seconds=COPY_SECONDS)
@@ -850,16 +854,16 @@ def check_fleet(reached: Reached, settings: Settings) -> Iterator[Finding]:
         found = _check_shared_keys(conn, reference, settings)
         if name != first:
             found = chain(_compare(conn, reference, first, is_owner=reference is owner), found)
-        yield from (replace(finding, node=name) for finding in _guarded(found))
+        yield from (replace(finding, node=name) for finding in _catch_errors(found))
 
 
-def _rejoin(name: str) -> str:
+def _rejoin_advice(name: str) -> str:
     return f"run on the owner: fencepost node join {name} URL"
 
 
 def _check_copies(one: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
     problems = one.problems
-    fix = _rejoin(one.node.name)
+    fix = _rejoin_advice(one.node.name)
     if lost := problems.get(Problem.SLOT_LOST):
         yield Finding("problem", "replication", f"its {lost}, so it gets no changes", fix)
     elif one.status and one.slot is None:
@@ -899,7 +903,7 @@ def _compare(
     before, clock, after = (
         database_checks.read_server(each).clock for each in (other, conn, other)
     )
-    if (skew := max(before - clock, clock - after)) > _NODE_SKEW:
+    if (skew := max(before - clock, clock - after)) > _MAX_NODE_CLOCK_SKEW:
         yield Finding(
             "warning",
             "clock",
@@ -912,13 +916,13 @@ def _compare(
 def _check_shared_keys(
     conn: Connection[Any], owner: Connection[Any], settings: Settings
 ) -> Iterator[Finding]:
-    """Check that a node's workers have the keys of the endpoints, which the owner seals."""
+    """Check that a node's workers have the keys with which the owner encrypts endpoints."""
     try:
         ring = settings.endpoint_keyring(
             DatabaseKeyStore(settings, "dashboard", is_for_looking=True)
         )
         sealing_id = keyring_for_workers(owner, ring, "endpoints").sealing_id
-    except (SettingsError, KeyUnavailableError):  # check_keys has reported it
+    except (SettingsError, KeyUnavailableError):  # check_keys has reported this error
         return
     needed = {sealing_id}
     for endpoint in database_checks.read_sealed_endpoints(owner):

@@ -20,8 +20,8 @@ _MIGRATE: Final = "fencepost migrate"
 
 
 def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
-    """Read only the system catalogue, because the roles may have lost all other rights."""
-    if dumped_revision(conn) != head():  # another version has another declaration
+    """Check owners and grants from the system catalogue alone, as other rights may be lost."""
+    if dumped_revision(conn) != head():  # grants.toml only describes the current revision
         return
     objects = list_objects(conn, schema, head())
     comparison = grants.compare(conn, objects)
@@ -32,7 +32,9 @@ def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
     yield from differences or [Finding("ok", "rights", "owners and grants are as declared")]
     for role in sorted({grant.role for grant in comparison.foreign}):
         granted = [grant for grant in comparison.foreign if grant.role == role]
-        yield _exposure(role, granted, is_shared=schema == "public" or bool(other_tables(conn)))
+        yield _direct_grant_finding(
+            role, granted, is_shared=schema == "public" or bool(other_tables(conn))
+        )
     for role in grants.list_locked_out_readers(conn, objects):
         yield Finding(
             "warning",
@@ -68,22 +70,22 @@ def _differences(
             yield Finding("problem", "rights", f"{who} {verb} rights on {names}", _MIGRATE)
 
 
-def _exposure(role: str, granted: Collection[Grant], *, is_shared: bool) -> Finding:
-    """Name what an administrator has granted directly, with the statements that undo it."""
+def _direct_grant_finding(role: str, granted: Collection[Grant], *, is_shared: bool) -> Finding:
+    """Report an administrator's direct grants to a role, with the statements that revoke them."""
     privileges = ", ".join(sorted({grant.privilege for grant in granted}))
     names = _some(grant.on.name for grant in granted)
     by_kind = defaultdict(set)
     for grant in granted:
         by_kind[grant.on.kind_in_grants].add(grant.on.address)
     statements = "; ".join(
-        f"REVOKE ALL ON {_targets(kind, addresses, is_shared=is_shared)} FROM {role}"
+        f"REVOKE ALL ON {_revoke_targets(kind, addresses, is_shared=is_shared)} FROM {role}"
         for kind, addresses in sorted(by_kind.items())
     )
     message = f"{role} has {privileges} on {names}"
     return Finding("warning", "rights", message, f"unless that is intended: {statements}")
 
 
-def _targets(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
+def _revoke_targets(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
     if is_shared or len(addresses) <= _NAMED:
         return f"{kind} {', '.join(sorted(addresses))}"
     schemas = {address.rpartition(".")[0] for address in addresses}

@@ -1,4 +1,4 @@
-"""``fencepost doctor``'s checks of sources. It reads the workers' reports, and connects to none."""
+"""``fencepost doctor``'s checks of sources, based on workers' reports, without connecting."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SKEW_SECONDS: Final = 60.0
 
 
 def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
-    """Report each source's state, its refused rows, a twin and a wrong clock."""
+    """Report each source's state, refused rows and clock skew, and sources that share a table."""
     first_of: dict[tuple[str, str], str] = {}
     for source in list_sources(conn):
         subject = f"source {source.name}"

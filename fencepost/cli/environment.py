@@ -1,6 +1,7 @@
 """``fencepost environment``: say whether a database is the original or a copy.
 
-These act on the database of the settings alone: a copy of a fleet's node knows the real nodes.
+These commands act only on the configured database, never on other nodes: a copy of a fleet's node
+still has the addresses of the real ones.
 """
 
 from __future__ import annotations

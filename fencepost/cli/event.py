@@ -250,7 +250,7 @@ def _publish_lines(file: BinaryIO, address: Address, *, as_json: bool) -> None:
 def _read_payload(data: str, content_type: str, limit: int) -> bytes:
     is_json = events.claims_json(content_type)
     try:
-        # JSON may still shrink: from UTF-16, and by a byte order mark.
+        # Read more than the limit for JSON: UTF-16 with a byte order mark shrinks as UTF-8.
         payload = _as_utf8(_read(data, 2 * limit + 2)) if is_json else _read(data, limit)
     except TooLargeError:
         message = f"the payload is too large: the limit is {limit} bytes"

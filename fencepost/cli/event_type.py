@@ -28,7 +28,7 @@ from fencepost.store.configuration import event_types as store
 from fencepost.text import keep_lines, one_line
 
 _NAME = click.argument("name")
-_VALIDATION = click.option(
+_VALIDATION_OPTION = click.option(
     "--validation",
     type=click.Choice(VALIDATIONS),
     help="What happens to a payload that breaks its type's schema.",
@@ -48,7 +48,7 @@ def event_type_command() -> None:
     ),
 )
 @click.argument("file", type=click.File("rb"))
-@_VALIDATION
+@_VALIDATION_OPTION
 @click.option("--name-from", metavar="FIELD", help="Name types after this field of their payloads.")
 @click.option("--dry-run", is_flag=True, help="Show what would change, and save nothing.")
 @json_option
@@ -106,13 +106,19 @@ def list_(*, as_json: bool) -> None:
     print_table(
         ("name", "group", "validation", "last published", "description"),
         [
-            (each.name, each.group or None, each.validation, each.last_published_at, _about(each))
+            (
+                each.name,
+                each.group or None,
+                each.validation,
+                each.last_published_at,
+                _describe(each),
+            )
             for each in entries
         ],
     )
 
 
-def _about(entry: Entry) -> str:
+def _describe(entry: Entry) -> str:
     marks = {"deprecated": entry.deprecated, "internal": entry.internal}
     marks[f"feature {entry.feature}"] = entry.feature is not None
     mark = "".join(f"({name}) " for name, is_set in marks.items() if is_set)
@@ -141,7 +147,7 @@ def show(name: str, *, as_json: bool) -> None:
     "update", examples=("fencepost event-type update invoice.paid --validation refuse",)
 )
 @_NAME
-@_VALIDATION
+@_VALIDATION_OPTION
 @click.option("--description", help="When it is sent, for your customers.")
 @click.option("--group", help="The heading that it is listed under.")
 @click.option("--label", help="What a header template's {event.label} says for it.")

@@ -72,9 +72,9 @@ _CURSOR_KEY: Final = b"a place in a list of the command line"
 def read_scope(
     db: Session, options: Mapping[str, Any], *, is_strict: bool = False
 ) -> DeliveryFilter:
-    """Build a filter from ``filter_options``, and cover the nodes that it is about.
+    """Build a filter from ``filter_options``, and limit the session to the relevant nodes.
 
-    Unknown tenants are only mentioned, unless ``is_strict`` and no other is named.
+    An unknown tenant only gets a note. With ``is_strict``, it is an error if all are unknown.
     """
     subs = [find_subscription(db.conn, text, *options["tenant"]) for text in options["sub"]]
     params: dict[str, list[str]] = {}
@@ -106,7 +106,7 @@ def _check_tenants(db: Session, tenants: Sequence[str], *, is_strict: bool) -> N
 
 
 def cover(db: Session, tenants: Collection[str | None], *, all_nodes: bool) -> None:
-    """Cover all nodes, or those of the tenants that were named, or else only this one."""
+    """Choose the nodes to query: all, those of the named tenants, or else the local node."""
     if all_nodes or not db.fleet:
         return
     named = [each for each in tenants if each and each != EVERY_TENANT]

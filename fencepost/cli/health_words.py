@@ -1,4 +1,4 @@
-"""The health of subscriptions and tenants, in a command's words."""
+"""Formats the health of subscriptions and tenants for the terminal."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fencepost.models import Subscription, Tenant
 
 
 def word(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
-    """Return the one word for a table."""
+    """Return the health of a subscription or tenant as one word, for a table."""
     if thing.removed_at:
         return "removing" if thing.state == "removing" else "removed"
     if diagnosis is None:
@@ -18,7 +18,7 @@ def word(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
 
 
 def in_words(facts: Mapping[str, object], diagnosis: Diagnosis | None) -> dict[str, object]:
-    """Prepare an API object for people: its health replaces its state, and reasons are text."""
+    """Prepare an API object for display: health replaces state, and problems become text."""
     if diagnosis is None:
         return {**facts, "problems": None}
     problems = "; ".join(

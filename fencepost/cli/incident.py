@@ -1,4 +1,4 @@
-"""``fencepost incident``: list incidents, show one, and send what it has left missing."""
+"""``fencepost incident``: list and show incidents, and send their undelivered events."""
 
 from __future__ import annotations
 

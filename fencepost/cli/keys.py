@@ -34,7 +34,7 @@ from fencepost.store.fleet.nodes import Reached, read_residents
 from fencepost.store.history.audit import log_action
 from fencepost.store.sending.workers import find_workers_without_key
 
-_NEEDED: Final = ("keys", "endpoint_keys")
+_REQUIRED_SECRETS: Final = ("keys", "endpoint_keys")
 _Conns = Sequence[Connection[Any]]
 
 
@@ -87,7 +87,7 @@ def list_keys(*, as_json: bool) -> None:
     repeated publish is compared only by its event type, content type and length.
     """
     with _every_node() as (db, conns, _):
-        rings = _rings(db, is_for_looking=True)
+        rings = _keyrings(db, is_for_looking=True)
         lines = [line for setting, ring in rings.items() for line in _lines(conns, setting, ring)]
         for setting, ring in rings.items():
             if ring.trouble is not None:
@@ -116,13 +116,14 @@ def rotate(*, as_json: bool) -> None:
     failures: Counter[str] = Counter()
     done: dict[str, int] = {}
     with _every_node() as (db, conns, reached):
-        rings = _rings(db)
+        rings = _keyrings(db)
         _require_workers_keys(conns, rings)
         counts = {kind: _count(conns, kind, rings[kind.setting]) for kind in KINDS}
         for setting, ring in rings.items():
             _renew(db, ring, [counts[kind] for kind in KINDS if kind.setting == setting])
         active = {setting: ring.sealing_id for setting, ring in rings.items()}
-        _wait_for_copies(db, reached)  # a node cannot open what is under a key that it lacks
+        # Every node must have the new keys before any row is rewrapped with them.
+        _wait_for_copies(db, reached)
         log_action(db.conn, actor=actor(), action="keys.rotate", target="-", params=active)
         for kind in KINDS:
             total = counts[kind].total() - counts[kind][active[kind.setting]]
@@ -142,7 +143,7 @@ def rotate(*, as_json: bool) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Line:
+class _KeyRow:
     """A row of ``keys list``."""
 
     setting: str
@@ -157,17 +158,17 @@ def _every_node() -> Iterator[tuple[Session, _Conns, Reached]]:
 
     Raises if a tenant moves, since its rows could then be missed on both nodes.
     """
-    with connected(require=_NEEDED, role="owner") as db:
+    with connected(require=_REQUIRED_SECRETS, role="owner") as db:
         reached = db.reach()
         db.use_owner()
         reached.require_all("it may need any of the keys")
-        before = _read_homes(reached)
+        before = _read_tenant_homes(reached)
         yield db, list(reached.conns.values()) or [db.conn], reached
-        if moved := before - _read_homes(reached):
+        if moved := before - _read_tenant_homes(reached):
             raise ConflictError(f"tenant {min(moved)[1]!r} has moved meanwhile; run this again")
 
 
-def _read_homes(reached: Reached) -> set[tuple[str, str]]:
+def _read_tenant_homes(reached: Reached) -> set[tuple[str, str]]:
     homes = set()
     for name, conn in reached.conns.items():
         for one in read_residents(conn):
@@ -198,7 +199,7 @@ def _wait_for_copies(db: Session, reached: Reached) -> None:
 
 
 def _count(conns: _Conns, kind: Kind, ring: Keyring) -> Counter[str | None]:
-    """Count rows by key on all nodes. A copy counts only if it is behind, under an older key."""
+    """Count rows by key on all nodes. For replicated rows, take the highest count, not the sum."""
     counts: Counter[str | None] = Counter()
     for conn in conns:
         found = count_by_key(conn, kind, ring)
@@ -206,7 +207,7 @@ def _count(conns: _Conns, kind: Kind, ring: Keyring) -> Counter[str | None]:
     return counts
 
 
-def _rings(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
+def _keyrings(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
     key_store = DatabaseKeyStore(db.settings, "owner", is_for_looking=is_for_looking)
     return {
         "FENCEPOST_KEYS": db.settings.keyring(key_store),
@@ -214,7 +215,7 @@ def _rings(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
     }
 
 
-def _lines(conns: _Conns, setting: str, ring: Keyring) -> Iterator[_Line]:
+def _lines(conns: _Conns, setting: str, ring: Keyring) -> Iterator[_KeyRow]:
     """Yield a setting's keys in order, then the keys that are in use but not configured."""
     kinds = [kind for kind in (*KINDS, FINGERPRINTS) if kind.setting == setting]
     counts = {kind.name: _count(conns, kind, ring) for kind in kinds}
@@ -222,12 +223,12 @@ def _lines(conns: _Conns, setting: str, ring: Keyring) -> Iterator[_Line]:
     seals = ring.sealing_id if ring.can_seal else None
     for key in dict.fromkeys((*ring.key_ids, *sorted(key for key in used if key is not None))):
         role: Literal["seals", "opens", "missing"] = "opens" if ring.has(key) else "missing"
-        yield _Line(setting, key, "seals" if key == seals else role, _wraps(counts, key))
+        yield _KeyRow(setting, key, "seals" if key == seals else role, _counts_for_key(counts, key))
     if None in used:
-        yield _Line(setting, "?", "damaged", _wraps(counts, None))
+        yield _KeyRow(setting, "?", "damaged", _counts_for_key(counts, None))
 
 
-def _wraps(counts: Mapping[str, Counter[str | None]], key: str | None) -> dict[str, int]:
+def _counts_for_key(counts: Mapping[str, Counter[str | None]], key: str | None) -> dict[str, int]:
     return {what: of_kind[key] for what, of_kind in counts.items() if of_kind[key]}
 
 

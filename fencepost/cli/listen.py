@@ -38,13 +38,13 @@ from fencepost.worker.transport.forwarding import forward
 POLL_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 2.0
 DEADLINE_SECONDS: Final = 15.0
-_NO_ACCESS: Final = "the token is unknown, expired or revoked; pass another with --token"
-_REFUSED: Final = "connection refused; is the server running?"
+_NO_ACCESS_MESSAGE: Final = "the token is unknown, expired or revoked; pass another with --token"
+_REFUSED_MESSAGE: Final = "connection refused; is the server running?"
 _SHOWN_LINES = 10
 _SHOWN_CHARACTERS = 1000
 
-_OF_PROXIES: Final = re.compile(r"host|cookie|forwarded|x-forwarded-[\w-]+", re.IGNORECASE)
-"""Headers that no subscription may set, but a server that expects a proxy in front of it needs."""
+_PROXY_HEADERS: Final = re.compile(r"host|cookie|forwarded|x-forwarded-[\w-]+", re.IGNORECASE)
+"""Headers that subscriptions may not set, but that a server built to run behind a proxy needs."""
 
 
 def _read_url(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
@@ -68,8 +68,8 @@ def _read_headers(
     if not all(":" in line for line in given):
         raise click.BadParameter("expected 'Name: value'")
     headers = {name.strip(): value.strip() for name, value in (one.split(":", 1) for one in given)}
-    # Under another name, these get the checks of their value alone.
-    check_headers({f"-{k}" if _OF_PROXIES.fullmatch(k) else k: v for k, v in headers.items()})
+    # Rename the proxy headers for the check, so that only their values are validated.
+    check_headers({f"-{k}" if _PROXY_HEADERS.fullmatch(k) else k: v for k, v in headers.items()})
     return headers
 
 
@@ -163,7 +163,7 @@ def listen_command(
                 signal.signal(signal.SIGINT, signal.default_int_handler)
                 _listen(client, terms, first, forwarder)
         except (ApiError, NoAnswerError) as error:
-            raise click.ClickException(f"{mask_url(url)}: {_why(error)}") from None
+            raise click.ClickException(f"{mask_url(url)}: {_describe_error(error)}") from None
         except json.JSONDecodeError:
             raise click.ClickException(f"{mask_url(url)} is not Fencepost; check --url") from None
 
@@ -205,19 +205,19 @@ def _follow(
     """Poll forever. After an outage, continue from the last response."""
     terms = terms | {"cursor": heard["cursor"]}
     if heard["subscription"]:
-        terms["subscription"] = heard["subscription"]["id"]  # it may be renamed
+        terms["subscription"] = heard["subscription"]["id"]  # the id survives a rename
     trouble = None
     while True:
         try:
             heard = client.listen(**terms)
         except (ApiError, NoAnswerError) as error:
             if isinstance(error, ApiError) and error.field == "cursor":
-                say(f"Starting again from now, so events may be missing. {_why(error)}")
+                say(f"Starting again from now, so events may be missing. {_describe_error(error)}")
                 del terms["cursor"]
                 continue
             if isinstance(error, ApiError) and not _is_temporary(error):
                 raise
-            if trouble != (trouble := _why(error)):
+            if trouble != (trouble := _describe_error(error)):
                 say(f"Waiting for Fencepost: {trouble}")
             threading.Event().wait(RETRY_SECONDS)
             continue
@@ -231,7 +231,7 @@ def _follow(
 
 
 def _is_temporary(error: ApiError) -> bool:
-    """A proxy may answer anything while the dashboard behind it restarts."""
+    """Return whether to retry. A proxy may return any status while the dashboard restarts."""
     return (
         error.status >= HTTPStatus.INTERNAL_SERVER_ERROR
         or error.status in {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS}
@@ -239,14 +239,16 @@ def _is_temporary(error: ApiError) -> bool:
     )
 
 
-def _why(error: ApiError | NoAnswerError) -> str:
+def _describe_error(error: ApiError | NoAnswerError) -> str:
     if isinstance(error, ApiError):
-        return _NO_ACCESS if error.status == HTTPStatus.UNAUTHORIZED else one_line(str(error))
+        return (
+            _NO_ACCESS_MESSAGE if error.status == HTTPStatus.UNAUTHORIZED else one_line(str(error))
+        )
     inner: BaseException = error
     while cause := inner.__cause__ or inner.__context__:
         inner = cause
     is_refused = isinstance(inner, ConnectionRefusedError)
-    return _REFUSED if is_refused else one_line(str(inner) or type(inner).__name__)
+    return _REFUSED_MESSAGE if is_refused else one_line(str(inner) or type(inner).__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,7 +264,7 @@ class Forwarder:
     as_json: bool
 
     def shown_secret(self, heard: shapes.PollResult) -> str:
-        """Return what the receiver verifies with."""
+        """Return the secret or public key that the receiver verifies signatures with."""
         scheme = _signature(heard).scheme
         return signing.for_receiver(self._secret(scheme), scheme)
 
@@ -277,7 +279,7 @@ class Forwarder:
         return prefix + base64.b64encode(key).decode()
 
     def handle(self, event: shapes.HeardEvent, heard: shapes.PollResult) -> None:
-        """Forward an event, unless it was left out, and print its line."""
+        """Forward an event if it has a body to send, and print its outcome."""
         at = datetime.now(UTC)
         reply = None
         outcome = str(event["outcome"])
@@ -298,7 +300,7 @@ class Forwarder:
             "response": text or None,
         }
         if self.as_json:
-            click.echo(json.dumps(line).replace("\x7f", "\\u007f"))  # all else is escaped already
+            click.echo(json.dumps(line).replace("\x7f", "\\u007f"))  # json.dumps leaves DEL as is
         else:
             _print(at, line)
 
@@ -308,7 +310,8 @@ class Forwarder:
         now = int(time.time())
         secrets = [self._secret(signature.scheme)]
         signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
-        options: Mapping[str, Any] = sub or heard.get("signature", {})  # 0.4.0 has fewer
+        # A server of version 0.4.0 returns fewer fields, hence the defaults.
+        options: Mapping[str, Any] = sub or heard.get("signature", {})
         templated = templates.render(
             options.get("header_templates", ()),
             event.get("header_parts", {}),
@@ -336,7 +339,7 @@ class Forwarder:
         if reply.error is ErrorClass.TIMEOUT and UNREAD not in str(reply.message):
             reply.message = f"no response within {deadline:g} s"
         elif reply.error is ErrorClass.CONNECT and "refused" in str(reply.message):
-            reply.message = _REFUSED
+            reply.message = _REFUSED_MESSAGE
         return reply
 
 
@@ -345,7 +348,7 @@ def _signature(heard: shapes.PollResult) -> signing.Signature:
 
 
 def _judge(reply: Reply, sub: shapes.Subscription | None) -> tuple[bool, str | None]:
-    """Return whether a worker would count this as a success, and what the status does not say."""
+    """Return whether a worker would count the response as a success, and any explanation."""
     if reply.status is None:
         return False, reply.message
     rules = Success()

@@ -1,4 +1,4 @@
-"""``fencepost mail``: try the way that e-mail takes."""
+"""``fencepost mail``: send a test e-mail through a worker and its mail server."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
 def _survey(
     settings: Settings, *, is_required: bool
 ) -> tuple[Fleet, dict[str, str], Mapping[str, str]]:
-    """Return the fleet, each node's revision, and why the others are away. Any schema will do."""
+    """Return the fleet, its nodes' revisions and connection errors. Works on old schemas too."""
     try:
         with (
             suppress(SchemaError, UndefinedTable),  # not migrated yet, or older than fleets
@@ -74,7 +74,8 @@ def _survey(
             reached = db.reach()
             revisions = {name: revision(each) or "" for name, each in reached.conns.items()}
             return reached.fleet, revisions, reached.away
-    except (SettingsError, InsufficientPrivilege):  # migrating grants it, or explains why it cannot
+    except (SettingsError, InsufficientPrivilege):
+        # The migration grants the missing rights, or explains why it cannot.
         if is_required:
             raise
     return Fleet(), {}, {}
@@ -83,7 +84,7 @@ def _survey(
 def _migrate_all(
     settings: Settings, fleet: Fleet, away: Mapping[str, str], *, despite_subscribers: bool
 ) -> None:
-    """Migrate the owner last, because a copy cannot apply a column that it lacks."""
+    """Migrate the owner last, since a node cannot replicate a column that it lacks."""
     if not fleet.here.is_owner and fleet.owner.name not in away:
         settings = settings_at(settings, fleet.owner)  # a stale copy may not know every node
         fleet, _, away = _survey(settings, is_required=True)

@@ -67,7 +67,7 @@ def join(name: str, url: str, replication_url: str | None, **options: str | None
     FENCEPOST_DATABASE_URL must be the owner, with an administrator's login: it names any right
     that is missing. The same login is used at URL, unless URL has its own. Safe to rerun.
     """
-    owner_url, schema = _owner()
+    owner_url, schema = _owner_url_and_schema()
     new = membership.Joining(
         name, at_address(owner_url, url), owner_url, replication_url, **options
     )
@@ -140,7 +140,7 @@ def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
     It then refuses events. Its statistics, its audit log and its events without a tenant stay in
     its database. FENCEPOST_DATABASE_URL must be the owner, with the login that joins nodes.
     """
-    owner_url, schema = _owner()
+    owner_url, schema = _owner_url_and_schema()
     if is_lost:
         confirm("give up everything that is stored on it", name, yes=yes)
     tenants = membership.leave(
@@ -156,7 +156,7 @@ def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
         say(f"Its tenants ({len(tenants):,}) now live on the owner, without their history.")
 
 
-def _owner() -> tuple[str, str]:
+def _owner_url_and_schema() -> tuple[str, str]:
     settings = Settings.load(program="migrate")
     if settings.database_url is None:
         raise SettingsError("FENCEPOST_DATABASE_URL: is not set; a fleet needs your own servers")

@@ -16,7 +16,7 @@ from fencepost.cli.blank_options import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
 from fencepost.systemd import Service
 
-_NO_LOG: Final = logging.NullHandler()
+_NULL_HANDLER: Final = logging.NullHandler()
 
 COMMANDS: Final = {
     "demo": ("demo", "Run a demo with sample receivers and traffic."),
@@ -55,7 +55,7 @@ COMMANDS: Final = {
 }
 """Each command's module and summary. The module defines it as ``<name>_command``."""
 
-_NOT_OUR_SCHEMA: Final = (
+_SCHEMA_MISMATCH_ERRORS: Final = (
     psycopg.errors.UndefinedTable,
     psycopg.errors.UndefinedColumn,
     psycopg.errors.UndefinedFunction,
@@ -118,8 +118,8 @@ class Root(Group):
     def main(self, *args: Any, **options: Any) -> NoReturn:  # noqa: ANN401 - click's
         """Run a command and exit with 0, ``FAILED`` or ``MISUSED``."""
         options["standalone_mode"] = False
-        # After a signal it warns that it could not roll back, which the server does anyway.
-        logging.getLogger("psycopg").addHandler(_NO_LOG)
+        # Silence psycopg: after a signal it warns of a failed rollback, but the server rolls back.
+        logging.getLogger("psycopg").addHandler(_NULL_HANDLER)
         try:
             sys.exit(super().main(*args, **options) or 0)
         except click.exceptions.NoArgsIsHelpError as error:
@@ -153,7 +153,7 @@ def _one_line(error: Exception) -> str:
 
 def _reason(error: psycopg.Error) -> str:
     message = " ".join((error.diag.message_primary or str(error)).split())
-    if isinstance(error, _NOT_OUR_SCHEMA):
+    if isinstance(error, _SCHEMA_MISMATCH_ERRORS):
         return (
             f"the schema is not the one this version needs ({message}); check FENCEPOST_SCHEMA, or"
             " run: fencepost migrate"

@@ -79,7 +79,7 @@ class Running:
 def base_url(settings: Settings) -> str:
     """Return the dashboard's URL, using loopback for a wildcard address."""
     bind = settings.bind
-    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind.host, bind.host)  # noqa: S104 - compared
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind.host, bind.host)  # noqa: S104 - no bind
     return f"http://[{host}]:{bind.port}" if ":" in host else f"http://{host}:{bind.port}"
 
 
@@ -107,7 +107,7 @@ def running(
     are starting. Yields None if a signal interrupts the startup.
     """
     configured = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
-    _check_free(configured)
+    _check_address_free(configured)
     with StopSignal() as stop, database(configured) as settings:
         prepare(settings)
         if logs is not None:
@@ -124,7 +124,8 @@ def running(
 
 
 def _patience(settings: Settings) -> float:
-    return settings.deadline_seconds + MAX_DEADLINE + DRAIN_MARGIN  # a subscription has its own
+    # A subscription can set its own deadline, up to MAX_DEADLINE.
+    return settings.deadline_seconds + MAX_DEADLINE + DRAIN_MARGIN
 
 
 def _drain(supervisor: Supervisor, stop: StopSignal, settings: Settings) -> None:
@@ -141,7 +142,7 @@ def supervise(
         every()
 
 
-def _check_free(settings: Settings) -> None:
+def _check_address_free(settings: Settings) -> None:
     """Fail before anything is started if the dashboard's address is in use."""
     bind = settings.bind
     family = socket.AF_INET6 if ":" in bind.host else socket.AF_INET
@@ -163,7 +164,7 @@ def _start(services: Running, fill: Callable[[Settings], None]) -> bool:
         before = {worker.worker_id for worker in read_workers(conn)}
         services.supervisor.start()
         fill(services.settings)
-        while not (_is_ready(services.settings) and _is_working(conn, before)):
+        while not (_is_ready(services.settings) and _has_new_worker(conn, before)):
             for name, status in services.supervisor.dead:
                 why = "see its output above"
                 if services.logs is not None:
@@ -185,7 +186,7 @@ def _tail(log: Path) -> str:
         return "\n".join(file.read().decode(errors="replace").splitlines()[-5:])
 
 
-def _is_working(conn: Connection[Any], before: set[str]) -> bool:
+def _has_new_worker(conn: Connection[Any], before: set[str]) -> bool:
     return any(worker.worker_id not in before for worker in read_workers(conn))
 
 
@@ -227,8 +228,8 @@ def up_command(*, show_logs: bool | None) -> None:
         show_logs = not sys.stderr.isatty()  # a script or service manager collects them
     settings = Settings.load(os.environ)
     logs = None if show_logs else settings.home / "logs"
-    _check_free(settings)
-    with _with_practice(settings) as environ, running(environ, logs=logs) as services:
+    _check_address_free(settings)
+    with _with_practice_receiver(settings) as environ, running(environ, logs=logs) as services:
         if services is None:
             return
         print_access(services, token_name="up")  # noqa: S106 - its name, not its text
@@ -239,7 +240,7 @@ def up_command(*, show_logs: bool | None) -> None:
 
 
 @contextmanager
-def _with_practice(settings: Settings) -> Iterator[Mapping[str, str]]:
+def _with_practice_receiver(settings: Settings) -> Iterator[Mapping[str, str]]:
     """Run the practice receiver, and yield the environment that lets workers reach it."""
     name = "FENCEPOST_PRACTICE_PORT"
     is_off = name in os.environ and not settings.practice_port
@@ -326,7 +327,8 @@ def print_access(services: Running, *, token_name: str, opens: str = "") -> None
     with open_connection(services.settings, "dashboard") as conn:
         db = Session(conn, services.settings, "dashboard")
         fleet = read_fleet(conn)
-        if fleet and not fleet.here.is_owner:  # a new token would revoke the one of the owner's run
+        # Only the owner issues a token: doing so here would revoke the one that its run printed.
+        if fleet and not fleet.here.is_owner:
             click.echo(
                 f"\nDashboard  {services.url}\n"
                 f"Log in     with a password, or run on node {fleet.owner.name}:"

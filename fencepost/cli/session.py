@@ -1,4 +1,4 @@
-"""A command's settings and connections, as the context of the operations."""
+"""A command's settings and connections: the ``Context`` that it passes to operations."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class UndoError(Exception):
 class Session(Context):
     """Starts on the database that the settings name, and connects to other nodes when needed.
 
-    All connections are in autocommit mode, have ``role``, and no limit on statements.
+    All connections are in autocommit mode, use ``role``, and have no statement timeout.
     """
 
     def __init__(self, conn: Connection[Any], settings: Settings, role: Role) -> None:
@@ -59,10 +59,11 @@ class Session(Context):
         self._settings = settings
         self._here = conn
         self._node: Node | None = None
-        self._fleet: Fleet | None = Fleet() if role == "producer" else None  # it may not read them
+        # The producer role may not read the list of nodes.
+        self._fleet: Fleet | None = Fleet() if role == "producer" else None
         self._covered: Sequence[Node] | None = None
         self._others: dict[str, Connection[Any]] = {}
-        self._away: dict[str, str] = {}  # why, by name
+        self._away: dict[str, str] = {}  # the error of each unreachable node, by name
         self._missing: set[str] = set()
         self._open = ExitStack()
 
@@ -89,7 +90,8 @@ class Session(Context):
         return self.settings.endpoint_keyring(DatabaseKeyStore(self.settings, self.role))
 
     def producer(self) -> Producer:
-        return replace(Producer.of(self.settings), to_outbox=False)  # that is for applications
+        # FENCEPOST_OUTBOX is for applications; commands always publish directly.
+        return replace(Producer.of(self.settings), to_outbox=False)
 
     @property
     def conn(self) -> Connection[Any]:
@@ -110,7 +112,7 @@ class Session(Context):
 
     @contextmanager
     def undoable(self) -> Iterator[None]:
-        """Commit what a block writes on ``nodes()`` only at its end, unless it raises UndoError."""
+        """Run the block in a transaction on each of ``nodes()``. UndoError rolls them all back."""
         self._connect(self.nodes())
         with suppress(UndoError), ExitStack() as stack:
             for conn in (self._here, *self._others.values()):
@@ -118,7 +120,7 @@ class Session(Context):
             try:
                 yield
             except ConflictError:
-                stack.close()  # keeps the refusal in the audit log
+                stack.close()  # commit, to keep the refusal in the audit log
                 raise
 
     @property
@@ -206,7 +208,7 @@ class Session(Context):
             say(f"Node {name} does not have this change yet, {effect}; see: fencepost node list")
 
     def reach(self) -> Reached:
-        """Connect to every node, for the commands that look after the fleet itself."""
+        """Connect to every node, for the commands that manage the fleet itself."""
         self._connect(self.fleet)
         there = (node for node in self.fleet if node.name not in self._away)
         away = {node.name: self._away[node.name] for node in self.fleet if node.name in self._away}
@@ -237,7 +239,7 @@ def connected(*, require: Collection[str] = (), role: Role = "dashboard") -> Ite
     """Load the settings, including those in ``require``, and connect.
 
     An embedded database that is not running is started for the duration of the block. At its end,
-    the user is told of the nodes that the result lacks.
+    the user is told which nodes were unreachable and are missing from the result.
     """
     settings = Settings.load(require=require, program="command")
     require_database(settings)
@@ -263,7 +265,7 @@ def require_database(settings: Settings) -> None:
 
 
 def require_own_name(db: Session) -> None:
-    """Refuse to make subscriptions or tests in a shell that lacks the company's settings."""
+    """Raise SettingsError if a worker has a custom header prefix but this shell does not."""
     ours = db.settings.conventions
     if ours.has_own_name:
         return

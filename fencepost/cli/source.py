@@ -246,7 +246,7 @@ def reveal(name: str, row_id: UUID) -> None:
     columns["refs"] = _as_json(row.refs)
     columns["subscription"] = row.subscription and str(row.subscription)
     for column in ("payload", "binary_payload", "encrypted"):
-        columns |= _printable(column, getattr(row, column), is_only=row.payload is None)
+        columns |= _as_text_or_base64(column, getattr(row, column), is_only=row.payload is None)
     print_json({column: value for column, value in columns.items() if value is not None})
 
 
@@ -257,7 +257,7 @@ def _as_json(text: str | None) -> object:
         return text
 
 
-def _printable(column: str, body: bytes | None, *, is_only: bool) -> dict[str, object]:
+def _as_text_or_base64(column: str, body: bytes | None, *, is_only: bool) -> dict[str, object]:
     if body is None:
         return {}
     if column == "binary_payload" and is_only:

@@ -56,7 +56,7 @@ _CLEARABLE: Final = [
     *(name for name in FIELDS if name not in {"name", "url", "tenant"}),
     *(f"oauth2.{part}" for part in ("scope", "audience", "resource", "parameters", "client_auth")),
 ]
-_WHICH = combine(
+_SUBSCRIPTION_ARGUMENT = combine(
     click.argument("which", metavar="SUBSCRIPTION"),
     tenant_option("Look only among this tenant's subscriptions."),
 )
@@ -135,7 +135,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
         "fencepost subscription edit shop --client-certificate renewed.pem",
     ),
 )
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 @click.option("--name", help="A new name.")
 @click.option("--url", metavar="URL|@FILE", callback=text_or_file, help="A new URL.")
 @click.option("--set-tenant", metavar="ID", help="Assign it to a tenant, if it has none.")
@@ -166,8 +166,9 @@ def edit(
     fields = read_fields({**options, "tenant": set_tenant})
     cleared = {name.replace("-", "_").replace("oauth2_", "oauth2.") for name in clear}
     for name in sorted(cleared):
-        if name not in _CLEARABLE or name.rpartition(".")[0] not in cleared:  # or its whole goes
-            _clear(fields, name)
+        # Skip a part, such as oauth2.scope, if its whole field is cleared too.
+        if name not in _CLEARABLE or name.rpartition(".")[0] not in cleared:
+            _clear_field(fields, name)
     if not fields and not remove_header:
         raise click.UsageError("nothing to change; give an option such as --url")
 
@@ -189,7 +190,7 @@ def edit(
     _warn_expiry([sub])
 
 
-def _clear(fields: dict[str, Any], name: str) -> None:
+def _clear_field(fields: dict[str, Any], name: str) -> None:
     if name not in _CLEARABLE:
         raise click.BadParameter(f"use {', '.join(_CLEARABLE)}", param_hint="--clear")
     whole, _, part = name.rpartition(".")
@@ -201,7 +202,7 @@ def _clear(fields: dict[str, Any], name: str) -> None:
 def _merge(
     fields: dict[str, Any], old: Subscription, *, removed_headers: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Complete the headers and OAuth2 values that were given with the stored ones."""
+    """Merge the given headers and OAuth2 values into the stored ones."""
     if fields.get("headers", removed_headers):
         fields["headers"] = _merge_headers(old, fields.get("headers", {}), removed_headers)
     if fields.get("oauth2") and old.oauth2:
@@ -209,7 +210,7 @@ def _merge(
         parameters = None if given is None else old.oauth2.get("parameters", {}) | given
         fields["oauth2"] = {**old.oauth2, **fields["oauth2"], "parameters": parameters}
     elif "oauth2" in fields and not any((fields["oauth2"] or {}).values()):
-        fields["oauth2"] = None  # only parts were cleared, of a client that does not exist
+        fields["oauth2"] = None  # --clear named OAuth2 parts, but there is no OAuth2 client
     return fields
 
 
@@ -314,14 +315,14 @@ def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     print_with_tenants(
         ("name", "health", "event types", "url", "id", "uses"),
         [
-            (sub.name, words[sub.id], sub.event_types, sub.endpoint_masked, sub.id, _uses(sub))
+            (sub.name, words[sub.id], sub.event_types, sub.endpoint_masked, sub.id, _features(sub))
             for sub in subs
         ],
         [sub.tenant for sub in subs],
     )
 
 
-def _uses(sub: Subscription) -> list[str]:
+def _features(sub: Subscription) -> list[str]:
     features = {
         "filter": sub.filter,
         "transform": sub.transform,
@@ -333,7 +334,7 @@ def _uses(sub: Subscription) -> list[str]:
 
 
 @subscription_command.command("show", examples=("fencepost subscription show shop",))
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 @json_option
 def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     """Show a subscription and its delivery counts.
@@ -354,13 +355,13 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         more = {"deliveries": deliveries, "public_keys": public_keys}
         print_json({**shown, **more})
         return
-    facts = health_words.in_words(shown, diagnosis) | _facts_for_people(sub, public_keys)
+    facts = health_words.in_words(shown, diagnosis) | _terminal_fields(sub, public_keys)
     print_facts({name.replace("_", " "): value for name, value in facts.items()})
     states = (f"{count} {state}" for state, count in counts.items() if count)
     click.echo(f"deliveries: {', '.join(states) or 'none'}")
 
 
-def _facts_for_people(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
+def _terminal_fields(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
     """Return the fields that the terminal shows differently from the JSON."""
     oauth2 = [f"{name}={value}" for name, value in (sub.oauth2 or {}).items() if value]
     facts: dict[str, object] = {
@@ -390,7 +391,7 @@ def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
 @subscription_command.command(
     "pause", examples=("fencepost subscription pause shop --reason maintenance",)
 )
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 @click.option("--reason", metavar="TEXT", help="Reason for the pause, hidden from its tenant.")
 def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
@@ -406,7 +407,7 @@ def pause(which: str, tenant: str | None, reason: str | None) -> None:
 @subscription_command.command(
     "turn-off", examples=("fencepost subscription turn-off shop --reason 'contract ended'",)
 )
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 @click.option("--reason", metavar="TEXT", help="The reason, hidden from its tenant.")
 def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
     """Give a subscription no events until it is resumed. None wait for it meanwhile."""
@@ -424,7 +425,7 @@ def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
         "fencepost subscription resume shop --waiting discard",
     ),
 )
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 @waiting_option
 def resume(which: str, tenant: str | None, waiting: str | None) -> None:
     """Resume a subscription that is paused or off."""
@@ -448,7 +449,7 @@ def resume(which: str, tenant: str | None, waiting: str | None) -> None:
         "fencepost subscription rotate-secret shop --overlap-hours 1",
     ),
 )
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 @click.option(
     "--overlap-hours",
     type=click.FloatRange(0, 720),
@@ -485,7 +486,7 @@ def rotate(
 @subscription_command.command(
     "reveal-secret", examples=("fencepost subscription reveal-secret shop",)
 )
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 def reveal(which: str, tenant: str | None) -> None:
     """Print the signing secret, or the public key for ed25519. This is audited."""
     with connected(require=("endpoint_keys",)) as db:
@@ -503,7 +504,7 @@ def reveal(which: str, tenant: str | None) -> None:
 @subscription_command.command(
     "revoke-secret", examples=("fencepost subscription revoke-secret shop",)
 )
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 def revoke(which: str, tenant: str | None) -> None:
     """Immediately revoke all signing secrets but the newest."""
     with connected() as db:
@@ -514,7 +515,7 @@ def revoke(which: str, tenant: str | None) -> None:
 
 
 @subscription_command.command("test", examples=("fencepost subscription test shop",))
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 @click.option(
     "--event-type",
     metavar="TYPE",
@@ -537,7 +538,7 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
 
 
 @subscription_command.command("remove", examples=("fencepost subscription remove shop --yes",))
-@_WHICH
+@_SUBSCRIPTION_ARGUMENT
 @yes_option
 def remove(which: str, tenant: str | None, *, yes: bool) -> None:
     """Remove a subscription.

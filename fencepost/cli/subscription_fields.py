@@ -34,7 +34,7 @@ from fencepost.subscriptions.options import (
 )
 
 _FILE: Final = click.File("rb")
-_MAX_TRIALS: Final = 20  # subscriptions of one command; each trial searches the newest events
+_MAX_TRIALS: Final = 20  # subscriptions tried per command; each trial scans recent events
 
 
 def text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:

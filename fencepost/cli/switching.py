@@ -196,7 +196,7 @@ def csv(
 
 
 def _check_output(output: str, *, force: bool) -> None:
-    """Refuse before the long reading, not after it."""
+    """Check the output path now, so that it does not fail after a long import."""
     if output == "-":
         return
     if Path(output).exists() and not force:
@@ -226,7 +226,7 @@ def _finish(draft: Draft, output: str, recipient: Recipient | None) -> None:
 
 
 def _write(pieces: Iterable[bytes], output: str) -> None:
-    """Write the whole file or none of it."""
+    """Write to stdout, or atomically to a file that only its owner can read."""
     if output == "-":
         sys.stdout.buffer.writelines(pieces)
         return

@@ -49,7 +49,7 @@ from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.store.connections import errors_as_ours
 from fencepost.store.fleet import moves
 
-_BATCHES: Final = 20  # that a removal erases itself; workers do the rest
+_ERASE_BATCHES: Final = 20  # batches that `tenant remove` erases itself; workers do the rest
 _NO_LIMIT: Final = "none"
 _PROGRESS_SECONDS: Final = 5
 
@@ -174,8 +174,8 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
     Only a removed tenant needs this before it can have events and subscriptions.
     """
     with connected() as db:
-        created = ops.tenants.create(db, tenant, _given(limits), node=node)
-        _warn_of_typos(db.conn, limits)
+        created = ops.tenants.create(db, tenant, _given_options(limits), node=node)
+        _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.of_tenants(db, [created]).get(tenant)
     _print(created, diagnosis, as_json=as_json)
 
@@ -188,10 +188,10 @@ def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     The tenant need not have an event or a subscription yet.
     """
     with connected() as db:
-        with db.acting("tenant.update", tenant, asked=_given(limits)) as (conn, actor):
+        with db.acting("tenant.update", tenant, asked=_given_options(limits)) as (conn, actor):
             _note_if_new(conn, tenant)
-            updated = store.update_tenant(conn, tenant, _given(limits), actor=actor)
-        _warn_of_typos(db.conn, limits)
+            updated = store.update_tenant(conn, tenant, _given_options(limits), actor=actor)
+        _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.of_tenants(db, [updated]).get(tenant)
     _print(updated, diagnosis, as_json=as_json)
 
@@ -203,13 +203,13 @@ def _note_if_new(conn: Connection[Any], tenant: str) -> None:
         say(f"note: tenant {tenant!r} is new")
 
 
-def _warn_of_typos(conn: Connection[Any], limits: Mapping[str, Any]) -> None:
+def _warn_of_unknown_features(conn: Connection[Any], limits: Mapping[str, Any]) -> None:
     if given := set(limits["features"]) - {_NO_LIMIT}:
         for name in sorted(given - {each.feature for each in all_event_types(conn)}):
             say(f"warning: no event type names the feature {name}")
 
 
-def _given(limits: Mapping[str, object]) -> dict[str, object]:
+def _given_options(limits: Mapping[str, object]) -> dict[str, object]:
     return {
         name: None if value in (_NO_LIMIT, (_NO_LIMIT,)) else value
         for name, value in limits.items()
@@ -321,7 +321,7 @@ def remove(tenant: str, *, yes: bool) -> None:
     with connected() as db:
         store.check_removable(db.conn, tenant)
         confirm("remove it and erase its data", tenant.strip(), yes=yes)
-        removed = ops.tenants.remove(db, tenant, batches=_BATCHES)
+        removed = ops.tenants.remove(db, tenant, batches=_ERASE_BATCHES)
     click.echo(f"{tenant} is removed.")
     if removed.erased_at is None:
         say("Workers will erase the rest of its data. Follow them with `fencepost tenant show`.")
@@ -406,7 +406,7 @@ def _interrupted(mover: moves.Mover, tenant: str, *, is_unfinished: bool) -> cli
 
 
 def _move(mover: moves.Mover, tenant: str, to: str) -> bool:
-    """Move a tenant and print the result. Return False if something of its own is in the way."""
+    """Move a tenant and print the result. Return False if a conflict blocks this tenant."""
     transfer = None
     shown_at = time.monotonic()
     try:

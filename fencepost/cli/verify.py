@@ -27,8 +27,8 @@ from fencepost.store.schema import check_revision
 from fencepost.text import format_moment
 
 _SAMPLE: Final = 200_000  # larger tables are sampled, so a run takes seconds
-_PRINTED: Final = 10  # violations printed per rule; --json has more
-_REST: Final = 0.5  # pause after each statement, as a fraction of its duration
+_MAX_PRINTED: Final = 10  # violations printed per rule; --json has more
+_PAUSE_FRACTION: Final = 0.5  # pause after each statement, as a fraction of its duration
 
 
 @click.command(
@@ -83,7 +83,7 @@ def verify_command(
             result.include(node, check(db.conn, node))
         elif fleet:
             result, nodes = _verify_nodes(db.reach(), check)
-            # The other rules compare the nodes with the owner.
+            # Every fleet rule except "nodes" compares with the owner, so it needs the owner.
             rules |= FLEET_RULES if fleet.owner.name in nodes else {"nodes": FLEET_RULES["nodes"]}
         else:
             result = check(db.conn, None)
@@ -91,7 +91,9 @@ def verify_command(
         print_json(_as_json(result, rules, start) | ({"nodes": nodes} if fleet else {}))
     else:
         _print(result, rules)
-        click.echo(_coverage(result, start) + (f" Nodes: {', '.join(nodes)}." if nodes else ""))
+        click.echo(
+            _describe_coverage(result, start) + (f" Nodes: {', '.join(nodes)}." if nodes else "")
+        )
     if result.broken:
         ctx.exit(FAILED)
 
@@ -108,14 +110,14 @@ def _verify(
         since=since,
         maximum=maximum,
         watch=lambda what, total: progress(f"Checking {what}{where}", total),
-        rest=lambda took: pause.wait(_REST * took),
+        rest=lambda took: pause.wait(_PAUSE_FRACTION * took),
     )
 
 
 def _verify_nodes(
     reached: Reached, check: Callable[[Connection[Any], str], Verified]
 ) -> tuple[Verified, list[str]]:
-    """Return the fleet's result, and the nodes that were checked. The others are violations."""
+    """Return the fleet's result, and the nodes checked. An unchecked node counts as a violation."""
     result = Verified("all", {})
     checked = {}
     away = dict(reached.away)
@@ -137,13 +139,13 @@ def _print(result: Verified, rules: Mapping[str, str]) -> None:
     for rule, says in rules.items():
         broken = result.broken[rule]
         click.echo(f"{'broken' if broken else 'ok':<6}  {rule:<{width}}  {says}")
-        for row in result.rows.get(rule, ())[:_PRINTED]:
+        for row in result.rows.get(rule, ())[:_MAX_PRINTED]:
             click.echo(" " * 8 + "  ".join(f"{name} {cell(value)}" for name, value in row.items()))
-        if broken > _PRINTED:
-            click.echo(" " * 8 + f"and {broken - _PRINTED:,} more")
+        if broken > _MAX_PRINTED:
+            click.echo(" " * 8 + f"and {broken - _MAX_PRINTED:,} more")
 
 
-def _coverage(result: Verified, since: datetime | None) -> str:
+def _describe_coverage(result: Verified, since: datetime | None) -> str:
     counts = " and ".join(f"{result.judged[what]:,} {what}" for what in result.there)
     if since is not None:
         return f"Checked {counts} created or changed since {format_moment(since)}."

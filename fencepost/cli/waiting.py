@@ -1,4 +1,4 @@
-"""The choice that ends a pause: to send what has waited, or to discard it."""
+"""The ``--waiting`` option of ``resume``: send or discard the deliveries held during a pause."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from fencepost.cli.terminal import say
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.store.lists import read_clock
 
-_CHOICE = click.Choice(["send", "discard"])
+_SEND_OR_DISCARD = click.Choice(["send", "discard"])
 
 waiting_option = click.option(
     "--waiting",
-    type=_CHOICE,
+    type=_SEND_OR_DISCARD,
     help="What to do with the events that have waited. A terminal asks; otherwise they are sent.",
 )
 
 
 def wants_discard(db: Session, scope: DeliveryFilter, given: str | None) -> bool:
-    """Say what waits, and return whether the user wants it discarded."""
+    """Print a summary of the held deliveries, and return whether the user wants them discarded."""
     waiting = ops.pauses.read_waiting(db, scope)
     if not waiting.number:
         return False
     say(waiting.in_words(read_clock(db.conn)))
     if given is None and sys.stdin.isatty():
-        given = click.prompt("Send or discard", type=_CHOICE, default="send", err=True)
+        given = click.prompt("Send or discard", type=_SEND_OR_DISCARD, default="send", err=True)
     return given == "discard"
 
 

@@ -37,7 +37,7 @@ _MAX_PAGE_SIZE: Final = 100
 _MAX_WAIT: Final = timedelta(minutes=1)
 _RETRYABLE: Final = frozenset({429, 502, 503, 504})
 _NOT_PROCESSED: Final = frozenset({429, 503})
-_IDEMPOTENT: Final = "idempotent"  # the query parameter
+_IDEMPOTENT_PARAMETER: Final = "idempotent"  # the query parameter
 
 
 class Connection:
@@ -46,7 +46,8 @@ class Connection:
     def __init__(self, url: str, token: str, *, retries: int) -> None:
         self._url = url.strip().rstrip("/")
         self._token = token.strip()
-        if not (self._token.isascii() and self._token.isprintable()):  # requests would quote it
+        # Check here, because the error from requests would include the token.
+        if not (self._token.isascii() and self._token.isprintable()):
             raise ValueError("the token contains a line end or another character that no token has")
         self._policy = RetryPolicy(retries + 1, timedelta(seconds=0.25), timedelta(seconds=10))
         self._random = SystemRandom()
@@ -68,13 +69,13 @@ class Connection:
         is_creating: bool = False,
         **options: Any,  # noqa: ANN401
     ) -> requests.Response:
-        """Send a request, retrying reads, publishes, creating calls and what had no effect.
+        """Send a request. Retry reads, publishes, creating calls and any call that had no effect.
 
-        A creating call has ``?idempotent=true``. A server that would ignore its idempotency key
-        does not know that parameter and refuses the call, so it never takes effect twice.
+        A creating call is sent with ``?idempotent=true``. A server too old to honour the
+        idempotency key rejects that unknown parameter, so a retry never takes effect twice.
         """
         is_safe = is_creating or method == "GET" or path.startswith(f"{PREFIX}/events")
-        sent = {**options, "params": {_IDEMPOTENT: "true"}} if is_creating else options
+        sent = {**options, "params": {_IDEMPOTENT_PARAMETER: "true"}} if is_creating else options
         attempt = 1
         while True:
             is_last = attempt == self._policy.max_attempts
@@ -108,7 +109,7 @@ class Connection:
                 raise InvalidInputError(name, f"{name} must be printable ASCII")
         options = {"timeout": _TIMEOUTS, "allow_redirects": False, **options}
         if _LOOPBACK.fullmatch(host := urlsplit(self._url).hostname or ""):
-            options["proxies"] = {"no_proxy": host}  # a proxy would reach its own machine
+            options["proxies"] = {"no_proxy": host}  # a proxy would reach its own loopback
         response = self._session.request(method, f"{self._url}{path}", **options)
         if response.status_code == HTTPStatus.OK and not response.content:
             raise requests.ConnectionError("the answer was cut off")
@@ -120,18 +121,19 @@ class Connection:
     def get(self, _shape: type[Shape], *segments: object, **params: object) -> Shape:
         """GET the path made of ``segments``, such as ``"deliveries", id, "timeline"``."""
         for name, value in params.items():
-            if isinstance(value, list | tuple | set | frozenset) and not value:  # would be left out
+            # requests would drop an empty list, which would silently remove that list filter.
+            if isinstance(value, list | tuple | set | frozenset) and not value:
                 raise InvalidInputError(name, f"{name} is empty; give a value, or leave it out")
         params = {name: _as_parameter(value) for name, value in params.items()}
         return cast("Shape", self.send("GET", _path(segments), params=params).json())
 
     def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """POST the fields that are not None."""
-        return cast("Shape", self.send("POST", _path(segments), **_posting(fields)).json())
+        return cast("Shape", self.send("POST", _path(segments), **_post_options(fields)).json())
 
     def create(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
-        """Like ``post``, for a route that takes an idempotency key. Lost answers are retried."""
-        response = self.send("POST", _path(segments), is_creating=True, **_posting(fields))
+        """Like ``post``, but also retry after a lost response, using the idempotency key."""
+        response = self.send("POST", _path(segments), is_creating=True, **_post_options(fields))
         return cast("Shape", response.json())
 
     def patch(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
@@ -169,24 +171,24 @@ def _warn_if_incomplete(method: str, path: str, response: Response) -> None:
 
 
 def _is_header(name: str, ours: str) -> bool:
-    """Compare without the prefix, since a bound token gets the installation's."""
+    """Match a header name with any prefix, since bound tokens see the installation's prefix."""
     return name.lower().endswith(ours.lower().removeprefix("fencepost-"))
 
 
-def _posting(fields: dict[str, object]) -> dict[str, Any]:
-    """Return the body without the fields that are None, and a key that all retries share."""
+def _post_options(fields: dict[str, object]) -> dict[str, Any]:
+    """Return a POST's JSON body, without None fields, and the idempotency key for all retries."""
     given = {name: value for name, value in fields.items() if value is not None}
     key = given.pop("idempotency_key", new_key())
     return {"json": _as_json(given), "headers": {"Idempotency-Key": str(as_text(key))}}
 
 
 def _as_json(fields: dict[str, object]) -> object:
-    """Turn a tenant's number, UUIDs and the like into text."""
+    """Convert fields to JSON values, with numeric tenant ids, UUIDs and the like as strings."""
     return json.loads(encode(with_ids_as_text(fields), JSON))
 
 
 def _as_parameter(value: object) -> object:
-    """Convert what requests would misread: it sends a lazy string letter by letter."""
+    """Convert a query value to text, since requests would send a lazy string letter by letter."""
     if isinstance(value, list | tuple | set | frozenset):
         return [as_text(each) for each in value]
     return as_text(value)
@@ -202,7 +204,7 @@ def _failed_to_connect(error: requests.RequestException) -> bool:
 
 
 class IncompleteWarning(UserWarning):
-    """A node of the fleet was away, so an answer lacks its data or an edit is not in force."""
+    """A fleet node was unreachable, so a response lacks its data or an edit is not in force."""
 
 
 class NoAnswerError(FencepostError):
@@ -306,5 +308,5 @@ def error_of(response: Response) -> ApiError:
 
 
 def new_key() -> str:
-    """Return an idempotency key that sorts by time. Random ones touch every page of their index."""
+    """Return a time-ordered idempotency key. Random keys would dirty pages all over the index."""
     return uuid7(time.time_ns() // 1_000_000, os.urandom(10)).hex

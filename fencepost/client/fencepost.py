@@ -24,7 +24,7 @@ class Fencepost:
     """A client for one Fencepost server. Use one instance per thread.
 
     Reads, publishes and calls that create something are retried if the server is unavailable, rate
-    limits them or does not answer. Idempotency keys make them take effect once. Other requests are
+    limits them or does not respond. Idempotency keys make them take effect once. Other requests are
     retried only if they are known to have had no effect. Methods raise ``ApiError`` or a subclass
     for an error response, and ``NoAnswerError`` if there is no response.
 
@@ -85,7 +85,8 @@ class Fencepost:
         event = new_event(
             event_type, body, content_type, idempotency_key, tenant, refs, subscription
         )
-        # In a URL, customers/erase would be the route that erases, and proxies would log the refs.
+        # Use the batch route to keep these out of the URL: a type such as customers/erase would
+        # match the erase route, and proxies would log the refs.
         if "/" in event.event_type or refs:
             return self.publish_many([event])[0]
         headers = {
@@ -130,7 +131,7 @@ class Fencepost:
         return self._api.post(shapes.Event, "events", event_id, "erase", reason=reason)
 
     def listen(self, **terms: Unpack[shapes.ListenRequest]) -> shapes.PollResult:
-        """Return the events since ``cursor``, or start without one. It is audited."""
+        """Poll for the events after ``cursor``. Omit it to start listening. This is audited."""
         return self._api.post(shapes.PollResult, "listen", "poll", **terms)
 
     def stats(
@@ -185,11 +186,11 @@ class Fencepost:
 
     def is_alive(self) -> bool:
         """Return whether the server responds."""
-        return self._is_well("/healthz")
+        return self._is_endpoint_ok("/healthz")
 
     def is_ready(self) -> bool:
         """Return whether both the server and its database respond."""
-        return self._is_well("/readyz")
+        return self._is_endpoint_ok("/readyz")
 
     def metrics(self) -> str:
         """Return metrics in the Prometheus text format."""
@@ -200,7 +201,7 @@ class Fencepost:
         document: dict[str, Any] = self._api.send("GET", "/openapi.json").json()
         return document
 
-    def _is_well(self, path: str) -> bool:
+    def _is_endpoint_ok(self, path: str) -> bool:
         try:
             return self._api.send("GET", path).ok
         except (NoAnswerError, UnavailableError):
@@ -208,12 +209,12 @@ class Fencepost:
 
 
 def _key(event: NewEvent) -> str:
-    """Return the event's key or a random one. A blank key is left for the server to refuse."""
+    """Return the event's idempotency key or a new one. The server rejects a blank key."""
     return new_key() if event.idempotency_key is None else event.idempotency_key
 
 
 def _address(event: NewEvent) -> dict[str, object]:
-    """Return only the fields that are set, because a server of version 0.2 refuses them."""
+    """Return the tenant, refs and subscription, omitting unset ones, which a 0.2 server rejects."""
     subscription = str(event.subscription or "")
     fields = {"tenant": event.tenant, "refs": event.refs, "subscription": subscription}
     return {name: value for name, value in fields.items() if value}

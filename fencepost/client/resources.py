@@ -1,6 +1,6 @@
 """The client's methods, grouped by API resource.
 
-A call with the ``idempotency_key`` of an earlier one, within a day, returns that one's result.
+Repeating a call with the same ``idempotency_key`` within a day returns the first call's result.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Id: TypeAlias = UUID | str
 Bound: TypeAlias = datetime | timedelta | str | None
 """A time, a duration before now, or a string in the API's format."""
 
-_FINISHED: Final = frozenset({"CANCELLED", "DONE", "FAILED"})
+_FINISHED_STATES: Final = frozenset({"CANCELLED", "DONE", "FAILED"})
 _POLL_SECONDS: Final = 0.5
 
 
@@ -120,7 +120,7 @@ class Incidents(_Resource):
         since: Bound = None,
         until: Bound = None,
     ) -> Iterator[shapes.Incident]:
-        """List incidents, newest first. ``unsettled`` ones go on, or have events missing."""
+        """List incidents, newest first. ``unsettled`` ones are ongoing or have missing events."""
         traits = {"sub": sub, "tenant": tenant, "unsettled": "1" if unsettled else None}
         given = {name: value for name, value in traits.items() if value is not None}
         return self._api.list(shapes.Incident, "incidents", **scope(since, until, given))
@@ -130,12 +130,12 @@ class Incidents(_Resource):
         return self._api.get(shapes.DetailedIncident, "incidents", incident_id)
 
     def send_missing(self, incident_id: Id) -> shapes.SentMissing:
-        """Resume the subscription if it is paused, and replay all that is missing."""
+        """Resume the subscription if it is paused, and replay the incident's missing events."""
         return self._api.post(shapes.SentMissing, "incidents", incident_id, "send-missing")
 
 
 class Mail(_Resource):
-    """Test messages, which try the workers' mail server."""
+    """Test e-mails, which check the workers' mail server."""
 
     def test(self, recipient: str, *, idempotency_key: str | None = None) -> shapes.TestMail:
         """Queue a test message. A worker tries it once, within seconds."""
@@ -160,11 +160,11 @@ class Sources(_Resource):
         return self._api.get(shapes.Source, "sources", name)
 
     def pause(self, name: str) -> shapes.Source:
-        """Stop relaying a source. Its rows wait."""
+        """Stop relaying a source. Its rows stay in its outbox."""
         return self._api.post(shapes.Source, "sources", name, "pause")
 
     def resume(self, name: str) -> shapes.Source:
-        """Go on relaying a source."""
+        """Resume relaying a source."""
         return self._api.post(shapes.Source, "sources", name, "resume")
 
     def refused(self, name: str, *, code: str | None = None) -> Iterator[shapes.RefusedRow]:
@@ -244,7 +244,7 @@ class Replays(_Resource):
     def wait(self, replay_id: Id, *, timeout: float) -> shapes.DetailedReplay:
         """Wait for a replay to finish, or raise ``TimeoutError`` after ``timeout`` seconds."""
         deadline = time.monotonic() + timeout
-        while (replay := self.get(replay_id))["state"] not in _FINISHED:
+        while (replay := self.get(replay_id))["state"] not in _FINISHED_STATES:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"replay {replay_id} is {replay['state']} after {timeout:g} s")
             threading.Event().wait(_POLL_SECONDS)
@@ -360,17 +360,17 @@ class Subscriptions(_Resource):
         self._api.delete("subscriptions", subscription_id)
 
     def pause(self, subscription_id: Id, *, reason: str | None = None) -> shapes.Subscription:
-        """Hold its deliveries until it is resumed."""
+        """Hold a subscription's deliveries until it is resumed."""
         path = ("subscriptions", subscription_id, "pause")
         return self._api.post(shapes.Subscription, *path, reason=reason)
 
     def turn_off(self, subscription_id: Id, *, reason: str | None = None) -> shapes.Subscription:
-        """Give it no events until it is resumed. None wait for it meanwhile."""
+        """Turn a subscription off until it is resumed. Unlike a pause, this queues no events."""
         path = ("subscriptions", subscription_id, "pause")
         return self._api.post(shapes.Subscription, *path, reason=reason, off=True)
 
     def resume(self, subscription_id: Id, **choice: Unpack[shapes.Resuming]) -> shapes.Subscription:
-        """Resume a subscription. With ``waiting="discard"``, what has waited is not sent."""
+        """Resume a subscription. ``waiting="discard"`` discards the held deliveries."""
         path = ("subscriptions", subscription_id, "resume")
         return self._api.post(shapes.Subscription, *path, **choice)
 
@@ -388,7 +388,7 @@ class Subscriptions(_Resource):
         secret: str | None = None,
         idempotency_key: str | None = None,
     ) -> shapes.SubscriptionWithSecret:
-        """Set a given or a new secret. The old one stays for ``overlap``, by default a day."""
+        """Replace the signing secret. The old one is valid for ``overlap``, by default a day."""
         seconds = None if overlap is None else overlap.total_seconds()
         path = ("subscriptions", subscription_id, "rotate-secret")
         return self._api.create(
@@ -405,7 +405,7 @@ class Subscriptions(_Resource):
         return self._api.post(shapes.RevokedSecrets, *path)
 
     def public_keys(self, subscription_id: Id) -> shapes.PublicKeys:
-        """Return the keys that verify its ``v1a`` signatures."""
+        """Return the keys that verify a subscription's ``v1a`` (Ed25519) signatures."""
         return self._api.get(shapes.PublicKeys, "subscriptions", subscription_id, "public-keys")
 
     def try_expressions(self, **trial: Unpack[shapes.TrialRequest]) -> shapes.Trials:
@@ -434,7 +434,7 @@ class EventTypes(_Resource):
     """The event catalogue."""
 
     def list(self) -> Iterator[shapes.CatalogueEntry]:
-        """List the described types by group, and then those that were only published."""
+        """List the catalogue's types by group, then the published types that it lacks."""
         return iter(self._api.get(shapes.Listing[shapes.CatalogueEntry], "event-types")["data"])
 
     def get(self, name: str) -> shapes.DetailedCatalogueEntry:
@@ -444,7 +444,7 @@ class EventTypes(_Resource):
     def create(
         self, name: str, *, idempotency_key: str | None = None, **fields: Unpack[EventTypeChange]
     ) -> shapes.DetailedCatalogueEntry:
-        """Describe a type."""
+        """Add an event type to the catalogue."""
         return self._api.create(
             shapes.DetailedCatalogueEntry,
             "event-types",
@@ -469,7 +469,7 @@ class EventTypes(_Resource):
         dry_run: bool = False,
         name_from: str | None = None,
     ) -> shapes.Imported:
-        """Add or update all the types in an OpenAPI, AsyncAPI or Fencepost file, or none."""
+        """Atomically add or update the types in an OpenAPI, AsyncAPI or Fencepost file."""
         imported: shapes.Imported = self._api.send(
             "POST",
             f"{PREFIX}/event-types/import",
@@ -497,7 +497,7 @@ class Tenants(_Resource):
         idempotency_key: str | None = None,
         **limits: Unpack[shapes.TenantChange],
     ) -> shapes.Tenant:
-        """Create a tenant, also after a removal, or set the given limits if it exists.
+        """Create or re-create a tenant, or set the given limits if it exists.
 
         In a fleet it lives on ``node``, or else on the owner.
         """
@@ -527,11 +527,11 @@ class Tenants(_Resource):
         self._api.delete(*self._path(tenant))
 
     def pause(self, tenant: OwnId, *, reason: str | None = None) -> shapes.Tenant:
-        """Hold its deliveries until it is resumed."""
+        """Hold a tenant's deliveries until it is resumed."""
         return self._api.post(shapes.Tenant, *self._path(tenant), "pause", reason=reason)
 
     def resume(self, tenant: OwnId, **choice: Unpack[shapes.Resuming]) -> shapes.Tenant:
-        """Resume a paused tenant. With ``waiting="discard"``, what has waited is not sent."""
+        """Resume a paused tenant. ``waiting="discard"`` discards the held deliveries."""
         return self._api.post(shapes.Tenant, *self._path(tenant), "resume", **choice)
 
     def portal_link(

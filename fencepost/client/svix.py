@@ -1,4 +1,4 @@
-"""Reads from Svix's HTTP API, for ``fencepost import svix``. It changes nothing there."""
+"""Reads from Svix's HTTP API, for ``fencepost import svix``. It never writes to Svix."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _TIMEOUTS: Final = (10, 60)
 
 
 class SvixError(FencepostError):
-    """Svix could not be read. The message has no secret."""
+    """Svix could not be read. The message never includes a secret."""
 
     def __init__(self, message: str, status: int | None = None, code: str = "") -> None:
         super().__init__(message)
@@ -29,9 +29,9 @@ class SvixError(FencepostError):
 
 
 class Svix:
-    """A session with one server, for any thread.
+    """A session with one Svix server, which threads may share.
 
-    It waits out a 429 and retries other passing failures, for about a minute in all.
+    It retries after a 429 and other transient failures, for about a minute in total.
     """
 
     def __init__(self, url: str, token: str, *, first_wait: float = 0.25) -> None:
@@ -49,12 +49,12 @@ class Svix:
             raise_on_status=False,
         )
         self._session = requests.Session()
-        self._session.auth = self._authorize  # so that a .netrc entry cannot override it
+        self._session.auth = self._authorize  # so that a .netrc entry cannot override the token
         for scheme in ("https://", "http://"):
             self._session.mount(scheme, SystemTrust(max_retries=retry, pool_maxsize=CONNECTIONS))
 
     def close(self) -> None:
-        """Close its connections."""
+        """Close pooled connections."""
         self._session.close()
 
     def _authorize(self, request: requests.PreparedRequest) -> requests.PreparedRequest:

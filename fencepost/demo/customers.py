@@ -1,6 +1,6 @@
-"""The demo's invented customers: their endpoints, how these answer, and their events.
+"""The demo's invented customers: their endpoints, their responses and their events.
 
-The generated history and the live receivers both follow this, so that one continues the other.
+The generated history and the live receivers both use this module, so that they behave alike.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from random import Random
 from typing import Any, Final
 
 PAUSE: Final = timedelta(seconds=4)
-"""The time between two events while the demo runs, and just before."""
+"""The time between events in the live demo, and at the end of the generated history."""
 
 EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
     "order.created": ("An order was placed.", {"items": 3, "total": 12900}),
@@ -24,9 +24,9 @@ EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
     "invoice.sent": ("An invoice was sent.", {"amount": 12900, "due_in_days": 30}),
 }
 SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_cap_seconds": 8}
-"""Short enough to watch."""
+"""The retry schedule, short enough to watch."""
 
-_GETS_THROUGH: Final = 3  # the attempt on which even a flaky endpoint succeeds
+_SURE_SUCCESS_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
 _GOLDEN: Final = 0.618034
 
 
@@ -41,11 +41,11 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """A time before the demo starts in which an endpoint gives only ``answer``."""
+    """A period in which an endpoint returns only ``answer``. Times count back from the start."""
 
     answer: Answer
     began: timedelta
-    ended: timedelta | None = None  # None: it goes on
+    ended: timedelta | None = None  # None while the outage is ongoing
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -53,7 +53,7 @@ class Endpoint:
     """A subscription and its receiver.
 
     Attributes:
-        delay: its usual time to answer, in seconds.
+        delay: its usual response time, in seconds.
         flaky: the share of events whose first attempt fails.
         expressions: a filter or a transformation. Such an endpoint has no history.
     """
@@ -76,14 +76,14 @@ class Endpoint:
         return fnmatch(event_type, self.event_types)
 
     def answer(self, roll: float, attempt: int) -> Answer:
-        """Answer outside an outage. ``roll`` is the event's number from ``rolls``."""
-        if roll < self.flaky / attempt**3 and attempt < _GETS_THROUGH:
+        """Return the response outside an outage. ``roll`` is the event's value from ``rolls``."""
+        if roll < self.flaky / attempt**3 and attempt < _SURE_SUCCESS_ATTEMPT:
             return Answer(503, b"the upstream is restarting\n")
         return Answer(200, b'{"received": true}\n', self.delay * (0.5 + roll + 2 * roll**16))
 
 
 def rolls() -> Iterator[float]:
-    """Yield numbers from 0 to 1, spread so evenly that a flaky endpoint never has a bad run."""
+    """Yield numbers from 0 to 1, evenly spread so that a flaky endpoint has no failure streaks."""
     return (n * _GOLDEN % 1 for n in itertools.count())
 
 
@@ -94,7 +94,7 @@ DOWN: Final = Endpoint(
     outage=Outage(Answer(503, b"the ERP connector is not running\n"), timedelta(minutes=26)),
 )
 SLOW: Final = Endpoint("initech", "warehouse", delay=1.2)
-_WAS_DOWN: Final = Endpoint(
+_RECOVERED: Final = Endpoint(
     "oakline-dental",
     "billing",
     outage=Outage(
@@ -114,7 +114,7 @@ ENDPOINTS: Final = (
     FLAKY,
     DOWN,
     SLOW,
-    _WAS_DOWN,
+    _RECOVERED,
     Endpoint(
         "acme",
         "billing",
@@ -137,9 +137,12 @@ ENDPOINTS: Final = (
 SHOWN: Final = (FLAKY.tenant, DOWN.tenant)
 """The tenants whose portals the demo links to."""
 
-_SHARES: Final = {FLAKY.tenant: 24, DOWN.tenant: 12, SLOW.tenant: 3, _WAS_DOWN.tenant: 16} | {
-    tenant: 1 + 4 / (n + 1) for n, tenant in enumerate(_SMALL_TENANTS)
-}
+_EVENT_SHARES: Final = {
+    FLAKY.tenant: 24,
+    DOWN.tenant: 12,
+    SLOW.tenant: 3,
+    _RECOVERED.tenant: 16,
+} | {tenant: 1 + 4 / (n + 1) for n, tenant in enumerate(_SMALL_TENANTS)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,12 +161,12 @@ class Event:
 
     @property
     def refs(self) -> dict[str, str]:
-        """Its references."""
+        """The event's references."""
         return {"order": self.order}
 
     @property
     def payload(self) -> dict[str, Any]:
-        """Its payload."""
+        """The event's payload."""
         return {"type": self.type, "customer": self.tenant, **self.refs} | dict(
             EVENT_TYPES[self.type][1]
         )
@@ -171,7 +174,7 @@ class Event:
 
 def tenants() -> Iterator[str]:
     """Yield the tenant of each event, each in proportion to its size and at an even pace."""
-    names = list(_SHARES)
-    bounds = list(itertools.accumulate(_SHARES.values()))
+    names = list(_EVENT_SHARES)
+    bounds = list(itertools.accumulate(_EVENT_SHARES.values()))
     for roll in rolls():
         yield names[bisect(bounds, roll * bounds[-1])]

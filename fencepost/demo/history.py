@@ -37,7 +37,7 @@ _BATCH: Final = 1000
 _JSON: Final = "application/json"
 _HOUR: Final = timedelta(hours=1)
 _MS: Final = timedelta(milliseconds=1)
-_POLICY: Final = RetryPolicy(
+_RETRY_POLICY: Final = RetryPolicy(
     max_attempts=SCHEDULE["max_attempts"],
     base=timedelta(seconds=SCHEDULE["backoff_base_seconds"]),
     cap=timedelta(seconds=SCHEDULE["backoff_cap_seconds"]),
@@ -46,20 +46,21 @@ _POLICY: Final = RetryPolicy(
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """What the history's rows refer to."""
+    """The subscriptions, keys and settings that the generated rows refer to."""
 
     subscriptions: Mapping[Endpoint, UUID]
     receivers_url: str
     keyring: Keyring
     endpoint_keyring: Keyring
     lease_seconds: float
-    is_down: bool  # the outage that goes on was not repaired in an earlier run
+    is_down: bool  # False if the user repaired the broken endpoint in an earlier run
 
 
 def write_history(conn: Connection[Any], installation: Installation) -> None:
-    """Fill the time since the last event, at most a day. Needs the owner, and no transaction.
+    """Generate history for the time since the last event, at most a day.
 
-    The rows are generated first: on a busy machine that takes longer than a transaction may idle.
+    ``conn`` needs the owner role and no open transaction. The rows are generated before the
+    transaction starts, since on a busy machine that would exceed the idle-in-transaction timeout.
     """
     now, since = next(conn.execute(_SQL.read_gap, {"length": LENGTH}))
     history = _History(installation, now)
@@ -83,7 +84,7 @@ def write_history(conn: Connection[Any], installation: Installation) -> None:
 
 
 def _batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
-    """Split rows, so that no statement and no pause between two comes near its time limit."""
+    """Split rows, to stay well within the statement and idle-in-transaction timeouts."""
     for start in range(0, len(rows), _BATCH):
         yield rows[start : start + _BATCH]
 
@@ -92,14 +93,14 @@ def _times(since: datetime, now: datetime, random: Random) -> Iterator[datetime]
     """Yield the events' times. Traffic is highest now, and the live events go on at that pace."""
     at = since
     while True:
-        at += PAUSE * (random.uniform(0.4, 1.6) / _busyness((now - at) / _HOUR))
+        at += PAUSE * (random.uniform(0.4, 1.6) / _relative_traffic((now - at) / _HOUR))
         if at > now - PAUSE:
             return
         yield at
 
 
-def _busyness(hours_ago: float) -> float:
-    """Return the traffic as a share of now: a daily wave, and a rush in the last few hours."""
+def _relative_traffic(hours_ago: float) -> float:
+    """Return the traffic relative to now: a daily wave, plus a rush in the last few hours."""
     wave = math.cos(math.pi * (hours_ago - 20) / 24) ** 2
     return 0.12 + 0.3 * wave + 0.65 * math.exp(-((hours_ago / 2.2) ** 2))
 
@@ -130,7 +131,7 @@ class _History:
         created_at = at + _MS * random.lognormvariate(2, 0.5)
         for endpoint, its_rolls in self._endpoints[event.tenant]:
             if endpoint.wants(event.type):
-                life = _Life(_id(created_at, random), self.rows["trail"])
+                life = _SimulatedDelivery(_id(created_at, random), self.rows["trail"])
                 life.add(State.RECEIVED, at, {"node": GENERATED})
                 life.add(State.ENCRYPTED, created_at, {"key_id": key_id, "sealed_by": "producer"})
                 self._send(life, endpoint, next(its_rolls), random)
@@ -139,8 +140,10 @@ class _History:
                     (life.id, id_, sub, event.type, event.tenant, *life.columns(created_at))
                 )
 
-    def _send(self, life: _Life, endpoint: Endpoint, roll: float, random: Random) -> None:
-        """Make attempts until the delivery is finished, or the next would not end in time."""
+    def _send(
+        self, life: _SimulatedDelivery, endpoint: Endpoint, roll: float, random: Random
+    ) -> None:
+        """Make attempts until the delivery is finished, or the next would end in the future."""
         life.due = life.at
         while life.due:
             leased_at = life.due + _MS * random.lognormvariate(1.2, 0.7)
@@ -172,10 +175,10 @@ class _History:
         return outage.answer
 
 
-class _Life:
+class _SimulatedDelivery:
     """One delivery, which writes its trail as a worker would."""
 
-    at: datetime  # of its last step
+    at: datetime  # the time of the last trail row
     state: State | Fact
 
     def __init__(self, id_: UUID, trail: list[tuple[Any, ...]]) -> None:
@@ -221,7 +224,7 @@ class _Life:
             self.add(State.DELIVERED, at, timing, answer)
             return
         self.add(Fact.FAILED, at, timing | {"code": "status", "class": self.error}, answer)
-        delay = _POLICY.next_attempt(self.attempts, self.first_attempt_at or at, at, random)
+        delay = _RETRY_POLICY.next_attempt(self.attempts, self.first_attempt_at or at, at, random)
         if delay is None:
             self.add(State.DLQ, at, {"reason": "budget_spent"})
             return
@@ -229,17 +232,17 @@ class _Life:
         self.add(State.RETRIED, at, {"due_at": self.due.isoformat(), "delay_ms": delay // _MS})
 
     def columns(self, created_at: datetime) -> tuple[Any, ...]:
-        """Return its row from ``current_state`` on. Each lease made one attempt."""
+        """Return the delivery's columns from ``current_state`` on. Each lease made one attempt."""
         dead = ("budget_spent", self.at) if self.state is State.DLQ else (None, None)
         return (
-            self.state.value, self._seq, self.attempts, self.attempts, _POLICY.max_attempts,
+            self.state.value, self._seq, self.attempts, self.attempts, _RETRY_POLICY.max_attempts,
             self.first_attempt_at, self.due, self._status, self.error, *dead, created_at, self.at,
         )  # fmt: skip
 
 
 @lru_cache(maxsize=4096)
 def _as_json(*items: tuple[str, object]) -> str:
-    """Encode a trail row's detail. Most of them repeat."""
+    """Encode a trail row's detail. Cached, since most details repeat."""
     return json.dumps(dict(items))
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from fencepost.demo.customers import DOWN, ENDPOINTS, Answer, Endpoint, rolls
 
-_BY_PATH: Final = {endpoint.path: endpoint for endpoint in ENDPOINTS}
+_ENDPOINT_BY_PATH: Final = {endpoint.path: endpoint for endpoint in ENDPOINTS}
 _PAGE: Final = """<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title>
 <meta name="viewport" content="width=device-width"><link rel="icon" href="data:,">
 <style>:root {{ color-scheme: light dark; font: 16px/1.5 system-ui }}
@@ -29,9 +29,9 @@ Fencepost notices a change by the answers that it gets, within about half a minu
 
 
 class Receivers(ThreadingHTTPServer):
-    """Answers for every endpoint of the demo.
+    """Serves every endpoint of the demo.
 
-    The file ``memory`` keeps its port and a repair for the next run.
+    The file ``memory`` saves the port, and whether the broken endpoint is down, for the next run.
     """
 
     daemon_threads = True
@@ -56,15 +56,16 @@ class Receivers(ThreadingHTTPServer):
         self._customers: dict[tuple[str, str], str] = {}  # by the endpoint's tenant and event id
 
     def remember(self) -> None:
-        """Save what the next run needs."""
+        """Save the port and ``is_down`` for the next run."""
         if self._memory is not None:
             self._memory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._memory.write_text(json.dumps([self.server_port, self.is_down]))
 
     def answer(self, endpoint: Endpoint, event_id: str, attempt: int, body: bytes) -> Answer:
-        """Note a request, and return its answer."""
+        """Record a request, and return its response."""
         with self._lock:
-            with suppress(ValueError, LookupError, TypeError):  # an event that the user published
+            # An event that the user published may have no "customer".
+            with suppress(ValueError, LookupError, TypeError):
                 self._customers[endpoint.tenant, event_id] = str(json.loads(body)["customer"])
             if (endpoint, event_id) not in self._rolled:
                 self._rolled[endpoint, event_id] = next(self._rolls[endpoint])
@@ -96,7 +97,7 @@ def receivers(memory: Path | None = None) -> Iterator[Receivers]:
 class _Handler(BaseHTTPRequestHandler):
     server: Receivers
     protocol_version = "HTTP/1.1"
-    disable_nagle_algorithm = True  # head and body are two writes
+    disable_nagle_algorithm = True  # headers and body are separate writes, which Nagle would delay
     timeout = 60  # seconds an idle connection stays open
 
     def do_GET(self) -> None:
@@ -125,7 +126,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": location})
             return
         answer = Answer(HTTPStatus.OK, b"")  # for endpoints that the user adds
-        if endpoint := _BY_PATH.get(self.path):
+        if endpoint := _ENDPOINT_BY_PATH.get(self.path):
             attempt = int(self.headers.get("Fencepost-Attempt") or 1)
             answer = self.server.answer(endpoint, self.headers.get("webhook-id", ""), attempt, body)
         self.server.stopping.wait(answer.delay)

@@ -20,14 +20,14 @@ from fencepost.store.configuration.event_types import import_event_types, list_e
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import SubscriptionSpec, read_change, read_spec
 
-_RETIRED: Final = frozenset({  # the demos of versions 0.2 and 0.3
+_RETIRED_NAMES: Final = frozenset({  # subscriptions made by the demos of versions 0.2 and 0.3
     "demo-well", "demo-flaky", "demo-down",
     "demo-acme-billing", "demo-acme-flaky", "demo-globex-billing", "demo-globex-down",
 })  # fmt: skip
 
 
 def read_specs(rules: EndpointRules, url: str) -> dict[Endpoint, SubscriptionSpec]:
-    """Validate the subscriptions. That starts the evaluator, so call it outside a transaction."""
+    """Validate the subscriptions. Call it outside a transaction: it starts the CEL evaluator."""
     specs = {}
     for endpoint in ENDPOINTS:
         fields = {
@@ -55,9 +55,9 @@ def subscribe(
     """
     existing = store.list_subscriptions(conn, limit=200).rows
     ours = {endpoint: one for one in existing if (endpoint := _endpoint_of(one))}
-    retired = [one for one in existing if one.name in _RETIRED]
+    retired = [one for one in existing if one.name in _RETIRED_NAMES]
     others = [one for one in existing if one not in retired and one not in ours.values()]
-    _refuse_others(others, has_run_before=bool(ours or retired))
+    _refuse_other_subscriptions(others, has_run_before=bool(ours or retired))
     for one in retired:
         store.remove_subscription(conn, one.id, actor=actor)
     ids = {}
@@ -72,8 +72,9 @@ def subscribe(
     return ids
 
 
-def _refuse_others(others: Sequence[Subscription], *, has_run_before: bool) -> None:
-    if has_run_before:  # keep what was added in an earlier run, unless it gets every event
+def _refuse_other_subscriptions(others: Sequence[Subscription], *, has_run_before: bool) -> None:
+    # Allow subscriptions that the user added in an earlier run, except those for every tenant.
+    if has_run_before:
         others = [one for one in others if one.tenant == EVERY_TENANT]
     if others:
         raise ConflictError(

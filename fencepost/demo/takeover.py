@@ -17,7 +17,7 @@ from fencepost.deliveries.states import State
 from fencepost.models import Delivery
 from fencepost.store.history.deliveries import list_of_event, read_fenced
 
-_MAX_FREEZE: Final = 60.0  # seconds, in case the user pauses or breaks that endpoint meanwhile
+_MAX_FREEZE_SECONDS: Final = 60.0  # seconds, in case the user pauses or breaks the slow endpoint
 
 
 def play(
@@ -30,7 +30,7 @@ def play(
     """Play the scene once, yielding whenever it waits. Closing it wakes the worker.
 
     ``publish`` publishes an event for one slow endpoint, and ``pid_of`` finds a worker's process.
-    Returns the delivery, or None if the request ended before the worker stood still.
+    Returns the delivery, or None if the request ended before the worker was frozen.
     """
     event_id = publish()
 
@@ -44,7 +44,7 @@ def play(
         return None
     with frozen(pid_of(held.worker_id)):
         tell(f"Worker {held.worker_id} is frozen in the middle of a request.")
-        until = time.monotonic() + _MAX_FREEZE
+        until = time.monotonic() + _MAX_FREEZE_SECONDS
         ended = yield from wait_for(
             lambda one: one.current_state is State.DELIVERED or time.monotonic() > until
         )
@@ -57,7 +57,8 @@ def play(
 def frozen(pid: int) -> Iterator[None]:
     """Stop a process for the duration of the block.
 
-    A shell wakes it when its input closes, so that it can exit even if this process is killed.
+    A helper shell sends SIGCONT when its stdin closes, so the frozen process resumes even if this
+    process is killed.
     """
     waker = ["/bin/sh", "-c", f"read _; kill -CONT {pid:d}"]
     with subprocess.Popen(waker, stdin=subprocess.PIPE, start_new_session=True):  # noqa: S603

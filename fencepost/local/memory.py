@@ -11,7 +11,7 @@ from typing import Final
 _M_ARENA_MAX: Final = -8
 _GC_THRESHOLD: Final = 20_000
 """Allocations between garbage collections. Reference counting frees nearly everything, and Python's
-default of 700 cost a busy worker 5% of its time."""
+default of 700 costs a busy worker 5% of its time."""
 
 
 def collect_rarely() -> None:
@@ -26,7 +26,7 @@ def tune() -> None:
     gc.set_threshold(_GC_THRESHOLD)
     libc = ctypes.CDLL(None)
     if hasattr(libc, "gnu_get_libc_version"):
-        # Each arena keeps its own free memory, and threads that share the GIL gain little by them.
+        # Use one malloc arena: each keeps its own free memory, and under the GIL more gain little.
         if "MALLOC_ARENA_MAX" not in os.environ:
             libc.mallopt(_M_ARENA_MAX, 1)
         libc.malloc_trim(0)

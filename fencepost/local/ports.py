@@ -1,4 +1,4 @@
-"""A port on loopback that stays the same for as long as it is free."""
+"""Chooses a loopback port, and reuses it on later starts as long as it is free."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fencepost.errors import DatabaseUnavailableError
 T = TypeVar("T")
 
 HOST: Final = "127.0.0.1"
-_PORTS: Final = range(15432, 15932)  # below those that systems give to outgoing connections
+_PORTS: Final = range(15432, 15932)  # below the ephemeral ports of outgoing connections
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class Port:
         return self.bind(_probe, *preferred)
 
     def bind(self, listen: Callable[[int], T], *preferred: int) -> T:
-        """Choose in the same way, by calling ``listen`` until it raises no OSError."""
+        """Like ``choose``, but try each port with ``listen``, and return its first success."""
         former: list[int] = []
         with suppress(OSError, ValueError):
             former.append(int(self.path.read_text("ascii")))

@@ -48,23 +48,23 @@ _log = logging.getLogger("fencepost.embedded")
 _UNSAFE: Final = frozenset("\"'$`\\,\n")
 """Path characters that are special to pg_ctl's shell, postgresql.conf or libpq."""
 
-_GROUP_LIMIT: Final = Path("/sys/fs/cgroup/memory.max")
+_CGROUP_MEMORY_LIMIT: Final = Path("/sys/fs/cgroup/memory.max")
 _MIN_BUFFERS_MB: Final = 128
 _MAX_BUFFERS_MB: Final = 1024
 _CONFIG_FILE: Final = "fencepost.conf"
-_ACCESS_FILE: Final = "fencepost_hba.conf"
-_ACCESS: Final = f"""\
+_HBA_FILE: Final = "fencepost_hba.conf"
+_HBA_RULES: Final = f"""\
 # Written at each start by Fencepost. The socket's folder is private, but the port is not.
 local all all trust
 host all {LOGIN} {HOST}/32 scram-sha-256
 """
-_PORT_TAKEN: Final = "TCP/IP sockets"
+_PORT_TAKEN_LOG_TEXT: Final = "TCP/IP sockets"
 _START_SECONDS: Final = 300  # crash recovery after heavy load is slow and must not be cut short
 _ORPHAN_SECONDS: Final = 30  # how long a killed server's children may take to exit
-_ORPHANS: Final = "is still in use"
+_ORPHANS_LOG_TEXT: Final = "is still in use"
 _POLL_SECONDS: Final = 0.1
 _BUILTIN_LOCALES_SINCE: Final = 17
-_NO_SUCH_PROCESS: Final = 2**31 - 1
+_IMPOSSIBLE_PID: Final = 2**31 - 1
 _SOCKET: Final = ".s.PGSQL.5432"
 _MAX_FOLDER_LENGTH: Final = 100 - len(_SOCKET)  # the limit is 107 bytes, or 103 on macOS
 _ROOT_SUBSTITUTES: Final = ("postgres", "nobody")
@@ -85,7 +85,7 @@ class Embedded:
     """One process's handle on the server in ``home``. The last process to leave stops it.
 
     ``bin_dir`` replaces the packaged binaries, and ``configuration`` overrides postgresql.conf.
-    With ``listens``, a server that this starts also has a port on loopback, behind a password.
+    With ``listens``, a newly started server also listens on a loopback port, with a password.
     """
 
     def __init__(
@@ -178,7 +178,7 @@ class Embedded:
         ):
             query = "SELECT current_setting('listen_addresses'), current_setting('port')"
             ((host, port),) = conn.execute(query)
-            if not host:  # an older release has started it
+            if not host:  # an older release started the server, without a TCP port
                 return self.url()
             password = read_or_create(self._home / "database_password", lambda: token_hex(16))
             verifier = conn.pgconn.encrypt_password(
@@ -282,11 +282,11 @@ def _make_database(url: str) -> None:
             conn.execute(f"CREATE DATABASE {DATABASE} OWNER {LOGIN}")
 
 
-def shared_buffers(group_limit: Path = _GROUP_LIMIT) -> str:
+def shared_buffers(group_limit: Path = _CGROUP_MEMORY_LIMIT) -> str:
     """Return an eighth of the machine's or container's memory, in postgresql.conf syntax.
 
     Pages are allocated on demand, so a small database uses little of it. Claiming from a large
-    backlog is as cheap as from a small one as long as it fits.
+    backlog is as cheap as from a small one as long as the backlog fits in the buffers.
     """
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     with suppress(OSError, ValueError):
@@ -353,7 +353,7 @@ class Cluster:
             self._run("stop the server, whose socket is gone", self.stop_command)
 
     def start(self) -> bool:
-        """Start the server if necessary and wait until it is ready. Return whether it was there."""
+        """Start the server if needed and wait until it is ready. Return True if it was running."""
         if self._is_ready():
             return True
         if self._is_alive():
@@ -361,7 +361,9 @@ class Cluster:
             return True
         deadline = time.monotonic() + _ORPHAN_SECONDS
         while (failure := self._try_to_start()) is not None:
-            is_passing = _ORPHANS in failure or (self.port and _PORT_TAKEN in failure)
+            is_passing = _ORPHANS_LOG_TEXT in failure or (
+                self.port and _PORT_TAKEN_LOG_TEXT in failure
+            )
             if not is_passing or time.monotonic() > deadline:
                 raise DatabaseUnavailableError(f"the embedded PostgreSQL did not start: {failure}")
             threading.Event().wait(_POLL_SECONDS)
@@ -374,7 +376,8 @@ class Cluster:
         port = self.port.choose() if self.port else None
         self._write_configuration(port)
         self.socket.clear()
-        if port:  # the socket is named after the port, but every release looks for the usual name
+        # PostgreSQL names the socket after the port, but Fencepost's URLs use the default name.
+        if port:
             (self.socket.path / _SOCKET).symlink_to(f".s.PGSQL.{port}")
         sizes = {path: path.stat().st_size for path in self._logs()}
         command = [*self._pg_ctl("start"), "-w", "-t", str(_START_SECONDS), "-l", str(first)]
@@ -401,7 +404,7 @@ class Cluster:
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
         os.chown(draft, self.user.uid, self.user.gid)
-        locale = ["--locale=C"]  # the only one that every system has
+        locale = ["--locale=C"]  # the only locale that every system has
         if major >= _BUILTIN_LOCALES_SINCE:
             locale += ["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
         sync = ["--no-sync"] if self.configuration.get("fsync") == "off" else []
@@ -414,7 +417,7 @@ class Cluster:
     def _write_configuration(self, port: int | None) -> None:
         places = {"unix_socket_directories": str(self.socket.path)}
         if port:
-            rules = self._write(_ACCESS_FILE, _ACCESS)
+            rules = self._write(_HBA_FILE, _HBA_RULES)
             places |= {"listen_addresses": HOST, "port": str(port), "hba_file": str(rules)}
         lines = ["# Written at each start by Fencepost; edits are lost.\n"]
         for name, text in {**_PARAMETERS, **places, **self.configuration}.items():
@@ -452,7 +455,7 @@ class Cluster:
             if not Path("/proc/self").exists():
                 return True
             # Probably a zombie: a killed server stays one if no init process reaps it.
-        path.write_text("".join([f"{_NO_SUCH_PROCESS}\n", *rest]), encoding="utf-8")
+        path.write_text("".join([f"{_IMPOSSIBLE_PID}\n", *rest]), encoding="utf-8")
         return False
 
     def _wait_until_ready(self) -> None:
@@ -499,7 +502,7 @@ class SocketFolder:
         return self.place.readlink() if self.place.is_symlink() else self.place
 
     def ensure(self) -> bool:
-        """Create the folder if needed. Return True if so: a running server has lost its socket."""
+        """Create the folder if needed. Return True if so, as any running server lost its socket."""
         if self.place.is_dir() and self._is_private():
             return False
         if self.place.is_symlink():

@@ -1,4 +1,4 @@
-"""The practice receiver of ``fencepost up``: a server on loopback that answers as it is told."""
+"""The practice receiver of ``fencepost up``: a loopback server that returns a chosen status."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fencepost.local.ports import HOST, Port
 
 TYPE_PREFIX: Final = "practice."
 STATUSES: Final = {200: "delivered", 503: "retried", 400: "dead letter"}
-"""What it can answer, and what becomes of the delivery."""
+"""The statuses that the receiver can return, and what each does to a delivery."""
 
 _PORTS: Final = range(18080, 18180)
 _CONTROL: Final = "/status"
@@ -31,7 +31,7 @@ def url_of(port: int) -> str:
 
 @contextmanager
 def running(home: Path, port: int = 0) -> Iterator[int]:
-    """Run it for the duration of the block, and yield its port. ``home`` remembers a chosen one."""
+    """Run the receiver during the block, and yield its port. A chosen port is kept in ``home``."""
     with _listen(home, port) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="practice")
         thread.start()
@@ -52,12 +52,12 @@ def _listen(home: Path, port: int) -> _Receiver:
 
 
 def read_status(port: int) -> int | None:
-    """Return what it answers, or None if it is not running."""
+    """Return the status that the receiver responds with, or None if it is not running."""
     return _ask(port, "GET", _CONTROL)
 
 
 def set_status(port: int, status: int) -> None:
-    """Tell it what to answer, if it is running."""
+    """Set the status that the receiver responds with, if it is running."""
     _ask(port, "PUT", f"{_CONTROL}/{status}")
 
 
@@ -81,7 +81,7 @@ class _Receiver(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     server: _Receiver
     protocol_version = "HTTP/1.1"
-    disable_nagle_algorithm = True  # head and body are two writes
+    disable_nagle_algorithm = True  # headers and body are separate writes, which Nagle would delay
     timeout = 60  # seconds that an idle connection stays open
 
     def do_POST(self) -> None:

@@ -12,7 +12,7 @@ from types import FrameType
 def interrupt_on_signals() -> None:
     """Raise KeyboardInterrupt in the main thread on the first SIGTERM or SIGHUP.
 
-    Later ones do nothing: ``timeout`` sends two, and the second would interrupt the cleaning up.
+    Later signals are ignored: timeout(1) sends two, and the second would interrupt the cleanup.
     """
     is_first = True
 
@@ -27,7 +27,7 @@ def interrupt_on_signals() -> None:
 
 
 def on_hang_up(stop: Callable[[], object]) -> ExitStack:
-    """Call ``stop`` on SIGHUP, which can come more than once. Closing the result ends this.
+    """Call ``stop`` on SIGHUP, possibly more than once, until the returned stack is closed.
 
     Under ``nohup`` the signal stays ignored. Writing to the closed terminal would fail, so that
     output is dropped.

@@ -17,7 +17,7 @@ _POLL_SECONDS = 0.2
 
 
 def _fork_watcher(parent: int) -> None:
-    """Do what Linux's prctl does, in a child that ends with the program."""
+    """Emulate Linux's PR_SET_PDEATHSIG with a child process that polls the parent."""
     program = os.getpid()
     if os.fork():
         return

@@ -1,4 +1,4 @@
-"""The supervisor that ``fencepost worker --processes`` becomes, to free the command's memory."""
+"""The supervisor that ``fencepost worker --processes`` execs, to free the CLI's memory."""
 
 from __future__ import annotations
 

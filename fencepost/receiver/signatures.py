@@ -23,7 +23,7 @@ _PREFIX: Final = "whsec_"
 _PUBLIC_PREFIX: Final = "whpk_"
 _PUBLIC_KEY_BYTES: Final = 32
 _MAX_SIGNATURES: Final = 20  # each v1a signature costs a pass over the body
-_CONTENT: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
+_SIGNED_CONTENT: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
 _MESSAGE_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
 _SECONDS: Final = re.compile(r"[0-9]{1,12}")
 
@@ -105,8 +105,8 @@ def verify(
 ) -> None:
     """Raise an error unless a request is authentic and recent.
 
-    ``github``, ``shopify`` and a ``Custom`` scheme of the body alone sign no time, so a request
-    that someone has recorded passes again.
+    ``github``, ``shopify`` and a ``Custom`` scheme of the body alone sign no timestamp, so they do
+    not protect against replay attacks.
 
     Args:
         body: The raw body, before any parsing. A string is encoded as UTF-8.
@@ -171,15 +171,15 @@ def _verify_standard(body: bytes, headers: Headers, secrets: list[str], family: 
     signed = f"{message_id}.{timestamp}.".encode() + body
     _require(
         _matches(shared, keys, signed, "base64")
-        or (public_keys and _is_signed(asymmetric, public_keys, signed))
+        or (public_keys and _matches_ed25519(asymmetric, public_keys, signed))
     )
     return int(timestamp)
 
 
 def _verify_single(body: bytes, headers: Headers, secrets: list[str], how: Custom) -> float | None:
-    """Verify a header with one signature. Return the time that it signs, if it does."""
+    """Verify a header with one signature. Return the signed timestamp, if there is one."""
     keys = list(map(_text_key, secrets))
-    content = _CONTENT.fullmatch(how.content)
+    content = _SIGNED_CONTENT.fullmatch(how.content)
     if content is None or how.encoding not in ("hex", "base64"):
         raise ValueError("content is body or like timestamp.body, and encoding is hex or base64")
     signed_at = None
@@ -259,10 +259,10 @@ def _read_timestamped(headers: Headers, name: str) -> tuple[str, list[str]]:
     times = [entry.removeprefix("t=") for entry in entries if entry.startswith("t=")]
     if len(times) != 1:
         raise MalformedHeaderError(f"the header {name} must have one t=, not {len(times)}")
-    return _seconds(times[0], name), _versions(entries, name)
+    return _seconds(times[0], name), _v1_signatures(entries, name)
 
 
-def _versions(entries: list[str], name: str) -> list[str]:
+def _v1_signatures(entries: list[str], name: str) -> list[str]:
     """Return the version 1 signatures, ignoring other versions."""
     mark = "v1="
     signatures = [entry.removeprefix(mark) for entry in entries if entry.startswith(mark)]
@@ -294,7 +294,7 @@ def _matches(
     return matched
 
 
-def _is_signed(signatures: list[str], public_keys: list[bytes], signed: bytes) -> bool:
+def _matches_ed25519(signatures: list[str], public_keys: list[bytes], signed: bytes) -> bool:
     """Return whether any Ed25519 signature was made with the private half of any key."""
     from cryptography.exceptions import InvalidSignature  # noqa: PLC0415
     from cryptography.hazmat.primitives.asymmetric import ed25519  # noqa: PLC0415
@@ -316,7 +316,7 @@ def _public_key(text: str) -> bytes:
 
 
 def _base64_key(secret: str) -> bytes:
-    """Return the key of Standard Webhooks. Errors never include the secret."""
+    """Decode a Standard Webhooks secret into its HMAC key. Errors never include the secret."""
     text = secret.removeprefix(_PREFIX).rstrip("=")
     with suppress(ValueError):
         if key := base64.b64decode(text + "=" * (-len(text) % 4), validate=True):

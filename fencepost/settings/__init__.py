@@ -29,17 +29,17 @@ from fencepost.subscriptions.options import HTTP_METHODS
 
 _GENERATED: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
 
-_ORDERED: Final = (
+_ORDERED_PAIRS: Final = (
     ("connect_seconds", "deadline_seconds"),
     ("max_payload_bytes", "max_batch_bytes"),
 )
-"""Pairs in which the first must not exceed the second."""
+"""Pairs of settings in which the first must not exceed the second."""
 
 _CONCURRENCY: Final = {"native": 1000, "requests": 64}
-"""requests needs a thread per request, while native runs them all in one."""
+"""Default concurrency by transport: requests needs a thread per request, native only one in all."""
 
 Program = Literal["dashboard", "worker", "migrate", "command"]
-_SECRETS_OF: Final[Mapping[Program, Collection[str]]] = {
+_SECRETS_BY_PROGRAM: Final[Mapping[Program, Collection[str]]] = {
     "dashboard": (
         "database_url", "replica_url", "keys", "endpoint_keys", "secret_key", "oidc_client_secret",
     ),
@@ -355,7 +355,7 @@ class Settings:
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Possible mistakes, such as unknown variables, for ``fencepost doctor`` to report."""
     conventions: Conventions = field(init=False, compare=False, repr=False)
-    """The names in requests, and the defaults of new subscriptions."""
+    """The header names and user agent of webhook requests, and defaults for new subscriptions."""
 
     @classmethod
     def load(
@@ -369,9 +369,9 @@ class Settings:
 
         ``require`` lists which of ``keys``, ``endpoint_keys`` and ``secret_key`` must be set,
         unless the embedded database generates them. SettingsError reports all problems together.
-        With ``program``, the secrets that it does not use are left unset.
+        With ``program``, the secrets that this program does not use are left unset.
         """
-        # The others only keep endpoints away from the standby's address.
+        # Only the dashboard reads from the replica. Other programs only bar endpoints from it.
         uses_replica = program in {None, "dashboard"}
         gathered = gather(
             os.environ if environ is None else environ,
@@ -391,9 +391,9 @@ class Settings:
         are_all_readable = not errors
         errors += _conflicts(values)
         if are_all_readable:
-            errors += _unfit_conventions(values)
+            errors += _convention_errors(values)
         _check_database_files(values, errors, uses_replica=uses_replica)
-        if "secret_key" in require:  # by the dashboard, which alone needs these
+        if "secret_key" in require:  # the dashboard; only it needs the logo and OIDC settings
             errors += _missing_logo(values["portal_logo"]) + _missing_for_oidc(texts)
         if errors:
             raise SettingsError("\n".join(errors))
@@ -407,7 +407,7 @@ class Settings:
 
     @property
     def base_url(self) -> str:
-        """Where links lead that are made outside a request."""
+        """The base URL for links that are made outside an HTTP request."""
         is_everywhere = self.bind.host in {"0.0.0.0", "::"}  # noqa: S104  # compared, not bound
         address = replace(self.bind, host="localhost") if is_everywhere else self.bind
         return self.public_url or f"http://{address}"
@@ -431,7 +431,7 @@ class Settings:
         object.__setattr__(self, "conventions", _conventions(lambda name: getattr(self, name)))
 
     def connected_to(self, url: str) -> Settings:
-        """Return a copy with the URL of the running embedded database."""
+        """Return a copy of the settings with another database URL."""
         return replace(self, database_url=url)
 
     def keyring(self, shelf: KeyStore | None = None) -> Keyring:
@@ -502,7 +502,7 @@ def _missing_for_oidc(texts: Collection[str]) -> list[str]:
 def _unused_secrets(program: Program | None, require: Collection[str]) -> list[str]:
     if program is None:
         return []
-    used = {*_SECRETS_OF[program], *require}
+    used = {*_SECRETS_BY_PROGRAM[program], *require}
     return [entry.name for entry in SETTINGS if entry.is_secret and entry.field not in used]
 
 
@@ -512,7 +512,7 @@ def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_rep
     for name in filter(values.get, names):
         for fault in database_files.faults(values[name]):
             message = f"{PREFIX}{name.upper()}: {fault.message}"
-            if fault.is_fatal and name == "database_url":  # the primary covers for a standby
+            if fault.is_fatal and name == "database_url":  # the replica is optional
                 errors.append(message)
             else:
                 values["warnings"] += (message,)
@@ -521,13 +521,13 @@ def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_rep
 def _conflicts(values: Mapping[str, Any]) -> list[str]:
     """Find settings that conflict with each other. Values that failed to parse are None."""
     errors = []
-    for smaller, larger in _ORDERED:
+    for smaller, larger in _ORDERED_PAIRS:
         low, high = values[smaller], values[larger]
         if low is not None and high is not None and low > high:
             name = PREFIX + smaller.upper()
             limit = PREFIX + larger.upper()
             errors.append(f"{name}: {low:g} is more than {limit}, which is {high:g}")
-    if _bare_keys(values["keys"]) & _bare_keys(values["endpoint_keys"]):
+    if _local_keys(values["keys"]) & _local_keys(values["endpoint_keys"]):
         errors.append(
             f"{PREFIX}ENDPOINT_KEYS: holds a key of {PREFIX}KEYS, which producers have; "
             "they must not be able to decrypt endpoint secrets: use a different key"
@@ -541,7 +541,7 @@ def _conventions(get: Callable[[str], Any]) -> Conventions:
     prefix = get("header_prefix")
     signature = {name: get(name) for name in signing.FIELDS if get(name)}
     if get("signature_scheme") in signing.STANDARD_SCHEMES:
-        signature.pop("standard_signature", None)  # they have it anyway
+        signature.pop("standard_signature", None)  # these schemes already include it
     return Conventions(
         prefix,
         get("event_type_header"),
@@ -555,7 +555,7 @@ def _conventions(get: Callable[[str], Any]) -> Conventions:
     )
 
 
-def _unfit_conventions(values: Mapping[str, Any]) -> list[str]:
+def _convention_errors(values: Mapping[str, Any]) -> list[str]:
     try:
         _conventions(values.__getitem__).check()
     except InvalidInputError as error:
@@ -566,7 +566,7 @@ def _unfit_conventions(values: Mapping[str, Any]) -> list[str]:
 def _fill_defaults(values: dict[str, Any]) -> None:
     """Fill in the defaults that depend on other settings or on the machine."""
     if not values["trusted_hosts"]:
-        values["trusted_hosts"] = _names_of(values["bind"].host)
+        values["trusted_hosts"] = _browser_host_names(values["bind"].host)
     if host := urlsplit(values["public_url"]).hostname:
         values["trusted_hosts"] += (f"[{host}]" if ":" in host else host,)
     values["outgoing_proxy_bypass"] = values["outgoing_proxy_bypass"] or ()
@@ -580,12 +580,12 @@ def _fill_defaults(values: dict[str, Any]) -> None:
         values["allow_http"] = values["is_embedded"]
 
 
-def _bare_keys(text: str | None) -> set[bytes]:
+def _local_keys(text: str | None) -> set[bytes]:
     """Return the local keys. Both settings may share a KMS key, which only wraps other keys."""
     return set() if text is None else {key for _, key in Entries.parse(text, name="").keys}
 
 
-def _names_of(host: str) -> tuple[str, ...]:
+def _browser_host_names(host: str) -> tuple[str, ...]:
     """Return the names that a browser can use to reach ``host``."""
     if host in _THIS_MACHINE:
         return ("localhost", "127.0.0.1", "[::1]")

@@ -24,10 +24,10 @@ _VARIABLES: Final = {
     "sslkey": "PGSSLKEY",
     "sslcrl": "PGSSLCRL",
 }
-"""Where libpq looks for a parameter that the URL lacks. ``PGPASSFILE`` may be another program's."""
+"""libpq's fallback variables. ``PGPASSFILE`` is left out: it may be meant for another program."""
 _FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile")
 _NO_FILE: Final = re.compile(r"sslrootcert=system|passfile=/dev/null|sslkey=\w+:.*")
-"""The system's certificates, no passwords, and a key in an OpenSSL engine."""
+"""Values that name no file to check: the system's CAs, /dev/null, or a key in an OpenSSL engine."""
 _OPEN_TO_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
@@ -60,7 +60,7 @@ def _is_opened(name: str, options: Mapping[str, str]) -> bool:
 
 def _is_needed(name: str, options: Mapping[str, str]) -> bool:
     if name == "passfile":
-        return not _is_missing(options[name])  # it may be written later
+        return not _is_missing(options[name])  # a missing passfile may be written later
     mode = "verify-full" if options.get("sslrootcert") == "system" else options.get("sslmode")
     if mode not in {"require", "verify-ca", "verify-full"} or name == "sslcrl":
         return False

@@ -1,7 +1,7 @@
 """The settings of a producer, which runs inside somebody else's program.
 
-It may share its environment and its settings file with workers of any version, so a setting that
-it does not use is neither read nor checked.
+A producer may share its environment and settings file with workers of any version, so settings
+that it does not use are neither read nor checked.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ USED: Final = frozenset(
     PREFIX + name for name in ("KEYS", "SCHEMA", "OUTBOX", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
 )
 
-_URL: Final = PREFIX + "DATABASE_URL"  # it only matters whether there is one
+_URL: Final = PREFIX + "DATABASE_URL"  # a producer only checks whether it is set
 _NAME: Final = re.compile(rf"{PREFIX}\w+")
 _HARMLESS: Final = {
     PREFIX + "MAX_BATCH_BYTES": str(2**30),  # allows any payload limit
@@ -36,12 +36,12 @@ def load_for_producer(environ: Mapping[str, str] = os.environ) -> Settings:
         secrets=[entry.name for entry in SETTINGS if entry.is_secret],
         unused=names - USED - {_URL},
     )
-    if errors := [error for error in gathered.errors if _concerns_us(error)]:
+    if errors := [error for error in gathered.errors if _concerns_producer(error)]:
         raise SettingsError("\n".join(errors))
     texts = {name: text for name, text in gathered.texts.items() if name in USED}
     return replace(Settings.load(texts | _HARMLESS), is_embedded=_URL not in gathered.texts)
 
 
-def _concerns_us(error: str) -> bool:
+def _concerns_producer(error: str) -> bool:
     named = _NAME.search(error)
     return named is None or named[0].removesuffix("_FILE") in {*USED, CONFIG}

@@ -15,7 +15,7 @@ from fencepost.errors import SettingsError
 DATA_FOLDER: Final = "postgres"
 """The embedded database's cluster, inside ``FENCEPOST_HOME``."""
 
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_GROUP_OR_OTHER_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 def has_database(home: Path) -> bool:
@@ -26,7 +26,7 @@ def has_database(home: Path) -> bool:
 def point_to_home(home: Path) -> str:
     """Return advice for a program that does not find the embedded database in ``home``."""
     nearby = (folder / ".fencepost" for folder in home.absolute().parents)
-    if found := next(filter(_is_usable, nearby), None):
+    if found := next(filter(_has_readable_database, nearby), None):
         return f"to use that of `fencepost up`: export FENCEPOST_HOME={shlex.quote(str(found))}"
     return "if `fencepost up` runs in another DIRECTORY: export FENCEPOST_HOME=DIRECTORY/.fencepost"
 
@@ -45,7 +45,7 @@ def not_set(name: str, home: Path | None, *, is_embedded: bool) -> str:
     else:
         example = 'echo "key1:$(openssl rand -base64 32)"'
         advice = f"copy it from the workers, or make the first with: {example}"
-    if home is not None and _is_usable(home):
+    if home is not None and _has_readable_database(home):
         advice = f"to use the database in {home}: unset FENCEPOST_DATABASE_URL; otherwise {advice}"
     return f"{setting}: is not set; {advice}"
 
@@ -63,10 +63,10 @@ def read_or_create(path: Path, make: Callable[[], str]) -> str:
         raise SettingsError(f"{path}: {error.strerror}") from error
 
 
-def _is_usable(home: Path) -> bool:
+def _has_readable_database(home: Path) -> bool:
     try:
         return has_database(home)
-    except PermissionError:  # another user's
+    except PermissionError:  # the folder belongs to another user
         return False
 
 
@@ -90,7 +90,7 @@ def _create(path: Path, text: str) -> None:
 def _read(path: Path) -> str:
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as file:
         status = os.fstat(file.fileno())
-        if status.st_mode & _OTHERS or status.st_uid != os.geteuid():
+        if status.st_mode & _GROUP_OR_OTHER_BITS or status.st_uid != os.geteuid():
             raise SettingsError(
                 f"{path}: others can read this secret, or it belongs to another user: "
                 "chmod 600 it, or run as its owner"

@@ -20,7 +20,7 @@ CONFIG: Final = "FENCEPOST_CONFIG"
 UNREADABLE: Final = "\0"
 """Placeholder for an unreadable file: the setting counts as set, and the error is reported once."""
 _FILE: Final = "_FILE"
-_OF_CLIENTS: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})  # read by `fencepost listen`
+_CLIENT_ONLY: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})  # read by `fencepost listen`
 _UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _LINE: Final = re.compile(
     r"""(?:export\s+)?(?P<name>\w+)\s*=
@@ -106,8 +106,8 @@ class Gathered:
     warnings: list[str] = field(default_factory=list)
 
 
-class _Given(NamedTuple):
-    """A setting as one source has it: its text, or the path of a file with it."""
+class _RawSetting(NamedTuple):
+    """A setting from the environment or the config file: its text, or the path of a secret file."""
 
     text: str
     is_file: bool
@@ -127,8 +127,8 @@ def gather(
     Empty values count as unset. Unknown names are errors in the file but only warnings in the
     environment, where Kubernetes, for example, adds variables for a Service named ``fencepost``.
 
-    Programs share their settings but not their rights to files. So ``unused`` settings are left
-    out unread, and ``optional`` ones if their file cannot be read.
+    Programs share settings but may run as users with different file permissions. So ``unused``
+    settings are never read, and ``optional`` ones are skipped if their file is unreadable.
     """
     gathered = Gathered()
     known = {*names, *(name + _FILE for name in secrets)}
@@ -142,10 +142,10 @@ def gather(
                 config, f"{CONFIG}: {config} holds secrets and others can read it", gathered
             )
         sources.insert(0, (values, gathered.errors, f"{config}: "))
-    given: dict[str, _Given] = {}
+    given: dict[str, _RawSetting] = {}
     for values, unknown, where in sources:
         used = {name: text for name, text in values.items() if name not in skipped}
-        given |= _of_source(used, known, gathered.errors, unknown=unknown, where=where)
+        given |= _settings_from_source(used, known, gathered.errors, unknown=unknown, where=where)
     for name, (text, is_file, where) in given.items():
         if not is_file:
             gathered.texts[name] = text
@@ -160,18 +160,18 @@ def _our_variables(environ: Mapping[str, str]) -> dict[str, str]:
     return {
         name: text.strip()
         for name, text in environ.items()
-        if name.startswith(PREFIX) and text.strip() and name not in _OF_CLIENTS
+        if name.startswith(PREFIX) and text.strip() and name not in _CLIENT_ONLY
     }
 
 
-def _of_source(
+def _settings_from_source(
     values: Mapping[str, str],
     known: Collection[str],
     errors: list[str],
     *,
     unknown: list[str],
     where: str,
-) -> dict[str, _Given]:
+) -> dict[str, _RawSetting]:
     """Return the settings of one source, with ``NAME_FILE`` under ``NAME``."""
     given = {}
     for name, text in sorted(values.items()):
@@ -183,7 +183,7 @@ def _of_source(
         elif target != name and target in values:
             errors.append(f"{where}{name}: {target} is set as well; keep one of the two")
         else:
-            given[target] = _Given(text, target != name, where)
+            given[target] = _RawSetting(text, target != name, where)
     return given
 
 
@@ -194,7 +194,7 @@ def _read_config(path: str, errors: list[str]) -> dict[str, str]:
     begins with ``#`` or ``;``.
     """
     try:
-        lines = _read_small(path).split("\n")
+        lines = _read_small_file(path).split("\n")
     except (OSError, ValueError) as error:
         raise SettingsError(f"{CONFIG}: cannot read {path!r}: {_reason(error)}") from None
     values: dict[str, str] = {}
@@ -202,7 +202,8 @@ def _read_config(path: str, errors: list[str]) -> dict[str, str]:
         line = raw.strip()
         if not line or line[0] in "#;":
             continue
-        found = _LINE.fullmatch(_COLOUR.sub("=", line))  # ``= #635bff`` is no comment
+        # Remove the space in ``= #635bff``, so that a colour is not taken for a comment.
+        found = _LINE.fullmatch(_COLOUR.sub("=", line))
         if not found or not found["name"].startswith(PREFIX) or line.endswith("\\"):
             errors.append(f"{path}:{number}: expected FENCEPOST_NAME=value, all of it on one line")
         elif (name := found["name"]) == CONFIG:
@@ -222,7 +223,7 @@ def _handed_over(path: str, credentials: str | None) -> str:
     if credentials and not os.access(path, os.R_OK, effective_ids=True):
         copy = str(Path(credentials, Path(path).name))
         with suppress(OSError, ValueError):
-            if _read_small(copy).strip():
+            if _read_small_file(copy).strip():
                 return copy
     return path
 
@@ -230,7 +231,7 @@ def _handed_over(path: str, credentials: str | None) -> str:
 def _read_secret(path: str, name: str, gathered: Gathered, environ: Mapping[str, str]) -> str:
     """Read a secret from a file. Messages never include its content."""
     try:
-        text = _read_small(path).strip()
+        text = _read_small_file(path).strip()
         _check_mode(path, f"{name}: others can read {path}", gathered)
     except (OSError, ValueError) as error:
         reason = _reason(error)
@@ -243,7 +244,7 @@ def _read_secret(path: str, name: str, gathered: Gathered, environ: Mapping[str,
     return text or UNREADABLE
 
 
-def _read_small(path: str) -> str:
+def _read_small_file(path: str) -> str:
     with Path(path).open("rb") as file:
         data = file.read(_MAX_FILE_BYTES + 1)
     if len(data) > _MAX_FILE_BYTES:

@@ -26,7 +26,7 @@ _NODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _SCHEMA: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _POSTGRESQL_PORT: Final = 5432
 _PORTS: Final = re.compile(r"[0-9,]*")
-_WHOLE: Final = re.compile(r"[0-9]{1,18}")
+_WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
 _DECIMAL: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 _AUTHORITY: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5})?"
 _LOOPBACK: Final = r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9]{1,5})?"
@@ -36,7 +36,7 @@ _ROLES: Final = (
     "viewer",
     "operator",
     "admin",
-)  # as in fencepost.access.accounts, which producers lack
+)  # duplicated from fencepost.access.accounts, which producers cannot import
 
 IMAGE_TYPES: Final = {
     ".svg": "image/svg+xml",
@@ -71,7 +71,7 @@ def whole(low: int, high: int) -> Callable[[str], int]:
     """Return a parser for an integer from ``low`` to ``high``."""
 
     def parse(text: str) -> int:
-        if _WHOLE.fullmatch(text) is None or not low <= int(text) <= high:
+        if _WHOLE_NUMBER.fullmatch(text) is None or not low <= int(text) <= high:
             raise ValueError(f"must be a whole number from {low} to {high}, not {text!r}")
         return int(text)
 
@@ -245,7 +245,7 @@ def is_protected_url(text: str) -> bool:
 
 
 def issuer(text: str) -> str:
-    """Validate an OpenID provider's URL. That of its discovery document works too."""
+    """Validate an OpenID provider's URL. Its discovery document's URL works too."""
     if text and (not is_protected_url(text) or {"?", "#"} & set(text)):
         raise ValueError("must be an HTTPS URL such as https://example.okta.com, without a query")
     return text.removesuffix("/.well-known/openid-configuration")
@@ -273,7 +273,7 @@ def header_value(text: str) -> str:
 
 
 def signature_prefix(text: str) -> str:
-    """Parse what precedes a signature. Values lose their outer spaces, hence the escape."""
+    """Parse a signature prefix. Settings are stripped, so a trailing space must be escaped."""
     if not re.fullmatch(signing.PREFIX, text := re.sub(r"\\s$", " ", text)):
         raise ValueError("expected up to 32 ASCII characters, such as sha256=")
     return text
@@ -287,7 +287,7 @@ def signature_content(text: str) -> str:
 
 
 def header_templates(text: str) -> tuple[str, ...]:
-    """Parse templates. A semicolon separates two only in front of a header's name."""
+    """Parse header templates, separated by newlines or by a semicolon before a header name."""
     lines = re.split(r"\n|;(?= *[\w-]+ *:)|; *$", text)
     try:
         return templates.check([line for line in lines if line.strip()])

@@ -1,6 +1,6 @@
 """One set of TLS rules for deliveries, mail, single sign-on and the API's client.
 
-Python's defaults differ between its versions and builds, so each is set here.
+Python's defaults differ between its versions and builds, so every option is set explicitly.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import certifi
 
-_EPHEMERAL: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:DHE+AESGCM:DHE+CHACHA20:ECDHE+AES:DHE+AES"
+_EPHEMERAL_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:DHE+AESGCM:DHE+CHACHA20:ECDHE+AES:DHE+AES"
 _RSA_KEY_EXCHANGE: Final = "kRSA+AESGCM:kRSA+AES"
-_EXCLUDED: Final = "!aNULL:!aDSS:!AESCCM8"
+_EXCLUDED_CIPHERS: Final = "!aNULL:!aDSS:!AESCCM8"
 
 
 def client_context(host: str) -> ssl.SSLContext:
@@ -26,13 +26,13 @@ def empty_context(*, has_underscore: bool, legacy_ciphers: bool = True) -> ssl.S
     """Create a context that verifies as curl does, and trusts no authority yet.
 
     Args:
-        has_underscore: whether the server's name has one.
+        has_underscore: whether the server's host name contains an underscore.
         legacy_ciphers: whether to offer RSA key exchange last. It has no forward secrecy.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    ciphers = f"{_EPHEMERAL}:{_RSA_KEY_EXCHANGE}" if legacy_ciphers else _EPHEMERAL
-    context.set_ciphers(f"@SECLEVEL=2:{ciphers}:{_EXCLUDED}")
+    ciphers = f"{_EPHEMERAL_CIPHERS}:{_RSA_KEY_EXCHANGE}" if legacy_ciphers else _EPHEMERAL_CIPHERS
+    context.set_ciphers(f"@SECLEVEL=2:{ciphers}:{_EXCLUDED_CIPHERS}")
     # Without VERIFY_X509_STRICT, which refuses most home-made authorities.
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
     if has_underscore:
@@ -68,6 +68,6 @@ def is_valid_for(certificate: dict[str, Any], host: str) -> bool:
         names = [name for kind, name in subject if kind == "commonName"]
     accepted = {host.lower()}
     parent = host.lower().partition(".")[2]
-    if "." in parent:  # so never *.com
+    if "." in parent:  # never accept a wildcard such as *.com
         accepted.add(f"*.{parent}")
     return any(name.isascii() and name.lower() in accepted for name in names)

@@ -20,7 +20,7 @@ class SystemTrust(HTTPAdapter):
     def close(self) -> None:
         """Close the connections now. urllib3 would wait until no response refers to their pool."""
         for manager in (self.poolmanager, *self.proxy_manager.values()):
-            for key in manager.pools.keys():  # noqa: SIM118 - it cannot be iterated
+            for key in manager.pools.keys():  # noqa: SIM118 - pools has no __iter__
                 manager.pools[key].close()
         super().close()
 
@@ -35,6 +35,6 @@ class SystemTrust(HTTPAdapter):
 
 
 def _context(host: str, bundle: str | None) -> ssl.SSLContext:
-    if bundle:  # urllib3 loads it
+    if bundle:  # urllib3 loads the bundle into the context
         return trust.empty_context(has_underscore="_" in host)
     return trust.client_context(host)
