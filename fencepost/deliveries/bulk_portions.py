@@ -1,4 +1,4 @@
-"""Adding up a bulk action from the portions that the nodes of a fleet have of it."""
+"""Combining the per-node portions of a bulk action into one action for the whole fleet."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ _COUNTS: Final = {
     "discard": ("skipped", "discarded"),
 }
 _PRECEDENCE: Final = ("RUNNING", "UNKNOWN", "PAUSED", "FAILED", "CANCELLED", "DONE", "DRAFT")
-"""The whole is in the first of these states that any portion is in."""
+"""The combined action has the first of these states that any portion is in."""
 
 
 def merge_portions(found: Mapping[str, B], fleet: Container[str]) -> B:
-    """Return the whole, given the portion of each node that answered and the names of all nodes.
+    """Combine the portions of the nodes that responded. ``fleet`` has the names of all nodes.
 
     The deliveries of a portion that cannot be read count as remaining.
     """
     nodes = next((each.nodes for each in found.values() if each.nodes), None)
     counts = nodes or {name: each.eligible for name, each in found.items()}
-    # A node that was left out of the counts may have drafted its portion too late.
+    # Ignore a node that has no recorded count: it may have drafted its portion too late.
     parts = [each for name, each in sorted(found.items()) if counts.get(name) is not None]
     portions = _portions_with_work(found, counts, fleet)
     unread = sum(counts[name] or 0 for name, portion in portions.items() if portion is None)
@@ -46,7 +46,7 @@ def merge_portions(found: Mapping[str, B], fleet: Container[str]) -> B:
 def _portions_with_work(
     found: Mapping[str, B], counts: Mapping[str, int | None], fleet: Container[str]
 ) -> dict[str, B | None]:
-    """Return the portion of each node that has deliveries, or None if it did not answer."""
+    """Return the portion of each node that has deliveries, or None if it did not respond."""
     busy = [name for name, count in counts.items() if count and (name in found or name in fleet)]
     return {name: found.get(name) for name in sorted(busy or found)}
 
@@ -59,7 +59,7 @@ def _overall_state(portions: Iterable[B | None], parts: Sequence[B]) -> str:
 
 
 def _add_up(parts: Sequence[B]) -> B:
-    """Return one portion with the counts, filters and times of all."""
+    """Return a portion whose counts, filters and times are combined from all portions."""
     # A tenant can read the reason only on the node that logged the start.
     first = min(parts, key=lambda each: (each.started_at is None, each.reason is None))
 
@@ -77,11 +77,11 @@ def _add_up(parts: Sequence[B]) -> B:
         started_at=min(values("started_at"), default=None),
         finished_at=max(values("finished_at"), default=None),
         **sums,
-        **_of_replays([each for each in parts if isinstance(each, Replay)]),
+        **_merge_replay_fields([each for each in parts if isinstance(each, Replay)]),
     )
 
 
-def _of_replays(parts: Sequence[Replay]) -> dict[str, Any]:
+def _merge_replay_fields(parts: Sequence[Replay]) -> dict[str, Any]:
     if not parts:
         return {}
     failures = [id_ for each in parts for id_ in each.first_failures]

@@ -17,9 +17,9 @@ from fencepost.models import ErrorClass
 
 MANY_HOSTS: Final = 3
 TOGETHER: Final = timedelta(minutes=15)
-"""That many hosts that begin to fail within this time suggest a fault on the sender's side."""
+"""If ``MANY_HOSTS`` hosts begin to fail within this time, the fault is probably the sender's."""
 
-_LOCAL: Final[Mapping[str, str]] = {
+_LOCAL_FAULT_HINTS: Final[Mapping[str, str]] = {
     ErrorClass.LOCAL_ERROR: "The request did not leave the worker. Check its log and the proxy.",
     ErrorClass.CRASH_LOOP: "Workers crashed on these deliveries. Check their logs.",
     ErrorClass.LEASE_EXPIRED: "Workers died or stalled. Check their logs.",
@@ -73,7 +73,7 @@ class SharedCause:
 
     @property
     def hosts_together(self) -> int:
-        """The most hosts that began to fail within ``TOGETHER``."""
+        """The largest number of hosts that began to fail within one ``TOGETHER`` window."""
         starts = sorted(self.began.values())
         return max(bisect(starts, at + TOGETHER) - n for n, at in enumerate(starts))
 
@@ -85,8 +85,8 @@ class SharedCause:
     @property
     def verdict(self) -> tuple[str, str]:
         """Whose fault it looks like, and why or what to check."""
-        if self.error in _LOCAL:
-            return "Us", _LOCAL[self.error]
+        if self.error in _LOCAL_FAULT_HINTS:
+            return "Us", _LOCAL_FAULT_HINTS[self.error]
         if self.error in _SETTINGS:
             return "Settings", _SETTINGS[self.error]
         check = _SHARED.get(self.status or self.error)
@@ -157,7 +157,7 @@ def _by_cause(
 
 
 def merge_causes(of_nodes: Sequence[Causes], maximum: int) -> Causes:
-    """Add up the causes of several nodes. A subscription or host on several counts once."""
+    """Add up the causes of several nodes, counting each subscription and host only once."""
     if len(of_nodes) == 1:
         return of_nodes[0]
     return Causes(
@@ -170,7 +170,7 @@ def _add_up(causes: Iterable[SharedCause]) -> list[SharedCause]:
     by_cause: dict[tuple[str, int], list[SharedCause]] = defaultdict(list)
     for each in causes:
         by_cause[each.error, each.status].append(each)
-    return _ranked(map(_sum, by_cause.values()))
+    return _ranked(map(_combine_causes, by_cause.values()))
 
 
 def _ranked(causes: Iterable[SharedCause]) -> list[SharedCause]:
@@ -178,10 +178,10 @@ def _ranked(causes: Iterable[SharedCause]) -> list[SharedCause]:
 
 
 def _earliest(starts: Iterable[tuple[str | None, datetime]]) -> dict[str | None, datetime]:
-    return dict(sorted(starts, key=lambda start: start[1], reverse=True))  # the last one wins
+    return dict(sorted(starts, key=lambda start: start[1], reverse=True))  # earliest wins
 
 
-def _sum(same: Sequence[SharedCause]) -> SharedCause:
+def _combine_causes(same: Sequence[SharedCause]) -> SharedCause:
     return replace(
         same[0],
         dead=sum(each.dead for each in same),

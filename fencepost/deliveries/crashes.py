@@ -1,7 +1,7 @@
 """What becomes of a delivery whose lease expired.
 
-It loses no attempt. Most crashes have nothing to do with the deliveries that the worker held, so
-only one that is in many crashes in a row is slowed down, and in the end given up.
+An expiry costs no attempt. Most crashes have nothing to do with the deliveries that the worker
+held, so a delivery is delayed, and finally dead-lettered, only after many crashes in a row.
 """
 
 from __future__ import annotations
@@ -13,28 +13,29 @@ from typing import Final
 from fencepost.deliveries.retry import DEFAULT_MAX_ATTEMPTS, PRESETS, RetryPolicy
 
 SUSPECT_FROM: Final = 2
-"""Expiries in a row that make a delivery a suspect. A worker takes one group of them at a time."""
+"""After this many expiries in a row, a delivery is a suspect. Workers claim suspects in groups."""
 
 ALONE_FROM: Final = 8
-"""Expiries in a row after which a suspect's group, which halves with each, is only itself."""
+"""A suspect's group halves with each expiry. After this many in a row, it is claimed alone."""
 
 MAX_GROUP_SIZE: Final = 2 ** (ALONE_FROM - SUSPECT_FROM)
 
 FREE_CRASHES: Final = 5
-"""Crashes in a row after which a delivery is still due at once."""
+"""For up to this many crashes in a row, a delivery is retried without delay."""
 
 FREE_EXPIRIES: Final = 20
-"""The same for all expired leases, including those of workers that turned out to be alive."""
+"""Like ``FREE_CRASHES``, but counts all expired leases, even if their worker was still alive."""
 
 
 def wait_after_expiry(
     policy: RetryPolicy, *, expiries: int, crashes: int, random: Random
 ) -> timedelta | None:
-    """Return how long a delivery waits after its lease expired, or None if it is given up.
+    """Return how long a delivery waits after its lease expired, or None to dead-letter it.
 
     ``expiries`` counts the leases that expired since its last outcome, and ``crashes`` those whose
-    workers were never heard of again. Beyond the free ones, they go through the retry schedule from
-    its start. Only crashes can end it, and not sooner than they would end a default schedule.
+    workers never reported back. Beyond ``FREE_CRASHES`` or ``FREE_EXPIRIES``, the waits follow the
+    retry schedule from its start. Only crashes can exhaust the schedule, and never in fewer steps
+    than a default schedule has.
     """
     if _is_over(policy, crashes - FREE_CRASHES):
         return None
@@ -43,7 +44,7 @@ def wait_after_expiry(
 
 
 def _is_over(policy: RetryPolicy, step: int) -> bool:
-    """Add up the delays instead of reading the clock, since time without workers does not count."""
+    """Return whether the schedule is used up. Sum its delays, since downtime must not count."""
     if step > max(policy.max_attempts, DEFAULT_MAX_ATTEMPTS):
         return True
     horizon = None if policy.preset is None else PRESETS[policy.preset].horizon

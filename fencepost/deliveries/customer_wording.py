@@ -1,4 +1,4 @@
-"""A delivery in its receiver's words. Tenants read this in place of ``explanation``."""
+"""Describes a delivery to its receiver's owner. Tenants see this instead of ``explanation``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fencepost.deliveries.timeline import Timeline
 from fencepost.models import Delivery, ErrorClass, TrailRow
 from fencepost.text import format_moment, one_line
 
-_OURS: Final = ("There was a problem on our side", "You do not need to change anything.")
+_OUR_FAULT: Final = ("There was a problem on our side", "You do not need to change anything.")
 _ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
     ErrorClass.DNS: (
         "Your server's name was not found",
@@ -86,7 +86,7 @@ _ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
     ErrorClass.PAYLOAD_ERASED: ("The payload was erased", ""),
     ErrorClass.SUBSCRIPTION_REMOVED: ("The endpoint was removed", ""),
 }
-"""What happened and what to do about it. Every other error is ours."""
+"""For each error class, what happened and what to do. Any other class is shown as our fault."""
 _STATUS_HINTS: Final[Mapping[int | None, str]] = {
     **dict.fromkeys(
         (400, 401),
@@ -130,13 +130,13 @@ _MESSAGE_HINTS: Final = {
     "certificate has expired": "Its certificate has expired. Renew it.",
     "Hostname mismatch": "Its certificate is for another name than the one in the URL.",
 }
-"""By a part of the failure's message."""
+"""Advice for a failure, keyed by a substring of its error message."""
 _STEPS: Final[Mapping[str, str]] = {
     State.RECEIVED: "The event was created",
     State.ENCRYPTED: "It was queued for your endpoint",
     State.LEASED: "We prepared the request",
     State.DLQ: "We stopped trying",
-    Fact.LEASE_EXPIRED: _OURS[0],
+    Fact.LEASE_EXPIRED: _OUR_FAULT[0],
 }
 WAITS: Final[Mapping[object, tuple[str, str]]] = {
     "token_unavailable": (
@@ -148,16 +148,16 @@ WAITS: Final[Mapping[object, tuple[str, str]]] = {
         "If this keeps happening, make the expression simpler.",
     ),
 }
-"""Reasons for a release that the endpoint's owner can fix, and how. They use no attempt."""
+"""Release reasons that the endpoint's owner can fix, with advice. A release uses no attempt."""
 FILTERED: Final = "The endpoint's filter left this event out"
-_POSTPONED: Final[Mapping[object, str]] = {
+_RELEASE_TEXTS: Final[Mapping[object, str]] = {
     **{reason: text for reason, (text, _) in WAITS.items()},
     "paused": "The endpoint was paused",
     "tenant_paused": "We had paused your deliveries",
     "limited": "A sending limit was reached",
 }
 EXPRESSION_ERRORS: Final = frozenset({ErrorClass.FILTER_FAILED, ErrorClass.TRANSFORM_FAILED})
-_US: Final = "an operator"  # what the tenants' views put in place of a name
+_ANONYMOUS_OPERATOR: Final = "an operator"  # tenants' views show this instead of an operator's name
 
 
 def outcome(status: int | None, error: str | None) -> str:
@@ -165,7 +165,7 @@ def outcome(status: int | None, error: str | None) -> str:
     if status:
         but = ", but that answer does not count as a success" * (error == ErrorClass.BAD_RESPONSE)
         return f"Your server answered {status}{but}"
-    return _ERRORS.get(error, _OURS)[0] if error else ""
+    return _ERRORS.get(error, _OUR_FAULT)[0] if error else ""
 
 
 def hint(
@@ -185,7 +185,7 @@ def hint(
         return known
     if status and error == ErrorClass.BAD_RESPONSE:
         return "Compare its status and body with what the endpoint counts as success."
-    return _STATUS_HINTS.get(status) or _ERRORS.get(error, _OURS)[1] if error else ""
+    return _STATUS_HINTS.get(status) or _ERRORS.get(error, _OUR_FAULT)[1] if error else ""
 
 
 def condition_of(row: TrailRow) -> str | None:
@@ -227,13 +227,13 @@ def describe(row: TrailRow) -> str:
         case State.RETRIED:
             text = "It was queued again"
         case Fact.RELEASED:
-            text = _POSTPONED.get(detail.get("reason"), _OURS[0])
+            text = _RELEASE_TEXTS.get(detail.get("reason"), _OUR_FAULT[0])
         case Fact.DISCARDED if condition := condition_of(row):
             text = f"{FILTERED}: {condition} is false"
         case State.DLQ if detail.get("reason") == "filtered":
             text = "Nothing was sent"
         case Fact.REPLAYED | Fact.DISCARDED:
-            who = "We" if detail.get("operator") == _US else "You"
+            who = "We" if detail.get("operator") == _ANONYMOUS_OPERATOR else "You"
             text = f"{who} {'replayed' if row.state == Fact.REPLAYED else 'cancelled'} it"
         case _:
             text = _STEPS[row.state]
@@ -248,14 +248,14 @@ def describe_with_message(row: TrailRow) -> str:
 
 
 def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) -> Explanation:
-    """Explain a delivery's state and its next step. The causes are hints."""
+    """Explain a delivery's state and next step to a customer. ``causes`` holds advice."""
     told = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
     last = next(told, None)
     result = delivery.last_status, delivery.last_error
     if delivery.current_state in HELD:
         state = "It is being sent"
         advice = ""
-    elif last is None or timeline.rows[-1].seq < delivery.seq:  # or a page of older rows
+    elif last is None or timeline.rows[-1].seq < delivery.seq:  # no outcome yet, or an older page
         state = outcome(*result) or "It has not been sent yet"
         advice = hint(*result)
     else:
@@ -277,7 +277,7 @@ def _state_and_advice(last: TrailRow) -> tuple[str, str]:
     elif last.state == Fact.RELEASED:
         _, advice = WAITS.get((last.detail or {}).get("reason"), ("", ""))
     state = describe(last)
-    # A tenant's view of the trail passes only the messages that are about its own endpoint.
+    # These messages are safe to quote: a tenant's view shows only those about its own endpoint.
     explained = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
     if last.error_message and (last.state == Fact.RELEASED or error in explained):
         state = f"{state}: {one_line(last.error_message)}"

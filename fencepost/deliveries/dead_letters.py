@@ -29,7 +29,7 @@ class DeadGroup:
     """Dead letters with the same subscription, error class and status."""
 
     subscription_id: UUID
-    subscription: str | None  # its name, or None if the id is unknown
+    subscription: str | None  # the subscription's name, or None if the id is unknown
     error: str  # an error class, or empty if none was recorded
     status: int  # of the last response, or 0 if there was none
     count: int
@@ -38,7 +38,7 @@ class DeadGroup:
     sample_id: UUID  # the most recent entry
     said: str | None  # the sample's last error message
     is_removed: bool  # the subscription was removed
-    tenant: str | None = None  # of the sample
+    tenant: str | None = None  # the sample's tenant
 
     @property
     def obstacle(self) -> str | None:
@@ -73,7 +73,7 @@ class DeadGroups:
 
 
 def merge_groups(of_nodes: Sequence[DeadGroups], maximum: int) -> DeadGroups:
-    """Add up the groups of several nodes. Tallies supply those that a node's rows left out."""
+    """Add up several nodes' groups. Counts come from the tallies, since ``rows`` may be cut off."""
     if len(of_nodes) == 1:
         return of_nodes[0]
     tallies: dict[tuple[UUID, str, int], list[Tally]] = defaultdict(list)
@@ -100,7 +100,7 @@ def _with_totals(group: DeadGroup, tallies: Sequence[Tally]) -> DeadGroup:
 
 
 def merge_counts(of_nodes: Sequence[tuple[int, datetime | None]]) -> tuple[int, datetime | None]:
-    """Add up counts of dead letters, each with the time it was taken unless that is now."""
+    """Add up dead-letter counts, each paired with when it was taken (None if it is current)."""
     oldest = min((as_of for _, as_of in of_nodes if as_of), default=None)
     return sum(count for count, _ in of_nodes), oldest
 

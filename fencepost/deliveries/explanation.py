@@ -73,13 +73,13 @@ _DLQ_REASONS: Final[Mapping[str, str]] = {
     "transform_failed": "The transformation failed on this event; fix it, then replay",
     "filtered": "The subscription's filter leaves this event out",
 }
-_RETRIED_FOR: Final[Mapping[str, str]] = {
+_RETRY_REASONS: Final[Mapping[str, str]] = {
     "retry_after": "the endpoint asked to wait",
     "local_error": "local error, not counted as an attempt",
     "stalled": "its worker was frozen meanwhile, so the attempt is not counted",
     "lease_expired": "it may be what keeps stopping workers",
 }
-_RELEASED: Final[Mapping[str, str]] = {
+_RELEASE_REASONS: Final[Mapping[str, str]] = {
     "key_unavailable": "its encryption key is unavailable",
     "paused": "its subscription is paused",
     "tenant_paused": "its tenant is paused",
@@ -148,14 +148,16 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
             state, following = _held(delivery, context)
         case State.RECEIVED:
             state = "It was received and is not encrypted yet."
-            following = f"Fan-out encrypts it{_unless_no_worker(context)}."
+            following = f"Fan-out encrypts it{_no_worker_caveat(context)}."
         case _:
             state, following, due = _waiting(delivery, timeline, context)
-    return Explanation(state, following, due, (*causes(timeline), *_exemption(delivery, context)))
+    return Explanation(
+        state, following, due, (*causes(timeline), *_allow_networks_hint(delivery, context))
+    )
 
 
-def _exemption(delivery: Delivery, context: DeliveryContext) -> Iterator[str]:
-    """Name the setting that the trail of a tenant's endpoint leaves out."""
+def _allow_networks_hint(delivery: Delivery, context: DeliveryContext) -> Iterator[str]:
+    """Yield the setting that would allow a tenant's blocked address, which the trail omits."""
     is_blocked = delivery.last_error in REFUSED_URL
     if is_blocked and context.subscription.tenant not in {None, "*"}:
         yield (
@@ -219,7 +221,7 @@ def _held(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
     if expires > context.now:
         return state, f"Its lease expires at {until}. If the worker dies, another takes over."
     following = f"Its lease expired at {until}. The next available worker will reclaim it."
-    return state, following if context.workers else f"{following} {_no_worker(context)}"
+    return state, following if context.workers else f"{following} {_no_worker_text(context)}"
 
 
 def _waiting(
@@ -241,8 +243,8 @@ def _waiting(
     due = delivery.next_attempt_at
     if due is not None and due > context.now:
         when = f"Attempt {attempt} is due at {format_moment(due)}"
-        return state, f"{when}{_unless_no_worker(context)}.", due
-    return state, f"Attempt {attempt} is due. {_what_for(context)}", None
+        return state, f"{when}{_no_worker_caveat(context)}.", due
+    return state, f"Attempt {attempt} is due. {_why_not_claimed(context)}", None
 
 
 def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per fact
@@ -264,14 +266,14 @@ def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per f
                 f"The lease of {before.worker_id} expired without an outcome. That uses no attempt."
             )
         case Fact.RELEASED if detail.get("reason") == ErrorClass.KEY_UNAVAILABLE:
-            return _without_key(timeline, before)
+            return _explain_missing_key(timeline, before)
         case Fact.RELEASED:
             return f"{describe(before)}."
         case _:
             return f"{detail.get('operator') or before.worker_id} replayed it."
 
 
-def _without_key(timeline: Timeline, last: TrailRow) -> str:
+def _explain_missing_key(timeline: Timeline, last: TrailRow) -> str:
     """Name the missing key, and the first of the consecutive releases that it caused."""
     again = {State.LEASED, Fact.RELEASED, State.RETRIED}
     run = takewhile(lambda row: row.state in again, reversed(timeline.rows))
@@ -279,11 +281,11 @@ def _without_key(timeline: Timeline, last: TrailRow) -> str:
     return f"It has waited since {format_moment(since)} for a key: {last.error_message}."
 
 
-def _what_for(context: DeliveryContext) -> str:
+def _why_not_claimed(context: DeliveryContext) -> str:
     """Return the likely reason a due delivery is waiting. Only its claim records the actual one."""
     subscription = context.subscription
     if not context.workers:
-        return _no_worker(context)
+        return _no_worker_text(context)
     if context.trouble is not None:
         return f"No worker can claim deliveries: {context.trouble}."
     if context.behind is not None:
@@ -295,8 +297,10 @@ def _what_for(context: DeliveryContext) -> str:
             f"{context.backlog}"
         )
     limits = {
-        "subscription": _limits(subscription.rate_limit_per_second, subscription.max_in_flight),
-        "tenant": _limits(context.tenant_rate, context.tenant_max_in_flight),
+        "subscription": _format_limits(
+            subscription.rate_limit_per_second, subscription.max_in_flight
+        ),
+        "tenant": _format_limits(context.tenant_rate, context.tenant_max_in_flight),
     }
     if allows := [
         f"as its {whose}'s limit allows: {text}" for whose, text in limits.items() if text
@@ -305,7 +309,7 @@ def _what_for(context: DeliveryContext) -> str:
     return "The next worker with a free slot claims it."
 
 
-def _limits(rate: float | None, max_in_flight: int | None) -> str:
+def _format_limits(rate: float | None, max_in_flight: int | None) -> str:
     limits = []
     if rate is not None:
         limits.append(f"{rate:g} per second")
@@ -314,11 +318,11 @@ def _limits(rate: float | None, max_in_flight: int | None) -> str:
     return ", ".join(limits)
 
 
-def _unless_no_worker(context: DeliveryContext) -> str:
-    return "" if context.workers else f", if a worker runs by then. {_no_worker(context)[:-1]}"
+def _no_worker_caveat(context: DeliveryContext) -> str:
+    return "" if context.workers else f", if a worker runs by then. {_no_worker_text(context)[:-1]}"
 
 
-def _no_worker(context: DeliveryContext) -> str:
+def _no_worker_text(context: DeliveryContext) -> str:
     if context.last_beat is None:
         return "No worker has been started yet."
     return f"No worker is running: the last one reported at {format_moment(context.last_beat)}."
@@ -396,21 +400,21 @@ def _failures(timeline: Timeline) -> Iterator[str]:
     for name, numbers in attempts.items():
         is_unsent = name == ErrorClass.TOKEN_UNAVAILABLE
         without = ", without a request to the endpoint" if is_unsent else ""
-        yield f"{_which(numbers)} ended with {name}{without}{_added_detail(newest[name])}."
+        yield f"{_attempt_list(numbers)} ended with {name}{without}{_error_suffix(newest[name])}."
     for name, row in unsent.items():
         why = f": {row.error_message}" if row.error_message else ""
         yield f"No request was sent because of {name}{why}."
 
 
-def _added_detail(row: TrailRow) -> str:
-    """Return a failure's message after a colon, unless its status says it all."""
+def _error_suffix(row: TrailRow) -> str:
+    """Return a failure's message after a colon, or "" if the HTTP status is explanation enough."""
     is_plain = row.http_status_code and (row.detail or {}).get("class") != "bad_response"
     if is_plain or not row.error_message:
         return ""
     return re.sub(f"^: {row.http_status_code}(?= )", "", f": {row.error_message}")
 
 
-def _which(numbers: list[int]) -> str:
+def _attempt_list(numbers: list[int]) -> str:
     if len(numbers) == 1:
         return f"Attempt {numbers[0]}"
     if numbers == list(range(numbers[0], numbers[-1] + 1)) and len(numbers) > 2:  # noqa: PLR2004
@@ -424,18 +428,20 @@ def _which(numbers: list[int]) -> str:
 def unanswered(timeline: Timeline) -> list[int]:
     """Return the attempts that were repeated although the receiver may have processed them."""
     flights = [each for each in timeline.segments if each.kind is SegmentKind.IN_FLIGHT]
-    return [each.attempt or 0 for each in flights[:-1] if _is_unknown(timeline.ended_by(each))]
+    return [
+        each.attempt or 0 for each in flights[:-1] if _is_outcome_unknown(timeline.ended_by(each))
+    ]
 
 
 def _duplicates(timeline: Timeline) -> Iterator[str]:
     if unknown := unanswered(timeline):
         yield (
-            f"The receiver may have seen it more than once: {_which(unknown).lower()} had no"
+            f"The receiver may have seen it more than once: {_attempt_list(unknown).lower()} had no"
             " recorded response, so it was sent again. Receivers should deduplicate on webhook-id."
         )
 
 
-def _is_unknown(ending: TrailRow | None) -> bool:
+def _is_outcome_unknown(ending: TrailRow | None) -> bool:
     if ending is None:
         return False
     is_lost = ending.state == Fact.LEASE_EXPIRED
@@ -628,7 +634,7 @@ def _retried(detail: Mapping[str, object], before: TrailRow | None) -> str:
     delay_ms = delay if isinstance(delay, int | float) else 0
     if delay_ms <= 0:
         return "Rescheduled, due immediately"
-    why = _RETRIED_FOR.get(str(detail.get("reason")))
+    why = _RETRY_REASONS.get(str(detail.get("reason")))
     if why is None and before is not None and before.state == Fact.FAILED:
         why = "backoff with jitter"
     return f"Rescheduled for +{format_duration(delay_ms)}{f' ({why})' if why else ''}"
@@ -669,21 +675,21 @@ def _released(row: TrailRow, detail: Mapping[str, object]) -> str:
     reason = str(detail.get("reason"))
     has_cause = row.error_message and reason in {"token_unavailable", "expression_postponed"}
     why = f" ({row.error_message})" if has_cause else ""
-    return f"Released unsent by worker {row.worker_id}: {_RELEASED.get(reason, reason)}{why}"
+    return f"Released unsent by worker {row.worker_id}: {_RELEASE_REASONS.get(reason, reason)}{why}"
 
 
 def _replayed(row: TrailRow, detail: Mapping[str, object]) -> str:
     bulk = f" in replay {detail['replay_id']}" if detail.get("replay_id") else ""
-    return f"Replayed by {detail.get('operator') or row.worker_id}{bulk}{_because(detail)}"
+    return f"Replayed by {detail.get('operator') or row.worker_id}{bulk}{_reason_suffix(detail)}"
 
 
 def _discarded(row: TrailRow, detail: Mapping[str, object]) -> str:
     if "condition" in detail:
         return f"Left out by the filter: {detail['condition']} is false"
-    return f"Discarded by {detail.get('operator') or row.worker_id}{_because(detail)}"
+    return f"Discarded by {detail.get('operator') or row.worker_id}{_reason_suffix(detail)}"
 
 
-def _because(detail: Mapping[str, object]) -> str:
+def _reason_suffix(detail: Mapping[str, object]) -> str:
     return f": {detail['reason']}" if detail.get("reason") else ""
 
 

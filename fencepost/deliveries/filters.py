@@ -57,9 +57,11 @@ class DeliveryFilter:
     """Selects deliveries. Every field that is set must match, on any one of its values.
 
     ``PARAMETERS`` describes the fields. ``since`` (``from``) is inclusive and ``until``
-    (``to``) is exclusive. A timedelta counts back from now. ``ref_hash`` is no parameter: it holds
-    the keyed hashes of ``q``, and either of the two may match. Nor is ``as_sent``, with which
-    ``type`` also matches the names ``webhook.…`` that tests and notices were sent under.
+    (``to``) is exclusive. A timedelta counts back from now.
+
+    Two fields are not query parameters. ``ref_hash`` holds the keyed hashes of ``q``, and a match
+    on either is enough. With ``as_sent``, ``type`` also matches the ``webhook.…`` names under which
+    test events and notices were sent.
     """
 
     id: tuple[UUID, ...] = ()
@@ -154,14 +156,17 @@ class DeliveryFilter:
     def stored_err(self) -> tuple[ErrorClass, ...]:
         """The values of ``last_error`` that ``err`` stands for.
 
-        Each error's own name is among them, so that the next release can store that.
+        Each error's own name is included too, so that a later release can store that name instead.
         """
         stored = [error.stored for error in self.err]
         return tuple(dict.fromkeys([*stored, *self.err]))
 
     @property
     def has_5xx_status(self) -> bool | None:
-        """Whether a stored ``http_5xx`` must have a status, or must not. None if either will do."""
+        """Whether matching ``http_5xx`` rows must have an HTTP status, or None if either will do.
+
+        ``token_unavailable`` is stored as ``http_5xx`` without a status.
+        """
         answered = ErrorClass.HTTP_5XX in self.err
         tokenless = ErrorClass.TOKEN_UNAVAILABLE in self.err
         return None if answered == tokenless or (answered and self.code) else answered
@@ -199,7 +204,7 @@ class DeliveryFilter:
     def with_own_times(self) -> DeliveryFilter:
         """Keep only the time bounds that an index of deliveries can apply.
 
-        With ``counted`` they are about the trail, so a delivery may be of any earlier time.
+        With ``counted``, the bounds apply to trail rows, and the delivery itself may be much older.
         """
         if not self.counted:
             return self
@@ -278,7 +283,7 @@ def ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
 
 
 def states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
-    """Parse state names, in lower case or as answers have them."""
+    """Parse state names, in lower case or in the upper case that API responses use."""
     known = {state.lower(): state for state in State}
     expected = f"one of {' '.join(known)}"
     known |= {state.value: state for state in State}
@@ -382,11 +387,11 @@ class Parameter:
     """One filter of delivery lists, for query strings, forms and the command line.
 
     Attributes:
-        parse: takes the name and one text, or all texts if it is repeatable.
-        value: what to write, as in ``--min-attempts N``. ``0|1`` makes it a switch.
-        needs_scan: no index serves it, so a list searches a limited number of rows at a time.
-        is_for_dlq: it can tell dead letters apart.
-        since: workers of an older schema revision cannot run a bulk action that has it.
+        parse: takes the name and one value, or all values if the filter is repeatable.
+        value: the placeholder in help texts, as in ``--min-attempts N``. ``0|1`` makes a switch.
+        needs_scan: no index serves the filter, so a list scans a limited number of rows per page.
+        is_for_dlq: the filter is useful in a list of only dead letters.
+        since: the schema revision that workers need in order to run a bulk action with this filter.
     """
 
     name: str
@@ -404,7 +409,7 @@ class Parameter:
 
     @property
     def attribute(self) -> str:
-        """Its field of ``DeliveryFilter``."""
+        """The name of the matching ``DeliveryFilter`` field."""
         return {"from": "since", "to": "until"}.get(self.name, self.name)
 
     def read(self, texts: Sequence[str]) -> Any:  # noqa: ANN401 - the field's type
@@ -412,7 +417,7 @@ class Parameter:
         return self.parse(self.name, texts if self.is_repeatable else texts[0])
 
     def write(self, value: object) -> list[str]:
-        """Invert ``read``."""
+        """Format a field's value as parameter values. This is the inverse of ``read``."""
         match value:
             case None | datetime() | timedelta():
                 return moment_texts(value)

@@ -19,19 +19,21 @@ def merge_pages(
 ) -> Page[Row]:
     """Return the page that one database with all of these rows would return.
 
-    ``is_backwards`` says that they were read with ``before``, or from the end. The page ends where
-    the first node stopped reading, because that node may have rows beyond. Of rows with the same
-    id, the one from the earliest page is kept.
+    ``is_backwards`` means that the pages were read with ``before``, or from the end. The result
+    ends at the earliest point where any node stopped reading, because that node may have more rows
+    after it. If several pages have a row with the same id, the first page's row is kept.
     """
     if len(pages) == 1:
         return pages[0]
     if is_backwards:
-        turned = [_turned(page) for page in pages]
-        return _turned(_merge_forwards(turned, position, limit, is_descending=is_oldest_first))
+        turned = [_reverse_page(page) for page in pages]
+        return _reverse_page(
+            _merge_forwards(turned, position, limit, is_descending=is_oldest_first)
+        )
     return _merge_forwards(pages, position, limit, is_descending=not is_oldest_first)
 
 
-def _turned(page: Page[Row]) -> Page[Row]:
+def _reverse_page(page: Page[Row]) -> Page[Row]:
     return Page(page.rows[::-1], page.prev, page.next)
 
 

@@ -1,4 +1,4 @@
-"""Every reason for which a delivery fails or waits: whose it is, how it ends, and who is alerted.
+"""Every reason for a delivery to fail or wait: who can fix it, how it ends, and its alert.
 
 Health, metrics, alerts and ``fencepost doctor`` all read this list. A worker that releases or
 refuses deliveries for a new reason needs a line here, and nothing else.
@@ -15,15 +15,15 @@ from typing import Final
 from fencepost.models import ErrorClass
 
 REFUSED_URL: Final = frozenset({ErrorClass.ADDRESS_FORBIDDEN, ErrorClass.INVALID_URL})
-"""The failures that an allowance in the workers' settings may cure."""
+"""The failures that the workers' ``FENCEPOST_*ALLOW_*`` settings may fix."""
 
 
 class Whose(StrEnum):
-    """Who can fix it."""
+    """Who can fix the problem."""
 
     RECEIVER = "receiver"  # the endpoint's owner
-    SENDER = "sender"  # the operator; customers learn only that it is not theirs
-    NOBODY = "nobody"  # somebody chose it
+    SENDER = "sender"  # the operator; customers learn only that the problem is not theirs
+    NOBODY = "nobody"  # intentional, such as a pause or a limit
 
 
 class End(StrEnum):
@@ -36,7 +36,7 @@ class End(StrEnum):
 
 
 class Source(StrEnum):
-    """How it is found."""
+    """Where a reason is detected."""
 
     FAILURE = "failure"  # the error class of a failed attempt or a refusal
     RELEASE = "release"  # a worker gives the delivery back, and notes why
@@ -49,8 +49,8 @@ class Reason:
     """A reason to fail, refuse, release or hold a delivery.
 
     Attributes:
-        alert: the kind of alert that opens when it lasts.
-        stops: nothing can be sent while it applies, as opposed to being sent late.
+        alert: the kind of alert that opens if the reason persists.
+        stops: True if nothing can be sent while the reason applies, False if it only causes delay.
     """
 
     code: str
@@ -64,7 +64,7 @@ class Reason:
 
     @property
     def operators_advice(self) -> str:
-        """The advice, with what only the operator can change."""
+        """The advice, plus the settings that only an operator can change."""
         if self.code not in REFUSED_URL:
             return self.advice
         return (
@@ -87,7 +87,7 @@ def _ours(code: str, source: Source, detail: str, advice: str, end: End = End.FI
     return Reason(str(code), Whose.SENDER, source, end, _BLOCKED, detail, advice)
 
 
-def _late(code: str, whose: Whose, detail: str, advice: str) -> Reason:
+def _delayed(code: str, whose: Whose, detail: str, advice: str) -> Reason:
     return Reason(code, whose, Source.QUEUE, End.FIX, "queue.old", detail, advice, stops=False)
 
 
@@ -149,21 +149,22 @@ _ALL: Final = (
           "see `fencepost node list`; `fencepost node join` renews the copies"),
     _ours("workers_too_old", Source.QUEUE, "no running worker knows one of its options",
           "upgrade a worker, or remove the option"),
-    # Alerts are events, so these two can open one only afterwards. Prometheus pages meanwhile.
+    # Alerts are sent as events, so these two reasons can raise one only after workers recover.
+    # Until then, only Prometheus can page.
     Reason("no_worker", Whose.SENDER, Source.QUEUE, End.FIX, "workers.gone",
            "no worker is running", "start one: fencepost worker"),
     Reason("kms_away", Whose.SENDER, Source.QUEUE, End.FIX, "queue.old",
            "no worker can send", "check AWS KMS or the environment, as fencepost doctor says"),
-    _late("fan_out", Whose.SENDER, "events wait for their fan-out", _LOGS),
-    _late("busy", Whose.SENDER, "workers are behind",
-          "add workers, or simplify the filter or transformation if it is slow"),
+    _delayed("fan_out", Whose.SENDER, "events wait for their fan-out", _LOGS),
+    _delayed("busy", Whose.SENDER, "workers are behind",
+             "add workers, or simplify the filter or transformation if it is slow"),
 
-    _late("slowed", Whose.RECEIVER, "fewer requests are sent at a time after failures",
-          "each success speeds it up again"),
-    _late("order", Whose.NOBODY, "deliveries wait for an earlier one, to keep their order",
-          "see why the first one waits, or discard it"),
-    _late("limited", Whose.NOBODY, "deliveries wait for a sending limit",
-          "raise the limits of the endpoint or its tenant"),
+    _delayed("slowed", Whose.RECEIVER, "fewer requests are sent at a time after failures",
+             "each success speeds it up again"),
+    _delayed("order", Whose.NOBODY, "deliveries wait for an earlier one, to keep their order",
+             "see why the first one waits, or discard it"),
+    _delayed("limited", Whose.NOBODY, "deliveries wait for a sending limit",
+             "raise the limits of the endpoint or its tenant"),
     Reason(ErrorClass.PAYLOAD_ERASED.value, Whose.NOBODY, Source.FAILURE, End.DLQ, "dlq.growing",
            "the payload was erased", "nothing has to be done"),
     Reason(ErrorClass.SUBSCRIPTION_REMOVED.value, Whose.NOBODY, Source.FAILURE, End.DLQ,
@@ -182,11 +183,11 @@ REASONS: Final[Mapping[str, Reason]] = MappingProxyType({each.code: each for eac
 OUR_SIDE: Final = _ours(
     "sender", Source.QUEUE, "there is a problem on our side", "you need not change anything"
 )
-"""What a tenant sees in place of every reason that is the sender's."""
+"""What a tenant sees instead of any reason whose ``whose`` is ``SENDER``."""
 
 
 def reason_of(code: str) -> Reason:
-    """Look up a reason. One that only a newer worker knows is taken for the sender's."""
+    """Look up a reason. An unknown code, from a newer worker, counts as the sender's problem."""
     return REASONS.get(code) or _ours(code, Source.RELEASE, f"workers report {code}", _LOGS)
 
 

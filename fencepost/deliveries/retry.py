@@ -51,12 +51,12 @@ class Preset:
 
     max_attempts: int
     delays: tuple[timedelta, ...]  # after each attempt; the last one repeats
-    horizon: timedelta | None = None  # the most that its delays and requests add up to
+    horizon: timedelta | None = None  # limit on the total time of all delays and requests
     jitter: tuple[float, float] = (0.5, 1.0)  # range of the random factor applied to each delay
     retries_all_but_gone: bool = False  # retry every status except 2xx and 410
 
 
-def _doubling(base: timedelta, cap: timedelta) -> tuple[timedelta, ...]:
+def _doubling_delays(base: timedelta, cap: timedelta) -> tuple[timedelta, ...]:
     delays = [base]
     while delays[-1] < cap:
         delays.append(min(cap, delays[-1] * 2))
@@ -73,13 +73,13 @@ PRESETS: Final[Mapping[str, Preset]] = MappingProxyType(
                 timedelta(minutes=30),
                 *(timedelta(hours=hours) for hours in (2, 5, 10, 14, 20, 24)),
             ),
-            jitter=(1.0, 1.1),  # shorter delays would end it before its 75 hours are over
+            jitter=(1.0, 1.1),  # never below 1, so that the schedule lasts its full 75 hours
             retries_all_but_gone=True,
         ),
         # The horizon ends this preset: even with minimal jitter, attempt 24 would be too late.
         "three-days": Preset(
             max_attempts=24,
-            delays=_doubling(timedelta(seconds=15), timedelta(hours=12)),
+            delays=_doubling_delays(timedelta(seconds=15), timedelta(hours=12)),
             horizon=timedelta(hours=72),
         ),
     }
@@ -198,7 +198,7 @@ class Success:
     says_failed: Callable[[bytes], bool] | None = None
 
     def objection(self, reply: Reply) -> str | None:
-        """Return why a reply is no success, without quoting it."""
+        """Return why a response does not count as a success, without quoting its body."""
         if self.statuses and reply.status not in self.statuses:
             return "that is not a success status of this endpoint"
         if self.failure_text and self.failure_text.encode() in reply.body:
@@ -235,7 +235,7 @@ def classify(
             kind = ErrorClass.BAD_RESPONSE
             return Outcome(Verdict.RETRY, kind, message, status, _retry_after(reply))
         return Outcome(Verdict.DELIVERED, None, reply.message, status)
-    error = _class_of(status)
+    error = _error_class_of(status)
     retried = _is_retried_by_default(status, error, preset) or status in retry_statuses
     retried = retried and status not in no_retry_statuses
     return Outcome(
@@ -255,7 +255,7 @@ def _is_retried_by_default(status: int, error: ErrorClass, preset: str | None) -
     return status in DEFAULT_RETRY_STATUSES or error is ErrorClass.BAD_RESPONSE
 
 
-def _class_of(status: int) -> ErrorClass:
+def _error_class_of(status: int) -> ErrorClass:
     match status // 100:
         case 3:
             return ErrorClass.REDIRECT

@@ -63,7 +63,7 @@ RULES: Final = (
     Rule(State.DELIVERED, Part.WHOLE, SegmentKind.PARKED),
     Rule(State.DLQ, Part.WHOLE, SegmentKind.PARKED),
 )
-"""In time order. ``divide`` applies them to one trail; ``store.rollups`` turns them into SQL.
+"""In time order. ``divide`` applies them to one trail; the statistics' rollups turn them into SQL.
 
 Facts have no rule: a fact ends a segment, and the row written with it starts the next.
 """
@@ -123,7 +123,7 @@ class Segment:
     waited_for: str | None = None  # a ``WaitedFor`` value, once the wait is over
     seq: int | None = None  # of the row that started it
     is_open: bool = False
-    is_tenant_wait: bool = False  # the pause or limit that it waited for is its tenant's
+    is_tenant_wait: bool = False  # the wait was for a pause or limit of the tenant
 
     @property
     def end_ms(self) -> int:
@@ -165,7 +165,9 @@ class Excerpt:
 
 
 _FACTS: Final = frozenset(Fact)
-_OWNED: Final = frozenset({SegmentKind.INGEST, SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
+_KINDS_WITH_WORKER: Final = frozenset(
+    {SegmentKind.INGEST, SegmentKind.PREPARING, SegmentKind.IN_FLIGHT}
+)
 _WAITS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _OUTSIDE_ATTEMPTS: Final = frozenset({SegmentKind.INGEST, SegmentKind.PARKED})
 
@@ -210,30 +212,32 @@ def build(
             chain.add_until(_begin(row, span.kind, attempts), span.end)
         segment = _begin(row, last.kind, attempts)
         if ending is None:
-            chain.add_until(_blame_tenant(segment, is_held=is_tenant_paused), now, is_open=True)
+            chain.add_until(_mark_tenant_wait(segment, is_held=is_tenant_paused), now, is_open=True)
         else:
             _add_ended(chain, segment, ending, waited_for)
     if excerpt is not None:
-        late = _of_leases_in(rows, late)
+        late = _fenced_writes_of_rows(rows, late)
     return Timeline(at.origin, tuple(rows), _with_fenced(chain, late), late, chain.total_ms)
 
 
 def _add_ended(
     chain: _SegmentList, segment: Segment, ending: TrailRow, waited_for: str | None
 ) -> None:
-    segment = _blame_tenant(segment, is_held="tenant_wait" in (ending.detail or {}))
+    segment = _mark_tenant_wait(segment, is_held="tenant_wait" in (ending.detail or {}))
     reason = waited_for if segment.kind in _WAITS else None
     chain.add_until(segment, ending.created_at, outcome=ending.state, waited_for=reason)
 
 
-def _blame_tenant(segment: Segment, *, is_held: bool) -> Segment:
+def _mark_tenant_wait(segment: Segment, *, is_held: bool) -> Segment:
     """Mark a wait that the tenant's pause or limits caused, rather than the subscription's."""
     if is_held and segment.kind in _WAITS:
         return replace(segment, is_tenant_wait=True)
     return segment
 
 
-def _of_leases_in(rows: Sequence[TrailRow], late: Sequence[FencedWrite]) -> tuple[FencedWrite, ...]:
+def _fenced_writes_of_rows(
+    rows: Sequence[TrailRow], late: Sequence[FencedWrite]
+) -> tuple[FencedWrite, ...]:
     leases = {(row.worker_id, row.fencing_token) for row in rows}
     return tuple(each for each in late if (each.worker_id, each.fencing_token) in leases)
 
@@ -265,7 +269,7 @@ class _SegmentList:
 
 def _begin(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
     attempt = attempts if kind is SegmentKind.IN_FLIGHT else attempts + 1
-    is_owned = kind in _OWNED
+    is_owned = kind in _KINDS_WITH_WORKER
     return Segment(
         kind,
         start_ms=0,

@@ -95,7 +95,8 @@ def log_change(
 def read_replay_wait(conn: Connection[Any], tenant: str, maximum: int) -> timedelta | None:
     """Return how long the tenant must wait, if it has over ``maximum`` replays in the last hour.
 
-    Call this after logging a replay and before committing. Its lock counts concurrent ones in turn.
+    Call this after logging a replay and before committing. It takes a lock, so that concurrent
+    replays are counted one after another.
     """
     conn.execute(_SQL.lock_replays, {"tenant": tenant})
     return fetch_value(conn, _SQL.read_replay_wait, {"tenant": tenant, "maximum": maximum})

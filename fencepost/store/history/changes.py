@@ -24,7 +24,7 @@ _SQL = load("history/changes.sql")
 MAX_ROWS: Final = 5_000
 """The most rows that one poll counts. Beyond that, everything is treated as changed."""
 
-_NEVER: Final = 2**63 - 1
+_MAX_XID: Final = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,10 +36,10 @@ class Changes:
         upto: the snapshot's xmax.
         pending: transactions below ``upto`` that were in progress.
         rows: new trail rows, up to ``MAX_ROWS``.
-        died: entries into the DLQ among them.
-        left_queue: replays and discards among them.
+        died: how many of the new rows put a delivery in the DLQ, not counting discards.
+        left_queue: how many of the new rows are replays or discards.
         fenced: whether fencing refused a stale write.
-        tenants: if asked for, ``died`` and ``left_queue`` of each tenant with anything new.
+        tenants: with ``by_tenant``, ``[died, left_queue]`` for each tenant that has anything new.
     """
 
     now: datetime
@@ -73,10 +73,10 @@ def read_changes(
 ) -> Changes:
     """Return the changes since the previous poll. The first poll (None) reports none."""
     if since is None:
-        return _read(conn, _NEVER, [])
+        return _read(conn, _MAX_XID, [])
     changes = _read(conn, since.upto, since.pending, by_tenant=by_tenant)
     # Transaction ids start over when a dump is restored into another cluster.
-    return changes if changes.upto >= since.upto else _read(conn, _NEVER, [])
+    return changes if changes.upto >= since.upto else _read(conn, _MAX_XID, [])
 
 
 def read_since(conn: Connection[Any], mark: int, *, by_tenant: bool = False) -> Changes | None:

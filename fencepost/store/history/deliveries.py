@@ -36,16 +36,16 @@ _SQL = load("history/deliveries.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
 
 MAX_HITS: Final = 50
-"""The most search results of each kind."""
+"""The maximum number of search results of each kind."""
 SHORTEST: Final = 3
 """The minimum length of a search prefix. An exact match may be shorter."""
 NAMES_SEARCHED: Final = 20_000
-"""The most subscriptions, and the most tenants, whose names a search looks inside."""
+"""A substring search scans the names of at most this many subscriptions, and as many tenants."""
 EVENTS_SEARCHED: Final = 20_000
-"""The most events whose keys and types one search looks inside."""
+"""A substring search scans the idempotency keys and types of at most this many events."""
 
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-_VISIBLE = re.compile(r"[!-~]{1,255}")
+_PRINTABLE_ASCII = re.compile(r"[!-~]{1,255}")
 
 Kind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
 
@@ -54,7 +54,7 @@ SCAN_LIMIT: Final = 150_000
 APART_SCAN_LIMIT: Final = 40_000
 """The scan limit for scattered rows: dead letters, or those of one subscription."""
 TENANT_SCAN_LIMIT: Final = 5_000
-"""The scan limit for a tenant's deliveries, each of which may be on a page of its own."""
+"""The scan limit for a tenant's deliveries, each of which may be on a different disk page."""
 TRAIL_SCAN_LIMIT: Final = 4_000
 """The scan limit when each row needs a trail lookup."""
 
@@ -109,11 +109,11 @@ def refresh_deliveries(
     """Reload deliveries in order, each with whether it still matches. Skip deleted ones."""
     conditions, params = where(pin(conn, scope))
     query = sql.SQL(_SQL.refresh_deliveries).format(columns=_COLUMNS, conditions=conditions)
-    with conn.cursor(row_factory=kwargs_row(_matched)) as cur:
+    with conn.cursor(row_factory=kwargs_row(_delivery_with_match)) as cur:
         return cur.execute(query, {**params, "ids": list(ids)}).fetchall()
 
 
-def _matched(*, matches: bool, **rest: Any) -> tuple[Delivery, bool]:  # noqa: ANN401 - a row
+def _delivery_with_match(*, matches: bool, **rest: Any) -> tuple[Delivery, bool]:  # noqa: ANN401 - a row
     return _delivery(**rest), matches
 
 
@@ -134,7 +134,7 @@ def get_delivery(conn: Connection[Any], delivery_id: UUID) -> Delivery:
 def list_of_event(
     conn: Connection[Any], event_id: UUID, *, limit: int | None = None, failures_first: bool = False
 ) -> list[Delivery]:
-    """List the deliveries of an event in creation order, or by how badly they failed."""
+    """List an event's deliveries in creation order, or with the worst failures first."""
     params = {"event_id": event_id, "limit": limit, "failures_first": failures_first}
     query = sql.SQL(_SQL.list_of_event).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
@@ -142,7 +142,7 @@ def list_of_event(
 
 
 def list_of_events(conn: Connection[Any], ids: Sequence[UUID], *, maximum: int) -> list[Delivery]:
-    """List the first deliveries of each of these events."""
+    """List up to ``maximum`` deliveries for each of these events, oldest first."""
     query = sql.SQL(_SQL.list_of_events).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
         return cur.execute(query, {"ids": list(ids), "maximum": maximum}).fetchall()
@@ -340,7 +340,7 @@ class Results:
 
     @property
     def hits(self) -> Sequence[Found]:
-        """The exact matches, or else all others."""
+        """The exact matches if there are any, and otherwise the prefix and substring matches."""
         known = {(hit.kind, hit.id) for hit in self.by_prefix}
         inside = [hit for hit in (*self.in_names, *self.in_keys) if (hit.kind, hit.id) not in known]
         return self.exact or [*self.by_prefix, *inside]
@@ -349,14 +349,14 @@ class Results:
 def find(
     conn: Connection[Any], text: str, *, keyring: Keyring | None, tenant: str | None = None
 ) -> Results:
-    """Search like ``look_up``, with a result that ``merge_results`` takes."""
+    """Search for exact and prefix matches. The results of several nodes go to ``merge_results``."""
     return Results(*_look_up(conn, text.strip(), keyring, tenant))
 
 
 def search(
     conn: Connection[Any], text: str, *, keyring: Keyring, is_bound: bool, start: UUID | None = None
 ) -> Results:
-    """Search like ``look_up``, and without an exact match also inside names, keys and event types.
+    """Search like ``find``, and without an exact match also inside names, keys and event types.
 
     ``start`` continues an earlier search at its ``next_event``, in events only.
     """
@@ -375,7 +375,7 @@ def search(
         in_names=[] if start else fetch_all(conn, Found, _SQL.inside_names, params),
         has_more_names=not start and bool(fetch_value(conn, _SQL.has_more_names, params)),
     )
-    if not _VISIBLE.fullmatch(text):
+    if not _PRINTABLE_ASCII.fullmatch(text):
         return results
     events = fetch_all(conn, Found, _SQL.inside_events, params)
     return replace(
@@ -393,7 +393,7 @@ def _event_before(hit: Found) -> UUID:
 
 
 def merge_results(parts: Sequence[Results]) -> Results:
-    """Merge the results of several nodes. They reach back as far as every node has searched."""
+    """Merge several nodes' results, keeping only events in the range that every node searched."""
     if len(parts) == 1:
         return parts[0]
     if exact := _merge_hits(part.exact for part in parts):
@@ -441,7 +441,7 @@ def _look_up(
     params: dict[str, object] = {"limit": MAX_HITS, "tenant": tenant, "text": text}
     exact: list[Found] = []
     if keyring is not None:
-        # The outbox first, or an event that is fanned out in between would be missed.
+        # Search the outbox first. Otherwise an event that is fanned out in between would be missed.
         params["waiting"] = find_waiting(conn, keyring, text, tenant)
         params["hashes"] = list(hash_ref(conn, keyring, text))
         exact += fetch_all(conn, Found, _SQL.by_ref, params)
@@ -449,8 +449,10 @@ def _look_up(
     if bounds := lists.id_range(ids[-1] if ids else text):
         exact += fetch_all(conn, Found, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]})
     if exact and not text.isascii() and conn.info.parameter_status("server_encoding") != "UTF8":
-        return exact, []  # a sealed reference may have characters that the database refuses
-    hits = fetch_all(conn, Found, _SQL.by_key, params) if _VISIBLE.fullmatch(text) else []
+        # The text matched an encrypted reference. Stop here, because the next queries could fail on
+        # characters that the database's encoding cannot represent.
+        return exact, []
+    hits = fetch_all(conn, Found, _SQL.by_key, params) if _PRINTABLE_ASCII.fullmatch(text) else []
     hits += fetch_all(conn, Found, _SQL.by_name, params)
     exact += [hit for hit in hits if text in (hit.label, hit.id)]
     unique = {(hit.kind, hit.id): hit for hit in exact}
@@ -470,7 +472,7 @@ def find_reach(
 ) -> Position | None:
     """Return the last row that a page may scan, or None if it may scan all of them.
 
-    ``scope`` must be pinned. ``place`` holds the parameters of ``keyset``.
+    ``scope`` must have absolute times (see ``pin``). ``place`` holds the parameters of ``keyset``.
     """
     if not _needs_scan(scope):
         return None
@@ -534,7 +536,10 @@ def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
 def count_with_oldest(
     conn: Connection[Any], scope: DeliveryFilter, maximum: int
 ) -> tuple[int, datetime | None]:
-    """Count up to ``maximum`` of a pinned filter's deliveries, and find the oldest of those."""
+    """Count up to ``maximum`` matching deliveries, and return when the oldest was created.
+
+    ``scope`` must have absolute times (see ``pin``).
+    """
     conditions, params = where(scope)
     query = sql.SQL(_SQL.count_with_oldest).format(conditions=conditions)
     ((count, oldest),) = conn.execute(query, params | {"maximum": maximum})

@@ -1,9 +1,9 @@
 -- Lists use keyset pagination and sort by time only: an index on duration or attempts would be rewritten by every
--- attempt. Each part of a search is one index range. Replays and discards write state and trail in one statement; no
--- worker holds these rows, so their guard is the state read under the row lock.
+-- attempt. Each part of a search is one index range. Replays and discards write state and trail in one statement. No worker
+-- has leased these rows, so instead of a fencing token they are guarded by the state that is read under the row lock.
 
 -- name: columns
--- The tenants' view cannot hide a lease or a discard's reason: partial indexes and writes need the plain columns.
+-- Hides the lease and a discard's reason from tenants. Their view cannot do that: partial indexes and writes need the plain columns.
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
 d.budget_start, d.next_attempt_at, d.last_status, webhook_error(d.last_error, d.last_status) AS last_error,
 CASE WHEN fencepost_tenant() IS NULL THEN d.worker_id END AS worker_id,
@@ -114,7 +114,7 @@ UNION ALL
   ORDER BY s.id DESC LIMIT %(limit)s)
 
 -- name: by_key
--- Keys are printable ASCII in byte order, so a prefix is a range even in a generic plan.
+-- Idempotency keys are printable ASCII and sort in byte order, so a prefix search is an index range even in a generic plan.
 (SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label, NULL::timestamptz AS at, NULL AS tenant
    FROM webhook_idempotency_keys k
   WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND %(tenant)s::text IS NULL
@@ -156,7 +156,7 @@ UNION ALL
   ORDER BY w.started_at DESC LIMIT %(limit)s)
 
 -- name: inside_names
--- No index finds the middle of a text, so this and inside_events scan a bounded number of rows.
+-- No index supports a substring search, so this statement and inside_events scan a limited number of rows.
 (SELECT 'tenant' AS kind, t.id, t.id AS label, t.created_at AS at, t.id AS tenant
    FROM (SELECT id, created_at FROM webhook_tenants ORDER BY id LIMIT %(names)s) t
   WHERE strpos(lower(t.id), lower(%(text)s)) > 0
@@ -188,7 +188,7 @@ SELECT t.name
 SELECT (SELECT id FROM webhook_events WHERE id <= %(start)s ORDER BY id DESC OFFSET %(events)s LIMIT 1)
 
 -- name: replay_moves
--- Replays the eligible rows of "picked", and reports on every row in "judged".
+-- Replays the eligible rows of "picked". "judged" lists every locked row, with the obstacle that kept it from being replayed, if any.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
     SELECT l.*, p.place, l.seq <> p.seq AS has_moved
@@ -201,7 +201,7 @@ found AS MATERIALIZED (
 ),
 judged AS MATERIALIZED (
     SELECT f.id, f.from_state, f.place, s.max_attempts, s.ordered, r.detail ->> 'operator' AS replayed_by, r.created_at AS replayed_at,
-           -- If we waited for the lock, the row is newer than the snapshot that the joins see.
+           -- has_moved: the row changed while we waited for its lock, so it is newer than the snapshot that the joins see.
            CASE WHEN f.has_moved THEN 'moved'
                 WHEN f.from_state NOT IN ('RETRIED', 'DLQ', 'DELIVERED') THEN 'state'
                 WHEN s.removed_at IS NOT NULL OR s.id IS NULL THEN 'removed'
@@ -229,7 +229,7 @@ moved AS (
            max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts ELSE j.max_attempts END,
            expiries = CASE WHEN j.from_state = 'RETRIED' THEN d.expiries ELSE 0 END,
            lane = CASE WHEN j.from_state = 'RETRIED' THEN d.lane ELSE 1 END,
-           is_ordered = d.is_ordered OR j.ordered,     -- keeps its original position
+           is_ordered = d.is_ordered OR j.ordered,     -- in an ordered subscription, the delivery keeps its original position
            dead_at = NULL, dead_reason = NULL, discarded_at = NULL,
            replay_id = coalesce(%(replay_id)s, d.replay_id),
            moved_in = pg_current_xact_id(), updated_at = t.now

@@ -24,20 +24,20 @@ from fencepost.store.sending.bodies import FilteredSubscription
 _SQL = load("history/event_log.sql")
 
 MAX_OF_EACH: Final = 100
-"""The deliveries, and the filtered subscriptions, that are listed for one event."""
+"""The most deliveries, and the most filtered subscriptions, that are listed for one event."""
 SCAN_LIMIT: Final = 20_000
-"""No index has the type, so a page of one type searches this many events. The next goes on."""
+"""The event type is not indexed, so a page that filters by type scans at most this many events."""
 
 
 @dataclass(frozen=True, slots=True)
 class EventFilter:
-    """Which events to list. ``q`` is a reference, an idempotency key, or an id or its start."""
+    """Which events to list. ``q`` is a reference, an idempotency key, an id or an id prefix."""
 
     tenant: str | None = None
     q: str | None = None
     since: datetime | None = None
     until: datetime | None = None
-    type: str | None = None  # a pattern
+    type: str | None = None  # a glob, such as invoice.*
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class LoggedEvent:
 
     @property
     def position(self) -> Position:
-        """Its place in the log."""
+        """The event's sort key in the log."""
         return Position(self.event.id)
 
 
@@ -73,7 +73,8 @@ def list_events(
         of_tenant = sql.SQL(_SQL.key_of_tenant if scope.tenant else _SQL.everything)
         conditions.append(sql.SQL(_SQL.search).format(of_tenant=of_tenant))
         params["low"], params["high"] = id_range(text) or (None, None)
-        params["key"] = text if text.isascii() else None  # the encoding may lack the rest
+        # Idempotency keys are ASCII, and the database's encoding might reject other characters.
+        params["key"] = text if text.isascii() else None
         params["hashes"] = list(events.hash_ref(conn, keyring, text))
         params["waiting"] = events.find_waiting(conn, keyring, text, scope.tenant)
     indexed = sql.SQL(" AND ").join(conditions or [sql.SQL(_SQL.everything)])
@@ -104,7 +105,7 @@ def list_events(
 
 
 def complete(conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]) -> list[LoggedEvent]:
-    """Add to each event what became of it."""
+    """Return the events with their references, deliveries, filtered subscriptions and routing."""
     ids = [event.id for event in rows]
     if not ids:
         return []
@@ -114,7 +115,8 @@ def complete(conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]) -> 
     for delivery in list_of_events(conn, ids, maximum=MAX_OF_EACH):
         deliveries[delivery.event_id].append(delivery)
     for id_, sub, *rest in conn.execute(_SQL.list_filtered, {"ids": ids, "maximum": MAX_OF_EACH}):
-        if all(each.subscription_id != sub for each in deliveries[id_]):  # by a later backfill
+        # A later backfill may have created a delivery for a subscription that was filtered out.
+        if all(each.subscription_id != sub for each in deliveries[id_]):
             filtered[id_].append(FilteredSubscription(sub, *rest))
     unsent = [one for one in rows if not (deliveries[one.id] or filtered[one.id])]
     reasons = _explain_unsent(conn, unsent) if unsent else {}

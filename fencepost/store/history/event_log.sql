@@ -16,7 +16,7 @@ true
 e.tenant = %(tenant)s
 
 -- name: since
--- An id has its publisher's time, which may differ from the database's.
+-- The time in an event's id comes from the producer's clock, so allow an hour of difference from the database's.
 e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch')) AND e.created_at >= %(since)s
 
 -- name: until
@@ -44,7 +44,7 @@ SELECT i.id, f.*
         WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(maximum)s) f
 
 -- name: explain_unsent
--- A type that has been opened since was private then, if a subscription of that time wants it.
+-- Why each event has no delivery. If a subscription of that time matches and the type was once private, that is taken as the reason.
 SELECT e.id,
        CASE WHEN e.event_type = ANY (webhook_closed_types(e.tenant, e.event_type)) THEN 'private_type'
             WHEN s.wants_it AND (SELECT true FROM webhook_once_private_types p WHERE p.name = e.event_type) THEN 'private_type'

@@ -28,7 +28,7 @@ COLUMNS: Final = sql.SQL(_SQL.columns)
 WAITING_SEARCHED: Final = 500
 """How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
 
-_MISSED_BATCH: Final = 200
+_REINDEX_BATCH_SIZE: Final = 200
 
 
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
@@ -92,7 +92,7 @@ def erase_event(
     return get_event(conn, event_id)
 
 
-# Schema findings. A bound request sees none.
+# Schema findings. Requests that are bound to a tenant see none.
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class Finding:
 
 
 def read_relayed_at(conn: Connection[Any], event_id: UUID) -> datetime | None:
-    """Return when an event has left its source's outbox. Bound requests may not call this."""
+    """Return when an event was relayed from its source. Bound requests may not call this."""
     return fetch_value(conn, _SQL.read_relayed_at, {"id": event_id})
 
 
@@ -125,15 +125,15 @@ def list_findings(conn: Connection[Any], event_type: str, *, limit: int = 10) ->
 
 @dataclass(frozen=True, slots=True)
 class StoredRefs:
-    """An event's references, in clear until its fan-out if it came through SQL."""
+    """An event's references. If published through SQL, they are in clear until the fan-out."""
 
     event_id: UUID
     clear: dict[str, str] | None = field(repr=False)
     sealed: bytes | None = field(repr=False)
-    was_missed: bool = False  # by a worker that lacked their key
+    was_missed: bool = False  # the fan-out could not index them, because its worker lacked the key
 
     def open(self, keyring: Keyring) -> dict[str, str]:
-        """Return them, or raise like ``Keyring.open``."""
+        """Return the decrypted references, or raise like ``Keyring.open``."""
         if self.sealed is None:
             return self.clear or {}
         return open_refs(keyring, self.event_id, self.sealed)
@@ -154,11 +154,11 @@ def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """What its publisher calls an event."""
+    """How a producer identifies an event: by its references and its idempotency key."""
 
     refs: tuple[str, ...] = ()
     key: str | None = None  # the idempotency key
-    names: tuple[str, ...] = ()  # of the references
+    names: tuple[str, ...] = ()  # the references' names, in the order of ``refs``
 
     @classmethod
     def of(cls, refs: Mapping[str, str], key: str | None) -> Label:
@@ -168,7 +168,7 @@ class Label:
 
     @property
     def text(self) -> str:
-        """Its references as a search takes them, or else its key. Empty if it has neither."""
+        """The references as searchable ``name:value`` text, or else the key, or else empty."""
         named = (f"{name}:{value}" for name, value in zip(self.names, self.refs, strict=True))
         return ", ".join(named) or self.key or ""
 
@@ -177,17 +177,20 @@ def read_labels(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> dict[UUID, Label]:
     """Return the events' labels, without the references that cannot be decrypted."""
-    return {id_: Label.of(refs, key) for id_, refs, key in _open_each(conn, keyring, event_ids)}
+    return {
+        id_: Label.of(refs, key)
+        for id_, refs, key in _decrypt_refs_of_each(conn, keyring, event_ids)
+    }
 
 
 def read_all_refs(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> dict[UUID, Mapping[str, str]]:
     """Return the events' references, without those that cannot be decrypted."""
-    return {id_: refs for id_, refs, _ in _open_each(conn, keyring, event_ids)}
+    return {id_: refs for id_, refs, _ in _decrypt_refs_of_each(conn, keyring, event_ids)}
 
 
-def _open_each(
+def _decrypt_refs_of_each(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> Iterator[tuple[UUID, Mapping[str, str], str | None]]:
     for id_, clear, sealed, key in conn.execute(_SQL.read_labels, {"ids": list(event_ids)}):
@@ -198,7 +201,7 @@ def _open_each(
 
 
 class HashKey(NamedTuple):
-    """A key of the references' hashes."""
+    """A secret key with which references are hashed for searching."""
 
     id: UUID
     secret: bytes
@@ -216,7 +219,8 @@ class RefsIndex:
     """
 
     key: HashKey | None = None
-    changed: dict[UUID, bytes | None] = field(default_factory=dict)  # with what was encrypted now
+    # The rows to update: with the new ciphertext, or with None if only the retry status changes.
+    changed: dict[UUID, bytes | None] = field(default_factory=dict)
     missed: list[UUID] = field(default_factory=list)
     hashes: list[tuple[UUID, bytes]] = field(default_factory=list)
 
@@ -256,16 +260,16 @@ def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID
 
     Return whether more may be waiting. Needs a transaction.
     """
-    params = {"ids": uuids(event_ids), "batch": _MISSED_BATCH}
+    params = {"ids": uuids(event_ids), "batch": _REINDEX_BATCH_SIZE}
     rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, params)
     if rows:
         index = RefsIndex.of(rows, keyring, get_hash_key(conn, keyring))
         conn.execute(_SQL.index_refs, index.parameters())
-    return len(rows) >= _MISSED_BATCH
+    return len(rows) >= _REINDEX_BATCH_SIZE
 
 
 def get_hash_key(conn: Connection[Any], keyring: Keyring) -> HashKey:
-    """Return the key for new hashes, and add one if this keyring opens none."""
+    """Return the key for new hashes. Create one if this keyring can decrypt no stored key."""
     return next(iter(_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
 
 
@@ -292,7 +296,7 @@ def _terms(refs: Mapping[str, str]) -> set[str]:
 
 
 def _term(text: str) -> str:
-    """Collapse whitespace, as filters do with what is typed."""
+    """Collapse whitespace, as list filters do with search text."""
     return " ".join(text.split())
 
 

@@ -21,7 +21,7 @@ SELECT e.event_type, e.content_type, e.erased_at, p.sealed, o.payload AS clear
  WHERE e.id = %(id)s
 
 -- name: erase_event
--- Locking the deliveries blocks new claims. One that was claimed just before shows up as leased.
+-- Locking the deliveries blocks new claims. A delivery that was claimed just before shows up as leased.
 -- A trigger deletes the references.
 WITH
 found AS MATERIALIZED (
@@ -52,7 +52,7 @@ SELECT f.is_waiting, f.erased_at IS NOT NULL AS was_erased, EXISTS (SELECT FROM 
 SELECT f.message FROM webhook_schema_findings f WHERE f.event_id = %(id)s
 
 -- name: list_findings
--- The range keeps the planner off the primary key.
+-- BETWEEN instead of = keeps the planner from scanning the primary key.
 SELECT f.event_id, f.message, f.created_at
   FROM webhook_schema_findings f
  WHERE f.event_type BETWEEN %(type)s AND %(type)s
@@ -79,8 +79,8 @@ SELECT r.event_id, r.clear, r.sealed
                                 ORDER BY o.id DESC LIMIT %(maximum)s))
 
 -- name: read_unhashed
--- Also the references that were missed for lack of a key. They are locked, or an erasure could delete them before their hashes are
--- stored.
+-- Reads the given events' references, plus a batch of those that could not be indexed for lack of a key. That batch is locked,
+-- so that an erasure cannot delete the references before their hashes are stored.
 WITH missed AS MATERIALIZED (
     SELECT r.event_id FROM webhook_references r WHERE r.retry_at <= (SELECT fencepost_now())
      ORDER BY r.retry_at LIMIT %(batch)s FOR NO KEY UPDATE SKIP LOCKED

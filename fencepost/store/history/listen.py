@@ -1,9 +1,9 @@
 """Follows the commits of events for ``fencepost listen``, without missing or repeating one.
 
 While somebody listens, each event records the transaction that published it. A poll reads the
-transactions that have ended, in the order of their ids, and remembers those that it skipped because
-they were running. A position never passes the newest transaction that committed an event, because
-after a crash PostgreSQL may use later ids again.
+events of finished transactions in transaction id order, and remembers the transactions that it
+skipped as still running. A position never passes the newest transaction that committed an event,
+because after a crash PostgreSQL may reuse later ids.
 
 Poll in a READ COMMITTED transaction; planner settings last until it ends.
 """
@@ -28,7 +28,7 @@ _SQL = load("history/listen.sql")
 
 PAGE: Final = 100
 MAX_PAUSE: Final = 24 * 3600
-"""Seconds after a poll for which events record their transaction; see ``webhook_listen``."""
+"""How many seconds after a poll new events still record their transaction (``webhook_listen``)."""
 
 _UNREAD: Final = UUID(int=0)
 
@@ -39,7 +39,7 @@ class Position:
 
     Attributes:
         upto: transactions below this one have been read, except ``pending``.
-        pending: the id of the last event that was read from each of those.
+        pending: the transactions not fully read yet, each with the id of its last event read.
     """
 
     upto: int
@@ -50,7 +50,7 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class NewEvent:
-    """A committed event. ``is_for_one`` is true if it names its subscription."""
+    """A committed event. ``is_for_one`` is true if it is addressed to one subscription."""
 
     written_in: int
     id: UUID
@@ -74,13 +74,13 @@ class Poll:
     def after(self, count: int) -> Position:
         """Return the position once the first ``count`` events have been read."""
         if count == len(self.events) < PAGE:
-            return self._through(self.last, {})
+            return self._position_after(self.last, {})
         if not count:
             return self.start
         event = self.events[count - 1]
-        return self._through(event.written_in, {event.written_in: event.id})
+        return self._position_after(event.written_in, {event.written_in: event.id})
 
-    def _through(self, last: int, unfinished: dict[int, UUID]) -> Position:
+    def _position_after(self, last: int, unfinished: dict[int, UUID]) -> Position:
         start = self.start
         skipped = {xid: _UNREAD for xid in self.running if start.upto <= xid <= last}
         kept = {xid: id_ for xid, id_ in start.pending.items() if xid > last or xid in self.running}
@@ -132,7 +132,7 @@ def _check_position(position: Position, now: float, xmax: int) -> None:
 def _selection(
     sub: Subscription | None, tenant: str | None, event_types: Sequence[str] | None
 ) -> dict[str, object]:
-    """Return the parameters that say whose events of which types are wanted."""
+    """Return the SQL parameters that select events by subscription, tenant and type."""
     asked = [to_like(glob) for glob in event_types or ["*"]]
     patterns = [to_like(glob) for glob in sub.event_types] if sub else asked
     return {

@@ -1,8 +1,8 @@
 -- Finds new events by the transaction that published them. listen.py explains how.
 
 -- name: look
--- Forbid sorts, so that only the index by transaction can give the order. It is empty until somebody listens, so its statistics
--- are often stale.
+-- Disable sorts and sequential scans, so that the planner must use the index on written_in. That index is empty until somebody
+-- listens, so its statistics are often stale.
 SELECT date_part('epoch', now()) AS now, pg_snapshot_xmax(s)::text::bigint AS xmax,
        ARRAY(SELECT x::text::bigint FROM pg_snapshot_xip(s) AS x) AS running,
        set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true), set_config('jit', 'off', true)
@@ -12,8 +12,8 @@ SELECT date_part('epoch', now()) AS now, pg_snapshot_xmax(s)::text::bigint AS xm
 SELECT webhook_listen(%(upto)s::bigint, %(xmax)s::bigint);
 
 -- name: wanted
--- As the fan-out decides: an event that names a subscription goes to it whatever its patterns, and '*' does not match
--- Fencepost's own events. The tenant is compared in a way that its index cannot serve, since that has all of its history.
+-- The same rules as in the fan-out: an event addressed to one subscription ignores its patterns, and '*' does not match Fencepost's
+-- own events. IS NOT DISTINCT FROM keeps the planner off the index by tenant, which would scan the tenant's whole history.
     (%(tenant)s::text IS NOT DISTINCT FROM '*' OR e.tenant IS NOT DISTINCT FROM %(tenant)s::text)
 AND CASE WHEN e.only_subscription_id IS NOT NULL THEN e.only_subscription_id = coalesce(%(sub)s::uuid, e.only_subscription_id)
          WHEN e.event_type LIKE 'fencepost.%%' THEN e.event_type LIKE ANY (%(own_patterns)s::text[])

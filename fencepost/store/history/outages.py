@@ -1,4 +1,4 @@
-"""Where "everything since the last success" begins. In doubt, the answer is too early."""
+"""Finds when an outage began, for "everything since the last success". Errs on the early side."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 def find_start(conn: Connection[Any], sub: UUID, nodes: Each | None = None) -> datetime:
-    """Return a time before every failed delivery of a subscription's latest outage was received.
+    """Return a time that precedes all failed deliveries of a subscription's latest outage.
 
     The outage follows the last success before the latest failure, so it is still found after the
     receiver has recovered. Raises NotFoundError.
@@ -33,11 +33,14 @@ def find_start(conn: Connection[Any], sub: UUID, nodes: Each | None = None) -> d
     if not rows:
         raise NotFoundError("There is no such subscription.")
     success = latest(at for at, _ in rows) or min(created_at for _, created_at in rows)
-    return min(each(lambda node: _find_edge(node, params, success)))
+    return min(each(lambda node: _find_backlog_start(node, params, success)))
 
 
-def _find_edge(conn: Connection[Any], params: dict[str, object], success: datetime) -> datetime:
-    # Deliveries that were waiting at that time can have failed afterwards.
+def _find_backlog_start(
+    conn: Connection[Any], params: dict[str, object], success: datetime
+) -> datetime:
+    # Deliveries that were still waiting at the last success may have failed later, so go back to
+    # when the oldest of them was received.
     edge = success
     samples = count()
     while earlier := fetch_value(

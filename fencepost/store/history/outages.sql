@@ -1,7 +1,7 @@
 -- Where a subscription's latest outage began. Each statement reads a limited number of deliveries.
 
 -- name: suspects
--- The tenant's subscriptions that have failed for longest, and the one that failed last, which may have recovered.
+-- The tenant's subscriptions that have been failing the longest, plus the one that failed last, which may have recovered.
 (SELECT s.id
    FROM webhook_subscriptions s JOIN webhook_open_incidents f ON f.subscription_id = s.id
   WHERE s.tenant = %(tenant)s
@@ -21,7 +21,7 @@ SELECT greatest(
 
 -- name: last_success
 -- The start of the last minute or hour with a success before the failure. A request that times out can fail after the
--- receiver has recovered, so successes within its deadline do not count.
+-- receiver has recovered, so successes less than one request deadline before the failure do not count.
 WITH failure AS MATERIALIZED (SELECT coalesce(%(failure)s::timestamptz, fencepost_now()) AS at)
 SELECT max(r.starts_at), s.created_at
   FROM webhook_subscriptions s
@@ -36,7 +36,7 @@ SELECT max(r.starts_at), s.created_at
  GROUP BY s.created_at
 
 -- name: received_earlier
--- Of the failed deliveries received just before the edge, the oldest that failed after the success.
+-- Samples the failed deliveries received just before "edge". Returns the creation time of the oldest that failed after "success".
 SELECT min(n.created_at)
   FROM (SELECT d.created_at, coalesce(d.dead_at, d.updated_at) AS failed_at FROM webhook_deliveries d
          WHERE d.subscription_id = %(sub)s AND d.last_error IS NOT NULL

@@ -58,7 +58,7 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
 
 
 def _is_refusal(conn: Connection[Any], error: psycopg.Error) -> bool:
-    """Return whether an event can be to blame, and not the server, the arguments or our rights."""
+    """Return whether an error may be due to one event, not the server, arguments or privileges."""
     is_wrong_call = (error.sqlstate or "").startswith(("22023", "42"))
     return not (is_wrong_call or is_transient(error) or is_about_no_row(conn, error))
 
@@ -73,6 +73,6 @@ def _expire(conn: Connection[Any], keep: timedelta, maximum: int) -> Expired:
 def expire_trail(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of trails that are older than ``keep`` and whose deliveries are gone.
 
-    Returns whether the pass goes on. It does not if none is due or another worker is deleting.
+    Returns whether more batches remain: False if no pass is due or another worker is deleting.
     """
     return fetch_value(conn, _SQL.expire_trail, {"keep": keep}) is not None

@@ -17,7 +17,7 @@ _SQL = load("history/row_timelines.sql")
 
 FENCED: Final = "FENCED"
 NEWEST: Final = 80
-"""Trail rows of each delivery, which is some twenty attempts. Earlier ones are not drawn."""
+"""How many of a delivery's newest trail rows are drawn: about twenty attempts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class Mark:
 
     delivery_id: UUID
     seq: int | None  # None for a fenced write
-    state: str  # of its trail row, or FENCED
+    state: str  # the trail row's state, or FENCED
     at: datetime
     status: int | None
     latency_ms: int | None
@@ -38,5 +38,5 @@ def read_marks(conn: Connection[Any], ids: Sequence[UUID]) -> list[Mark]:
 
 
 def count_fenced(conn: Connection[Any], ids: Sequence[UUID]) -> int:
-    """Count the fenced writes to these deliveries, which change none of their rows."""
+    """Count the fenced writes to these deliveries. Such a write changes no delivery row."""
     return fetch_value(conn, _SQL.count_fenced, {"ids": list(ids)}) or 0

@@ -1,7 +1,7 @@
 -- The timelines in the rows of a list.
 
 -- name: read_marks
--- The ids are repeated so that the planner can prune the trail's daily partitions.
+-- The redundant ANY condition lets the planner prune partitions, if the trail is partitioned by day.
 SELECT m.delivery_id, m.seq, m.state, m.at, m.status, m.latency_ms
   FROM (SELECT a.*
           FROM unnest(%(ids)s::uuid[]) AS o(id)

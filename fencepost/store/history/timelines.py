@@ -206,7 +206,7 @@ def open_response(
 
 
 def read_address(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
-    """Return the IP address that an attempt reached. For bound requests, whose trail omits it."""
+    """Return the IP address that an attempt reached. A bound request's trail rows omit it."""
     return fetch_value(conn, _SQL.read_address, {"id": delivery_id, "attempt": attempt})
 
 

@@ -54,7 +54,7 @@ SELECT a.address FROM webhook_delivery_attempts a
                  WHERE delivery_id = %(id)s AND state = 'ATTEMPTED' AND detail @> jsonb_build_object('attempt', %(attempt)s::bigint))
 
 -- name: read_trails
--- The ids are repeated so that the planner can prune the trail's daily partitions.
+-- The redundant ANY condition lets the planner prune partitions, if the trail is partitioned by day.
 SELECT a.delivery_id, a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
        a.error_message, a.detail
   FROM unnest(%(ids)s::uuid[]) AS o(id)

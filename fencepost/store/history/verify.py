@@ -28,7 +28,7 @@ _SQL: Final = load("history/verify.sql")
 GRACE: Final = timedelta(minutes=1)
 """Allows for work in progress, such as a subscription that was uncommitted during a fan-out."""
 
-_NEWEST: Final = 10_000
+_MAX_ROWS_PER_GLOBAL_RULE: Final = 10_000
 
 SHOWN: Final = 100
 """Violations kept per rule. The rest are only counted."""
@@ -133,7 +133,7 @@ def verify_events(
 
 def verify_globals(conn: Connection[Any], *, grace: timedelta = GRACE) -> list[Fault]:
     """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
-    return _find(conn, _union(Subject.WHOLE), {"grace": grace, "newest": _NEWEST})
+    return _find(conn, _union(Subject.WHOLE), {"grace": grace, "newest": _MAX_ROWS_PER_GLOBAL_RULE})
 
 
 def _union(subject: Subject) -> LiteralString:
@@ -155,7 +155,7 @@ def _find(conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]
         return cur.execute(query, params, prepare=False).fetchall()
 
 
-_Judge: TypeAlias = Callable[[Connection[Any], Stretch], list[Fault]]
+_BatchCheck: TypeAlias = Callable[[Connection[Any], Stretch], list[Fault]]
 
 
 @dataclass(slots=True)
@@ -205,9 +205,9 @@ def verify(
     """Check all invariants, in short read-only statements on an autocommit connection.
 
     ``since`` limits the check to rows created or changed since then. Otherwise, a table with more
-    than ``maximum`` rows is sampled. ``rest`` gets the seconds that each batch took.
+    than ``maximum`` rows is sampled. ``rest`` is called after each batch with the seconds it took.
     """
-    judges: dict[str, _Judge] = {
+    judges: dict[str, _BatchCheck] = {
         "deliveries": verify_deliveries,
         "events": partial(verify_events, grace=grace),
     }
@@ -243,7 +243,7 @@ class _Batcher:
     """Runs checks in batches, sized so that each takes about ``_BATCH_SECONDS``."""
 
     def __init__(
-        self, conn: Connection[Any], judge: _Judge, rest: Callable[[float], object]
+        self, conn: Connection[Any], judge: _BatchCheck, rest: Callable[[float], object]
     ) -> None:
         self._conn = conn
         self._judge = judge

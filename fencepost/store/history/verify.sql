@@ -68,7 +68,7 @@ SELECT c.delivery_id, c.seq, c.current_state, c.last_seq, c.last_state
 SELECT c.delivery_id, c.last_seq, c.last_state
   FROM compared c
  WHERE c.is_gone AND c.last_state <> ALL (%(finished)s)
-   -- A node keeps the trail of a delivery that left with its tenant.
+   -- When a tenant moves to another node, the old node keeps the trails of its deliveries.
    AND NOT EXISTS (SELECT FROM webhook_departures m WHERE m.delivery_id = c.delivery_id AND m.seq = c.last_seq)
 
 -- name: delivery_tokens
@@ -143,7 +143,7 @@ SELECT DISTINCT e.event_type FROM webhook_events e WHERE {event_ids}
 -- name: events
 -- Every table gets the same id range; otherwise the planner would scan whole tables for these events.
 WITH
--- Not webhook_recipients, so that a fault in that would show.
+-- Match subscriptions without calling webhook_recipients, so that a bug in that function would be detected.
 without_tenant AS MATERIALIZED (
     SELECT k.event_type, s.id, s.tenant
       FROM unnest(%(types)s::text[]) AS k(event_type)
@@ -165,7 +165,7 @@ met AS MATERIALIZED (SELECT d.event_id, d.subscription_id, d.tenant FROM webhook
 
 -- name: event_met
 -- a fanned-out event has a delivery for every matching subscription, unless a filter left it out
--- Skips subscriptions that changed since, because their earlier event types are unknown. So is who could receive a private type.
+-- Skips subscriptions that changed after the event, and types that were ever private: who matched at the time is unknown.
 SELECT e.id AS event_id, e.subscription_id
   FROM (SELECT e.*, m.id AS subscription_id
           FROM e
@@ -179,7 +179,7 @@ SELECT e.id AS event_id, e.subscription_id
  WHERE e.only_subscription_id IS NULL
    AND ((SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
         <= e.created_at - %(grace)s::interval
-        -- On a node that the subscription reached late, its event types count from when they were set on the owner.
+        -- If the subscription was replicated to this node late, its event types count from when they were set on the owner.
         OR (SELECT l.since <= e.created_at FROM webhook_late_subscriptions l WHERE l.subscription_id = e.subscription_id)
            AND (SELECT s.types_since > e.created_at FROM webhook_subscriptions s WHERE s.id = e.subscription_id) IS NOT TRUE
            AND (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id))

@@ -18,7 +18,7 @@ _SQL = load("publishing/payload_checks.sql")
 
 @dataclass(frozen=True, slots=True)
 class Unchecked:
-    """An event that awaits its check. ``sealed`` is None if its payload was erased."""
+    """An event that awaits its schema check. ``sealed`` is None if its payload was erased."""
 
     id: UUID
     event_type: str
@@ -29,22 +29,22 @@ class Unchecked:
 
 
 def take_checks(conn: Connection[Any], batch: int, *, is_slow: bool) -> list[Unchecked]:
-    """Return the oldest events, which other workers then leave alone for a while."""
+    """Return the oldest unchecked events, and hide them from other workers for a minute."""
     return run(conn, _SQL.take_checks, {"batch": batch, "is_slow": is_slow}, args_row(Unchecked))
 
 
 def put_off_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
-    """Give events back as slow."""
+    """Return events to the queue marked as slow, so that quick checks go first."""
     conn.execute(_SQL.put_off_checks, {"ids": uuids(event_ids)})
 
 
 def read_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[str, str]:
-    """Return the schemas of those types that are checked, as JSON."""
+    """Return the JSON schemas of those event types that have validation turned on."""
     return dict(run(conn, _SQL.read_schemas, {"types": texts(event_types)}, tuple_row))
 
 
 def finish_checks(conn: Connection[Any], checked: Sequence[tuple[Unchecked, str | None]]) -> None:
-    """Take events off the queue, each with what its check found, if anything."""
+    """Remove events from the queue, and store the message of each check that found a problem."""
     params = {
         "ids": uuids(event.id for event, _ in checked),
         "types": texts(event.event_type for event, _ in checked),

@@ -1,7 +1,7 @@
 -- The queue of events whose payloads are to be checked against their types' schemas.
 
 -- name: take_checks
--- If this worker dies, another takes them a minute later. Checking an event twice does no harm.
+-- If this worker dies, another worker takes the events a minute later. Checking an event twice does no harm.
 WITH
 due AS MATERIALIZED (
     SELECT u.event_id FROM webhook_unchecked_events u

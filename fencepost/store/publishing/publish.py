@@ -1,4 +1,4 @@
-"""The settings that the SQL publishing functions enforce, test events and HTTP calls."""
+"""Publishing: the settings that the SQL functions enforce, batched HTTP calls, and test events."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def read(conn: Connection[Any]) -> PublishSettings:
 
 
 class Call(NamedTuple):
-    """An HTTP call whose token was allowed to publish when it was last read."""
+    """An HTTP request to publish an event, from a token that was allowed to when last checked."""
 
     token_id: UUID
     event: NewEvent
@@ -56,9 +56,9 @@ class Call(NamedTuple):
 def publish_calls(
     conn: Connection[Any], batch: Sequence[tuple[Call, Sealed]], *, stamp: bytes, node: str
 ) -> tuple[bytes, list[int]]:
-    """Return the current stamp, and the 1-based places of the events that were published.
+    """Publish in one statement. Return the current stamp and the published events' 1-based indexes.
 
-    See ``webhook_publish_calls``. No event may name a subscription.
+    See the SQL function ``webhook_publish_calls``. No event may be addressed to one subscription.
     """
     params = {
         "stamp": stamp,
@@ -100,7 +100,7 @@ def _check(result: PGresult) -> None:
     if result.status != ExecStatus.FATAL_ERROR:
         return
     error = error_from_result(result)
-    raise error if error.sqlstate else OperationalError(str(error))  # libpq's own errors have none
+    raise error if error.sqlstate else OperationalError(str(error))  # no SQLSTATE: from libpq
 
 
 def publish_test(
@@ -114,10 +114,10 @@ def publish_test(
 ) -> UUID:
     """Publish a test event to one subscription and return the event id.
 
-    It ignores the subscription's event types, but is held by a pause like any other event. Needs a
+    The event ignores the subscription's event types, but a pause holds it like any other. Needs a
     transaction, and raises NotFoundError for an unknown or removed subscription.
 
-    ``event_type`` must be in the catalogue. Its example, given or made, is the payload.
+    ``event_type`` must be in the catalogue. Its example, stored or generated, is the payload.
     """
     subscription = lock_subscription(conn, subscription_id)
     if subscription.off_at:

@@ -1,5 +1,5 @@
--- Publishing and its settings. Producers have their own search_path, so their statements name the schema.
--- They return no uuid, json or bigint, which applications often decode in their own way.
+-- Publishing and its settings. Producers have their own search_path, so their statements name the schema. Those statements
+-- return no uuid, json or bigint columns, because applications often register their own decoders for these types.
 
 -- name: write_publish_settings
 UPDATE webhook_publish_settings
@@ -13,7 +13,7 @@ SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings;
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
 -- name: read_rights
--- Older schemas lack these functions, and some logins are only allowed to publish.
+-- Whether the login may call these two functions. Older schemas lack them, and some logins are only allowed to publish.
 SELECT has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'),
        has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_refusing_schema'), 'EXECUTE');
 
@@ -33,7 +33,8 @@ SELECT version, schema FROM {schema}.webhook_refusing_schema(%(type)s::text);
 SELECT {schema}.webhook_is_key_used(%(key)s::text, %(tenant)s::text);
 
 -- name: node
--- The trace is passed as a transaction setting. The node argument depends on it so that it is set first.
+-- The node argument of the publishing functions. It also stores the traceparent in a transaction-local setting: as part of an
+-- argument, set_config runs before the function does.
 CASE WHEN %(traceparent)s::text IS NULL OR set_config('fencepost.traceparent', %(traceparent)s::text, true) IS NOT NULL
      THEN %(node)s::text END
 

@@ -16,12 +16,12 @@ from fencepost.store.relay.outbox import table_sql
 from fencepost.store.schema import migrate
 
 _SQL: Final = load("publishing/testing.sql")
-_IN_USE: Final = "An open transaction is using the events: end it before testing.reset()."
+_IN_USE_MESSAGE: Final = "An open transaction is using the events: end it before testing.reset()."
 _TEST_NAME: Final = re.compile(r"(?<![a-z])(py)?test(s|ing|db)?(?![a-z])", re.IGNORECASE)
 
 
 def install(url: str, schema: str) -> None:
-    """Migrate, and mark the database as one for tests unless it may hold real events."""
+    """Run the migrations, and mark the database as a test database if it is new or so named."""
     with connect_as_login(url) as conn:
         is_new = not fetch_value(conn, _SQL.is_installed, {"schema": schema})
         is_for_tests = is_new or _TEST_NAME.search(conn.info.dbname)
@@ -32,7 +32,7 @@ def install(url: str, schema: str) -> None:
 
 
 def reset(url: str, schema: str) -> None:
-    """Delete all events of a marked database, and every row that refers to one or its delivery."""
+    """Delete all events of a test database, and every row that refers to an event or delivery."""
     with connect_as_login(url) as conn:
         if not fetch_value(conn, _SQL.is_marked, {"schema": schema}):
             raise _not_for_tests(conn)
@@ -44,7 +44,7 @@ def reset(url: str, schema: str) -> None:
                 conn.execute(sql.SQL(_SQL.empty_table).format(table=sql.Identifier(table)))
             conn.execute(_SQL.enable_guards)
     except psycopg.errors.LockNotAvailable as error:
-        raise ConflictError(_IN_USE) from error
+        raise ConflictError(_IN_USE_MESSAGE) from error
 
 
 def install_outbox(url: str, schema: str) -> None:
@@ -61,7 +61,7 @@ def install_outbox(url: str, schema: str) -> None:
 
 
 def reset_outbox(url: str, schema: str) -> None:
-    """Delete all rows of a marked outbox table."""
+    """Delete all rows of an outbox table that is marked as being for tests."""
     try:
         with connect_as_login(url) as conn, conn.transaction():
             if not fetch_value(conn, _SQL.is_outbox_marked, {"schema": schema}):
@@ -70,7 +70,7 @@ def reset_outbox(url: str, schema: str) -> None:
             table = sql.Identifier(schema, "fencepost_outbox")
             conn.execute(sql.SQL(_SQL.empty_table).format(table=table))
     except psycopg.errors.LockNotAvailable as error:
-        raise ConflictError(_IN_USE) from error
+        raise ConflictError(_IN_USE_MESSAGE) from error
 
 
 def _not_for_tests(conn: psycopg.Connection[Any]) -> SettingsError:

@@ -1,4 +1,4 @@
--- For applications' tests. The mark of a test database is a comment, so that copies of the database have it too.
+-- For applications' tests. A test database is marked by a COMMENT on a table, so that copies of the database keep the mark.
 
 -- name: is_installed
 SELECT to_regclass(quote_ident(%(schema)s) || '.fencepost_schema_version') IS NOT NULL;
@@ -18,7 +18,7 @@ SELECT c.relname::text
    AND c.relowner = 'fencepost_owner'::regrole   -- the application may have tables in this schema
    AND (c.relname = 'webhook_events'
         OR EXISTS (SELECT FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attname IN ('event_id', 'delivery_id')))
- ORDER BY c.relname = 'webhook_erasures', c.relname;   -- emptying an outbox can queue erasures
+ ORDER BY c.relname = 'webhook_erasures', c.relname;   -- erasures go last: emptying an outbox can queue more
 
 -- name: disable_guards
 ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_end;
@@ -29,11 +29,11 @@ ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_deliveries_legal_en
 ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append_only;
 
 -- name: empty_table
--- TRUNCATE would wait for a test's open transaction, even if that has only read.
+-- Use DELETE, because TRUNCATE would wait for a test's open transaction, even one that has only read.
 DELETE FROM {table};
 
 -- name: take_turn
--- Test processes that start together would each create the table.
+-- Serialises test processes that start together, which would otherwise each try to create the table.
 SELECT pg_advisory_xact_lock(hashtextextended('fencepost_outbox', 0));
 
 -- name: has_schema

@@ -1,1 +1,1 @@
-"""The relay's statements, in the application's database and in ours."""
+"""The relay's statements, in the application's database and in Fencepost's."""

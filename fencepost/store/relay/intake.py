@@ -1,4 +1,4 @@
-"""Writes the events of a source's rows. A row's event has the same id each time, so it is one."""
+"""Turns a source's rows into events. A row's event id never changes, so this is idempotent."""
 
 from __future__ import annotations
 
@@ -29,12 +29,13 @@ _MAX_TYPE_LENGTH: Final = 128
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prepared:
-    """What the owner knows about a batch.
+    """What the owner node knows about a batch of rows.
 
     Attributes:
-        done: the ids that are an event on the owner, or a refusal.
+        done: the ids of rows that are already an event on the owner, or are recorded as refused.
         homes: the node of each tenant that does not live on the owner.
-        removals: for each tenant that was removed, the seconds since it was created again, if so.
+        removals: for each tenant that was ever removed, the seconds since it was created again, or
+            None if it is still removed.
     """
 
     now: datetime
@@ -73,7 +74,7 @@ def prepare(
 
 
 class Mark(NamedTuple):
-    """A node's record of a source. Unless it ``is_intact``, it may have lost later events."""
+    """A node's record of a source. Unless ``is_intact``, the node may have lost recent events."""
 
     server: str
     is_intact: bool
@@ -81,12 +82,12 @@ class Mark(NamedTuple):
 
 
 def is_ready(conn: Connection[Any], lease: Lease) -> bool:
-    """Return whether a node would take this lease's events."""
+    """Return whether this node would accept events written under this lease."""
     return bool(fetch_value(conn, _SQL.read_mark.format(server=_SQL.server), lease.key))
 
 
 def raise_token(conn: Connection[Any], lease: Lease) -> Mark:
-    """Make a node refuse earlier holders of the lease. Raises LeaseLostError."""
+    """Store the lease's token on a node, to fence off earlier holders. Raises LeaseLostError."""
     mark = fetch_one(conn, Mark, _SQL.raise_token.format(server=_SQL.server), lease.key)
     if mark is None:
         raise LeaseLostError
@@ -94,7 +95,7 @@ def raise_token(conn: Connection[Any], lease: Lease) -> Mark:
 
 
 def confirm_server(conn: Connection[Any], lease: Lease, mark: Mark) -> None:
-    """Record that the rows which a node may have lost are waiting again."""
+    """Let a node accept events again, once the rows that it may have lost have been requeued."""
     conn.execute(_SQL.confirm_server, lease.key | {"server": mark.server})
 
 
@@ -107,7 +108,7 @@ class Accepted(NamedTuple):
 
 
 class Written(NamedTuple):
-    """When a node has committed a batch, by its own clock, and the rows that it has refused."""
+    """A committed batch: its time on the node's clock, and the rows that the node refused."""
 
     at: datetime
     refused: Sequence[tuple[Row, RefusedError]]
@@ -121,9 +122,9 @@ def publish(
     producer: Producer,
     now: float,
 ) -> Written | None:
-    """Write the events that a node lacks. Return None, and write nothing, unless it ``is_ready``.
+    """Write the events that a node lacks. If ``is_ready`` is false, write nothing and return None.
 
-    ``now`` is on the clock of the rows' times.
+    ``now`` must be on the same clock as ``Row.published``.
     """
     events = [each.sealed.event for each in batch]
     params = lease.key | {
@@ -151,7 +152,7 @@ def publish(
 def _refusals(
     batch: Sequence[Accepted], results: Sequence[TupleRow], producer: Producer
 ) -> Iterator[tuple[Row, RefusedError]]:
-    """Yield the rows that the database refused, or whose key belongs to a different event."""
+    """Yield the rows that the database refused, or whose idempotency key is another event's."""
     for _, place, is_alike, first_mac, refusal in results:
         if place is None:
             continue

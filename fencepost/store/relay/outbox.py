@@ -61,12 +61,12 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """What all reads need to know.
+    """The parameters that all reads of the outbox table share.
 
     Attributes:
-        held: the tenants whose rows are passed over.
+        held: the tenants whose rows are skipped.
         max_row_bytes: a larger row is returned without its content.
-        caught_up: the last read that left no row behind.
+        caught_up: the time of the last read that reached the end of the waiting rows.
     """
 
     held: Collection[str]
@@ -127,11 +127,11 @@ class Outbox:
         )
 
     def read_expired(self, reading: Reading, *, after: int, before: datetime) -> Read:
-        """Read the oldest kept rows that were relayed before a time."""
+        """Read the oldest rows that were relayed before ``before`` and are still kept."""
         return self._read(_SQL.expired, reading, after=after, before=before)
 
     def measure(self, first: int, caught_up: Moment | None) -> tuple[int, float]:
-        """Return how many rows wait from an id on, and the seconds that the oldest has waited."""
+        """Return how many rows wait from id ``first`` on, and the oldest one's age in seconds."""
         ((count, span, oldest, now),) = self._run(
             _SQL.measure, first=first, limit=EXACT_BACKLOG + 1
         )
@@ -147,25 +147,25 @@ class Outbox:
             self._run(_SQL.delete, **_keys(rows))
 
     def mark(self, rows: Sequence[Row], at: datetime | None) -> None:
-        """Keep rows as relayed at a time of our database. With None, they never expire."""
+        """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
         if rows:
             self._run(_SQL.mark, at=at or "infinity", **_keys(rows))
 
     def unmark(self, since: datetime | None, *, after: int) -> tuple[int | None, int]:
-        """Let a batch of the rows that were kept after ``since`` wait again.
+        """Requeue a batch of the kept rows that were relayed after ``since``.
 
-        Return the last id of the batch, which is None at the table's end, and their number.
+        Return the last id that was scanned (None at the table's end) and the number requeued.
         """
         ((last, count),) = self._run(_SQL.unmark, since=since, after=after, limit=_SCAN_ROWS)
         return last, count
 
     def delete_forgotten(self, *, after: int, forgotten: datetime) -> int:
-        """Delete a batch of the rows that were relayed before a time, and return their number."""
+        """Delete a batch of the rows relayed before ``forgotten``, and return their number."""
         params = {"after": after, "forgotten": forgotten, "limit": BATCH_ROWS}
         return len(self._run(_SQL.delete_forgotten, **params))
 
     def retry_left(self, ids: Collection[int]) -> None:
-        """Let rows that were too large to copy wait again."""
+        """Requeue rows that were left in the source because they were too large to copy."""
         self._run(_SQL.retry_left, ids=_array(ids))
 
     def delete_left(self, ids: Collection[int]) -> None:
@@ -227,7 +227,7 @@ class Outbox:
 
 
 def _event_id(stored_id: UUID, row_id: int, stamp: float) -> UUID:
-    """Events need a UUIDv7. If an application sets another, derive one that never changes."""
+    """Return the row's id if it is a UUIDv7, as events need. Otherwise derive a stable UUIDv7."""
     if stored_id.version == _UUID_VERSION:
         return stored_id
     digest = hashlib.sha256(f"{stored_id} {row_id}".encode()).digest()

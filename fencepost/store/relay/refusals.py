@@ -41,7 +41,7 @@ def record(
     codec: str,
     now: float,
 ) -> None:
-    """Keep rows with their reasons, or raise LeaseLostError. ``now`` is on the rows' clock."""
+    """Store refused rows, or raise LeaseLostError. ``now`` is on the clock of ``Row.published``."""
 
     def seal(row: Row, code: Code) -> bytes | None:
         is_kept = not row.is_left and code is not Code.TENANT_REMOVED
@@ -62,7 +62,7 @@ def record(
 
 
 def read_retrying(conn: Connection[Any], lease: Lease, keyring: Keyring, now: float) -> list[Row]:
-    """Return the oldest rows that are to be retried. One that does not open is refused again."""
+    """Return the oldest rows to retry. A row that cannot be decrypted is refused again."""
     params = lease.key | {"limit": BATCH_ROWS, "max_bytes": BATCH_BYTES}
     opened = []
     for id_, sealed, age in conn.execute(_SQL.list_retrying, params, binary=True).fetchall():
@@ -76,7 +76,7 @@ def read_retrying(conn: Connection[Any], lease: Lease, keyring: Keyring, now: fl
 
 
 class Left(NamedTuple):
-    """A row that was too large to copy, and that is to be retried or else deleted in its source."""
+    """An oversized row that was left in its source, and is now to be retried or deleted there."""
 
     id: UUID
     row_id: int
@@ -84,12 +84,12 @@ class Left(NamedTuple):
 
 
 def list_left(conn: Connection[Any], lease: Lease) -> list[Left]:
-    """Return the rows in the source that an operator or an erasure has decided on."""
+    """Return the oversized rows left in the source that are now to be retried or discarded."""
     return [Left(*row) for row in conn.execute(_SQL.list_left, lease.key)]
 
 
 def forget_left(conn: Connection[Any], ids: Collection[UUID]) -> None:
-    """Record that discarded rows have left their source."""
+    """Record that these discarded, oversized rows have been deleted from their source."""
     conn.execute(_SQL.forget_left, {"ids": uuids(ids)})
 
 
@@ -99,7 +99,7 @@ def forget_retried(conn: Connection[Any], ids: Collection[UUID]) -> None:
 
 
 def retry_keyless(conn: Connection[Any], lease: Lease) -> None:
-    """Retry the rows whose key was missing, since the lease's new holder may have it."""
+    """Retry the rows whose encryption key was missing, since the lease's new holder may have it."""
     conn.execute(_SQL.retry_keyless, lease.key)
 
 
@@ -109,7 +109,7 @@ def erase_removed(conn: Connection[Any]) -> None:
 
 
 def forget_discarded(conn: Connection[Any], *, keep: timedelta) -> None:
-    """Delete a batch of the ids that were discarded more than ``keep`` ago."""
+    """Delete a batch of the records of rows that were discarded more than ``keep`` ago."""
     conn.execute(_SQL.forget_discarded, {"keep": keep})
 
 
@@ -118,11 +118,11 @@ def forget_discarded(conn: Connection[Any], *, keep: timedelta) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
-    """Some of a source's refused rows. Without any field, it is all of them."""
+    """Selects some of a source's refused rows, or all of them if no field is set."""
 
     ids: list[UUID] | None = None
     code: str | None = None
-    until: datetime | None = None  # of their refusal, so that none is discarded unseen
+    until: datetime | None = None  # only rows refused by then, so that none is discarded unseen
 
 
 def list_refusals(
@@ -148,7 +148,7 @@ def list_refusals(
 
 
 def explain(conn: Connection[Any], event_id: UUID) -> str | None:
-    """Say why there is no event with an id, if its row was refused."""
+    """Explain why an event does not exist, if the relay refused its row. Otherwise return None."""
     found = conn.execute(_SQL.find, {"id": event_id}).fetchone()
     if found is None:
         return None

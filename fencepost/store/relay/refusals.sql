@@ -1,7 +1,7 @@
--- The rows of sources that could not become events. A discarded one keeps its id, so that it is recognised if it is read again.
+-- The rows of sources that could not become events. A discarded row's id is kept, so that the row is recognised if it is read again.
 
 -- name: record
--- Returns whether the lease holds. A removed tenant's row is discarded at once.
+-- Returns whether the lease is still held. A removed tenant's row is discarded at once.
 WITH
 source AS MATERIALIZED (
     SELECT s.id FROM webhook_sources s
@@ -78,7 +78,7 @@ UPDATE webhook_source_refusals SET state = 'retrying' WHERE {chosen}
 UPDATE webhook_source_refusals SET state = 'discarded', sealed = NULL, refused_at = fencepost_now() WHERE {chosen}
 
 -- name: erase
--- The rows of removed tenants, and those from before a tenant was created again.
+-- Discards the rows of removed tenants. If a tenant was created again, only its rows from before that are discarded.
 UPDATE webhook_source_refusals r SET state = 'discarded', sealed = NULL, code = 'tenant_removed', reason = %(reason)s
   FROM webhook_removals m JOIN webhook_tenants t ON t.id = m.tenant
  WHERE r.tenant = t.id AND r.state <> 'discarded' AND (t.removed_at IS NOT NULL OR r.published_at < t.created_at)

@@ -1,4 +1,4 @@
-"""Stores sources, and leases each to one worker. Changes need a transaction, on the owner."""
+"""Stores sources, and leases each to one worker. Changes need a transaction on the owner node."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def open_url(keyring: Keyring, source_id: UUID, sealed: bytes) -> str:
 
 
 def address_of(url: str) -> str:
-    """Return where a URL leads, without its login and options."""
+    """Return a database URL's ``host:port/database``, without its login and options."""
     parts = conninfo_to_dict(url)
     host = parts.get("host") or parts.get("hostaddr") or "localhost"
     database = parts.get("dbname") or parts.get("user") or ""
@@ -148,7 +148,7 @@ def remove_source(conn: Connection[Any], name: str, *, actor: str) -> Source:
 
 
 class LeaseLostError(Exception):
-    """Another worker relays the source by now, or it was changed."""
+    """Another worker has taken over the source's lease, or the source was changed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -167,7 +167,7 @@ class Lease:
 
     @property
     def key(self) -> dict[str, object]:
-        """The parameters by which a statement checks it."""
+        """The SQL parameters with which a statement checks that the lease is still held."""
         return {"source_id": self.source_id, "fencing_token": self.fencing_token}
 
 
@@ -207,7 +207,7 @@ def take_lease(
 
 
 def renew_lease(conn: Connection[Any], held: Lease, report: Report, *, lease: timedelta) -> bool:
-    """Store a report, and let the lease end after ``lease``. Return False if it was lost."""
+    """Store a report and renew the lease for the duration ``lease``. Return False if it is lost."""
     params = {
         "lease": lease,
         "problems": texts([report.problem and one_line(report.problem)]),

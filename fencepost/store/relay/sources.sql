@@ -1,4 +1,4 @@
--- Sources, and the lease of the worker that relays each. In a fleet, only the owner has them.
+-- Sources, and the lease of the worker that relays each. In a fleet, only the owner node stores them.
 
 -- name: list_sources
 SELECT s.id, s.name, s.address, s.outbox_schema AS schema, s.keep_seconds, s.paused_at,
@@ -19,7 +19,7 @@ VALUES (%(id)s, %(name)s, %(url_sealed)s, %(address)s, %(schema)s, %(keep_second
     ON CONFLICT (name) DO NOTHING
 
 -- name: end_lease
--- Every change ends the lease, so that no worker goes on with what it knew before.
+-- Every change to a source ends its lease, so that no worker continues with the old settings.
 fencing_token = fencing_token + 1, worker_id = NULL, lease_expires_at = NULL, problem = NULL
 
 -- name: update
@@ -42,7 +42,7 @@ DELETE FROM webhook_sources WHERE id = %(id)s
 SELECT EXISTS (SELECT FROM webhook_sources WHERE paused_at IS NULL)
 
 -- name: take
--- The token follows the clock, so that it is also above those that a restore has forgotten, and that other nodes remember.
+-- The new token is at least the time in milliseconds. So after a restore, it still exceeds the tokens that other nodes remember.
 WITH free AS MATERIALIZED (
     SELECT s.id FROM webhook_sources s
      WHERE s.id <> ALL (%(passed_over)s::uuid[])
@@ -60,7 +60,7 @@ RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_sch
           date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source
 
 -- name: renew
--- The report's times are seconds ago. Without a read since the lease began, the earlier figures stay.
+-- The report gives its times as seconds ago. If the relay has not read the source under this lease, the stored figures are kept.
 UPDATE webhook_sources s
    SET lease_expires_at = t.now + %(lease)s, problem = (%(problems)s::text[])[1],
        backlog = coalesce(%(backlog)s, s.backlog), lag_seconds = coalesce(%(lag)s, s.lag_seconds),

@@ -1,4 +1,4 @@
-"""Transformed bodies, what filters left out, and trials of both on past events."""
+"""Stored transformed bodies, filtered-out events, and trying expressions on past events."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SQL = load("sending/bodies.sql")
 TRIED = 10
 MAX_TRIED = 100
 TRIAL_SECONDS = 5.0
-"""After this long, a trial leaves out its remaining events."""
+"""After this many seconds, a trial reports its remaining events as not tried."""
 SEARCHED: Final = 5000
 """How many of the newest events a trial searches for matching types."""
 
@@ -43,7 +43,7 @@ class Context:
     delivery_id: UUID
     tenant: str | None
     created_at: datetime
-    is_for_one: bool  # it names its subscription, so no filter applies
+    is_for_one: bool  # the event is addressed to one subscription, so no filter applies
     content_type: str
     sealed: bytes | None = field(repr=False)
 
@@ -59,9 +59,9 @@ def read_contexts(conn: Connection[Any], delivery_ids: Collection[UUID]) -> dict
 def store_bodies(
     conn: Connection[Any], keyring: Keyring, made: Sequence[tuple[Claimed, Body]]
 ) -> tuple[set[UUID], dict[UUID, psycopg.Error]]:
-    """Store bodies under their leases. Return the deliveries with a stored body, and the errors.
+    """Store bodies under their leases. Return the ids of the stored ones, and the errors by id.
 
-    A delivery that is in neither is locked, or has lost its lease.
+    A delivery that is in neither result is locked, or has lost its lease.
     """
     if not made:
         return set(), {}
@@ -85,7 +85,7 @@ def store_bodies(
 
 
 def drop_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:
-    """Delete the bodies of replays that send their payload again, as the transformation is gone."""
+    """Delete the stored bodies of replayed deliveries whose transformation has been removed."""
     conn.execute(_SQL.drop_bodies, {"ids": uuids(delivery_ids)})
 
 
@@ -120,7 +120,7 @@ def list_filtered(
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """What a subscription would make of a past event.
+    """The result of trying a subscription's filter and transformation on a past event.
 
     Attributes:
         outcome: ``sent``, ``filtered``, ``filter_failed``, ``transform_failed`` or ``not_tried``.
@@ -164,7 +164,7 @@ def read_samples(
     tenant: str | None,
     limit: int,
 ) -> list[Subject | Trial]:
-    """Return the newest events of these types, or for each why it cannot be tried."""
+    """Return the newest events of these types. An undecryptable one is a ``not_tried`` Trial."""
     has_tenant = tenant not in (None, EVERY_TENANT)
     query = _SQL.list_samples.format(
         whose="e.tenant = %(tenant)s" if has_tenant else "true",

@@ -9,7 +9,7 @@ SELECT i.id AS delivery_id, e.tenant, e.created_at, e.only_subscription_id IS NO
   LEFT JOIN LATERAL (SELECT * FROM webhook_bodies b WHERE b.delivery_id = i.id OFFSET 0) b ON true;
 
 -- name: store_bodies
--- Fenced like the writes of leases.sql, or a stale worker could replace a body that another has sent.
+-- Fenced like the writes in leases.sql. Otherwise a stale worker could replace a body that another worker has already sent.
 INSERT INTO webhook_bodies (delivery_id, event_id, content_type, sealed)
 SELECT i.id, l.event_id, i.content_type, i.sealed
   FROM (SELECT unnest(%(ids)s::uuid[]), unnest(%(workers)s::text[]), unnest(%(tokens)s::bigint[]),
@@ -30,7 +30,7 @@ DELETE FROM webhook_bodies b WHERE b.delivery_id = ANY (%(ids)s::uuid[]);
 SELECT b.content_type, b.sealed FROM webhook_bodies b WHERE b.delivery_id = %(id)s;
 
 -- name: list_filtered
--- A backfill can make a delivery later.
+-- Omits a subscription that got a delivery after all, from a later backfill.
 SELECT f.subscription_id, s.name, f.condition
   FROM webhook_filtered f
   JOIN webhook_subscriptions s ON s.id = f.subscription_id

@@ -47,16 +47,16 @@ from fencepost.store.queries import load
 from fencepost.store.sending import refused_rows
 
 _SQL = load("sending/bulk.sql")
-_MOVES = load("history/deliveries.sql")
+_DELIVERIES_SQL = load("history/deliveries.sql")
 _PAGING = load("lists.sql")
 
 DRAFT_LIFE: Final = timedelta(minutes=15)
 
 MAX_SET_ASIDE: Final = 10_000
-"""Limit per bulk action. With more refusals than this, individual rows are not the problem."""
+"""The most deliveries that a bulk action sets aside. More refusals point to a general problem."""
 
 MAX_PARTS: Final = 20
-"""How many parts of a replay are listed. It may have thousands."""
+"""How many parts (one per subscription) of a replay are listed. A replay may have thousands."""
 
 MAX_BATCH_SIZE: Final = 2000
 """About 80 ms of requeueing, which a pause or a cancel has to wait for."""
@@ -68,13 +68,13 @@ BACKFILL_STRETCH: Final = 1000
 
 FAILED_SINCE: Final = "failed_since"
 MISSED_SINCE: Final = "missed_since"
-"""Keys of a stored filter that lists do not have. The second makes a replay a backfill."""
+"""Keys that only a bulk action's stored filter has. ``MISSED_SINCE`` makes a replay a backfill."""
 
 MAX_FAILED, RECENT = 40, 50
 """A replay pauses itself when more than ``MAX_FAILED`` of its last ``RECENT`` attempts failed."""
 
 Move = Literal["pause", "resume", "cancel"]
-"""Only replays can be paused and resumed."""
+"""What an operator can do to a bulk action. Only replays can be paused and resumed."""
 
 TRANSITIONS: Final[Mapping[Move, tuple[list[str], Mapping[str, object]]]] = {
     "pause": (["RUNNING"], {"state": "PAUSED"}),
@@ -165,11 +165,11 @@ def draft(
 
     A scope without ``state`` means the DLQ. ``reason`` may be left until the start, and ``terms``
     are extra parameters for ``statement``. ``original`` is the replay that a redraft comes from.
-    With ``portion_of``, this is a node's portion of the action with that id; see ``join_portion``.
+    With ``portion_of``, the draft is this node's portion of that action; see ``join_portion``.
     """
     need_transaction(conn)
-    _check_workers_know(conn, scope)
-    scope = _storable(conn, pin(conn, scope.of_dead_letters()))
+    _check_workers_support_filter(conn, scope)
+    scope = _without_clear_reference(conn, pin(conn, scope.of_dead_letters()))
     period = moment_texts(failed_since) + moment_texts(scope.until) if failed_since else []
     conditions, params = _where(scope, period)
     if original is not None:
@@ -185,7 +185,7 @@ def draft(
     return _store(conn, kind, statement, params, portion_of, conditions=conditions)
 
 
-def _check_workers_know(conn: Connection[Any], scope: DeliveryFilter) -> None:
+def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
     for name in scope.to_params():
         since = PARAMETERS[name].since
         if since and since > (fetch_value(conn, _SQL.read_oldest_worker) or since):
@@ -214,10 +214,11 @@ def _store(
 
 
 def _where(scope: DeliveryFilter, period: Sequence[str]) -> tuple[sql.Composed, dict[str, Any]]:
-    """Return the conditions of a scope and of the ``period`` stored under ``FAILED_SINCE``.
+    """Return the SQL conditions for a scope and for the ``period`` stored under ``FAILED_SINCE``.
 
-    Its end repeats the scope's, and applies it to the time of publishing. A draft of 0.3.0 has none
-    and keeps the scope's own meaning, so that it sends no more than it counted.
+    ``period`` is a start and an optional end. With an end, ``scope.until`` limits when the event
+    was published. A draft stored by version 0.3.0 has no end, and ``scope.until`` keeps its usual
+    meaning, so that the replay sends no more than the draft counted.
     """
     if not period:
         return where(scope)
@@ -245,19 +246,19 @@ def read_past(conn: Connection[Any], name: str, text: str) -> datetime:
     return given
 
 
-def _storable(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
-    """Drop a ``q`` that may be a reference, unless it matches an id or key: those are in clear."""
+def _without_clear_reference(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
+    """Keep ``q`` only if it matches an id or idempotency key, to store no reference in clear."""
     if scope.q is None:
         return scope
     by_text = replace(scope, ref_hash=())
-    by_hash = replace(scope, q=None, ref_hash=scope.ref_hash or (UUID(int=0),))  # or matches none
+    by_hash = replace(scope, q=None, ref_hash=scope.ref_hash or (UUID(int=0),))  # 0: no match
     if not count_capped(conn, by_text, 0):
         return by_hash
     return scope if count_capped(conn, by_hash, 0) else by_text
 
 
 def _scope_of(action: BulkAction) -> DeliveryFilter:
-    """Return what a bulk action may touch. Unlike the tenant that drafted it, workers see all."""
+    """Return a bulk action's filter, limited to its tenant because workers see all tenants."""
     scope = DeliveryFilter.from_json(
         {name: values for name, values in action.filter.items() if name != FAILED_SINCE}
     )
@@ -279,7 +280,8 @@ def start(
     """Start a draft on its stored scope. Starting it again with the same values does nothing.
 
     ``reason`` and the columns in ``terms`` override the draft's values unless they are None.
-    The columns in ``cleared`` are set to NULL. In a fleet, ``whole`` is what this is a portion of.
+    The columns in ``cleared`` are set to NULL. In a fleet, ``whole`` is the action summed over all
+    nodes, and the draft is this node's portion of it.
 
     Raises:
         ConflictError: the draft is expired, cancelled or empty, or was started with other values.
@@ -308,7 +310,8 @@ def start(
         raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
     _check_not_moving(conn, action)
     started = _change(conn, action, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
-    started = replace(started, started_by=actor, reason=wanted.reason)  # hidden until it is logged
+    # The query hides these two from a tenant until the audit log has the start.
+    started = replace(started, started_by=actor, reason=wanted.reason)
     logged = replace(started, filter=whole.filter, eligible=whole.eligible, nodes=whole.nodes)
     log(conn, logged, "start", actor=actor, affected=whole.eligible)
     return started
@@ -330,9 +333,9 @@ def move(conn: Connection[Any], kind: type[B], id_: UUID, verb: Move, *, actor: 
 
 
 def unmoved_since_draft(kind: type[BulkAction]) -> sql.Composed:
-    """Return the condition that a delivery has not moved since the draft was made.
+    """Return the SQL condition that a delivery has not changed state since the draft was made.
 
-    The statement has the parameter ``replay_id`` or ``discard_id``.
+    The statement that embeds it must have the parameter ``replay_id`` or ``discard_id``.
     """
     return sql.SQL(_SQL.unmoved_since_draft).format(
         table=_table(kind), id=sql.Placeholder(f"{kind.thing}_id")
@@ -350,7 +353,7 @@ def run_batch(
 ) -> B:
     """Run a batch of a locked bulk action. If some deliveries make it fail, set those aside.
 
-    A refused delivery ends up counted as skipped; a locked one is picked again once it is free.
+    A refused delivery ends up counted as skipped. A locked one is picked again once it is unlocked.
     ``picked`` and ``moves`` are the parts of ``statement`` that select and update the deliveries.
 
     Raises:
@@ -466,9 +469,9 @@ def log(
     affected: int,
     nodes: Sequence[str] = (),
 ) -> None:
-    """Add an audit log entry. ``nodes`` are those affected, if not all that have a portion."""
+    """Add an audit log entry. ``nodes`` defaults to every node that has eligible deliveries."""
     params = {"filter": action.filter, "reason": action.reason, **action.terms}
-    if action.nodes and action.tenant is None:  # a tenant can read its own entries
+    if action.nodes and action.tenant is None:  # hide node names from tenants' audit logs
         params["nodes"] = list(nodes) or sorted(name for name, n in action.nodes.items() if n)
         params |= {"nodes_left_out": action.left_out} if action.left_out else {}
     log_action(
@@ -489,7 +492,7 @@ class Parts:
     """Summary of a replay's parts, of which there is one per subscription.
 
     Attributes:
-        count: a part that several nodes portion counts with this node's fraction.
+        count: the number of parts. A part that spans several nodes counts as this node's fraction.
         largest: the most eligible deliveries in any part.
         longest: the most deliveries left to requeue in any part, which determines the end time.
     """
@@ -545,11 +548,12 @@ def redraft(
     without_delivered: bool = False,
     portion_of: UUID | None = None,
 ) -> Replay:
-    """Draft the part of a stopped or unstarted replay that it has not reached, on the same terms.
+    """Draft what a stopped or unstarted replay has not requeued yet, with the same settings.
 
     The new draft keeps the original's snapshot. That excludes every delivery that was requeued,
-    even if it failed again, and every one that came to match later. But a first draft that only
-    drops its delivered rows is counted again, so that a retry that failed meanwhile stays in it.
+    even if it failed again, and every delivery that began to match later. The exception is
+    ``without_delivered`` on a first draft that never started: it takes a new snapshot, so that a
+    retry that has failed in the meantime is still included.
 
     Raises:
         ConflictError: the replay is running, paused or done.
@@ -561,8 +565,8 @@ def redraft(
     scope = _scope_of(was)
     if without_delivered and State.DELIVERED in scope.state:
         states = tuple(each for each in scope.state if each is not State.DELIVERED)
-        # No delivery rests in RECEIVED. Without it, no state would mean the DLQ, and the DLQ alone
-        # would apply the scope's times to the DLQ entry.
+        # An empty list of states would mean the DLQ, and the DLQ alone would apply the time range
+        # to the time of DLQ entry. Adding RECEIVED prevents both, and matches no delivery.
         is_ambiguous = states in ((), (State.DLQ,))
         scope = replace(scope, state=(State.RECEIVED, *states) if is_ambiguous else states)
     is_first_draft = was.started_at is None and not is_redraft(was)
@@ -591,8 +595,8 @@ def check_stopped(replay: Replay) -> None:
 
 
 def is_redraft(action: BulkAction) -> bool:
-    """Return whether a replay has an earlier draft's snapshot, and so predates its own id."""
-    if action.nodes:  # the id may be from another node's clock
+    """Return whether a replay is a redraft, which copies its original's snapshot and created_at."""
+    if action.nodes:  # in a fleet, the time in the id may come from another node's clock
         return action.expires_at - action.created_at > DRAFT_LIFE
     return action.created_at < time_of(action.id)
 
@@ -704,7 +708,8 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
     scope = _scope_of(replay)
     period = replay.filter.get(FAILED_SINCE, ())
     conditions, params = _where(scope, period)
-    # Failures have their own indexes, which spare a walk over everything that was delivered.
+    # Failed deliveries have their own indexes. Using all conditions lets the scan use them, instead
+    # of walking over everything that was delivered.
     stretch = conditions if period else where(_index_range(scope))[0]
     guard = unmoved_since_draft(Replay)
     picked = sql.SQL(_SQL.pick_to_replay).format(
@@ -724,7 +729,7 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
         "limit": limit,
         "looks": max(limit, MAX_BATCH_SIZE),
     }
-    moves = sql.SQL(_MOVES.replay_moves).format(guard=guard)
+    moves = sql.SQL(_DELIVERIES_SQL.replay_moves).format(guard=guard)
     statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
     return run_batch(conn, replay, statement, params, picked=picked, moves=moves)
 
@@ -820,7 +825,7 @@ def _draft_backfill(
     portion_of: UUID | None,
 ) -> Replay:
     need_transaction(conn)
-    params = _missed_by(sub, stored) | {
+    params = _backfill_parameters(sub, stored) | {
         "filter": Jsonb(stored),
         "reason": check_reason(reason),
         "rate": check_rate(rate),
@@ -830,7 +835,7 @@ def _draft_backfill(
     return _store(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=wanted)
 
 
-def _missed_by(sub: Subscription, stored: Mapping[str, list[str]]) -> dict[str, object]:
+def _backfill_parameters(sub: Subscription, stored: Mapping[str, list[str]]) -> dict[str, object]:
     return {
         "subscription_id": sub.id,
         "tenant": sub.tenant,
@@ -842,10 +847,10 @@ def _missed_by(sub: Subscription, stored: Mapping[str, list[str]]) -> dict[str, 
 
 
 def _backfill_batch(conn: Connection[Any], replay: Replay, part: _Part, limit: int) -> Replay:
-    """Create the next deliveries, never more than were confirmed. A locked row postpones them."""
+    """Create a backfill's next deliveries, up to the confirmed count. On a lock, retry later."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
         range=sql.SQL(_SQL.backfill_range),
-        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_MOVES.any_row)),
+        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_DELIVERIES_SQL.any_row)),
         columns=columns(Replay, "r"),
     )
     params: dict[str, object] = {
@@ -861,8 +866,8 @@ def _backfill_batch(conn: Connection[Any], replay: Replay, part: _Part, limit: i
             conn.execute(_SQL.hold_retention)
             conn.execute(_SQL.hold_subscription, params)
             sub = get_subscription(conn, part.subscription_id, with_removed=True)
-            params |= _missed_by(sub, replay.filter)
-            # Not prepared: the right index depends on the tenant.
+            params |= _backfill_parameters(sub, replay.filter)
+            # Do not prepare the statement: the right index depends on the tenant.
             (after,) = cur.execute(query, params, prepare=False)
             return after
     except psycopg.errors.LockNotAvailable:
@@ -907,7 +912,7 @@ def discard_batch(conn: Connection[Any], discard: Discard, limit: int = DISCARD_
     conditions, params = where(_scope_of(discard))
     guard = unmoved_since_draft(Discard)
     picked = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
-    moves = sql.SQL(_MOVES.discard_moves).format(guard=guard)
+    moves = sql.SQL(_DELIVERIES_SQL.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
     params |= given_up(discard.started_by, discard.reason)
     conn.execute(_SQL.rewind_discard, params)
@@ -923,7 +928,7 @@ def count_parts(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
 
 
 def sole_tenants(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str | None]:
-    """Return the tenant of each subscription, or None if it may have deliveries on any node."""
+    """Return the subscriptions' distinct tenants. None means deliveries may be on any node."""
     return fetch_column(conn, _SQL.sole_tenants, {"subs": list(subs)})
 
 
@@ -933,7 +938,7 @@ def join_portion(
     nodes: Mapping[str, int | None],
     fractions: Mapping[UUID, float],
 ) -> B:
-    """Record the other portions in a drafted one, which can be started from then on."""
+    """Record every node's count in this node's drafted portion, which makes it startable."""
     params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFE}
     (joined,) = _query(conn, type(portion), _SQL.join_portion, params)
     if fractions:
@@ -945,15 +950,15 @@ def join_portion(
 
 
 def follow(conn: Connection[Any], started: BulkAction) -> bool:
-    """Start a portion on the terms of one that was started, even if it has expired since.
+    """Start this node's portion with the settings of ``started``, even if its draft has expired.
 
-    Returns False if it is not a draft.
+    Returns False if the portion is no longer a draft.
     """
     portion = lock(conn, type(started), started.id)
     if portion.state != "DRAFT":
         return False
     _check_not_moving(conn, portion)
-    # A tenant cannot read the reason that an operator gave.
+    # The reason is None if a tenant reads an action that an operator started.
     values: dict[str, object] = {"state": "RUNNING", "reason": started.reason or "resumed"}
     if isinstance(started, Replay):
         values["rate_per_second"] = started.rate_per_second

@@ -5,7 +5,7 @@
 CASE WHEN fencepost_tenant() IS NULL OR {0} IS NULL THEN {0} ELSE 'there was a problem on our side' END AS failure
 
 -- name: if_own
--- An operator can start a tenant's draft. The tenant reads by whom and why only if its own audit log has the start.
+-- An operator can start a tenant's draft. The tenant sees who started it and why only if its own audit log has the start.
 CASE WHEN fencepost_tenant() IS NULL OR {started_at} IS NULL
        OR (SELECT true FROM (SELECT target, action, outcome FROM webhook_operator_actions) o
             WHERE o.target = {id}::text AND o.action IN ('replay.start', 'discard.start') AND o.outcome = 'done' LIMIT 1)
@@ -51,15 +51,15 @@ UPDATE {table}
  WHERE id = %(id)s AND state = 'RUNNING'
 
 -- name: unmoved_since_draft
--- The last move must be visible in the draft's snapshot, so an action never exceeds its confirmed count. Restoring a
--- dump into a cluster with a lower transaction counter adds two cases:
--- - A restored row's moved_in is higher than its xmin, the restoring transaction. A later draft includes it.
--- - New moves may have ids that an older draft's snapshot includes, so they are excluded by time. The extra minute
--- allows for clocks that were set back.
+-- The delivery's last transition must be visible in the draft's snapshot, so an action never exceeds its confirmed count.
+-- Restoring a dump into a cluster with a lower transaction counter adds two cases:
+-- - A restored row's moved_in is higher than its xmin, the restoring transaction. A draft made after the restore includes the row.
+-- - A new transition may have a transaction id that an older draft's snapshot includes, so it is excluded by time. The extra
+--   minute allows for clocks that were set back.
 (CASE WHEN pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM {table} r WHERE r.id = {id}))
       THEN d.updated_at < (SELECT r.created_at + interval '1 minute' FROM {table} r WHERE r.id = {id})
       ELSE d.updated_at < (SELECT r.created_at FROM {table} r WHERE r.id = {id})
-       -- Compared as ages, because xmin is only the lower 32 bits of an id.
+       -- Compare the ages of the two transaction ids, because xmin has only the lower 32 bits.
        AND (SELECT n.id - d.moved_in::text::bigint < ((n.id - d.xmin::text::bigint) & 4294967295)
               FROM (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS id) n) END)
 
@@ -84,7 +84,7 @@ UPDATE webhook_refused_rows
  WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[])
 
 -- name: draft_discard
--- The counts come from the stored snapshot, so later moves are excluded whatever the commit order.
+-- The counts and the stored snapshot come from one statement, so later transitions are excluded whatever the commit order.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS MATERIALIZED (
@@ -114,14 +114,14 @@ SELECT EXISTS (SELECT FROM webhook_discards WHERE state = 'RUNNING')
 SELECT {columns}
   FROM webhook_discards r
  WHERE state = 'RUNNING'
- -- Those that wait for a locked delivery come last, and take turns.
+ -- Discards that wait for a locked delivery come last, in random order, so that they cannot block other discards.
  ORDER BY CASE WHEN EXISTS (SELECT FROM webhook_refused_rows n WHERE n.is_locked AND r.id = ANY (n.bulk_ids))
                THEN random() END NULLS FIRST, id
  LIMIT 1
    FOR NO KEY UPDATE SKIP LOCKED
 
 -- name: rewind_discard
--- Start over once locked deliveries are free. Those that have moved since the draft are not picked again.
+-- Reset the cursor once a delivery that was skipped as locked is free. Deliveries that changed since the draft are not picked again.
 WITH freed AS (
     DELETE FROM webhook_refused_rows n
      WHERE n.is_locked AND %(discard_id)s = ANY (n.bulk_ids)
@@ -167,7 +167,7 @@ UPDATE webhook_discards r
        last_id = coalesce(b.last_id, r.last_id),
        state = CASE WHEN b.is_last THEN 'DONE' ELSE r.state END,
        finished_at = CASE WHEN b.is_last THEN t.now END,
-       -- Deliveries that moved since the draft are never picked, so they are the remainder at the end.
+       -- Deliveries that changed state since the draft are never picked, so whatever remains at the end counts as skipped.
        skipped = CASE WHEN b.is_last THEN r.eligible - r.discarded - b.discarded ELSE r.skipped END
   FROM done b CROSS JOIN t
  WHERE r.id = %(discard_id)s
@@ -175,7 +175,7 @@ UPDATE webhook_discards r
 RETURNING {columns}
 
 -- name: draft_replay
--- The counts come from the stored snapshot, so later moves are excluded whatever the commit order.
+-- The counts and the stored snapshot come from one statement, so later transitions are excluded whatever the commit order.
 -- The reasons for being ineligible mirror replay_moves in deliveries.sql.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -227,8 +227,8 @@ parts AS (
 SELECT {columns} FROM drafted
 
 -- name: unmoved_since_original
--- Count every delivery that a batch will be allowed to pick. This repeats unmoved_since_draft without xmin, which tenants' views
--- lack.
+-- Makes a redraft count every delivery that its batches will be allowed to pick. This is unmoved_since_draft without the test on
+-- xmin, which tenants' views do not have.
 {conditions}
 AND d.updated_at < (SELECT r.created_at FROM webhook_replays r WHERE r.id = %(original)s)
     + CASE WHEN pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM webhook_replays r WHERE r.id = %(original)s))
@@ -283,7 +283,7 @@ SELECT p.subscription_id, p.last_at, p.last_id, p.fraction
  LIMIT 1
 
 -- name: rewind_replay
--- Start over once locked deliveries are free. Those that have moved since the draft are not picked again.
+-- Reset the cursor once a delivery that was skipped as locked is free. Deliveries that changed since the draft are not picked again.
 WITH freed AS (
     DELETE FROM webhook_refused_rows n
      WHERE n.is_locked AND %(replay_id)s = ANY (n.bulk_ids)
@@ -334,12 +334,13 @@ done AS MATERIALIZED (
 ),
 
 -- name: advance
--- The end of requeue_batch and backfill_batch.
+-- The shared ending of requeue_batch and backfill_batch: updates the counters and the cursor, and schedules the next batch.
 part AS (
     UPDATE webhook_replay_parts p
        SET requeued = p.requeued + b.requeued,
            last_at = coalesce(b.last_at, p.last_at), last_id = coalesce(b.last_id, p.last_id),
-           -- Catch up on a lag of up to a second, but not on a pause or an outage. Without a rate, parts take turns.
+           -- Pace the batches by the rate. Make up for a lag of up to a second, but not for a pause or an outage. Without a rate,
+           -- the next batch is due now, so parts take turns.
            next_batch_at = CASE WHEN b.is_last THEN NULL
                                 WHEN b.is_at_end THEN t.now + interval '1 second'
                                 WHEN r.rate_per_second IS NULL THEN t.now
@@ -350,7 +351,7 @@ part AS (
      CROSS JOIN t
      CROSS JOIN webhook_replays r
      WHERE p.replay_id = %(replay_id)s AND p.subscription_id = %(subscription_id)s AND r.id = p.replay_id
-    -- Deliveries that moved since the draft are never picked, so they are the remainder at the end.
+    -- Deliveries that changed state since the draft are never picked, so whatever remains at the end counts as skipped.
     RETURNING CASE WHEN b.is_last THEN p.eligible - p.requeued ELSE 0 END AS skipped
 ),
 ended AS MATERIALIZED (
@@ -416,20 +417,20 @@ RETURNING target AS id, params ->> 'reason' AS reason
 {conditions} AND d.last_error IS NOT NULL AND d.updated_at >= %(failed_since)s
 
 -- name: published_before
--- A delivery is younger than its event, by hours if no worker ran. The bound on the id, as in backfill_range, spares a
--- lookup for each later failure.
+-- A delivery is created after its event, hours later if no worker ran, so the event's time must be checked too. The bound on
+-- event_id (see backfill_range) avoids that lookup for events that are clearly too new.
 {conditions} AND (d.created_at < %(published_before)s
                   OR d.event_id < (SELECT fencepost_uuid7_floor(%(published_before)s + interval '1 hour'))
                      AND (SELECT e.created_at FROM webhook_events e WHERE e.id = d.event_id) < %(published_before)s)
 
 -- name: backfill_range
--- An event's id has the producer's time, which may differ from the database's.
+-- The time in an event's id comes from the producer's clock, so allow an hour of difference from the database's.
 e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch'))
 AND e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour')
 AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s)
 
 -- name: wanted
--- Types must match both the draft's patterns and today's.
+-- The events that a backfill may send. Their types must match both the draft's patterns and the subscription's current ones.
 SELECT e.id
   FROM webhook_backfill_events e
  WHERE {range} AND (%(tenant)s::text IS NOT NULL OR e.tenant IS NULL)
@@ -439,7 +440,7 @@ SELECT e.id
 
 -- name: draft_backfill
 WITH
--- Look deliveries up instead of joining: the statistics show none for a new subscription, so a join would become a quadratic
+-- Use EXCEPT instead of a join: the statistics show no deliveries for a new subscription, so a join would become a quadratic
 -- nested loop.
 missed AS (
     {wanted}
@@ -474,12 +475,12 @@ SELECT FROM webhook_subscriptions WHERE id = %(subscription_id)s FOR SHARE NOWAI
 UPDATE webhook_replay_parts SET next_batch_at = fencepost_now() + interval '1 second' WHERE replay_id = %(replay_id)s
 
 -- name: backfill_batch
--- Creates deliveries and their trails, and updates counters and cursor, in one statement. Deliveries are looked up by
--- ranges in the order of one index, so that stale statistics cannot make another look cheaper.
+-- Creates deliveries and their trails, and updates counters and cursor, in one statement. Each lookup of deliveries is a range
+-- in the order of one index, so that stale statistics cannot make another index look cheaper.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (SELECT * FROM webhook_subscriptions WHERE id = %(subscription_id)s AND removed_at IS NULL),
--- End each range between two milliseconds, because ids within one millisecond are in no order.
+-- End each range of events on a millisecond boundary, because ids within one millisecond are in random order.
 edge AS MATERIALIZED (
     SELECT (left(e.id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id
       FROM webhook_events e
@@ -516,7 +517,7 @@ held AS MATERIALIZED (
                            FROM webhook_events e WHERE e.id = p.id FOR SHARE NOWAIT) e
      WHERE e.erased_at IS NULL
 ),
--- An ordered subscription sends by position, then id. A new delivery shares the position of the one that it must follow.
+-- An ordered subscription sends by position, then id. A new delivery gets the same position as the delivery that it must follow.
 earlier AS MATERIALIZED (
     SELECT greatest(0,
            (SELECT max(d.position)
@@ -543,7 +544,7 @@ made AS (
         ON CONFLICT (event_id, subscription_id) DO NOTHING
     RETURNING id
 ),
--- The trail begins now, so the event's age does not count as a delay.
+-- The trail's rows get the current time, so that the event's age does not count as a delivery delay.
 trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
     SELECT h.delivery_id, a.seq, a.state, 0, a.detail, t.now
@@ -553,7 +554,7 @@ trail AS (
            (1, 'RECEIVED', jsonb_build_object('node', h.node, 'backfill', %(replay_id)s::uuid, 'published_at', h.created_at)),
            (2, 'ENCRYPTED', jsonb_build_object('key_id', (SELECT p.key_id FROM webhook_payloads p WHERE p.event_id = h.id),
                                                'sealed_by', h.sealed_by))) AS a(seq, state, detail)
-     WHERE (h.delivery_id IN (SELECT id FROM made)) IS TRUE   -- hashed, whatever the estimates
+     WHERE (h.delivery_id IN (SELECT id FROM made)) IS TRUE   -- IS TRUE forces a hashed subplan, whatever the estimates
 ),
 -- Advance the cursor only when this range has no eligible events left.
 done AS MATERIALIZED (
@@ -571,7 +572,7 @@ SELECT subscription_id, eligible FROM webhook_replay_parts WHERE replay_id = %(i
 SELECT DISTINCT CASE WHEN tenant_since IS NULL THEN nullif(tenant, '*') END FROM webhook_subscriptions WHERE id = ANY (%(subs)s)
 
 -- name: join_portion
--- A portion is drafted as already expired, so that it cannot start before it knows the other portions. This gives it its life.
+-- A portion is drafted as already expired, so that it cannot start before it knows the other portions. This sets its real expiry.
 UPDATE {table} SET nodes = %(nodes)s, expires_at = expires_at + %(life)s WHERE id = %(id)s RETURNING {columns}
 
 -- name: set_fractions
@@ -580,8 +581,8 @@ UPDATE webhook_replay_parts p SET fraction = f.fraction
  WHERE p.replay_id = %(id)s AND p.subscription_id = f.subscription_id
 
 -- name: covers
--- Whether a bulk action may still touch deliveries of this tenant's events. The tenant cannot move then, because the action's
--- snapshot means nothing on another node.
+-- Whether a bulk action may still touch deliveries of this tenant's events. If so, the tenant cannot move to another node,
+-- because the action's snapshot is meaningless there.
 coalesce(r.filter -> 'tenant' ? {tenant}, true) AND r.eligible > 0
 AND EXISTS (SELECT FROM webhook_subscriptions s WHERE s.tenant IN ({tenant}, '*') AND {has_subscription})
 

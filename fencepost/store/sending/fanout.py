@@ -34,22 +34,23 @@ _LOOK = _SQL.look.format(held=_SQL.held, is_ready=_IS_READY)
 _FAN_OUT = _SQL.fan_out.format(is_our_environment=IS_OURS)
 
 TENANT_SHARE: Final = 1000
-"""Deliveries of one tenant in a batch. Events that arrive during a batch wait for it to end."""
+"""The most deliveries of one tenant in a batch. It keeps batches short, as new events must wait."""
 TENANTS_PER_TURN: Final = 50
 
 ROW_BYTES, BATCH_BYTES = 16 * 1024, 2 * 1024 * 1024
-"""The largest payload that is read with its row, and how much of larger ones a batch reads."""
+"""The largest payload read with its outbox row, and a batch's byte limit for larger payloads."""
 
 _FIRST_TOKEN: Final = 1
 _RECENT_SHARES: Final = 64
-"""Grown shares passed with each event. The others count as new, and the claim takes the rest."""
+"""How many of the newest per-subscription shares a fan-out passes to the database. A larger share
+that is left out counts as the default, and a later claim leases the remaining deliveries."""
 
 
 @dataclass(slots=True)
 class OutboxRow:
     """A committed event awaiting fan-out.
 
-    Its payload is in ``payload``, or in ``stored`` if the producer encrypted it. A large one is
+    Its payload is in ``payload``, or in ``stored`` if the producer encrypted it. A large payload is
     empty until ``with_payloads`` has read it.
     """
 
@@ -57,7 +58,7 @@ class OutboxRow:
     event_id: UUID
     event_type: str
     content_type: str
-    size: int  # of its payload
+    size: int  # of the payload, in bytes
     tenant: str | None
     created_at: datetime
     traceparent: str | None
@@ -68,19 +69,19 @@ class OutboxRow:
     clear_refs: dict[str, str] | None = field(repr=False)
     sealed_refs: bytes | None = field(repr=False)
     is_keyed: bool  # has an idempotency key
-    is_for_one: bool  # names its subscription
+    is_for_one: bool  # is addressed to one subscription
     was_refused: bool
-    is_checked: bool  # its type asks for a schema check
+    is_checked: bool  # its event type has schema validation turned on
     may_be_filtered: bool  # a subscription of its tenant, or for every tenant, has a filter
 
     @property
     def needs_large_read(self) -> bool:
-        """Whether its payload is large, and is to be encrypted or may be filtered."""
+        """Whether the payload is large and has to be read, to encrypt it or to apply a filter."""
         return self.size > ROW_BYTES and (self.payload is not None or self.may_be_filtered)
 
     @property
     def refs(self) -> StoredRefs | None:
-        """Its references, if it has any."""
+        """The event's references, if it has any."""
         if self.clear_refs is None and self.sealed_refs is None:
             return None
         return StoredRefs(self.event_id, self.clear_refs, self.sealed_refs)
@@ -98,13 +99,14 @@ class Sealed:
 def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, maximum: int) -> list[OutboxRow]:
     """Return the oldest rows that yield at most ``maximum`` deliveries, but at least one row.
 
-    Where order allows, each tenant gets a share, and those with few deliveries go first.
+    Unless an ordered subscription for every tenant forbids reordering, each tenant is limited to
+    ``TENANT_SHARE`` deliveries, and tenants with few deliveries go first.
     """
     if len(rows) <= 1:
         return list(rows)
     sizes = _count_deliveries(conn, rows)
-    if any(row.tenant for row in rows) and not _keeps_one_order(conn):
-        rows = _in_turn(rows, sizes)
+    if any(row.tenant for row in rows) and not _needs_global_order(conn):
+        rows = _interleave_tenants(rows, sizes)
     fitting = takewhile(lambda total: total <= maximum, accumulate(sizes[row.id] for row in rows))
     read = accumulate(row.size if row.needs_large_read else 0 for row in rows)
     count = min(sum(1 for _ in fitting), sum(total <= BATCH_BYTES for total in read))
@@ -112,10 +114,10 @@ def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, maximum: int) ->
 
 
 def with_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
-    """Return the rows with the large payloads that the fan-out needs."""
+    """Read the large payloads that the fan-out needs, and drop rows that another worker took."""
     if not (large := {row.event_id: row for row in rows if row.needs_large_read}):
         return rows
-    taken = set()  # by another worker, since the rows were read
+    taken = set()  # events that another worker has fanned out since the rows were read
     for id_, payload, stored in run(conn, _SQL.read_payloads, {"ids": uuids(large)}, tuple_row):
         row = large[id_]
         if row.payload is None:
@@ -128,24 +130,26 @@ def with_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[
 
 
 def _count_deliveries(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
-    counts = {kind: count for kind, (count,) in _ask_by_kind(conn, _SQL.count_matches, rows)}
+    counts = {
+        kind: count for kind, (count,) in _query_by_type_and_tenant(conn, _SQL.count_matches, rows)
+    }
     return {
         row.id: 1 if row.is_for_one else counts.get((row.event_type, row.tenant), 0) for row in rows
     }
 
 
-def _ask_by_kind(
+def _query_by_type_and_tenant(
     conn: Connection[Any], query: LiteralString, rows: Sequence[OutboxRow]
 ) -> list[tuple[tuple[str, str | None], Sequence[Any]]]:
-    """Run a query for the newest event of each type and tenant, and return its rows with those."""
+    """Run a query once per (event type, tenant), and pair each result row with that key."""
     newest = {(row.event_type, row.tenant): row.event_id for row in rows if not row.is_for_one}
     kinds = list(newest)
     found = run(conn, query, {"ids": uuids(newest.values())}, tuple_row)
     return [(kinds[place - 1], rest) for place, *rest in found]
 
 
-def _in_turn(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> list[OutboxRow]:
-    """Sort each tenant's share by its running total. The oldest row stays first, so none starve."""
+def _interleave_tenants(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> list[OutboxRow]:
+    """Interleave tenants by running delivery count. The oldest row stays first, so none starves."""
     totals = Counter[str | None]()
     turns = {}
     for row in rows:
@@ -157,8 +161,8 @@ def _in_turn(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> list[OutboxRow
     return [rows[0], *sorted(others, key=lambda row: turns[row.id])]
 
 
-def _keeps_one_order(conn: Connection[Any]) -> bool:
-    """Return whether an ordered subscription for every tenant forbids one to overtake another."""
+def _needs_global_order(conn: Connection[Any]) -> bool:
+    """Return whether an ordered subscription for all tenants forbids reordering their events."""
     return conn.execute(_SQL.keeps_one_order).fetchone() == (True,)
 
 
@@ -173,8 +177,8 @@ def read_outbox(
 ) -> list[OutboxRow]:
     """Return the oldest outbox rows that are not set aside.
 
-    A payload above ``max_bytes`` is left for ``with_payloads``. With ``lock``, rows that
-    others have locked are passed over, which keeps the order only under the fan-out lock.
+    A payload above ``max_bytes`` is left for ``with_payloads``. With ``lock``, rows that another
+    session has locked are skipped. That preserves the order only under the fan-out lock.
     """
     params = {"batch": batch, "max_bytes": max_bytes}
     return run(conn, _describe(_SQL.oldest, lock=lock), params, args_row(OutboxRow))
@@ -194,13 +198,14 @@ def add_turns(
     max_bytes: int | None = None,
     lock: bool = False,
 ) -> tuple[list[OutboxRow], str]:
-    """Read about as many rows again, shared among the next waiting tenants, so they pass a burst.
+    """Add the oldest rows of the next waiting tenants, so that another's burst cannot delay them.
 
-    Return all rows in publishing order, and ``after`` for the next call. It starts out empty.
+    About as many rows are added as ``oldest`` has. Return all rows in publishing order, and the
+    tenant to pass as ``after`` in the next call. Pass "" in the first call.
     """
     found = conn.execute(_SQL.waiting_tenants, {"after": after, "maximum": TENANTS_PER_TURN})
     tenants = [tenant for (tenant,) in found]
-    if not tenants or _keeps_one_order(conn):
+    if not tenants or _needs_global_order(conn):
         return oldest, ""
     params = {
         "tenants": texts(tenants),
@@ -234,17 +239,17 @@ def list_filters(
 ) -> list[tuple[OutboxRow, list[Filter]]]:
     """Return the events that match a subscription with a filter, each with those filters."""
     filters = defaultdict(list)
-    for kind, one in _ask_by_kind(conn, _SQL.list_filters, rows):
+    for kind, one in _query_by_type_and_tenant(conn, _SQL.list_filters, rows):
         filters[kind].append(Filter(*one))
     return [(row, found) for row in rows if (found := filters.get((row.event_type, row.tenant)))]
 
 
 @dataclass(frozen=True, slots=True)
 class Leasing:
-    """What a worker has room to lease.
+    """How many of a fan-out's new deliveries the worker may lease at once.
 
-    Its claims wait for a fan-out that leases, so one that ``is_bounded`` makes at most
-    ``TENANT_SHARE`` deliveries.
+    The worker's claims wait while a fan-out leases. So with ``is_bounded``, the fan-out creates at
+    most ``TENANT_SHARE`` deliveries.
     """
 
     room: Room
@@ -253,7 +258,7 @@ class Leasing:
     is_bounded: bool = True
 
     def parameters(self) -> dict[str, object]:
-        """Return its part of the arguments of ``webhook_fan_out``."""
+        """Return the leasing arguments of the SQL function ``webhook_fan_out``."""
         room = self.room
         rooms = {id_: share for id_, share in room.shares.items() if share < room.share}
         rooms.update(list(room.shares.items())[-_RECENT_SHARES:])
@@ -283,7 +288,7 @@ class FannedOut:
     another transaction has ``locked`` an outbox row, or the deliveries would be ``too_many``.
     """
 
-    last_silent: int | None  # as in Look
+    last_silent: int | None  # see Look.last_silent
     outcome: Literal["done", "taken", "locked", "too_many"]
     deliveries: int
     now: datetime
@@ -303,8 +308,8 @@ def fan_out(
 ) -> FannedOut:
     """Turn outbox rows into deliveries, and lease those that nothing holds back.
 
-    The rows are in publishing order, each plaintext paired with its encrypted payload. A commit
-    with leases is asynchronous: recording their attempts makes it durable.
+    ``rows`` are in publishing order, and each plaintext row is paired with its encrypted payload.
+    If anything is leased, the commit is asynchronous: recording the attempts makes it durable.
     """
     params = {
         "worker_id": worker_id,
@@ -321,13 +326,13 @@ def fan_out(
         **leasing.parameters(),
     }
     results = run(conn, _FAN_OUT, params, tuple_row)
-    return _fanned_out(rows, results, worker_id)
+    return _parse_fan_out_result(rows, results, worker_id)
 
 
-def _fanned_out(
+def _parse_fan_out_result(
     rows: Sequence[tuple[OutboxRow, Sealed | None]], results: Sequence[TupleRow], worker_id: str
 ) -> FannedOut:
-    """Read the statement's result: each row has the totals, and then one lease or none."""
+    """Parse the result of ``fan_out``: each row has the totals, followed by at most one lease."""
     made = FannedOut(*results[0][:4])
     leases = sorted((result[4:-1] for result in results if result[4]), key=itemgetter(1))
     for id_, place, subscription, attempts, tenant, version in leases:
@@ -340,11 +345,11 @@ def _fanned_out(
             )
         )  # fmt: skip
         made.endpoint_versions[subscription] = version
-        made.payloads[row.event_id] = _to_send(row, sealed)
+        made.payloads[row.event_id] = _payload_to_send(row, sealed)
     return made
 
 
-def _to_send(row: OutboxRow, sealed: Sealed | None) -> SealedPayload:
+def _payload_to_send(row: OutboxRow, sealed: Sealed | None) -> SealedPayload:
     payload = SealedPayload(
         row.event_id,
         row.content_type,
@@ -370,7 +375,9 @@ class Look:
     is_waiting: bool  # there are events to fan out
     is_marked: bool  # a worker has set the sleep mark
     oldest_running: int  # every transaction with a lower id has ended, and its result was visible
-    last_silent: int | None = None  # the last transaction that left the notifying to another
+    last_silent: int | None = (
+        None  # the last transaction to skip NOTIFY because another was notifying
+    )
 
 
 def look(conn: Connection[Any]) -> Look:
@@ -380,7 +387,7 @@ def look(conn: Connection[Any]) -> Look:
 
 
 def fall_asleep(conn: Connection[Any], *, seconds: int) -> int:
-    """Set the sleep mark. Return a transaction id above that of any producer that missed it."""
+    """Set the sleep mark. Return a transaction id above those of producers that did not see it."""
     with conn.cursor(row_factory=scalar_row) as cur:
         return cast("int", cur.execute(_SQL.fall_asleep, {"seconds": seconds}).fetchone())
 

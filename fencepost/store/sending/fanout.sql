@@ -39,7 +39,8 @@ SELECT r.place, r.subscription_id, r.tenant, r.filter FROM webhook_recipients(%(
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours, {give_way};
 
 -- name: held
--- On a node of a fleet, a tenant's events wait for an edit that has not arrived. Scans start after the events that are held.
+-- On a node of a fleet, a tenant's events are held until a configuration edit reaches the node. Scans start at the first event
+-- that is not held.
 held AS MATERIALIZED (
     SELECT h.tenants,
            CASE h.tenants WHEN '{}' THEN 0 ELSE webhook_first_unheld() END AS first_id,
@@ -48,13 +49,13 @@ held AS MATERIALIZED (
 )
 
 -- name: is_ready
--- The event is neither set aside nor held. Alerts are never held, since they may be about that.
+-- The event is neither set aside nor held. Fencepost's own alerts are never held, since they may be reporting the hold.
 o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out' AND r.retry_at > fencepost_now())
 AND (NOT (SELECT tenants FROM held) && ARRAY[coalesce({tenant}, ''), '*']
      OR {tenant} IS NULL AND (SELECT starts_with(a.event_type, 'fencepost.') FROM webhook_events a WHERE a.id = o.event_id))
 
 -- name: waiting
--- Statements add their own order, limit and lock.
+-- The outbox rows that are ready for fan-out. Statements that embed this add their own ORDER BY, LIMIT and lock.
 SELECT o.id, o.event_id, o.payload FROM {outbox} o WHERE {is_ready}
 
 -- name: describe
@@ -70,7 +71,7 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
          WHERE coalesce(s.tenant, '') = ANY (ARRAY[coalesce(e.tenant, ''), '*']) AND s.filter IS NOT NULL AND s.removed_at IS NULL
          ORDER BY coalesce(s.tenant, '') LIMIT 1) IS TRUE AS may_be_filtered
   FROM ({rows}) o
-  -- By key, or whole tables may be hashed.
+  -- OFFSET 0 forces a lookup by key for each row. Otherwise the planner may hash whole tables.
  CROSS JOIN LATERAL (
        SELECT e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent,
               e.idempotency_key IS NOT NULL AS is_keyed, e.only_subscription_id IS NOT NULL AS is_for_one
@@ -107,8 +108,8 @@ WITH RECURSIVE found AS (
 SELECT f.tenant FROM found f WHERE f.n > 0 ORDER BY f.n;
 
 -- name: turns
--- The oldest events of each tenant, and the oldest without one. The range keeps the planner off the primary key, and a
--- limit that it cannot see keeps it from sorting all of a tenant's events.
+-- The oldest events of each tenant, and the oldest events without a tenant. BETWEEN instead of = keeps the planner off the
+-- primary key. Hiding the LIMIT in a subquery keeps it from sorting all of a tenant's events.
 SELECT * FROM (
     SELECT o.*
       FROM unnest(%(tenants)s::text[]) AS t(tenant)
@@ -126,8 +127,8 @@ SELECT * FROM (
  WHERE o.id <> ALL (%(known)s::bigint[])
 
 -- name: fan_out
--- A commit with leases is asynchronous, and that of their attempts makes it durable before any request. A crash in between undoes
--- the deliveries along with their leases. They are made again under new ids, so no fencing token is issued twice.
+-- If anything is leased, the commit is asynchronous. Committing the attempts makes it durable before any request is sent. A crash
+-- in between undoes the deliveries with their leases. They are created again under new ids, so no fencing token is issued twice.
 SELECT pg_sequence_last_value('webhook_silent_commits'), f.*,
        CASE WHEN f.id IS NOT NULL THEN set_config('synchronous_commit', 'off', true) END
   FROM webhook_fan_out(

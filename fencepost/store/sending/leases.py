@@ -1,7 +1,8 @@
 """Leases: claiming deliveries, recording attempts, renewing and reaping.
 
-In autocommit, rows that the database refuses are set aside. In a transaction, one such row fails a
-claim. Records created for every delivery are not frozen, as that makes them slow to build.
+In autocommit, a row that the database refuses is set aside and the rest of the claim succeeds. In a
+transaction, one such row fails the whole claim. The dataclasses that are built for every delivery
+are not frozen, because frozen ones are slow to build.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ _CLAIM_WITH_TENANTS = _SQL.claim_due.format(
     ),
     able=_SQL.able_with_tenants,
     summary=_SQL.summary_with_tenants,
-    by_key="OFFSET 0",  # or each claim would hash thousands of subscriptions
+    by_key="OFFSET 0",  # without this, each claim would hash thousands of subscriptions
     is_open=_SQL.is_open,
     is_our_environment=IS_OURS,
 )
@@ -67,7 +68,7 @@ _READ_ENDPOINTS = _SQL.read_endpoints.format(
 )
 
 Party = UUID | str
-"""What takes turns and has limits: a subscription, by its UUID, or a tenant."""
+"""A subscription (a UUID) or a tenant (a string). Claims serve parties in turn, within limits."""
 
 FIRST = UUID(int=0)
 _LAST = UUID(int=2**128 - 1)
@@ -75,22 +76,23 @@ _LAST = UUID(int=2**128 - 1)
 _LATE = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
-_DEPTH, _ANY_DEPTH = 16, 2**31 - 1
-"""How many subscriptions with due deliveries a tenant's turn visits, and if none starts. A short
-turn visits half as many: others wait for it, and each endpoint has to be read and decrypted."""
+_TURN_DEPTH, _UNLIMITED_DEPTH = 16, 2**31 - 1
+"""How many subscriptions with due deliveries a tenant's turn visits: normally, and when a claim
+that leased nothing is repeated. A tenant with little room gets half of the normal number, because
+other tenants are waiting and each visited endpoint has to be read and decrypted."""
 
-_SKIPS = 32
-"""How many subscriptions with nothing due a tenant's turn passes before it searches by due time."""
+_MAX_SKIPS_PER_TURN = 32
+"""A tenant's turn skips this many subscriptions with nothing due, then searches by due time."""
 
 _SEARCHED_ROWS = 10_000
-"""How many deliveries one search for live ones reads, over all its subscriptions."""
+"""The most deliveries that one call of ``find_live`` reads, over all its subscriptions."""
 
 
 # Claiming
 
 
 class Interrupted(NamedTuple):
-    """A cursor among the tenants, while the subscriptions without one are only partly visited."""
+    """A claim cursor among the tenants, plus where to resume the subscriptions without a tenant."""
 
     tenant: str
     subscription: UUID
@@ -102,7 +104,7 @@ Cursor = Party | Interrupted
 
 @dataclass(frozen=True, slots=True)
 class LiveStart:
-    """Where the live deliveries of a subscription begin, behind its backlog."""
+    """Where a subscription's live (newly published) deliveries begin, after its backlog."""
 
     due_at: datetime | None = None  # no live delivery is due earlier; None before the first search
     position: int | None = None  # outbox position of the first live delivery, if one was found
@@ -124,7 +126,7 @@ class Claimed:
     is_suspect: bool
     tenant: str | None = None
     expiries: int = 0
-    """How many of its leases have expired since its last outcome."""
+    """How many of the delivery's leases have expired since its last outcome."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,15 +134,16 @@ class Room:
     """A worker's free capacity. Times are database times.
 
     Attributes:
-        share: the slots allowed to a subscription that is not in ``shares``.
+        share: how many slots a subscription may use, unless it has its own entry in ``shares``.
         held: this worker's open requests by subscription.
         waited: why (``slot``, ``rate`` or ``order``) and when each party last had to wait.
         slots_full_at: when all slots were last in use, if ever.
-        free: all free slots, of which tenants leave a part. None lets them take all.
-        tenant_room: how many deliveries a tenant may start that has no open requests.
-        tenant_rooms: the same for each tenant that has some.
-        common_room: the same for all subscriptions without a tenant together, or None for no
-            limit. It applies only if there are tenants.
+        free: the number of free slots. A claim keeps some of them for tenants that come later,
+            unless this is None.
+        tenant_room: how many deliveries a tenant without open requests may start.
+        tenant_rooms: how many deliveries each tenant with open requests may start.
+        common_room: how many deliveries the subscriptions without a tenant may start together, or
+            None for no limit. It applies only if there are tenants.
     """
 
     slots: int
@@ -164,10 +167,11 @@ class Claims:
     Attributes:
         visited: how many parties with waiting deliveries were examined.
         cursor: the party after which the next claim starts, or ``FIRST`` after a full pass.
-        kept_back: parties held back by a global limit: ``slot``, ``rate`` or ``order``.
+        kept_back: the parties held back by a limit that spans workers, each with the limit's name:
+            ``slot``, ``rate`` or ``order``.
         ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
-        due_in: seconds until the next delivery of a visited party, or a tenant's token, is due.
-        needed: how many turns it took to use up the room, if it was used up.
+        due_in: seconds until a visited party's next delivery or a tenant's rate-limit token is due.
+        needed: how many turns it took to fill the worker's free slots, or None if some stayed free.
         behind: subscriptions that had an overdue delivery, and so may have a backlog.
         has_tenants: whether any tenant exists. Passing it to the next claim saves a statement.
     """
@@ -199,16 +203,17 @@ def claim_due(
 ) -> Claims:
     """Lease a share of the due deliveries of up to ``visits`` parties after ``cursor``.
 
-    ``turn``, from 0 to 4, decides whether live deliveries or replays get the odd slot. It must be
-    random: a counter could fall in step with the cursor and starve some subscriptions. ``live``
-    comes from ``find_live`` and marks the deliveries that overtake their subscription's backlog.
-    Nothing is leased for an ``environment`` that is not the database's.
+    ``turn``, from 0 to 4, decides whether live deliveries or replays get the slots that are left
+    after dividing by five. It must be random: a counter could fall in step with the cursor and
+    starve some subscriptions. ``live`` comes from ``find_live`` and marks the deliveries that
+    overtake their subscription's backlog. Nothing is leased if ``environment`` is not the
+    database's.
     """
     params = {
         "worker_id": worker_id,
         "lease": lease,
         "late": _LATE,
-        "skips": _SKIPS,
+        "skips": _MAX_SKIPS_PER_TURN,
         "visits": visits,
         "revision": head(),
         "environment": environment,
@@ -232,13 +237,14 @@ def claim_due(
 
     try:
         summary, rows = claim(None)
-        # An empty result lets the worker sleep, so search the rest of these tenants. Do it in steps
-        # if they have open requests: a thousand hanging endpoints would slow down every claim.
+        # The worker sleeps after an empty claim, so first search these tenants' other
+        # subscriptions. If all of the tenants have open requests, leave that to the next claims:
+        # a full search of a thousand hanging endpoints would slow down every claim.
         if not rows and (unsearched := summary.get("may_have_more")):
             if room.tenant_rooms.keys() >= set(unsearched):
                 summary["due_in"] = 0.0
             else:
-                params["depth"] = _ANY_DEPTH
+                params["depth"] = _UNLIMITED_DEPTH
                 summary, rows = claim(None)
         return _claims((summary, rows), worker_id, room, cursor, visits)
     except psycopg.Error as error:
@@ -250,28 +256,29 @@ def claim_due(
             raise
     accepted = _set_aside_refused(conn, list(picked), claim)
     claims = _claims(claim(accepted), worker_id, room, cursor, visits)
-    # The refused rows have used their subscription's turn, and others may be due behind them.
+    # The refused rows used up their subscription's turn, and more deliveries may be due behind
+    # them. So advance the cursor, and have the worker claim again at once.
     if tenant := trial.get("picked_tenant"):
         return replace(claims, cursor=_join(_split(claims.cursor)[0], tenant), due_in=0.0)
     return replace(claims, cursor=max(picked.values()), due_in=0.0)
 
 
 def _cursor_parameters(cursor: Cursor, *, is_common_full: bool) -> dict[str, object]:
-    """Skip the subscriptions without a tenant if they have no room, or it is the tenants' turn."""
+    """Return the cursors, skipping the subscriptions without a tenant if full or out of turn."""
     after, after_tenant = _split(cursor)
     skips_common = is_common_full or after_tenant is not None
     return {"cursor": _LAST if skips_common else after, "tenant_cursor": after_tenant or ""}
 
 
 def _room_parameters(room: Room) -> dict[str, object]:
-    has_little_room = room.tenant_room and room.tenant_room <= _DEPTH
+    has_little_room = room.tenant_room and room.tenant_room <= _TURN_DEPTH
     return {
         "slots": room.slots,
         "share": room.share,
         "free": room.free,
         "common_room": room.common_room,
         "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
-        "depth": _DEPTH // 2 if has_little_room else _DEPTH,
+        "depth": _TURN_DEPTH // 2 if has_little_room else _TURN_DEPTH,
         "takes_replays": room.takes_replays,
         "suspects": crashes.MAX_GROUP_SIZE if room.may_take_suspect else 0,
         "suspect_from": crashes.SUSPECT_FROM,
@@ -284,7 +291,8 @@ def _party_parameters(room: Room, live: Mapping[UUID, LiveStart]) -> dict[str, o
     waited = dict(room.waited)
     of_tenants = _tenant_parameters(room, waited)
     known = list({**room.held, **room.shares, **live})
-    # The many that have only waited come last. The statement fills shorter arrays with NULL.
+    # Subscriptions that appear only in ``waited`` come last, so that the other arrays can be
+    # shorter: unnest pads them with NULL.
     waits = [waited.pop(id_, (None, None)) for id_ in known] + list(waited.values())
     starts = [live.get(id_) for id_ in known] if live else []
     return of_tenants | {
@@ -299,7 +307,7 @@ def _party_parameters(room: Room, live: Mapping[UUID, LiveStart]) -> dict[str, o
 
 
 def _tenant_parameters(room: Room, waited: dict[Party, tuple[str, datetime]]) -> dict[str, object]:
-    """Return the tenants' arrays, and take the tenants out of ``waited``."""
+    """Return the per-tenant array parameters, and remove the tenants from ``waited``."""
     tenants = list({*room.tenant_rooms, *(party for party in waited if isinstance(party, str))})
     waits = [waited.pop(tenant, (None, None)) for tenant in tenants]
     return {
@@ -332,9 +340,9 @@ def find_live(
 def _set_aside_refused(
     conn: Connection[Any], ids: Sequence[UUID], claim: Callable[[Sequence[UUID]], object]
 ) -> list[UUID]:
-    """Record the deliveries that cannot be claimed, and return the others.
+    """Set aside the deliveries that the database refuses to lease, and return the remaining ids.
 
-    Each trial is rolled back, so that an error half-way leaves no orphaned lease.
+    Each trial claim is rolled back, so that an error half-way leaves no orphaned lease.
     """
 
     def try_out(some: Sequence[UUID]) -> Sequence[UUID]:
@@ -349,7 +357,7 @@ def _set_aside_refused(
 
 
 def _split(cursor: Cursor) -> tuple[UUID, str | None]:
-    """Return the subscription and the tenant to start after; no tenant before the tenants' turn."""
+    """Return the subscription and the tenant (None before the tenants' turn) to start after."""
     if isinstance(cursor, Interrupted):
         return cursor.subscription, cursor.tenant
     return (FIRST, cursor) if isinstance(cursor, str) else (cursor, None)
@@ -370,10 +378,10 @@ def _advance(
     is_common_full: bool,
     visits: int,
 ) -> Cursor:
-    """Return where the next claim starts. ``served`` has the party of each turn that took any.
+    """Return where the next claim starts. ``served`` maps each turn that leased to its party.
 
-    The subscriptions without a tenant are one party: once any of them is served, all tenants come
-    first, and their next turn goes on where this one ended.
+    The subscriptions without a tenant count as one party. Once any of them is served, every tenant
+    gets a turn before they get another, which resumes at the subscription where they stopped.
     """
     last = served[max(served)] if served else None
     if is_full and (last is None or not summary["has_tenants"]):
@@ -385,7 +393,7 @@ def _advance(
     common = max((party for party in served.values() if isinstance(party, UUID)), default=None)
     if tenant is None:
         is_cut_short = is_common_full or (is_full and last == common)
-        after = _advance_common(after, common, summary, is_cut_short=is_cut_short)
+        after = _next_cursor_without_tenant(after, common, summary, is_cut_short=is_cut_short)
     if is_full:
         return _join(after, last if isinstance(last, str) else "")
     if is_over or not (common or summary["is_walk_over"]):
@@ -393,10 +401,10 @@ def _advance(
     return _join(after, summary["last_tenant"])
 
 
-def _advance_common(
+def _next_cursor_without_tenant(
     after: UUID, last_served: UUID | None, summary: Mapping[str, Any], *, is_cut_short: bool
 ) -> UUID:
-    """Return after which subscription without a tenant their next turn starts."""
+    """Return the subscription after which the subscriptions without a tenant resume."""
     if not is_cut_short:
         return FIRST if summary["is_walk_over"] else cast("UUID", summary["last"])
     if last_served is None:
@@ -422,13 +430,13 @@ def _claims(
         claimed.append(one)
         if is_late:
             behind[one.subscription_id.int] = one.subscription_id  # a UUID is slow to hash
-        if not one.is_suspect:  # these are taken from any visited subscription
+        if not one.is_suspect:  # a suspect can come from any turn, so it must not move the cursor
             served[turn] = one.tenant or one.subscription_id
     is_full = len(claimed) == room.slots
     is_common_full = summary["has_tenants"] and room.common_room == sum(
         one.tenant is None for one in claimed
     )
-    # Further visits were in vain, unless they would have reached the tenants.
+    # With no room left, further visits were wasted, unless they would have reached the tenants.
     is_used_up = is_full or (is_common_full and not summary["is_walk_over"])
     kept_back = dict(zip(summary["subscriptions"] or (), summary["reasons"] or (), strict=True))
     kept_back.update(
@@ -462,10 +470,11 @@ class Attempted:
         first_attempt_at: the start of the current retry budget, moved forward by the waits
             that do not count toward it.
         now: database time of the ATTEMPTED row, used as the request's timestamp.
-        is_repeat: an earlier try wrote the row, but its result was lost. Refund the attempt.
+        is_repeat: an earlier call already recorded this attempt, but the database's response was
+            lost. Refund the attempt.
         is_locked: another session has locked the delivery. Release the lease.
         is_refused: the database refused the row. Release the lease.
-        has_timed_out: it was refused only because of a lock on something else.
+        has_timed_out: the refusal was transient, such as a timeout on a lock on something else.
     """
 
     id: UUID
@@ -534,7 +543,8 @@ def attempt_many(
             )
             for id_, error in errors.items()
         ]
-    return {row.id: row for row in missed + rows}  # the check takes written rows for repeats
+    # ``rows`` goes last and wins, because check_attempts reports the rows just written as repeats.
+    return {row.id: row for row in missed + rows}
 
 
 def renew_many(
@@ -643,8 +653,8 @@ class SealedPayload:
     """An event's payload as it is stored.
 
     Attributes:
-        sealed: None if it was erased or too large to be read, and empty once it is opened.
-        size: of the stored payload in bytes, or 0 if it was erased.
+        sealed: the ciphertext. None if it was erased or too large to read, empty once decrypted.
+        size: the stored payload's size in bytes, or 0 if it was erased.
         opened: the plaintext, which all of the event's deliveries share.
     """
 
@@ -686,7 +696,7 @@ class SealedEndpoint(Sending):
 def read_payloads(
     conn: Connection[Any], event_ids: Collection[UUID], *, max_bytes: int | None = None
 ) -> dict[UUID, SealedPayload]:
-    """Read the payloads of these events by event id, but only the size of those that are larger."""
+    """Read payloads by event id. For a payload above ``max_bytes``, read only its size."""
     params = {"event_ids": uuids(event_ids), "max_bytes": max_bytes}
     rows = run(conn, _SQL.read_payloads, params, args_row(SealedPayload))
     return {row.event_id: row for row in rows}

@@ -1,16 +1,21 @@
 -- Every claim increments the delivery's fencing token. Every later write is guarded by id, worker_id and that token.
--- Rows are locked by one primary-key probe each, skipping locked ones, so that batches never deadlock and stale
--- statistics cannot change the plan: the lateral lock is never pulled up, and coalesce(worker_id) rules out the index of
--- held rows. An update by ctid saves a second probe. It skips a row that changed after the statement began, as if locked.
--- LIMIT (SELECT NULL::int) limits nothing, but makes a generic plan expect one row of an array. Expecting ten, it would
--- scan a table that is still small, and look so costly that every small batch would be planned again.
--- No index mentions the state: a waiting delivery has a due time and no worker, a held one has a worker.
--- A retry schedule ends a fixed time after first_attempt_at. Only requests and the schedule's own delays use that time, so
--- each write moves first_attempt_at forward by any other wait: for a worker, a pause, a limit, or after a fault of ours.
+--
+-- Idioms that keep batches free of deadlocks, and plans independent of stale statistics:
+-- - Each row is locked by its own primary-key lookup, with SKIP LOCKED. The planner never flattens a lateral subquery that
+--   locks, and coalesce(worker_id, '') keeps it from choosing the index of leased rows.
+-- - The UPDATE then finds the row by ctid, which saves a second lookup. A row that changed after the statement began is
+--   skipped, as if it were locked.
+-- - LIMIT (SELECT NULL::int) limits nothing, but makes a generic plan expect one array element instead of ten. With ten, the
+--   plan would scan a table that is still small, and look so costly that every small batch would be planned again.
+--
+-- No index mentions the state: a waiting delivery has a due time and no worker, and a leased delivery has a worker.
+--
+-- A retry schedule ends a fixed time after first_attempt_at, and only requests and retry delays count toward that time. So each
+-- write moves first_attempt_at forward by any other wait: for a worker, a pause or a limit, or after a failure on our side.
 
 -- name: attempt_many
--- Validate and renew each lease and count the attempt before sending. "details" has the trail's JSON for a first attempt
--- at each endpoint, and "endpoints" points into it.
+-- Validate and renew each lease and count the attempt before sending. "details" holds one JSON value for the trail per
+-- endpoint, written as for attempt 1. "endpoints" gives each delivery's index into "details".
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 held AS MATERIALIZED (
@@ -46,7 +51,8 @@ trail AS (
 SELECT m.id, m.attempt_count, m.first_attempt_at, m.now, false AS is_repeat FROM moved m;
 
 -- name: check_attempts
--- For a batch of which attempt_many missed some. Each lease is attempted by now, is still ours but was locked, or is lost.
+-- Runs when attempt_many skipped part of a batch. Each lease is either already attempted, or still ours but locked, or lost.
+-- A lost lease is recorded as a fenced write and not returned.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 checked AS MATERIALIZED (
@@ -110,8 +116,8 @@ SELECT i.id, i.token
  WHERE (d.worker_id, d.fencing_token) IS DISTINCT FROM (%(worker_id)s::text, i.token);
 
 -- name: find_expired
--- If a live worker's lease expires, either its row was locked or the worker abandoned it. Only that worker knows which,
--- so others leave it alone. The lock only skips the rows that reap_expired could not take.
+-- A live worker's lease expires if its row was locked or if the worker abandoned it. Only that worker knows which, so other
+-- workers leave the lease alone. The lock here only serves to skip the rows that reap_expired could not lock either.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 expired AS MATERIALIZED (
@@ -123,7 +129,7 @@ expired AS MATERIALIZED (
             OR d.worker_id <> ALL (ARRAY(SELECT w.worker_id FROM webhook_workers w
                                           WHERE w.state <> 'stopped' AND w.beat_at > (SELECT now FROM t) - %(silence)s)))
        AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'reap' AND r.retry_at > (SELECT now FROM t))
-     ORDER BY d.subscription_id, d.id                  -- the order of the index of held rows
+     ORDER BY d.subscription_id, d.id                  -- matches the index of leased rows
      LIMIT %(batch)s
        FOR NO KEY UPDATE OF d SKIP LOCKED
 )
@@ -131,7 +137,8 @@ SELECT e.id, e.fencing_token, e.expiries + 1, earlier.crashes + (e.worker_id <> 
        e.max_attempts, s.backoff_base_seconds, s.backoff_cap_seconds, s.retry_preset
   FROM expired e
   LEFT JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = e.subscription_id OFFSET 0) s ON true
-  -- The leases that expired since the last outcome. A later heartbeat or a refused write proves that one's holder did not crash.
+  -- Count the crashes among the leases that expired since the last outcome. A later heartbeat or a fenced write proves that
+  -- a lease's holder did not crash.
  CROSS JOIN LATERAL (
        SELECT count(*) AS crashes
          FROM (SELECT a.worker_id, a.fencing_token, a.created_at FROM webhook_delivery_attempts a
@@ -143,7 +150,7 @@ SELECT e.id, e.fencing_token, e.expiries + 1, earlier.crashes + (e.worker_id <> 
                 WHERE f.delivery_id = e.id AND f.worker_id = a.worker_id AND f.fencing_token = a.fencing_token) IS NULL) earlier;
 
 -- name: reap_expired
--- Gives back the attempt, and the time that it took from the schedule. A delivery without a delay goes to the DLQ.
+-- Refunds the attempt, and extends the retry schedule by the time that was lost. A delivery whose delay is NULL goes to the DLQ.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 expired AS MATERIALIZED (
@@ -193,17 +200,17 @@ SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: claim_due
--- Lease due deliveries, in turns, so that one backlog never delays another. docs/reference/architecture.md, "The claim", explains the
--- steps. n numbers the turns, and k the subscriptions within a tenant's turn. The parts visited, able and summary each have a
--- form without tenants, so that installations without any do not pay for them.
+-- Lease due deliveries. Subscriptions and tenants take turns, so that one's backlog never delays another. "The claim" in
+-- docs/reference/architecture.md explains the steps. n numbers the turns, and k the subscriptions within a tenant's turn.
+-- The parts visited, able and summary each have a cheaper variant for installations without tenants.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 refused AS MATERIALIZED (
     SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'claim' AND r.retry_at > (SELECT now FROM t)
 ),
 {visited},
--- Paused subscriptions are skipped. Deliveries of removed ones are claimed for the DLQ regardless of due time, limits
--- and order, since nothing is sent. A flow row matters only if the subscription has a limit of its own.
+-- Skip paused subscriptions. A removed subscription's deliveries are claimed regardless of due time, limits and order, since
+-- they only go to the DLQ. The webhook_flows row is read only for a subscription that is ordered or has its own limit.
 visitable AS MATERIALIZED (
     SELECT v.*, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate,
            s.ordered AND s.removed_at IS NULL AS is_ordered,
@@ -215,7 +222,7 @@ visitable AS MATERIALIZED (
      CROSS JOIN t
      WHERE (({is_open}) OR s.removed_at IS NOT NULL)
        AND {is_our_environment}
-       AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- for an edit that this node of a fleet lacks
+       AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- an edit has not reached this node yet
 ),
 -- An ordered subscription can start only its head, the oldest unfinished delivery.
 open AS MATERIALIZED (
@@ -251,7 +258,8 @@ open AS MATERIALIZED (
               AND d.subscription_id = v.subscription_id AND v.is_ordered
             ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
 ),
--- Limits across all workers. The locked flow row must match our snapshot, or another claim has made these counts stale.
+-- Apply the limits that span workers. The locked webhook_flows row must have the version in our snapshot. Otherwise another
+-- claim has run since, and the in-flight counts are stale.
 flows AS MATERIALIZED (
     SELECT o.subscription_id, o.rate, b.tokens,
            least(o.room, least(o.max_in_flight, CASE WHEN o.is_ordered THEN 1 END) - k.held,
@@ -263,7 +271,8 @@ flows AS MATERIALIZED (
            SELECT f.version, f.tokens, f.refilled_at FROM webhook_flows f
             WHERE f.subscription_id = o.subscription_id
               FOR NO KEY UPDATE OF f SKIP LOCKED) f
-      -- The bucket holds half a second of tokens, at least two, so ten seconds exceed the rate by at most a twentieth.
+      -- The token bucket holds half a second of tokens (at least two), so a burst exceeds the rate by at most a twentieth
+      -- over ten seconds.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN o.rate IS NOT NULL THEN
                        least(greatest(2, o.rate / 2),
@@ -300,8 +309,8 @@ suspects AS MATERIALIZED (
             WINDOW so_far AS (ROWS UNBOUNDED PRECEDING)) x
      WHERE place_in_group <= ceil(%(suspects)s / 2 ^ least(30, greatest(0, max_expiries - %(suspect_from)s)))
 ),
--- Leave a fifth of a subscription's room to old work (replays, retries and backlog), and give the rest to live deliveries. If the
--- room is below five, old work gets its fifth on average over several turns. It also gets whatever live deliveries leave unused.
+-- Reserve a fifth of a subscription's free slots for old work (replays, retries and backlog), and give the rest to live deliveries.
+-- With fewer than five slots, old work gets its fifth on average over several turns. It also gets any slots that stay unused.
 rooms AS MATERIALIZED (
     SELECT o.n, o.k, o.tenant, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
            o.head_id, o.live_at, o.live_position,
@@ -309,7 +318,7 @@ rooms AS MATERIALIZED (
       FROM able o
      WHERE o.allowance > 0 AND (o.has_live OR o.has_replays OR o.head_id IS NOT NULL)
 ),
--- Ordered subscriptions without a tenant get the slots that the others leave.
+-- Lock the due deliveries. Ordered subscriptions without a tenant come last, and get the slots that are left.
 due AS (
     SELECT d.place, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
       FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
@@ -320,7 +329,7 @@ due AS (
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
                      AND d.lane = 0 AND l.head_id IS NULL AND l.live_at IS NOT NULL
                      AND d.next_attempt_at BETWEEN l.live_at AND l.due_by
-                     -- One CASE, so that statistics on the state cannot make a sort of the range look cheap.
+                     -- Both tests are in one CASE, so that statistics on current_state cannot make sorting the range look cheap.
                      AND CASE WHEN d.current_state = 'ENCRYPTED'
                               THEN d.next_attempt_at > l.live_at OR coalesce(d.position, 0) >= l.live_position END
                      AND d.id NOT IN (SELECT id FROM refused)
@@ -344,7 +353,7 @@ due AS (
                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
             WHERE l.head_id IS NULL
            UNION ALL
-           -- A head that is locked or refused stays the head: its subscription waits.
+           -- If an ordered subscription's head is locked or set aside, nothing overtakes it: the subscription waits.
            SELECT d.place
              FROM (SELECT d.ctid AS place FROM webhook_deliveries d
                     WHERE l.head_id IS NOT NULL AND d.id = l.head_id AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
@@ -353,8 +362,8 @@ due AS (
            LIMIT l.room) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
--- Pass the rows through an array, which the planner estimates at ten rows, so that the update never scans the table. Its estimate
--- of "due" itself grows with the backlog.
+-- Pass the rows through an array, which the planner estimates at ten rows, so that the update never scans the table. The
+-- planner's estimate for "due" itself grows with the backlog.
 picked AS MATERIALIZED (
     SELECT p.*, (SELECT array_agg(resumed_at) FROM tenants)[v.n] AS tenant_resumed_at,
            (SELECT array_agg(waited_at) FROM tenants)[v.n] AS tenant_waited_at,
@@ -362,7 +371,7 @@ picked AS MATERIALIZED (
       FROM unnest(ARRAY(SELECT ROW(x.*) FROM (SELECT * FROM due UNION ALL SELECT * FROM suspects) x))
            AS p(place tid, subscription_id uuid, n int, k int, tenant text, due_by timestamptz, resumed_at timestamptz,
                 waited_at timestamptz, waited_for text)
-      -- A join would read all tenants for each row.
+      -- Look the tenant up in an array, because a join would read all tenants for each row.
      CROSS JOIN array_position((SELECT array_agg(tenant) FROM tenants), p.tenant) AS v(n)
      LIMIT (SELECT NULL::int)
 ),
@@ -402,13 +411,13 @@ trail AS (
            CASE WHEN m.tenant_waited_for IS NOT NULL
                 THEN jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.tenant_waited_for,
                                         'tenant_wait', true)
-                -- Built once for each reason.
+                -- Build the JSON once per wait reason instead of once per delivery.
                 ELSE (SELECT jsonb_object_agg(why, jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s),
                                                                       'waited_for', why))
                         FROM (SELECT DISTINCT waited_for FROM moved) AS w(why)) -> m.waited_for END, m.now
       FROM moved m
 ),
--- Subscriptions that a limit may be holding back, the reason, and the time until the next token.
+-- The subscriptions that a limit may be holding back, which limit it is, and the time until the next rate-limit token.
 kept_back AS (
     SELECT array_agg(w.subscription_id) AS subscriptions,
            array_agg(CASE WHEN l.tokens < 1 THEN 'rate' ELSE w.limit_name END) AS reasons,
@@ -427,13 +436,13 @@ coming AS (
         ON d.due_at > t.now
      GROUP BY t.now
 )
--- One row for each delivery, and one for the summary.
+-- Return one row for each leased delivery, and one row for the summary.
 SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id, m.attempt_count, m.budget_start,
        m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant, m.expiries, s.*
   FROM moved m
   FULL JOIN (
        SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
-              -- With an empty "only" nothing is leased, and this lists what would have been.
+              -- An empty "only" is a dry run: nothing is leased, and this column lists what would have been.
               CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(
                    SELECT ARRAY[d.id, p.subscription_id] FROM picked p JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
          FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
@@ -443,7 +452,7 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
 s.state = 'active' AND (s.needs_revision > %(revision)s) IS NOT TRUE
 
 -- name: visited_without_tenants
--- Visits nothing once there is a tenant.
+-- Returns no rows if any tenant exists. claim_due in leases.py then runs the variant with tenants.
 visited AS (
     (SELECT 1 AS n, 0 AS k, NULL::text AS tenant, d.subscription_id, d.lane, d.next_attempt_at AS due_at
        FROM webhook_deliveries d
@@ -475,12 +484,12 @@ summary AS (
 )
 
 -- name: waits_with_tenant
--- Selects waiting deliveries of tenants, and implies the condition of their indexes. It is written in expressions that have no
--- statistics: those of the plain columns usually say that nothing waits, and the planner would then sort all waiting deliveries.
+-- Matches tenants' waiting deliveries, and implies the predicate of their partial indexes. It uses expressions that have no
+-- statistics: the plain columns' statistics usually say that nothing waits, and the planner would then sort all waiting deliveries.
 d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenant) <> 0
 
 -- name: by_due_time
--- A tenant's waiting deliveries, in terms that only webhook_deliveries_next_of_tenant can serve.
+-- Matches a tenant's waiting deliveries, written so that only the index webhook_deliveries_next_of_tenant can serve it.
 coalesce(d.tenant, '') = v.tenant AND coalesce(d.tenant, '') <> '' AND coalesce(d.worker_id, '') = ''
 
 -- name: visited_with_tenants
@@ -508,7 +517,7 @@ walked AS (
                   >= ((SELECT s.tenant FROM webhook_subscriptions s WHERE s.id = f.subscription_id), f.subscription_id)
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) owned ON owned.subscription_id = f.subscription_id
-     WHERE v.n <= %(visits)s + v.is_owned::int    -- a little further, to know whether the walk has ended
+     WHERE v.n <= %(visits)s + v.is_owned::int    -- go one step past the limit, to learn whether the walk has ended
 ),
 walked_tenants AS (
     SELECT %(tenant_cursor)s::text COLLATE "C" AS tenant, NULL::uuid AS first_id, NULL::timestamptz AS first_due_at, max(n) AS n
@@ -523,7 +532,7 @@ walked_tenants AS (
             LIMIT 1) f
      WHERE v.n < %(visits)s
 ),
--- The allowance is what a tenant's limits leave, or NULL without any. A removed tenant has neither pause nor limits.
+-- "allowance" is how many deliveries a tenant's limits still permit, or NULL without limits. A removed tenant has no pause or limits.
 tenants AS MATERIALIZED (
     SELECT v.*, f.version, f.served, s.resumed_at, s.rate, b.tokens, a.allowance, h.waited_at, h.waited_for,
            least(coalesce(h.room, %(tenant_room)s), a.allowance) AS room
@@ -545,8 +554,8 @@ tenants AS MATERIALIZED (
         ON h.tenant = v.tenant
      WHERE v.first_id IS NOT NULL AND s.paused_reason IS NULL
 ),
--- A tenant's turn goes once around its subscriptions, or until it has found "depth" of them with something due, or
--- has passed "skips" of them with nothing. A tenant without room costs the same however many it has.
+-- A tenant's turn goes round-robin through its subscriptions. It stops after a full circle, after "depth" subscriptions with
+-- something due, or after "skips" with nothing due. A tenant without room is not walked, so its size costs nothing.
 circled AS (
     SELECT tenant, n, first_id, first_due_at, served AS subscription_id, NULL::uuid AS start_id,
            NULL::timestamptz AS due_at, false AS is_due, 0 AS k, 0 AS skipped
@@ -561,7 +570,8 @@ circled AS (
               AND (d.tenant, d.subscription_id) > (v.tenant, v.subscription_id) AND v.subscription_id IS NOT NULL
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) f ON f.tenant = v.tenant
-      -- Deliveries from before a subscription had its tenant are not in that index, and may be due earlier.
+      -- If a subscription got its tenant later (tenant_since), its older deliveries are missing from the index by tenant and may
+      -- be due earlier. So such a subscription always counts as due.
      CROSS JOIN LATERAL (
            SELECT s.id, coalesce(f.due_at, v.first_due_at) AS due_at,
                   s.removed_at IS NOT NULL OR {is_open}
@@ -569,8 +579,8 @@ circled AS (
              FROM webhook_subscriptions s WHERE s.id = coalesce(f.subscription_id, v.first_id) OFFSET 0) s
      WHERE v.k < %(depth)s AND v.skipped < %(skips)s AND s.id IS DISTINCT FROM v.start_id
 ),
--- The tenants whose turn ended because it passed too many subscriptions with nothing due. Their next turn continues from here, so
--- every subscription is still reached.
+-- The tenants whose turn ended because it skipped too many subscriptions with nothing due. Their next turn resumes at the
+-- subscription where this one stopped, so every subscription is still reached.
 stopped AS MATERIALIZED (
     SELECT v.tenant, v.n, v.k, v.subscription_id,
            (SELECT d.next_attempt_at FROM webhook_deliveries d
@@ -578,8 +588,8 @@ stopped AS MATERIALIZED (
              ORDER BY d.next_attempt_at LIMIT 1) AS next_due_at
       FROM circled v WHERE v.skipped = %(skips)s
 ),
--- Such a turn also visits the subscriptions of the tenant's oldest and newest due deliveries, in an order that changes with each
--- turn.
+-- A turn in "stopped" also visits the subscriptions of the tenant's oldest and newest due deliveries. Their order is shuffled
+-- for each turn.
 found AS (
     SELECT n, k, tenant, subscription_id FROM circled WHERE is_due
     UNION ALL
@@ -602,7 +612,7 @@ visited AS (
     SELECT n, 0 AS k, NULL AS tenant, subscription_id, lane, due_at
       FROM walked v
      WHERE n BETWEEN 1 AND %(visits)s AND NOT is_owned
-       -- A tenant's pause also holds the deliveries from before it had the subscription.
+       -- A tenant's pause also holds back the deliveries that were created before the subscription got that tenant.
        AND (SELECT (SELECT p.paused_reason FROM webhook_tenants p WHERE p.id = s.tenant AND p.removed_at IS NULL)
               FROM webhook_subscriptions s WHERE s.id = v.subscription_id) IS NULL
     UNION ALL
@@ -615,7 +625,7 @@ visited AS (
 )
 
 -- name: able_with_tenants
--- "wanted" is how many deliveries a subscription could start on its own.
+-- "wanted" is how many deliveries a subscription could start if its tenant's room were unlimited.
 wanting AS MATERIALIZED (
     SELECT o.*,
            CASE WHEN o.is_ordered
@@ -630,8 +640,8 @@ wanting AS MATERIALIZED (
                        WHERE l.is_open) END AS wanted
       FROM allowed o
 ),
--- A tenant's flow row is locked like a subscription's, to spend its allowance or to record where its turn ended.
--- With up to seven tenants, divide the free slots so that some remain for the next tenant that has work.
+-- Lock the tenant's webhook_tenant_flows row, to spend its allowance or to record where its turn ended. The free slots are
+-- divided by one more than the number of tenants with work (by at most eight), so that some remain for the next tenant.
 turns AS MATERIALIZED (
     SELECT v.tenant, f.version IS NOT NULL AS is_locked,
            CASE WHEN v.allowance IS NOT NULL AND f.version IS NULL THEN 0
@@ -648,7 +658,7 @@ turns AS MATERIALIZED (
               AND f.version = v.version                -- guard: nobody has taken from the tenant since
               FOR NO KEY UPDATE OF f SKIP LOCKED) f ON true
 ),
--- Each subscription gets what the ones before it leave of their tenant's room.
+-- Each subscription gets what is left of its tenant's room after the subscriptions that were visited before it.
 able AS MATERIALIZED (
     SELECT o.*,
            greatest(0, least(o.own_allowance, coalesce(u.room, %(common_room)s::bigint) + o.wanted
@@ -658,7 +668,7 @@ able AS MATERIALIZED (
 )
 
 -- name: summary_with_tenants
--- What is left of each tenant's limits. Deliveries on their way to the DLQ cost no tokens.
+-- Work out what is left of each tenant's limits. A delivery that is claimed only to go to the DLQ costs no rate-limit token.
 tenants_taken AS MATERIALIZED (
     SELECT tenant, count(*) AS taken, count(*) FILTER (WHERE isfinite(due_by)) AS sent,
            (array_agg(subscription_id ORDER BY k DESC))[1] AS served, max(k) AS served_k
@@ -670,8 +680,8 @@ tenants_left AS MATERIALIZED (
       FROM tenants v
       LEFT JOIN tenants_taken m ON m.tenant = v.tenant
 ),
--- Also advance a turn that took nothing although slots were free, so that the next one starts after the subscriptions that could
--- not send.
+-- Store each tenant's tokens and where its turn ended. A turn that leased nothing although slots were free also advances, so
+-- that the next turn starts after the subscriptions that could not send.
 tenants_spent AS (
     UPDATE webhook_tenant_flows f
        SET version = f.version + 1, tokens = coalesce(l.tokens, f.tokens), refilled_at = (SELECT now FROM t),
@@ -725,8 +735,8 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
         WHERE d.current_state = 'ENCRYPTED'
           AND (SELECT e.created_at < b.since FROM webhook_events e WHERE e.id = d.event_id) IS NOT TRUE
         ORDER BY d.next_attempt_at, d.position LIMIT 1) live ON true
-  -- Fan-outs commit in the order of their due times, but one that is still running can be due before a retry seen here.
-  -- So the retries of the last seconds are read again.
+  -- Where to continue the search. Fan-outs commit in the order of their due times, but a fan-out that is still running can add
+  -- deliveries that are due before a retry seen here. So retries from the last five seconds do not advance the position.
  CROSS JOIN LATERAL (
        SELECT max(d.next_attempt_at) + interval '1 microsecond' AS until
          FROM (SELECT d.next_attempt_at, d.current_state FROM webhook_deliveries d

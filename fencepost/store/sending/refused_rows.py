@@ -49,10 +49,10 @@ MAX_WAIT: Final = timedelta(minutes=5)
 """Bounds of a refused row's retry delay, which equals the time since its first refusal."""
 
 _MEMORY: Final = timedelta(minutes=2)
-"""How long a record outlives its retry time. Another refusal renews it."""
+"""How long a refusal's record is kept after its retry time. Another refusal extends that."""
 
-_LOCK_LIMIT: Final = "100ms"
-"""How long a part of a refused batch waits for locks."""
+_LOCK_TIMEOUT: Final = "100ms"
+"""The lock timeout for each part while a refused batch is bisected."""
 
 
 _MAX_REASONS: Final = 5
@@ -64,7 +64,7 @@ class Refused:
 
     Attributes:
         example: the id of one delivery, or of one event for ``fan-out`` and ``expire``.
-        is_locked: a bulk action is waiting for another session to unlock them.
+        is_locked: a bulk action is waiting for another session to unlock the rows.
     """
 
     step: str
@@ -88,7 +88,7 @@ class Refused:
 
     @property
     def advice(self) -> str:
-        """Return what an operator should do, in the same form."""
+        """Return what an operator should do, without a capital or a full stop."""
         if self.is_locked:
             return f"end that session's transaction; a running {self.step} then continues"
         if self.step in {"replay", "discard"}:
@@ -109,14 +109,14 @@ def is_transient(error: psycopg.Error) -> bool:
 def wait_after_timeouts(count: int) -> timedelta:
     """Return the delay after ``count`` transient errors: a second, doubling up to about 30.
 
-    Most locks are soon gone. One that lasts holds up its step at every try, so tries get rarer.
+    Most locks are released quickly. A lasting lock stalls its step at every try, hence the backoff.
     """
     return timedelta(seconds=2 ** min(count - 1, 5))
 
 
 def limit_lock_waits(conn: Connection[Any]) -> None:
-    """Wait only briefly for locks until the transaction ends."""
-    conn.execute("SELECT set_config('lock_timeout', %s, true)", (_LOCK_LIMIT,))
+    """Set a short lock timeout for the rest of the transaction."""
+    conn.execute("SELECT set_config('lock_timeout', %s, true)", (_LOCK_TIMEOUT,))
 
 
 def write_batch(
@@ -215,5 +215,5 @@ def _write_part(
 
 
 def reason_of(error: psycopg.Error) -> str:
-    """Return the first line of an error. Its details may quote the row."""
+    """Return only the first line of an error, because its details may quote the row's data."""
     return error.diag.message_primary or str(error).partition("\n")[0] or type(error).__name__

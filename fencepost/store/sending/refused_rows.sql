@@ -2,7 +2,7 @@
 --   AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'reap' AND r.retry_at > now)
 
 -- name: note_refused
--- The wait grows with the time since the first refusal.
+-- The retry delay equals the time since the first refusal, within the given bounds.
 INSERT INTO webhook_refused_rows AS r (step, id, error, since, refused_at, retry_at)
 SELECT %(step)s, i.id, i.error, t.now, t.now, t.now + %(shortest)s
   FROM unnest(%(ids)s::uuid[], %(errors)s::text[]) AS i(id, error)
@@ -21,7 +21,7 @@ SELECT r.step, r.error, count(*) AS count, min(r.since) AS since, min(r.id::text
  LIMIT %(few)s;
 
 -- name: read_refusals
--- A delivery that has moved since is not held up any more.
+-- Ignores the refusal if the delivery has changed state since, because it is then no longer stuck.
 SELECT r.step, r.error, 1 AS count, r.since, r.id AS example, r.is_locked
   FROM webhook_refused_rows r
  WHERE r.step = ANY (%(steps)s) AND r.id = %(id)s
@@ -32,8 +32,8 @@ SELECT r.step, r.error, 1 AS count, r.since, r.id AS example, r.is_locked
 DELETE FROM webhook_refused_rows WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[]);
 
 -- name: forget_refused
--- A row that was refused again would have a later retry_at. Bulk actions and retention do not retry on that schedule,
--- so their records stay for a week, or until the delivery has moved or the event is gone.
+-- A record whose retry_at is long past is obsolete, because another refusal would have advanced it. Bulk actions and retention do
+-- not retry at retry_at, so their records stay for a week, or until the delivery has changed state or the event is deleted.
 DELETE FROM webhook_refused_rows
  WHERE (step, id) IN (
        SELECT r.step, r.id FROM webhook_refused_rows r

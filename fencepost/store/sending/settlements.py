@@ -1,4 +1,4 @@
-"""Recording how leases end, and which keys are missing."""
+"""Recording how each lease ends, and which deliveries wait for a missing encryption key."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ class Settlement:
 
     Attributes:
         state: the state that the holder expects, LEASED or ATTEMPTED.
-        cause: SUCCEED, RETRY, EXHAUST or REJECT after a request; REFUSE, FILTER or RELEASE before.
+        cause: SUCCEED, RETRY, EXHAUST or REJECT after a request. REFUSE, FILTER or RELEASE if no
+            request was sent.
         delay: time until the delivery is due again, for RETRY and RELEASE only.
         detail: JSON stored with the outcome in the trail.
         response: the encrypted response, if it is to be stored.
@@ -66,7 +67,8 @@ class Settled:
     Attributes:
         locked: another session has locked the row, so the write must be retried.
         fenced: the lease was lost, and the write was recorded as fenced.
-        still_to_pause: a subscription that was locked or already paused, for ``pause_gone``.
+        still_to_pause: a subscription to pass to ``pause_gone``. This write could not pause it,
+            because it was locked or already paused.
     """
 
     id: UUID
@@ -169,7 +171,7 @@ def note_keyless(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
         conn.execute(_SQL.note_keyless, {"ids": list(ids), "whys": [whys[id_] for id_ in ids]})
         return ids
 
-    # A refused note is dropped: the delivery's trail has the same reason.
+    # If the database refuses a record, drop it: the delivery's trail has the same reason.
     write_batch(conn, list(whys), write)
 
 

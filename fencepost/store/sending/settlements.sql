@@ -1,7 +1,8 @@
--- The trail records the worker and token that were presented, not the row's, so that a broken guard would show.
+-- Ending leases. The trail records the worker id and token that the caller passed, not the delivery row's, so that a broken guard
+-- would be visible in the trail.
 
 -- name: deliver_many
--- What settle_many does for successes, at a fraction of its start-up cost. Returns the numbers of those it wrote.
+-- A fast path of settle_many for plain successes, with a much lower start-up cost. Returns the "numbers" of the rows it wrote.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 held AS MATERIALIZED (
@@ -66,7 +67,7 @@ moved AS (
            seq = d.seq + CASE WHEN h.fact IS NULL THEN 1 ELSE 2 END,
            next_attempt_at = t.now + make_interval(secs => h.delay),
            budget_start = d.budget_start + h.refund,
-           -- A release or a local failure takes no time from the retry schedule.
+           -- Time lost to a release or a local failure does not count toward the retry schedule.
            first_attempt_at = d.first_attempt_at + greatest(
                t.now + make_interval(secs => h.delay)
                - CASE WHEN h.from_state = 'LEASED' THEN d.next_attempt_at WHEN h.refund = 1 THEN d.updated_at END, '0'),
@@ -107,7 +108,7 @@ kept AS (
     INSERT INTO webhook_responses (delivery_id, attempt, sealed, created_at)
     SELECT m.id, m.attempt_count, m.response, t.now FROM moved m CROSS JOIN t WHERE m.response IS NOT NULL
 ),
--- One locked subscription must not block the whole batch. pause_gone pauses it later.
+-- Skip a locked subscription, so that it cannot block the whole batch. pause_gone pauses it later.
 gone AS MATERIALIZED (
     SELECT s.id
       FROM webhook_subscriptions s
@@ -148,7 +149,8 @@ fenced AS (
            jsonb_strip_nulls(jsonb_build_object('status', i.status, 'latency_ms', i.latency, 'error', i.error)), t.now
       FROM missed i
      CROSS JOIN t
-      -- Did an earlier try commit this? Check the fact row, because our own reaper also writes RETRIED and DLQ.
+      -- A write that an earlier try committed is not fenced. Look for its fact row (such as FAILED), because this worker's
+      -- reaper also writes RETRIED and DLQ rows.
       LEFT JOIN LATERAL (
            SELECT true AS is_ours FROM webhook_delivery_attempts a
             WHERE a.delivery_id = i.id AND a.worker_id = %(worker_id)s
@@ -159,7 +161,7 @@ fenced AS (
     ON CONFLICT ON CONSTRAINT webhook_fenced_writes_once DO NOTHING
     RETURNING delivery_id, fencing_token
 )
--- IN is hashed. Joins that expect few rows would compare every pair.
+-- Use IN, which PostgreSQL hashes. A join that expects few rows would compare every pair.
 SELECT m.id, m.token, true AS settled, false AS locked, false AS fenced, p.id IS NOT NULL AS paused,
        CASE WHEN m.pauses AND p.id IS NULL THEN m.subscription_id END AS still_to_pause
   FROM moved m
@@ -169,7 +171,7 @@ SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked), (i.id, i
   FROM missed i;
 
 -- name: pause_gone
--- Retries the subscriptions that settle_many found locked, and returns those that still are.
+-- Pauses the subscriptions that settle_many found locked, and returns those that are still locked.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 gone AS MATERIALIZED (
@@ -198,7 +200,8 @@ SELECT s.id
    AND NOT EXISTS (SELECT FROM paused p WHERE p.id = s.id);
 
 -- name: note_keyless
--- A record is valid until its delivery moves on. Another claim and release adds three trail rows and keeps "since".
+-- A record is valid until its delivery's seq advances. One more claim and release adds three trail rows, so "since" is kept if
+-- seq grew by at most three.
 INSERT INTO webhook_keyless_deliveries AS k (delivery_id, seq, why, since, noted_at)
 SELECT d.id, d.seq, i.why, fencepost_now(), fencepost_now()
   FROM unnest(%(ids)s::uuid[], %(whys)s::text[]) AS i(id, why)
@@ -210,7 +213,7 @@ ON CONFLICT (delivery_id) DO UPDATE
        since = CASE WHEN excluded.seq <= k.seq + 3 THEN k.since ELSE excluded.since END;
 
 -- name: read_keyless
--- Checks a limited number of records, and takes them for a sample of all.
+-- Checks a limited sample of the records, and scales the counts up to the whole table.
 SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deliveries)::numeric / %(maximum)s))::bigint AS count,
        min(k.since) AS since
   FROM (SELECT delivery_id, seq, why, since FROM webhook_keyless_deliveries LIMIT %(maximum)s) k
@@ -222,7 +225,7 @@ SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deli
  LIMIT %(few)s;
 
 -- name: forget_keyless
--- A delivery that is still waiting is recorded again within minutes.
+-- A delivery that still waits for its key is recorded again within minutes, so old records are obsolete.
 DELETE FROM webhook_keyless_deliveries
  WHERE delivery_id IN (SELECT k.delivery_id FROM webhook_keyless_deliveries k
                         WHERE k.noted_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);

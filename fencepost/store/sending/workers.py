@@ -22,7 +22,7 @@ from fencepost.subscriptions.conventions import Conventions
 _SQL = load("sending/workers.sql")
 
 LATE_AFTER: Final = timedelta(seconds=15)
-"""Allows some delay beyond the heartbeat interval: a third of a lease, 10 s by default."""
+"""A heartbeat older than this is late. Heartbeats are a third of a lease apart, 10 s by default."""
 _MAX_WORKERS: Final = 500
 
 
@@ -52,9 +52,9 @@ class Beat:
     Attributes:
         state: running, draining or stopped.
         attempts_per_minute: over the last five minutes, like ``p95_ms``.
-        trouble: the reason why it cannot claim work, if any.
-        clock: the Unix time on its machine.
-        key_checks: from ``Keyring.checks``. None means that it may have any key.
+        trouble: the reason why the worker cannot claim work, if any.
+        clock: the Unix time on the worker's machine.
+        key_checks: from ``Keyring.checks``. None means that the worker may have any key.
         conventions: from ``Conventions.of_workers``.
         failing_jobs: the last error of each background job that keeps failing.
     """
@@ -105,7 +105,7 @@ def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingJob]:
 
 
 def find_unlike_workers(conn: Connection[Any], conventions: Conventions) -> dict[str, list[str]]:
-    """Return the running workers with other conventions, each with the settings that differ."""
+    """Return the running workers whose conventions differ, each with the settings that differ."""
     ours = conventions.of_workers
     params = {"ours": Jsonb(ours), "silence": SILENT_AFTER}
     return {
@@ -123,7 +123,7 @@ class Failure(NamedTuple):
 
 
 class Slowed(NamedTuple):
-    """One worker's part of a ``Slowdown``. ``since`` is on that worker's clock."""
+    """One worker's report of a slowed-down subscription. ``since`` is on that worker's clock."""
 
     since: float
     share: int
@@ -164,7 +164,7 @@ def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7
 def find_workers_without_key(
     conn: Connection[Any], keyring: Keyring, purpose: Purpose
 ) -> list[str]:
-    """Return the running workers that lack the sealing key. They load KMS keys by themselves."""
+    """Return the running workers that lack the sealing key, unless they can load it from KMS."""
     if keyring.is_kms_first:
         return []
     params = {"check": keyring.checks(purpose)[0], "silence": SILENT_AFTER}

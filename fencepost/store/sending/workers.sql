@@ -46,7 +46,7 @@ ON CONFLICT (worker_id) DO UPDATE
 RETURNING webhook_join_environment(w.environment);
 
 -- name: has_work
--- Edits reach a fleet's nodes by replication, which notifies nobody.
+-- Workers in a fleet always poll (webhook_nodes), because edits arrive by replication, which sends no notification.
 SELECT (SELECT true FROM webhook_deliveries WHERE worker_id IS NOT NULL ORDER BY subscription_id, id LIMIT 1) IS NOT NULL
     OR EXISTS (SELECT FROM webhook_nodes)
     OR EXISTS (SELECT FROM webhook_refused_rows)
@@ -76,7 +76,7 @@ ON CONFLICT (subscription_id, worker_id) DO UPDATE
        has_retry_after = excluded.has_retry_after, noted_at = excluded.noted_at;
 
 -- name: read_slowdowns
--- Of several workers' reports: the earliest start, the smallest share and the latest cause.
+-- Combines the reports of several workers: the earliest start, the smallest share and the latest cause.
 SELECT DISTINCT ON (subscription_id)
        subscription_id, min(since) OVER reports AS since, min(share) OVER reports AS share, error, status, has_retry_after
   FROM webhook_reported_slowdowns
