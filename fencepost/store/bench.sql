@@ -78,7 +78,7 @@ SELECT id FROM webhook_deliveries WHERE current_state = 'DELIVERED' ORDER BY id 
 SELECT id FROM {outbox} LIMIT 1;
 
 -- name: count_recorded
--- The bound on the id passes over the events of an aged database.
+-- The lower bound on the id skips the old events that add_old_events inserted.
 SELECT (SELECT count(*) FROM webhook_events
          WHERE id > fencepost_uuid7_floor(now() - interval '12 hours') AND event_type = %(event_type)s),
        (SELECT count(*) FROM webhook_deliveries WHERE event_type = %(event_type)s AND current_state = 'DELIVERED');
@@ -93,8 +93,8 @@ CREATE TABLE outbox (
 GRANT INSERT ON invoices, outbox TO fencepost_producer;
 
 -- name: add_old_events
--- Yesterday's events, each with a random key and a reference. They have no payloads or deliveries, whose indexes only grow at
--- their ends.
+-- Insert events dated yesterday, each with a random idempotency key and a reference. Payloads and deliveries are left out, because
+-- their indexes are only ever appended to.
 WITH
 old AS MATERIALIZED (
     SELECT fencepost_uuid7(m.at) AS id, m.at, gen_random_uuid()::text AS key,
@@ -107,7 +107,7 @@ events AS (
     SELECT id, 'bench.old', 'application/json', 0, key, 'bench', 'producer', tenant, at FROM old
 ),
 keys AS (
-    -- Without a MAC, like a new key. Longer rows would leave room for one new key in every page.
+    -- Leave out the MAC, as a newly published key does. With longer rows, every index page would have room for one new key.
     INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id) SELECT key, tenant, id FROM old
 ),
 refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)
@@ -117,7 +117,7 @@ INSERT INTO webhook_reference_hashes (hash, event_id, tenant) SELECT gen_random_
 VACUUM (ANALYZE) webhook_events, webhook_tenant_idempotency_keys, webhook_references, webhook_reference_hashes;
 
 -- name: clear_sleep_mark
--- Producers would go on notifying a stopped worker for half a minute.
+-- Clear the flag that says a worker is asleep. Otherwise producers would keep notifying a stopped worker for half a minute.
 SELECT setval('webhook_asleep_until', 0);
 
 -- name: read_wal_position

@@ -30,13 +30,16 @@ _LIMITS: Final[Mapping[str, str]] = {
     "idle_in_transaction_session_timeout": "15s",
     "client_connection_check_interval": "5s",
 }
-"""A login behind a pooler may set other values, but must not disable these."""
+"""Timeouts for every session. A login behind a pooler may change them, but not disable them."""
 
 GIVE_WAY: Final = "set_config('lock_timeout', '500ms', true)"
-"""For a transaction that reads a table and then writes it, which can deadlock with ``REINDEX``.
-It gives up before PostgreSQL would choose the victim, after a second."""
+"""A short lock timeout, for a transaction that reads a table and then writes to it.
 
-_REQUIRED: Final[Mapping[str, str]] = {
+Such a transaction can deadlock with ``REINDEX``. It then times out before PostgreSQL's deadlock
+detection, which runs after a second, could abort the ``REINDEX`` instead.
+"""
+
+_REQUIRED_SETTINGS: Final[Mapping[str, str]] = {
     # Our statements depend on these, whatever the database's defaults are.
     "default_transaction_isolation": "read committed",
     "standard_conforming_strings": "on",
@@ -47,7 +50,7 @@ _REQUIRED: Final[Mapping[str, str]] = {
     "jit": "off",
 }
 
-_DEFAULTS: Final[Mapping[str, str]] = {
+_POSTGRES_DEFAULTS: Final[Mapping[str, str]] = {
     "extra_float_digits": "1",
     "quote_all_identifiers": "off",
     "transform_null_equals": "off",
@@ -57,13 +60,13 @@ _DEFAULTS: Final[Mapping[str, str]] = {
 }
 """PostgreSQL's defaults, restored on direct connections. Logins behind a pooler may differ."""
 
-# If the system refuses a TLS file, libpq gives uninitialized memory as the reason.
-_BAD_FILE: Final = re.compile(r'(could not (?:read|load) [a-z ]+ file "[^"]*"):.*', re.DOTALL)
-_CHECK_FILE: Final = r"\1; check that this process's user can read it, and that it is valid PEM"
+# If a TLS file cannot be read, libpq's message ends in uninitialized memory. Replace that part.
+_TLS_FILE_ERROR: Final = re.compile(r'(could not (?:read|load) [a-z ]+ file "[^"]*"):.*', re.DOTALL)
+_TLS_FILE_HINT: Final = r"\1; check that this process's user can read it, and that it is valid PEM"
 
 # Keepalives detect a dead network within seconds. The URL may set other limits: a database that
 # sleeps while idle takes longer to accept a connection.
-_NETWORK: Final[Mapping[str, Any]] = {
+_TCP_OPTIONS: Final[Mapping[str, Any]] = {
     "connect_timeout": 3,
     "keepalives_idle": 10,
     "keepalives_interval": 5,
@@ -108,8 +111,8 @@ def connect_to_source(url: str) -> Connection[Any]:
 
 
 def _open(url: str, name: str) -> Connection[Any]:
-    limits = {key: _NETWORK[key] for key in _NETWORK.keys() - conninfo_to_dict(url).keys()}
-    return psycopg.connect(  # our binary arrays are always UTF-8
+    limits = {key: _TCP_OPTIONS[key] for key in _TCP_OPTIONS.keys() - conninfo_to_dict(url).keys()}
+    return psycopg.connect(  # our binary arrays are always encoded as UTF-8
         url, autocommit=True, application_name=name, client_encoding="utf8", **limits
     )
 
@@ -138,13 +141,13 @@ def prepare(
         replace_unstorable(conn)
     settings = {
         "search_path": f'"{schema}", pg_temp',
-        **_REQUIRED,
+        **_REQUIRED_SETTINGS,
         "statement_timeout": in_words(statement_limit),
         **_LIMITS,
     }
     is_pooled = is_through_pooler(conn)
-    if role == "worker" or not is_pooled:  # the tables' triggers cover what the others acknowledge
-        settings |= _durable(conn)
+    if role == "worker" or not is_pooled:  # other roles rely on the webhook_durable triggers
+        settings |= _durable_commit_setting(conn)
     if is_pooled:
         conn.prepare_threshold = None  # the next transaction may get another server connection
         _require(conn, {"role": f"fencepost_{role}", **settings})
@@ -162,16 +165,16 @@ def prepare(
         raise SettingsError(
             f"The login {conn.info.user!r} may not act as fencepost_{role}; {advice}"
         ) from error
-    _set(conn, {**_DEFAULTS, **settings})
+    _set(conn, {**_POSTGRES_DEFAULTS, **settings})
 
 
 def prefer_indexes(conn: Connection[Any]) -> None:
-    """Avoid table and bitmap scans on a connection that only repeats statements on a few rows.
+    """Force index scans and generic plans, for a connection that repeats small statements.
 
-    A plan that was cached while a table was tiny would otherwise scan or sort it for every row of
-    a burst, until the next ANALYZE. The one plan is then kept: PostgreSQL compares its cost with
-    that of earlier plans, so after a table has grown it would plan thousands of claims one by one.
-    Behind a pooler no plan is cached.
+    Otherwise a plan that was cached while a table was tiny would scan the whole table for every row
+    of a burst, until the next ANALYZE. And once the table has grown, PostgreSQL would find the
+    generic plan costlier than its earlier ones, and plan every claim anew. Behind a pooler no plan
+    is cached, so this does nothing.
     """
     if conn.prepare_threshold is not None:
         conn.execute(
@@ -184,16 +187,16 @@ def prefer_indexes(conn: Connection[Any]) -> None:
 def prepare_for_migration(conn: Connection[Any]) -> None:
     """Override the database's own settings on a direct connection, and lift its time limits."""
     settings = {
-        **_DEFAULTS,
-        **_REQUIRED,
-        **_durable(conn),
+        **_POSTGRES_DEFAULTS,
+        **_REQUIRED_SETTINGS,
+        **_durable_commit_setting(conn),
         "statement_timeout": "0",
         "idle_in_transaction_session_timeout": "0",
         # Citus would repeat our DDL on its other nodes, as a role that cannot log in.
         # Without Citus this is an unused custom setting.
         "citus.enable_ddl_propagation": "off",
     }
-    if conn.info.server_version >= 170000:  # noqa: PLR2004 - the first with this setting
+    if conn.info.server_version >= 170000:  # noqa: PLR2004 - the setting is new in 17
         settings["transaction_timeout"] = "0"
     _set(conn, settings)
 
@@ -219,11 +222,11 @@ def views_of(schema: str) -> str:
 
 
 def confine(conn: Connection[Any], tenant: str, *, schema: str = "public") -> None:
-    """Limit the current transaction to a tenant's rows. Nothing outlasts it, even in a pooler.
+    """Restrict the current transaction to one tenant's rows.
 
-    Table names then resolve to the tenant's views, and the role has no rights on the tables.
-    A tenant's rows are scattered, so at the default page cost the planner would rather walk through
-    everybody's than use the tenant's index.
+    Table names then resolve to the tenant's views, and the role has no rights on the tables. The
+    settings end with the transaction, so this is safe behind a pooler. ``random_page_cost`` is
+    lowered so that the planner uses the tenant's index although its rows are scattered.
     """
     conn.execute(
         "SELECT set_config('role', 'fencepost_tenant', true), set_config('search_path', %s, true),"
@@ -239,16 +242,16 @@ def limit_statements(conn: Connection[Any], limit: timedelta) -> None:
 
 
 def give_way(conn: Connection[Any]) -> None:
-    """Apply ``GIVE_WAY`` to the current transaction."""
+    """Set the short lock timeout ``GIVE_WAY`` for the current transaction."""
     conn.execute(f"SELECT {GIVE_WAY}")
 
 
 def begin_batch(conn: Connection[Any], limit: timedelta) -> None:
     """Set the statement timeout for the current transaction, and make its commit asynchronous.
 
-    Use this only for repeatable work: a crash may undo the whole batch along with its progress. Any
-    later synchronous commit makes the batch durable too. A batch that publishes or writes the audit
-    log commits synchronously all the same.
+    Use this only for work that can be redone: a crash may undo the batch along with its recorded
+    progress. Any later synchronous commit makes the batch durable too. A batch that publishes
+    events or writes to the audit log still commits synchronously.
     """
     conn.execute(
         "SELECT set_config('statement_timeout', %s, true),"
@@ -262,14 +265,14 @@ def in_words(limit: timedelta) -> str:
     return f"{limit // timedelta(milliseconds=1)}ms"
 
 
-def _durable(conn: Connection[Any]) -> dict[str, str]:
-    """Return the setting that makes commits durable, unless they already are."""
+def _durable_commit_setting(conn: Connection[Any]) -> dict[str, str]:
+    """Return the setting that turns ``synchronous_commit`` on, or nothing unless it is off."""
     row = conn.execute("SELECT current_setting('synchronous_commit') = 'off'").fetchone()
     return {"synchronous_commit": "on"} if row is not None and row[0] else {}
 
 
 def _require(conn: Connection[Any], wanted: Mapping[str, str]) -> None:
-    """Check the login's settings. The error lists the statements that fix them."""
+    """Raise SettingsError, with the SQL that fixes it, if the login lacks a wanted setting."""
     with conn.cursor(row_factory=tuple_row) as cur:
         current = cur.execute(
             "SELECT name, current_setting(name) FROM unnest(%s::text[]) AS s(name)", (list(wanted),)
@@ -281,7 +284,7 @@ def _require(conn: Connection[Any], wanted: Mapping[str, str]) -> None:
     login, database = map(sql.Identifier, who[0])
     statements = [sql.SQL("GRANT {} TO {}").format(sql.Identifier(wanted["role"]), login)]
     for name in lacking:
-        # A list of names must not become one name.
+        # search_path is a list, so each of its schemas needs a literal of its own.
         values = wanted[name].rsplit(", ", 1) if name == "search_path" else [wanted[name]]
         statements.append(
             sql.SQL("ALTER ROLE {} IN DATABASE {} SET {} = {}").format(
@@ -307,14 +310,14 @@ def _is_acceptable(name: str, setting: str, wanted: str) -> bool:
 
 @contextmanager
 def errors_as_ours() -> Iterator[None]:
-    """Translate outages, pool timeouts and the database's own refusals into our errors."""
+    """Translate outages, pool timeouts, and wrong-node and encoding errors into our exceptions."""
     try:
         yield
     except psycopg.Error as error:
         if ours := wrong_node(error) or unstorable(error):
             raise ours from error
         if is_outage(error):
-            message = " ".join(_BAD_FILE.sub(_CHECK_FILE, str(error)).split())[:300]
+            message = " ".join(_TLS_FILE_ERROR.sub(_TLS_FILE_HINT, str(error)).split())[:300]
             raise DatabaseUnavailableError(f"The database cannot be reached: {message}") from error
         raise
 
@@ -326,7 +329,7 @@ def is_outage(error: psycopg.Error) -> bool:
     startup, and 53 a lack of connections or disk. 25P03 and 25P04 mean that the server closed a
     stalled transaction's connection, which happens on an overloaded machine.
     """
-    if error.sqlstate in {"25P03", "25P04"}:  # to psycopg these are internal errors
+    if error.sqlstate in {"25P03", "25P04"}:  # psycopg classes these as internal errors
         return True
     if not isinstance(error, psycopg.OperationalError | psycopg.InterfaceError):
         return False

@@ -1,12 +1,12 @@
--- The demo's generated history, which the owner writes.
+-- Writes the demo's generated history. These statements run as the owner role.
 
 -- name: read_gap
--- The history continues that of an earlier run.
+-- The period to fill with history. It starts after the newest event, so a second run continues the first.
 SELECT fencepost_now(),
        greatest(fencepost_now() - %(length)s, (SELECT e.created_at FROM webhook_events e ORDER BY e.id DESC LIMIT 1))
 
 -- name: begin_history
--- The setting lets finished deliveries be inserted, as when a tenant moves here.
+-- This setting allows inserting deliveries that are already finished, as a tenant move does.
 SELECT set_config('fencepost.moving', 'on', true)
 
 -- name: events
@@ -31,7 +31,8 @@ COPY webhook_delivery_attempts (delivery_id, seq, state, created_at, worker_id, 
 COPY webhook_responses (delivery_id, attempt, sealed, created_at) FROM STDIN
 
 -- name: end_history
--- Backdates what must be older than the history. Workers then count it into the statistics like any other trail.
+-- Backdate the subscriptions, tenants and rollup progress to the start of the history, so that workers count the generated trail in
+-- the statistics.
 WITH
 subscriptions AS (
     UPDATE webhook_subscriptions s SET created_at = %(since)s WHERE s.id = ANY (%(subs)s) AND s.created_at > %(since)s

@@ -16,14 +16,14 @@ T = TypeVar("T")
 
 
 class Each(Protocol):
-    """The databases of a read whose next query depends on what all of them answered."""
+    """Runs a read on every database, for callers whose next query depends on all the results."""
 
     def __call__(self, read: Callable[[Connection[Any]], T], /) -> Sequence[T]:
         """Return what ``read`` returns on each database, of which there is at least one."""
 
 
 def each_of(*conns: Connection[Any]) -> Each:
-    """Read from these connections, one after the other."""
+    """Return an ``Each`` that reads from these connections one after the other."""
     return lambda read: [read(conn) for conn in conns]
 
 
@@ -37,7 +37,7 @@ def merge_by_key(merge: Callable[[Sequence[T]], T], parts: Iterable[Mapping[K, T
 
 
 def add_capped(counts: Iterable[int], cap: int = COUNT_CAP) -> int:
-    """Add up counts for which ``cap + 1`` means more."""
+    """Add up capped counts. In them and in the result, ``cap + 1`` means more than ``cap``."""
     return min(sum(counts), cap + 1)
 
 

@@ -1,7 +1,7 @@
-"""Text that a database in an encoding such as LATIN1 cannot store.
+"""Handles characters that a database in an encoding such as LATIN1 cannot store.
 
-What a person enters is refused. What a worker reports is stored with question marks, because an
-error message must not keep an outcome from being recorded.
+User input with such a character is refused. In text that a worker reports, the character becomes a
+question mark, because an error message must not keep an outcome from being recorded.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.store.queries import jsonbs, texts
 
 _SINGLE_BYTE: Final = re.compile(r"LATIN\d+|WIN\d+|ISO_8859_\d")
-_HEAD_BYTES: Final = 20  # of a binary array; see queries.py
+_HEAD_BYTES: Final = 20  # the header of a binary array; see queries.py
 
 
 def unstorable(error: object) -> InvalidInputError | None:
@@ -42,7 +42,7 @@ def codec_of(encoding: str) -> str:
 
 
 def replace_unstorable(conn: Connection[Any]) -> None:
-    """Make a connection send ``?`` for such characters in arrays of ``texts`` and ``jsonbs``."""
+    """Make a connection send ``?`` for unstorable characters in ``texts`` and ``jsonbs`` arrays."""
     encoding = conn.info.parameter_status("server_encoding") or ""
     if not _SINGLE_BYTE.fullmatch(encoding):
         return

@@ -33,13 +33,13 @@ _Params: TypeAlias = Mapping[str, Any] | None
 _Part: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX = re.compile(r"[0-9a-f]{8,32}")
 _TYPE_AS_SENT = sql.SQL(_SQL.type_as_sent).format(renamed=RENAMED.pattern, name=NEUTRAL_NAME)
-_IMPLIED = ((WAITING, _SQL.waiting), (HELD, _SQL.held), ({State.DLQ}, _SQL.dead))
+_STATE_PREDICATES = ((WAITING, _SQL.waiting), (HELD, _SQL.held), ({State.DLQ}, _SQL.dead))
 """The indexed condition that is equivalent to each group of states.
 
 The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equivalence.
 """
 LAST_SUCCESS = 299
-"""Higher status codes are failures, which are indexed."""
+"""The highest 2xx status. Higher ones are failures, which have a partial index."""
 _PHASES = {
     Phase.WAITING: _SQL.phase_waiting,
     Phase.SLEEPING: _SQL.phase_sleeping,
@@ -87,7 +87,7 @@ def read_clock(conn: Connection[Any]) -> datetime:
 
 def where(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     """Return a pinned filter's conditions on ``webhook_deliveries d``, and their ``f_*`` params."""
-    parts = [*_identity_and_state(scope), *_range(scope), *_outcome(scope), *_history(scope)]
+    parts = [*_identity_and_state(scope), *_time_range(scope), *_outcome(scope), *_history(scope)]
     conditions = [condition for condition, _ in parts] or [sql.SQL(_SQL.everything)]
     params = {name: value for _, given in parts for name, value in given.items()}
     return sql.SQL("\n AND ").join(conditions), params
@@ -95,7 +95,7 @@ def where(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
 
 def have_one_index(states: Collection[State]) -> bool:
     """Return whether one partial index covers all of these states."""
-    return any(group.issuperset(states) for group, _ in _IMPLIED)
+    return any(group.issuperset(states) for group, _ in _STATE_PREDICATES)
 
 
 def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
@@ -119,11 +119,11 @@ def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
 
 
 def _states(states: Sequence[State]) -> Iterator[_Part]:
-    """Yield the predicate of each partial index that covers them, and the list if it says more."""
-    for group, clause in _IMPLIED:
+    """Yield the predicates of the partial indexes that cover the states, and IN if still needed."""
+    for group, clause in _STATE_PREDICATES:
         if group.issuperset(states):
             yield sql.SQL(clause), {}
-    if set(states) not in (group for group, _ in _IMPLIED):
+    if set(states) not in (group for group, _ in _STATE_PREDICATES):
         listed = sql.SQL(", ").join(sql.Literal(str(state)) for state in states)
         yield sql.SQL(_SQL.state).format(states=listed), {}
 
@@ -133,8 +133,9 @@ def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
     if is_group and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
         yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
     elif scope.code:
-        yield sql.SQL("({})").format(sql.SQL(" OR ").join(map(_code, scope.code))), {}
-        # A subscription's own success statuses are found by asking for delivered ones.
+        yield sql.SQL("({})").format(sql.SQL(" OR ").join(map(_status_condition, scope.code))), {}
+        # A subscription may accept other statuses as success. A filter that asks for DELIVERED must
+        # find those, so it cannot use the index of failures.
         is_failure = all(code.low > LAST_SUCCESS for code in scope.code)
         if is_failure and State.DELIVERED not in scope.state:
             yield sql.SQL(_SQL.failed), {}
@@ -144,10 +145,10 @@ def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_err]}
     if scope.has_5xx_status is not None:
         yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.has_5xx_status}
-    yield from _effort(scope)
+    yield from _attempts_and_duration(scope)
 
 
-def _effort(scope: DeliveryFilter) -> Iterator[_Part]:
+def _attempts_and_duration(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.min_attempts is not None:
         yield sql.SQL(_SQL.min_attempts), {"f_min_attempts": scope.min_attempts}
     if scope.max_attempts is not None:
@@ -156,7 +157,7 @@ def _effort(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.min_ms), {"f_min_ms": scope.min_ms}
 
 
-def _code(code: Codes) -> sql.Composable:
+def _status_condition(code: Codes) -> sql.Composable:
     if code == NO_RESPONSE:
         return sql.SQL(_SQL.no_code)
     low, high = sql.Literal(code.low), sql.Literal(code.high)
@@ -179,17 +180,20 @@ def _history(scope: DeliveryFilter) -> Iterator[_Part]:
 
 
 def touched_by(column: LiteralString) -> sql.Composed:
-    """Return the condition that an incident touched ``d``. ``column`` reads its column ``{}``."""
+    """Return the condition that an incident delayed or lost delivery ``d``.
+
+    ``column`` is an SQL template that reads the incident's column ``{}``.
+    """
     names = ("subscription_id", "oldest_delivery_id", "began_at", "recovered_at", "closed_at")
     columns = {name: sql.SQL(column).format(sql.Identifier(name)) for name in names}
     return sql.SQL(_SQL.touched).format(**columns)
 
 
-def _range(scope: DeliveryFilter) -> Iterator[_Part]:
+def _time_range(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.is_relative:
         raise ValueError("pin the filter first")
     if scope.counted:
-        yield from _counted(scope, scope.counted)
+        yield from _counted_in_figure(scope, scope.counted)
         return
     if scope.since is not None:
         condition = _SQL.entered_since if scope.is_by_entry else _SQL.since
@@ -199,8 +203,11 @@ def _range(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(condition), {"f_until": scope.until}
 
 
-def _counted(scope: DeliveryFilter, figure: str) -> Iterator[_Part]:
-    """Select what the rollups counted in a figure. ``min_ms`` applies to a duration."""
+def _counted_in_figure(scope: DeliveryFilter, figure: str) -> Iterator[_Part]:
+    """Yield conditions for the deliveries that the rollups counted in ``figure``.
+
+    If the figure is a duration, ``min_ms`` is its lower bound.
+    """
     if scope.until is not None:
         yield sql.SQL(_SQL.until), {}
     if figure in {"failed", "dead", "replayed"}:
@@ -236,7 +243,7 @@ def _search(scope: DeliveryFilter) -> _Part:
     of_tenants = sql.SQL(_SQL.q_of_tenants if scope.tenant else _SQL.everything)
     by_key = sql.SQL(_SQL.q_key).format(of_tenants=of_tenants)
     params: dict[str, Any] = {
-        "f_q": scope.q if text.isascii() else None,  # the database's encoding may lack the rest
+        "f_q": scope.q if text.isascii() else None,  # keys are ASCII; other text may be unstorable
         "f_q_hashes": list(scope.ref_hash),
         "f_q_tenants": list(scope.tenant),
     }

@@ -1,5 +1,5 @@
--- One fragment per DeliveryFilter field, joined with AND, followed by the fragments for keyset pagination. No index
--- includes the state, so state filters also test the indexed columns that the state implies.
+-- SQL fragments for delivery lists: one per DeliveryFilter field, joined with AND, then those for keyset pagination. No index
+-- includes the state, so a filter on states also tests the indexed columns that those states imply.
 
 -- name: read_clock
 SELECT fencepost_now();
@@ -61,18 +61,18 @@ d.dead_at >= %(f_since)s
 d.dead_at < %(f_until)s
 
 -- name: code_one
--- This and err_one match the expressions of the dead letter group index, for a single subscription.
+-- code_one and err_one repeat the expressions of the dead letter group index, so that a filter on one subscription can use it.
 coalesce(d.last_status, 0) = %(f_code)s
 
 -- name: code
--- A plain column between constants can be tested in the index, before the table is read.
+-- Compare the plain column with constants, so that PostgreSQL can test the status in the index without reading the table.
 d.last_status BETWEEN {low} AND {high}
 
 -- name: no_code
 d.last_status IS NULL
 
 -- name: failed
--- Implied by any status other than 2xx, and enables the partial index of failures.
+-- A failure status implies this condition. Stating it lets the planner use the partial index of failures.
 d.last_error IS NOT NULL
 
 -- name: err_one
@@ -82,7 +82,7 @@ coalesce(d.last_error, '') = %(f_err)s
 d.last_error = ANY (%(f_err)s)
 
 -- name: err_5xx
--- A stored http_5xx without a status means token_unavailable.
+-- The error token_unavailable is stored as http_5xx without a status, so the status tells the two errors apart.
 (d.last_error <> 'http_5xx' OR CASE WHEN %(f_answered)s THEN d.last_status IS NOT NULL ELSE d.last_status IS NULL END)
 
 -- name: min_attempts
@@ -92,12 +92,12 @@ d.attempt_count >= %(f_min_attempts)s
 d.attempt_count <= %(f_max_attempts)s
 
 -- name: min_ms
--- Finished deliveries only.
+-- Matches finished deliveries that took at least this long.
 (d.next_attempt_at IS NULL AND d.worker_id IS NULL
  AND coalesce(d.dead_at, d.updated_at) >= d.created_at + %(f_min_ms)s * interval '1 millisecond')
 
 -- name: q_key
--- The array makes the events an index condition, also beside OR.
+-- Match by idempotency key or reference. ANY (ARRAY(...)) lets the planner use the index on event_id, even inside an OR.
 d.event_id = ANY (ARRAY(
     SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s
     UNION ALL
@@ -115,8 +115,8 @@ k.tenant = ANY (%(f_q_tenants)s)
 d.replay_id = %(f_replay)s
 
 -- name: touched
--- The deliveries that an incident has delayed or lost: from its oldest failure to its recovery, unless they were over before it
--- began, or got through at once. Five trail rows are a success at the first attempt.
+-- The deliveries that an incident delayed or lost: those from its oldest failed delivery up to its recovery, except those that
+-- finished before it began or succeeded promptly at the first attempt (which takes five trail rows).
 d.subscription_id = {subscription_id} AND d.id >= {oldest_delivery_id}
 AND d.id < fencepost_uuid7_floor(coalesce({recovered_at}, {closed_at}, '9999-01-01') + interval '1 millisecond')
 AND d.created_at <= coalesce({recovered_at}, {closed_at}, 'infinity')
@@ -128,7 +128,8 @@ AND d.dead_reason IS DISTINCT FROM 'filtered'
 (SELECT i.{} FROM webhook_incidents i WHERE i.id = %(f_incident)s)
 
 -- name: counted
--- As in rollups.sql, a trail row a counts at its own time, together with the row b before it.
+-- Matches deliveries with a trail row that the rollups counted in a figure. As in rollups.sql, row a is counted at its own time,
+-- and row b is the one before it.
 d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND d.event_type NOT LIKE 'fencepost.%%'
 AND (SELECT true
        FROM webhook_delivery_attempts a
@@ -138,7 +139,7 @@ AND (SELECT true
       LIMIT 1) IS TRUE
 
 -- name: is_eventful
--- Spares the lookup for a success at the first attempt.
+-- Excludes deliveries that succeeded at the first attempt (five trail rows), which saves looking up their trails.
 (d.seq > 5 OR d.current_state <> 'DELIVERED')
 
 -- name: counted_delivered
@@ -182,7 +183,7 @@ a.created_at - greatest(b.created_at, {due})
       WHERE a.delivery_id = d.id AND a.worker_id = %(f_worker)s LIMIT 1) IS TRUE)
 
 -- name: fenced
--- Refused writes are rare, and IN lets the planner start from the smaller side.
+-- Fenced writes are rare, and IN lets the planner start from that small table.
 d.id IN (SELECT f.delivery_id FROM webhook_fenced_writes f)
 
 -- name: not_fenced

@@ -68,7 +68,7 @@ def run(
     params: Mapping[str, object],
     rows: RowFactory[_Row],
 ) -> list[_Row]:
-    """Run a frequent statement with the least overhead, and return its rows."""
+    """Run a frequently used statement with minimal client overhead, and return its rows."""
     cur = psycopg.RawCursor(conn, row_factory=rows)
     return cur.execute(*positional(query, params), binary=True).fetchall()
 
@@ -76,7 +76,7 @@ def run(
 def positional(query: LiteralString, params: Mapping[str, object]) -> tuple[bytes, list[object]]:
     """Convert a statement and its parameters to the ``$1`` form that a ``RawCursor`` takes.
 
-    Other cursors redo this on every call for statements over 4 kB, which costs 0.3 ms a claim.
+    Other cursors convert statements over 4 kB again on every call, which costs 0.3 ms per claim.
     """
     text, names = _number_placeholders(query)
     return text, [params[name] for name in names]
@@ -88,10 +88,11 @@ def _number_placeholders(query: str) -> tuple[bytes, list[str]]:
     return (query % {name: f"${n}" for n, name in enumerate(names, 1)}).encode(), names
 
 
-# Binary arrays cost a fifth of what lists do. psycopg scans each list for its type, dumps each
-# value separately, and prepares the statement again whenever the inferred type changes.
-# The format is that of PostgreSQL's array_recv: dimensions, a NULL flag and the element type; each
-# dimension's length and lower bound; then each value prefixed by its length, -1 for NULL.
+# Array parameters are sent in binary, which costs a fifth of passing lists: psycopg scans each list
+# for its type, dumps each value separately, and prepares the statement again whenever the inferred
+# type changes. The format is that of PostgreSQL's array_recv: dimensions, a NULL flag and the
+# element type; each dimension's length and lower bound; then each value prefixed by its length, -1
+# for NULL.
 
 _HEAD: Final = struct.Struct("!iiIii").pack
 _LENGTH: Final = struct.Struct("!i").pack
@@ -139,7 +140,7 @@ _texts = _kind("text")
 _bools = _kind("bool")
 _jsonbs = _kind("jsonb")
 _byteas = _kind("bytea")
-_moments = _kind("timestamptz")
+_timestamps = _kind("timestamptz")
 
 
 def uuids(values: Iterable[UUID]) -> _Array:
@@ -165,7 +166,7 @@ def floats(values: Iterable[float | None]) -> _Array:
 def moments(values: Iterable[datetime | None]) -> _Array:
     """Encode a ``timestamptz[]`` from aware datetimes."""
     microseconds = (None if at is None else (at - _EPOCH) // _MICROSECOND for at in values)
-    return _moments([_NULL if value is None else _bigint(8, value) for value in microseconds])
+    return _timestamps([_NULL if value is None else _bigint(8, value) for value in microseconds])
 
 
 def bools(values: Iterable[bool]) -> _Array:
@@ -175,17 +176,17 @@ def bools(values: Iterable[bool]) -> _Array:
 
 def texts(values: Iterable[str | None]) -> _Array:
     """Encode a ``text[]``."""
-    return _texts([_NULL if value is None else _sized(value.encode()) for value in values])
+    return _texts([_NULL if value is None else _with_length(value.encode()) for value in values])
 
 
 def byteas(values: Iterable[bytes | None]) -> _Array:
     """Encode a ``bytea[]``."""
-    return _byteas([_NULL if value is None else _sized(value) for value in values])
+    return _byteas([_NULL if value is None else _with_length(value) for value in values])
 
 
 def jsonbs(values: Iterable[Any]) -> _Array:
     """Encode a ``jsonb[]``."""
-    return _jsonbs([_sized(_JSONB_VERSION + to_json(value)) for value in values])
+    return _jsonbs([_with_length(_JSONB_VERSION + to_json(value)) for value in values])
 
 
 def to_json(value: object) -> bytes:
@@ -193,5 +194,5 @@ def to_json(value: object) -> bytes:
     return _to_json(value).encode(errors="backslashreplace")
 
 
-def _sized(raw: bytes) -> bytes:
+def _with_length(raw: bytes) -> bytes:
     return _LENGTH(len(raw)) + raw

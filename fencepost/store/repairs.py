@@ -1,4 +1,4 @@
-"""What every ``migrate`` puts right, as the owner role. A sound schema is not locked."""
+"""Repairs that every ``migrate`` runs as the owner role. An intact schema is not locked."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from fencepost.store.queries import load
 _SQL: Final = load("repairs.sql")
 
 FEW_ROWS: Final = 50_000
-"""How many trail rows may be copied while workers wait."""
+"""``end_partitioning`` blocks workers while it copies, so it copies fewer trail rows than this."""
 
 
 def restore_rows_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
-    """Undo what schema-only dumps and test frameworks do."""
+    """Restore the seed rows and trigger modes that schema-only dumps and test frameworks lose."""
     conn.execute(_SQL.seed)
     for repair in fetch_column(conn, _SQL.list_trigger_repairs):
         ddl.change(conn, partial(conn.execute, repair), patience)
@@ -32,9 +32,10 @@ def list_partitions(conn: Connection[Any]) -> list[str]:
 
 
 def end_partitioning(conn: Connection[Any]) -> None:
-    """Make the trail a plain table, once little is left in the daily partitions of 0.4.0.
+    """Turn a partitioned trail into a plain table, once its daily partitions are nearly empty.
 
-    Both forms work, but ``pg_restore --clean`` reports errors for any partitioned table.
+    Databases created by 0.4.0 have a partitioned trail. That works, but ``pg_restore --clean``
+    reports errors for any partitioned table.
     """
     partitions = list_partitions(conn)
     if not partitions or fetch_value(conn, _SQL.is_trail_used_by_others):

@@ -1,7 +1,7 @@
--- What every `migrate` puts right, after the revisions.
+-- Repairs that every `migrate` runs after the revisions.
 
 -- name: seed
--- The rows that the revisions insert, which a schema-only dump lacks and a test framework truncates.
+-- Restore the rows that the revisions insert. A schema-only dump lacks them, and test frameworks truncate them.
 INSERT INTO webhook_alerts_evaluated SELECT WHERE NOT EXISTS (SELECT FROM webhook_alerts_evaluated);
 INSERT INTO webhook_catalogue_version SELECT gen_random_uuid() WHERE NOT EXISTS (SELECT FROM webhook_catalogue_version);
 INSERT INTO webhook_dead_groups_counted SELECT WHERE NOT EXISTS (SELECT FROM webhook_dead_groups_counted);
@@ -16,7 +16,8 @@ SELECT unnest('{0, 1 minute, 1 hour}'::interval[]), '00000000-0000-0000-0000-000
  WHERE NOT EXISTS (SELECT FROM webhook_type_passes)
 
 -- name: list_trigger_repairs
--- ENABLE TRIGGER ALL, which test frameworks and data-only restores run, forgets which triggers fire on a subscriber.
+-- Return the statements that restore the ALWAYS or REPLICA mode of our triggers. Test frameworks and data-only restores reset the
+-- mode when they run ENABLE TRIGGER ALL.
 SELECT format('ALTER TABLE %s ENABLE %s TRIGGER %I', c.oid::regclass, m.mode, t.tgname)
   FROM pg_trigger t
   JOIN pg_class c ON c.oid = t.tgrelid AND c.relowner = 'fencepost_owner'::regrole AND pg_table_is_visible(c.oid)
@@ -30,7 +31,7 @@ SELECT format('ALTER TABLE %s ENABLE %s TRIGGER %I', c.oid::regclass, m.mode, t.
 SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = 'webhook_delivery_attempts'::regclass ORDER BY 1
 
 -- name: is_trail_used_by_others
--- By a publication, a view, a foreign key or a trigger, which would not follow it to another table.
+-- Whether someone else's publication, view, foreign key or trigger depends on the trail table, and would be lost with that table.
 SELECT EXISTS (SELECT FROM pg_publication_rel p WHERE p.prrelid = t.oid)
     OR EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = t.oid AND g.tgname !~ '^webhook_trail_')
     OR EXISTS (SELECT FROM pg_depend d

@@ -29,11 +29,11 @@ from fencepost.store.queries import load
 ROLES = rights.ROLES
 RIGHTS_LOST = "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
 
-_LOCK = 0x66656E6365  # "fence": one migration at a time in one database
+_LOCK = 0x66656E6365  # the advisory lock of migrations; "fence" in ASCII
 _INDEX = re.compile(r"^CREATE (UNIQUE |)INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
 _SQL = load("schema.sql")
-_DECLARED_FROM = "0089"
-"""Earlier revisions have GRANT statements of their own."""
+_GRANTS_DECLARED_FROM = "0089"
+"""The first revision whose grants come from ``grants.toml``. Earlier ones have GRANT statements."""
 _NAMES_TAKEN = (
     psycopg.errors.DuplicateTable,
     psycopg.errors.DuplicateObject,
@@ -59,17 +59,17 @@ def migrate(
         schema: created if missing.
         patience: how long to wait for another migration, or to retry a table lock.
         despite_subscribers: change the schema even if that stops logical replication.
-        say: is told what was repaired.
+        say: called with a message about anything that was repaired.
 
     Raises:
         DatabaseUnavailableError: the server is unreachable.
         SchemaError: the migration cannot run; the message explains why.
     """
     with administering(url, schema, patience) as conn:
-        if not _is_installed(conn, schema):  # before anything is created
+        if not _is_installed(conn, schema):  # check before creating anything
             _check_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
         rights.prepare(conn, schema)
-        with _explaining(conn, schema):
+        with _explain_errors(conn, schema):
             current = _find_revision(conn)
             if current is not None and current > head():
                 check_revision(conn)
@@ -91,9 +91,9 @@ def migrate(
 
 @contextmanager
 def administering(url: str, schema: str, patience: timedelta) -> Iterator[Connection[Any]]:
-    """Yield a direct autocommit connection of the login, while no other migration can run."""
+    """Yield a direct autocommit connection as the login itself, holding the migration lock."""
     with errors_as_ours(), connect_as_login(url) as conn:
-        if conn.info.server_version < 150000:  # noqa: PLR2004 - the form libpq gives it in
+        if conn.info.server_version < 150000:  # noqa: PLR2004 - libpq's number for version 15
             raise SchemaError("Fencepost needs PostgreSQL 15 or later.")
         if connections.is_through_pooler(conn):
             raise SchemaError(
@@ -129,7 +129,7 @@ def dumped_revision(conn: Connection[Any]) -> str | None:
 
 
 def _find_revision(conn: Connection[Any]) -> str | None:
-    """Like ``revision``, but as the login, and also in a database from a schema-only dump."""
+    """Return the revision like ``revision``, even as the login or after a schema-only restore."""
     if fetch_value(conn, "SELECT to_regclass('fencepost_schema_version')") is None:
         return None
     try:
@@ -178,7 +178,8 @@ def check_revision(conn: Connection[Any]) -> None:
 def _lock(conn: Connection[Any], patience: timedelta) -> None:
     """Take the lock that serializes migrations."""
     conn.execute("SELECT set_config('lock_timeout', %s, false)", (connections.in_words(patience),))
-    # A waiting statement would hold a snapshot, which the other's CREATE INDEX CONCURRENTLY awaits.
+    # Poll for the lock. A blocked statement would hold a snapshot, which the running migration's
+    # CREATE INDEX CONCURRENTLY would wait for.
     until = time.monotonic() + patience.total_seconds()
     while not fetch_value(conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _LOCK}):
         if time.monotonic() > until:
@@ -203,8 +204,8 @@ def _is_installed(conn: Connection[Any], schema: str) -> bool:
 
 
 @contextmanager
-def _explaining(conn: Connection[Any], schema: str) -> Iterator[None]:
-    """Turn what the surroundings refuse into a SchemaError that says what to do."""
+def _explain_errors(conn: Connection[Any], schema: str) -> Iterator[None]:
+    """Turn lock timeouts, name clashes and missing rights into a SchemaError with advice."""
     try:
         yield
     except ddl.BlockedError as error:
@@ -235,7 +236,7 @@ def _name_taken(schema: str, what: str) -> SchemaError:
 def _check_upgrade(
     conn: Connection[Any], schema: str, current: str | None, *, despite_subscribers: bool
 ) -> None:
-    """Raise SchemaError if the pending revisions would collide with the application."""
+    """Raise SchemaError if upgrading would clash with existing names or stop replication."""
     if current == head():
         return
     if clashes := objects.list_clashes(conn, schema, current, head()):
@@ -257,12 +258,12 @@ def _restore_rights(
     patience: timedelta,
     say: Callable[[str], object],
 ) -> None:
-    """Restore owners as the login, then grants as the owner role, which the connection keeps."""
+    """Restore the objects' owners, then their grants. The connection is left in the owner role."""
     found = objects.list_objects(conn, schema, current)
     owners = grants.restore_owners(conn, found, patience)
     _take_owner_role(conn)
     changed = 0
-    if current == head():  # otherwise the revisions do it
+    if current == head():  # otherwise the pending revisions restore the grants
         with conn.transaction():
             changed = grants.restore_grants(conn, found)
     if owners or changed:
@@ -299,8 +300,8 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
         return conn
 
     def apply_grants(heads: set[str], **_: object) -> None:
-        """Runs in each revision's transaction, so that a new function is never open to PUBLIC."""
-        if (reached := max(heads)) >= _DECLARED_FROM:
+        """Apply the grants in each revision's transaction, so PUBLIC never gets a new function."""
+        if (reached := max(heads)) >= _GRANTS_DECLARED_FROM:
             grants.restore_grants(raw, objects.list_objects(raw, schema, reached))
 
     def attempt() -> None:
@@ -326,7 +327,7 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
 
 
 def _check_workers(conn: Connection[Any]) -> None:
-    """Raise SchemaError while a worker runs that would send what it does not understand."""
+    """Raise SchemaError if a worker that is too old for the new schema is still running."""
     if workers := conn.execute(_SQL.list_unsupported_workers).fetchall():
         named = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
         raise SchemaError(
@@ -359,13 +360,14 @@ def build_indexes(conn: Connection[Any], name: str) -> None:
 def build_index(
     conn: Connection[Any], index: str, table: str, definition: str, *, is_unique: bool = False
 ) -> None:
-    """Commit, and build an index concurrently unless it is there."""
+    """Commit, then build an index concurrently unless a valid one exists."""
     conn.commit()
     conn.autocommit = True
     try:
         if fetch_value(conn, _SQL.is_index_valid, {"name": index}):
             return
-        # A new installation need not wait for the application's transactions.
+        # Index an empty table without CONCURRENTLY, so that a new installation does not wait for
+        # the application's transactions.
         size = fetch_value(conn, "SELECT pg_relation_size(%(table)s)", {"table": table})
         how, wait = ("CONCURRENTLY", "30s") if size else ("", ddl.LOCK_TIMEOUT)
         conn.execute("SELECT set_config('lock_timeout', %s, false)", (wait,))
@@ -380,7 +382,8 @@ def build_index(
 def execute_in_views(name: str) -> None:
     """Run a file that defines tenants' views, with their schema first in the search path.
 
-    A name means the table unless its view exists, so drop a view in order to redefine it.
+    In the file, a name refers to the tenants' view if that exists, and otherwise to the table. To
+    redefine a view from its table, drop it first.
     """
     from alembic import op
 
@@ -402,7 +405,7 @@ def moves_in_sql() -> list[str]:
 
 
 def state_lists() -> bytes:
-    """Return the DDL of the function from which the database's guards take states and moves.
+    """Return the DDL of the function that lists states and transitions for the guards.
 
     A change to ``states.TRANSITIONS`` needs a migration that runs this again; a test checks that.
     """
@@ -417,7 +420,7 @@ def state_lists() -> bytes:
 
 
 def statements() -> Iterator[str]:
-    """Yield the DDL of the guards on deliveries and the trail, as the first revisions have them."""
+    """Yield the DDL of the checks and triggers on deliveries and the trail, for early revisions."""
     held = _listed(HELD)
     unfinished = _listed(WAITING | HELD)
     deliveries = "ALTER TABLE webhook_deliveries"
@@ -443,7 +446,7 @@ def statements() -> Iterator[str]:
 
 
 def triggers() -> Iterator[str]:
-    """Yield the DDL for the triggers alone, which reads no table.
+    """Yield the DDL of the triggers without the constraints, so that no table is scanned.
 
     The WHEN clauses do the checking, and the function only raises the error. PostgreSQL parses a
     clause again for every statement, so they are kept short. A trigger BEFORE UPDATE would lock and
@@ -461,7 +464,7 @@ def triggers() -> Iterator[str]:
         " + (NEW.current_state = 'LEASED' AND OLD.current_state <> 'LEASED')::int"
         " OR NEW.attempt_count <> OLD.attempt_count"
         " + (NEW.current_state = 'ATTEMPTED' AND OLD.current_state <> 'ATTEMPTED')::int"
-        # A lease changes workers only through a claim, where one side is NULL.
+        # worker_id is only ever set or cleared (a NULL passes this test), never replaced.
         " OR NEW.worker_id <> OLD.worker_id",
     )
     fixed = ("id", "event_id", "subscription_id", "event_type", "created_at")

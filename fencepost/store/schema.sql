@@ -1,7 +1,8 @@
 -- What `migrate` checks, and how it records the revision.
 
 -- name: read_dumped_revision
--- The default of the version table's column, which a schema-only dump keeps. 0.4.0 had none, but its last column tells it.
+-- The revision is also stored as the default of version_num, which a schema-only dump keeps. A 0.4.0 schema has no such default,
+-- and is recognized by the last column that it added.
 SELECT coalesce(
        (SELECT substring(pg_get_expr(d.adbin, d.adrelid) FROM '[0-9]{4}')
           FROM pg_attrdef d WHERE d.adrelid = to_regclass('fencepost_schema_version') AND d.adnum = 1),
@@ -14,7 +15,7 @@ ALTER TABLE fencepost_schema_version ALTER version_num SET DEFAULT {}, ALTER ser
 INSERT INTO fencepost_schema_version (version_num) SELECT %(revision)s WHERE NOT EXISTS (SELECT FROM fencepost_schema_version)
 
 -- name: is_out_of_reach
--- The first schema of the search path has Fencepost, but this role may not use it.
+-- Whether Fencepost is installed in the first schema of the search path, but this role lacks USAGE on that schema.
 SELECT EXISTS (SELECT FROM pg_tables t
                 WHERE t.tablename = 'fencepost_schema_version' AND NOT has_schema_privilege(t.schemaname, 'USAGE')
                   AND t.schemaname = btrim(split_part(current_setting('search_path'), ',', 1), '"'))
@@ -23,15 +24,15 @@ SELECT EXISTS (SELECT FROM pg_tables t
 SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)
 
 -- name: list_unsupported_workers
--- These versions send a heartbeat every third of a lease, and count a worker as gone after a minute.
+-- Running workers older than 0.4.0. They send a heartbeat every third of a lease, and count as gone after a minute without one.
 SELECT worker_id, version FROM webhook_workers
  WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.') AND state <> 'stopped'
    AND beat_at > fencepost_now() - interval '1 minute'
  ORDER BY worker_id
 
 -- name: list_subscribers
--- PostgreSQL servers that may replicate our schema. Such a subscriber names its connection after its slot. Debezium and
--- its like do not, and they follow schema changes by themselves. The slots of a fleet begin with our name.
+-- The slots of PostgreSQL subscribers that may replicate our schema, recognized by a connection that is named after its slot. Tools
+-- such as Debezium, which follow schema changes by themselves, do not match. Our own fleet's slots are excluded by name.
 SELECT s.slot_name::text
   FROM pg_replication_slots s
   JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.application_name = s.slot_name

@@ -1,1 +1,1 @@
-"""Statements on users, tokens and sessions, and on requests that are sent twice."""
+"""Statements for users, tokens, sessions and the API's idempotency keys."""

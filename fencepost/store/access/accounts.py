@@ -46,10 +46,10 @@ from fencepost.text import check_line
 
 _SQL = load("access/accounts.sql")
 _COLUMNS = sql.SQL(_SQL.user_columns)
-_UNBOUND = "webhook_api_tokens"
-_BOUND = "webhook_tenant_tokens"
+_UNBOUND_TABLE = "webhook_api_tokens"
+_BOUND_TABLE = "webhook_tenant_tokens"
 
-_PROVIDER: Final = "single sign-on"  # the actor of changes that follow from claims
+_SSO_ACTOR: Final = "single sign-on"  # the audit log's actor for changes from SSO logins
 
 INVITATION_LIFE: Final = timedelta(days=1)
 
@@ -156,28 +156,28 @@ def sync_user(
 ) -> User | None:
     """Add or update the user whom an OpenID provider has authenticated, and lock their row.
 
-    Without a ``role`` no user is added, and an existing user's sessions end. The name is chosen
-    once, since the audit log refers to it, and gets a number if it is taken.
+    Without a ``role`` no user is added, and an existing user's sessions end. The name never changes
+    later, because the audit log refers to it. If it is taken, a number is appended.
     """
     need_transaction(conn)
     identity = {"issuer": issuer, "subject": subject}
-    names = _numbered(name)
+    names = _candidate_names(name)
     while (user := _run(conn, _SQL.lock_identity, identity)) is None:
         if role is None:
             return None
         name = next(names)
         params = identity | {"name": name, "name_key": fold_name(name), "role": role}
         if added := _run(conn, _SQL.add_identity, params):
-            _audit_user(conn, added, _PROVIDER, "user.add", role=role, **identity)
+            _audit_user(conn, added, _SSO_ACTOR, "user.add", role=role, **identity)
     if role is None:
         shut_out(conn, user.id)
     elif role != user.role and user.disabled_at is None:
         details = {"role": role, "was": user.role}
-        return _change(conn, user.id, _PROVIDER, "user.set_role", {"role": role}, **details)
+        return _change(conn, user.id, _SSO_ACTOR, "user.set_role", {"role": role}, **details)
     return user
 
 
-def _numbered(name: str) -> Iterator[str]:
+def _candidate_names(name: str) -> Iterator[str]:
     """Yield valid user names for any text: ``dana``, ``dana (2)``, ``dana (3)`` and so on."""
     line = " ".join(unicodedata.normalize("NFKC", name).split()) or "user"
     for number in count(1):
@@ -244,19 +244,19 @@ def create_token(
 ) -> tuple[ApiToken, str]:
     """Create a token and return its record and its text, which cannot be retrieved later.
 
-    By default it has every scope that its role allows and never expires. With ``tenant`` it reaches
-    only what is that tenant's; ConflictError is raised if the tenant was removed.
-    A token that ``parent`` makes has at most its scopes, and expires with it at the latest.
+    By default it has every scope that its role allows and never expires. With ``tenant`` it is
+    bound to that tenant; ConflictError is raised if the tenant was removed. A token created by the
+    token ``parent`` has at most its scopes, and does not outlive it.
     """
     need_transaction(conn)
-    _check_life(life)
+    _check_lifetime(life)
     if role == CUSTOMER and tenant is None:
         raise InvalidInputError("tenant", f"the role {CUSTOMER} needs a tenant")
     scopes = _check_scopes(scopes, parent)
     if role == CUSTOMER and scopes is not None:
         _check_customer_scopes(scopes)
     if life and parent and parent.expires_at:
-        _check_life_fits(life, parent.expires_at - read_clock(conn))
+        _check_lifetime_within_parent(life, parent.expires_at - read_clock(conn))
     secret = secrets.token_urlsafe(32)
     params = {
         "name": check_line(name, field="name", longest=MAX_NAME_LENGTH),
@@ -271,7 +271,7 @@ def create_token(
     }
     if parent and not _find_token(conn, _SQL.lock_token, {"id": parent.id}):
         raise ConflictError("Your token has just been revoked.")
-    query = _on(_UNBOUND if tenant is None else _BOUND, _SQL.add_token)
+    query = _on(_UNBOUND_TABLE if tenant is None else _BOUND_TABLE, _SQL.add_token)
     token = fetch_one(conn, ApiToken, query, params)
     if token is None:
         raise _removed(tenant)
@@ -286,12 +286,12 @@ def _check_customer_scopes(scopes: Collection[str]) -> None:
         raise InvalidInputError("scopes", message)
 
 
-def _check_life(life: timedelta | None) -> None:
+def _check_lifetime(life: timedelta | None) -> None:
     if life is not None and not timedelta(0) < life <= _MAX_TOKEN_LIFE:
         raise InvalidInputError("life", f"life must be above 0 and at most {MAX_TOKEN_DAYS} days")
 
 
-def _check_life_fits(life: timedelta, left_to_parent: timedelta) -> None:
+def _check_lifetime_within_parent(life: timedelta, left_to_parent: timedelta) -> None:
     days = math.ceil(left_to_parent / timedelta(days=1))
     if life > timedelta(days=days):
         raise InvalidInputError("life", f"your token expires sooner; give at most {days} d")
@@ -316,7 +316,7 @@ def token_key(text: str, role: str) -> bytes:
 
 
 def _hash_secret(secret: str, role: str) -> bytes:
-    """Customers' secrets are hashed with a prefix. Stored hashes cannot be converted."""
+    """Hash a token's secret. A customer's gets a prefix, which stored hashes depend on."""
     return session_key(f"{CUSTOMER} {secret}" if role == CUSTOMER else secret)
 
 
@@ -325,8 +325,10 @@ def list_tokens(
 ) -> list[ApiToken]:
     """List all tokens or one tenant's, newest first, including revoked and expired ones."""
     params = {"tenant": None if tenant is None else check_tenant(tenant), "maximum": max_bound}
-    bound = fetch_all(conn, ApiToken, _on(_BOUND, _SQL.list_tokens), params)
-    unbound = fetch_all(conn, ApiToken, _on(_UNBOUND, _SQL.list_tokens), params | {"maximum": None})
+    bound = fetch_all(conn, ApiToken, _on(_BOUND_TABLE, _SQL.list_tokens), params)
+    unbound = fetch_all(
+        conn, ApiToken, _on(_UNBOUND_TABLE, _SQL.list_tokens), params | {"maximum": None}
+    )
     return sorted(bound + unbound, key=lambda token: token.id, reverse=True)
 
 
@@ -342,7 +344,7 @@ def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiTok
 
 
 def list_children(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
-    """List the valid tokens that a token has made, directly or through others, oldest first."""
+    """List the valid tokens that a token created, directly or indirectly, oldest first."""
     query = sql.SQL(_SQL.list_children).format(columns=sql.SQL(_SQL.token_columns))
     return fetch_all(conn, ApiToken, query, {"id": token_id})
 
@@ -352,8 +354,8 @@ def _on(table: str, query: str) -> sql.Composed:
 
 
 def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> ApiToken | None:
-    unbound = fetch_one(conn, ApiToken, _on(_UNBOUND, query), params)
-    return unbound or fetch_one(conn, ApiToken, _on(_BOUND, query), params)
+    unbound = fetch_one(conn, ApiToken, _on(_UNBOUND_TABLE, query), params)
+    return unbound or fetch_one(conn, ApiToken, _on(_BOUND_TABLE, query), params)
 
 
 def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> list[str] | None:
@@ -378,12 +380,12 @@ def _audit_token(
     log_change(conn, actor, action, token.id, params)
 
 
-# A tenant's access
+# Portal links and sessions
 
 
 @dataclass(frozen=True, slots=True)
 class PortalLink:
-    """A link that logs in to the portal once."""
+    """A single-use link that logs in to the portal."""
 
     url: str = field(repr=False)
     expires_at: datetime
@@ -446,7 +448,7 @@ def make_portal_link(
 def end_portal_sessions(
     conn: Connection[Any], tenant: str, *, user: str | None = None, actor: str
 ) -> int:
-    """End the sessions and unused links of a tenant, or of one of its users. Count them."""
+    """End the sessions and unused links of a tenant or one of its users. Return their number."""
     need_transaction(conn)
     who = _check_names(user=user)
     ended = conn.execute(_SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **who}).rowcount
@@ -466,7 +468,7 @@ def _check_names(**names: str | None) -> dict[str, str | None]:
 
 
 def end_access(conn: Connection[Any], tenant: str) -> None:
-    """End a tenant's tokens, links and sessions. Mark it as removed first, so none is added."""
+    """End a tenant's tokens, links and sessions. Mark it as removed first, to block new ones."""
     conn.execute(_SQL.end_access, {"tenant": tenant})
 
 

@@ -54,7 +54,7 @@ VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %
 RETURNING {columns}
 
 -- name: lock_token
--- Lock the token that is making another. A concurrent revocation then waits, and can list the new token.
+-- Lock the parent token while it creates another. A concurrent revocation then waits, and so lists the new token as a child.
 SELECT {columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
 
 -- name: list_children

@@ -1,4 +1,4 @@
-"""Recognises a token that a person has asked for twice, by a reload or a repeated command."""
+"""Detects a token that was created twice by accident, by a page reload or a repeated command."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access.accounts import list_tokens
 
-_RECENT: Final = timedelta(hours=1)  # an older one is being replaced
+_RECENT: Final = timedelta(hours=1)  # after this, an identical token counts as a replacement
 
 
 def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:
-    """Raise InvalidInputError if a token like this uncommitted one was made a moment ago."""
+    """Raise InvalidInputError if a token identical to the uncommitted ``new`` was just created."""
     conn.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"token {new.name}",))
     for old in list_tokens(conn, tenant=new.tenant):
         is_recent = old.revoked_at is None and new.created_at - old.created_at < _RECENT

@@ -1,4 +1,4 @@
-"""The answers to requests with an idempotency key, which are kept encrypted for a day."""
+"""Stores the responses to API requests with an idempotency key, encrypted, for a day."""
 
 from __future__ import annotations
 
@@ -20,47 +20,47 @@ _SQL: Final = load("access/idempotency.sql")
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """An idempotency key. Each tenant has its own, and unbound credentials share theirs."""
+    """An idempotency key. Keys are scoped by tenant; unbound credentials share one scope."""
 
     tenant: str | None
     text: str
 
     @property
     def key_hash(self) -> bytes:
-        """The form in which it is stored."""
+        """The hash under which the key is stored."""
         return hashlib.sha256(self.text.encode()).digest()
 
     @property
     def params(self) -> dict[str, object]:
-        """The parameters that name its row."""
+        """The query parameters that identify the key's row."""
         return {"tenant": self.tenant or "", "key_hash": self.key_hash, "life": LIFE}
 
     @property
     def context(self) -> tuple[str, ...]:
-        """What its answer is bound to. A key rotation reads both parts from the row."""
+        """The encryption context of the response. Key rotation rebuilds it from the row."""
         return "answer", self.tenant or "", self.key_hash.hex()
 
 
 def claim(conn: Connection[Any], key: Key) -> bool:
-    """Take a key for this transaction's work. Return False if another has committed with it."""
+    """Claim a key for this transaction. Return False if another request has already used it."""
     need_transaction(conn)
     return conn.execute(_SQL.claim, key.params).rowcount == 1
 
 
 def save(conn: Connection[Any], keyring: Keyring, key: Key, answer: bytes) -> None:
-    """Store the answer to the request that claimed a key."""
+    """Store the response to the request that claimed a key."""
     conn.execute(_SQL.save, key.params | {"answer": keyring.seal(answer, context=key.context)})
 
 
 def read(conn: Connection[Any], keyring: Keyring, key: Key) -> tuple[bytes | None, timedelta]:
-    """Return a key's answer, if it is stored yet, and the time since the key was claimed.
+    """Return a key's response, or None if it is not stored yet, and the age of the claim.
 
-    Raises KeyUnavailableError or UndecryptableError if the answer cannot be decrypted.
+    Raises KeyUnavailableError or UndecryptableError if the response cannot be decrypted.
     """
     sealed, age = conn.execute(_SQL.read, key.params).fetchone() or (None, timedelta(0))
     return sealed and keyring.open(sealed, context=key.context), age
 
 
 def delete_expired_keys(conn: Connection[Any]) -> None:
-    """Delete the keys that have expired, and their answers."""
+    """Delete the expired keys and their responses."""
     conn.execute(_SQL.delete_expired_keys, {"life": LIFE})

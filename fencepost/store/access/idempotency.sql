@@ -1,7 +1,7 @@
--- The answers to requests with an idempotency key.
+-- Idempotency keys of API requests, and the stored responses.
 
 -- name: claim
--- Waits for a transaction that has claimed the same key.
+-- Insert the key, or take over an expired one. This blocks while another open transaction has claimed the same key.
 INSERT INTO webhook_answers AS a (tenant, key_hash, created_at) VALUES (%(tenant)s, %(key_hash)s, fencepost_now())
     ON CONFLICT (tenant, key_hash) DO UPDATE SET answer = NULL, created_at = excluded.created_at
  WHERE a.created_at <= excluded.created_at - %(life)s

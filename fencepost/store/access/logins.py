@@ -40,8 +40,8 @@ _MAX_AGENT_LENGTH: Final = 200
 
 LINK_LIFE: Final = timedelta(minutes=15)
 
-_FREE_PER_NAME: Final = 5
-_FREE_PER_NETWORK: Final = 20
+_FREE_TRIES_PER_NAME: Final = 5
+_FREE_TRIES_PER_NETWORK: Final = 20
 _MAX_NAME_WAIT: Final = 60.0
 _MAX_NETWORK_WAIT: Final = 600.0
 _FAILURES_KEPT: Final = timedelta(hours=1)
@@ -68,7 +68,7 @@ class Guest:
     id: UUID
     tenant: str
     role: str
-    user: str | None = None  # the application's id for them
+    user: str | None = None  # the application's id for this person
     user_name: str | None = None
     tenant_name: str | None = None
     return_url: str | None = None
@@ -76,7 +76,7 @@ class Guest:
 
     @property
     def name(self) -> str:
-        """What the audit log calls them, such as ``acme/u17 (Dana Kim)``."""
+        """The guest's name in the audit log, such as ``acme/u17 (Dana Kim)``."""
         name = self.tenant if self.user is None else f"{self.tenant}/{self.user}"
         return f"{name} ({self.user_name})" if self.user_name else name
 
@@ -113,8 +113,8 @@ def read_session(conn: Connection[Any], token: str) -> User | None:
 
 
 def read_guest(conn: Connection[Any], token: str) -> Guest | None:
-    """Return a portal session's guest. It lasts as long as its link said, used or not."""
-    return fetch_one(conn, Guest, _of_guest(_SQL.read_guest), {"token_hash": session_key(token)})
+    """Return a portal session's guest. The session has a fixed lifetime and no idle timeout."""
+    return fetch_one(conn, Guest, _guest_query(_SQL.read_guest), {"token_hash": session_key(token)})
 
 
 def session_key(token: str) -> bytes:
@@ -145,7 +145,7 @@ def log_out(conn: Connection[Any], token: str) -> None:
     row = conn.execute(_SQL.end_own_session, params).fetchone()
     if row is not None:
         log_action(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
-    elif guest := fetch_one(conn, Guest, _of_guest(_SQL.end_guest_session), params):
+    elif guest := fetch_one(conn, Guest, _guest_query(_SQL.end_guest_session), params):
         _audit_guest(conn, guest, "guest.logout")
 
 
@@ -189,7 +189,7 @@ class Device:
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """The result of a password check: a user, a wait if throttled, or neither if it was wrong."""
+    """The result of a password check: the user, a wait if throttled, or neither if it is wrong."""
 
     user: User | None = None
     password_hash: str | None = field(default=None, repr=False)
@@ -204,7 +204,7 @@ class Login:
     session: str | None = field(default=None, repr=False)
     wait_seconds: int = 0
     tenant: str | None = None
-    role: str | None = None  # a guest's
+    role: str | None = None  # set only for a guest
     return_url: str | None = None
 
 
@@ -247,11 +247,11 @@ def check_login(
         need_transaction(conn)
         user, password_hash = _find_account(conn, name)
         if device is not None and user is not None and device.user_id == user.id:
-            limits = [(f"device {device.id[:64]}", _FREE_PER_NAME, _MAX_NAME_WAIT)]
+            limits = [(f"device {device.id[:64]}", _FREE_TRIES_PER_NAME, _MAX_NAME_WAIT)]
         else:
             limits = [
-                (f"network {_network(client.address)}", _FREE_PER_NETWORK, _MAX_NETWORK_WAIT),
-                (f"name {fold_name(name)[:200]}", _FREE_PER_NAME, _MAX_NAME_WAIT),
+                (f"network {_network(client.address)}", _FREE_TRIES_PER_NETWORK, _MAX_NETWORK_WAIT),
+                (f"name {fold_name(name)[:200]}", _FREE_TRIES_PER_NAME, _MAX_NAME_WAIT),
             ]
         for subject, free, longest in limits:
             if wait := _take_attempt(conn, subject, free, longest):
@@ -259,7 +259,8 @@ def check_login(
     if not is_password(password, password_hash):
         return Checked()
     with transactions() as conn:
-        # Reset the count of the name or device, and take this attempt off the network's.
+        # On success, reset the failure count of the name or device, and remove only this attempt
+        # from the network's count.
         conn.execute(_SQL.forget_failures, {"subject": limits[-1][0]})
         for subject, *_ in limits[:-1]:
             conn.execute(_SQL.take_back, {"subject": subject})
@@ -288,18 +289,18 @@ def is_portal_link(conn: Connection[Any], token: str) -> bool:
 
 
 def use_portal_link(conn: Connection[Any], token: str) -> Login:
-    """Like ``use_login_link``, for a guest."""
+    """Redeem a portal link and open a guest session. An invalid link yields no session."""
     need_transaction(conn)
     session = secrets.token_urlsafe(32)
     params = {"link_hash": session_key(token), "token_hash": session_key(session)}
-    guest = fetch_one(conn, Guest, _of_guest(_SQL.use_portal_link), params)
+    guest = fetch_one(conn, Guest, _guest_query(_SQL.use_portal_link), params)
     if guest is None:
         return Login()
     _audit_guest(conn, guest, "guest.login")
     return Login(session=session, tenant=guest.tenant, role=guest.role, return_url=guest.return_url)
 
 
-def _of_guest(query: str) -> sql.Composed:
+def _guest_query(query: str) -> sql.Composed:
     return sql.SQL(query).format(guest=sql.SQL(_SQL.guest))
 
 

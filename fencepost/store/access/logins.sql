@@ -5,7 +5,7 @@ SELECT {columns}, u.password_hash FROM webhook_users u
  WHERE u.name_key = %(name_key)s AND u.disabled_at IS NULL AND u.issuer IS NULL
 
 -- name: confirm_account
--- Confirms that the password is unchanged and the user still enabled, and keeps it so until commit.
+-- Confirm that the password is unchanged and the user is still enabled, and lock the row so that this holds until commit.
 SELECT {columns} FROM webhook_users u
  WHERE u.id = %(id)s AND u.password_hash = %(password_hash)s AND u.disabled_at IS NULL
    FOR SHARE
@@ -29,8 +29,8 @@ SELECT {columns}
    FOR SHARE OF u
 
 -- name: take_attempt
--- Counts before the password check and under the row lock, so concurrent attempts all count. Throttled attempts do not
--- count, or the wait would never end.
+-- Count a login attempt, or return the seconds to wait. It is counted before the password check and under the row lock, so
+-- concurrent attempts all count. Throttled attempts do not count, or the wait would never end.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS (
@@ -58,7 +58,7 @@ UPDATE webhook_login_failures SET failures = greatest(failures - 1, 0) WHERE sub
 DELETE FROM webhook_login_failures WHERE last_at <= fencepost_now() - %(memory)s
 
 -- name: is_open
--- Expects a session s, its user u and t.now.
+-- Whether session s of user u is still valid at t.now.
 s.last_seen_at > t.now - %(idle)s AND s.created_at > t.now - %(longest)s AND u.disabled_at IS NULL
 
 -- name: open_session
@@ -115,7 +115,7 @@ DELETE FROM webhook_sessions s USING webhook_users u
 RETURNING u.id, u.name
 
 -- name: end_sessions
--- Unused links also grant access.
+-- Delete the user's unused login links too, because they also grant access.
 WITH links AS (DELETE FROM webhook_login_links WHERE user_id = %(user_id)s),
 ended AS (
     DELETE FROM webhook_sessions

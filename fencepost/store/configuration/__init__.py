@@ -1,1 +1,1 @@
-"""Statements on subscriptions, tenants, event types and keys."""
+"""Statements for subscriptions, tenants, event types and keys."""

@@ -30,23 +30,23 @@ from fencepost.store.history.events import list_findings
 from fencepost.store.queries import load, texts
 
 _SQL = load("configuration/event_types.sql")
-_FINDINGS: Final = 10
+_MAX_FINDINGS: Final = 10
 
 
 def list_event_types(conn: Connection[Any]) -> list[EventType]:
-    """List the described types, without schemas and examples, by group. Ungrouped ones are last."""
+    """List the catalogue's types by group, without schemas and examples. Ungrouped come last."""
     return conn.cursor(row_factory=class_row(EventType)).execute(_SQL.list_event_types).fetchall()
 
 
 def get_event_types(conn: Connection[Any], names: Iterable[str]) -> list[EventType]:
-    """Return those of these types that are described, in full and by name."""
+    """Return the named types that are in the catalogue, with all fields, sorted by name."""
     params = {"names": texts(name for name in names if re.fullmatch(EVENT_TYPE, name))}
     cursor = conn.cursor(row_factory=class_row(EventType))
     return cursor.execute(_SQL.get_event_types, params).fetchall()
 
 
 def get_event_type(conn: Connection[Any], name: str) -> EventType:
-    """Return a described type, or raise NotFoundError."""
+    """Return a type from the catalogue, or raise NotFoundError."""
     found = get_event_types(conn, [name])
     if not found:
         raise _unknown(name)
@@ -54,21 +54,21 @@ def get_event_type(conn: Connection[Any], name: str) -> EventType:
 
 
 def read_type_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
-    """Return the labels of those of these types that are described."""
+    """Return the labels of the named types that are in the catalogue."""
     return dict(conn.execute(_SQL.read_labels, {"names": texts(names)}).fetchall())
 
 
 def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
-    """Like ``list_event_types``, followed by the undescribed types that were published last.
+    """List the catalogue's types, then the most recently published types that it lacks.
 
-    On a tenant's connection, nothing counts as published.
+    A connection that is bound to a tenant sees no published types.
     """
     cursor = conn.cursor(row_factory=class_row(Entry))
     return cursor.execute(_SQL.list_entries, {"name": name, "maximum": MAX_COUNTED}).fetchall()
 
 
 def merge_entries(parts: Sequence[Sequence[Entry]]) -> list[Entry]:
-    """Merge the nodes' ``list_entries``. The first node decides what is described, and how."""
+    """Merge the nodes' ``list_entries``. The descriptions are taken from the first node."""
     described = {each.name for each in parts[0] if each.described}
     entries = merge_by_key(_merge_entry, ({each.name: each for each in part} for part in parts))
     others = [
@@ -90,25 +90,25 @@ def _merge_entry(same: Sequence[Entry]) -> Entry:
 
 
 def get_entry(conn: Connection[Any], name: str, nodes: Each | None = None) -> Entry:
-    """Return a described or published type in full, or raise NotFoundError.
+    """Return a catalogued or published type with all details, or raise NotFoundError.
 
     In a fleet, its events are counted on all ``nodes``.
     """
     if not re.fullmatch(EVENT_TYPE, name):
         raise _unknown(name)
     parts = (nodes or each_of(conn))(
-        lambda node: (list_entries(node, name), list_findings(node, name, limit=_FINDINGS))
+        lambda node: (list_entries(node, name), list_findings(node, name, limit=_MAX_FINDINGS))
     )
     if not (found := merge_entries([entries for entries, _ in parts])):
         raise _unknown(name)
     findings = {one.event_id: one for _, some in parts for one in some}
     (full,) = get_event_types(conn, [name]) or [EventType(name)]
-    newest = [findings[id_] for id_ in nlargest(_FINDINGS, findings)]
+    newest = [findings[id_] for id_ in nlargest(_MAX_FINDINGS, findings)]
     return replace(found[0], example=full.example, schema=full.schema, findings=newest)
 
 
 def add_event_type(conn: Connection[Any], fields: Mapping[str, object], *, actor: str) -> Entry:
-    """Describe a type, or raise ConflictError if it is described already."""
+    """Add a type to the catalogue, or raise ConflictError if it is there already."""
     new = EventType(**check_fields(fields))
     _lock(conn)
     if get_event_types(conn, [new.name]):
@@ -129,7 +129,7 @@ def update_event_type(
 
 
 def check_removable(event_type: EventType) -> None:
-    """Raise ConflictError for a private type, since one that is not described is open."""
+    """Raise ConflictError for a private type: removing it would open its events to all tenants."""
     if event_type.is_private:
         raise ConflictError(
             f"{event_type.name} is private, and removing it would show its events to every tenant,"
@@ -138,7 +138,7 @@ def check_removable(event_type: EventType) -> None:
 
 
 def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
-    """Forget a type's description, unless it is private. Its events are still accepted."""
+    """Remove a type from the catalogue, unless it is private. Its events are still accepted."""
     _lock(conn)
     check_removable(get_event_type(conn, name))
     conn.execute(_SQL.remove, {"name": name})
@@ -212,7 +212,7 @@ def _check_privacy(new: EventType) -> None:
 
 
 def _row(event_type: EventType) -> dict[str, object]:
-    """Return the columns. JSON is in ASCII, which suits a database of any encoding."""
+    """Return a type's column values. JSON is escaped to ASCII, so any encoding can store it."""
     plain = ("name", "description", "group", "validation", "deprecated", "internal", "feature")
     row = {field: getattr(event_type, field) for field in (*plain, "label")}
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):

@@ -12,8 +12,8 @@ SELECT name, description, group_name AS "group", example, schema, validation, de
  ORDER BY name
 
 -- name: list_entries
--- Limit the undescribed types, because a producer that puts ids into its type names creates any number of them.
--- The range and order keep the count on its index, even if one type has all the findings.
+-- The types that the catalogue lacks are limited, because a producer that puts ids into its type names creates any number of them.
+-- BETWEEN and ORDER BY keep the count of findings on its index, even if one type has all the findings.
 SELECT * FROM (
     SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated, t.updated_at, t.internal, t.feature, t.label,
            true AS described,
@@ -35,7 +35,7 @@ SELECT * FROM (
 SELECT name, label FROM webhook_event_types WHERE name = ANY(%(names)s)
 
 -- name: lock
--- Writers compare before they write, so they take turns. Readers do not wait.
+-- Serialize writers, because each compares with the stored row before it writes. Readers are not blocked.
 LOCK TABLE webhook_event_types IN SHARE ROW EXCLUSIVE MODE
 
 -- name: save

@@ -31,7 +31,7 @@ _SQL = load("configuration/keys.sql")
 
 _KEYS: Final = "FENCEPOST_KEYS"
 _ENDPOINT_KEYS: Final = "FENCEPOST_ENDPOINT_KEYS"
-_LOWEST: Final = UUID(int=0)
+_LOWEST_UUID: Final = UUID(int=0)
 _BATCH: Final = 200
 _COUNT_BATCH: Final = 5_000
 _COPY_SECONDS: Final = 5.0
@@ -67,7 +67,7 @@ class DatabaseKeyStore:
     def add(self, purpose: Purpose, key: WrappedKey) -> bool:
         """Add a key. Return False if another process took its number first.
 
-        In a fleet the owner stores it, and this waits until this node has the copy.
+        In a fleet the key is stored on the owner, and this waits until it is replicated here.
 
         Raises:
             DatabaseUnavailableError: the database is unreachable or read-only.
@@ -114,10 +114,10 @@ def _add_wrapped_key(conn: Connection[Any], purpose: Purpose, key: WrappedKey) -
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """The first bytes of a sealed value, and the key of its row.
+    """The first bytes of a sealed value, and the primary key of its row.
 
-    ``part`` is a secret's subscription, a response's attempt, an idempotency key's tenant or an
-    answer's key.
+    ``part`` is the row's second identifier, if any: a signing secret's subscription, a response's
+    attempt, an idempotency key's tenant, or the key hash of a stored API response.
     """
 
     id: UUID | str
@@ -132,12 +132,12 @@ class Kind:
     Attributes:
         setting: the setting that holds its keys.
         read: the statement that reads a batch.
-        write: the statement that replaces a batch of heads, if they can be rewrapped.
+        write: the statement that replaces a batch of ``Sealed.head``, if it can be rewrapped.
         context: returns a row's encryption context. None for payloads.
         key_id_of: overrides ``Keyring.key_id_of``.
         first: a value that sorts before every id.
-        is_optional: reports leave it out while there is none.
-        is_copied: in a fleet, only the owner may change it.
+        is_optional: reports omit this kind if it has no rows.
+        is_copied: the table is replicated in a fleet, so only the owner may change it.
         first_part: a value that sorts before every part.
     """
 
@@ -147,7 +147,7 @@ class Kind:
     write: LiteralString | None = None
     context: Callable[[Sealed], tuple[str, ...]] | None = None
     key_id_of: Callable[[bytes], str] | None = None
-    first: UUID | str = _LOWEST
+    first: UUID | str = _LOWEST_UUID
     is_optional: bool = False
     is_copied: bool = False
     first_part: int | str = 0
@@ -261,7 +261,7 @@ KINDS: Final = (
         is_optional=True,
     ),
 )
-"""The kinds that can be rewrapped."""
+"""The kinds of sealed data that can be rewrapped."""
 
 
 @dataclass(frozen=True, slots=True)

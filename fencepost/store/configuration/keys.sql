@@ -44,7 +44,7 @@ SELECT {id} AS id, {part} AS part, substring({column} FOR 98) AS head
  LIMIT %(maximum)s;
 
 -- name: rewrap_column
--- Requests are unaffected, so a subscription's config_version and updated_at stay as they are.
+-- Rewrapping does not change what is sent, so a subscription's config_version and updated_at stay as they are.
 UPDATE {table} r
    SET {column} = i.head || substring(r.{column} FROM 99)
   FROM unnest(%(ids)s::uuid[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, was, head)

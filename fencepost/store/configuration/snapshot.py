@@ -1,4 +1,4 @@
-"""Reads all that a configuration file can describe, and serializes its writers."""
+"""Reads everything that a configuration file can describe, and serializes applying files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SQL = load("configuration/snapshot.sql")
 
 
 def lock(conn: Connection[Any]) -> None:
-    """Wait for other transactions that apply a file, and make later ones wait."""
+    """Take the lock that serializes ``fencepost apply``, until this transaction ends."""
     need_transaction(conn)
     conn.execute(_SQL.be_patient)
     conn.execute(_SQL.lock)
@@ -40,7 +40,7 @@ def all_subscriptions(
 
 
 def all_event_types(conn: Connection[Any]) -> list[EventType]:
-    """Return the described types in full, by name."""
+    """Return all types in the catalogue, with all fields, sorted by name."""
     return get_event_types(conn, (each.name for each in list_event_types(conn)))
 
 

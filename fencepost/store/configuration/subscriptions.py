@@ -1,7 +1,7 @@
 """Subscriptions and their signing secrets.
 
 Every change needs a transaction and writes to the audit log in it. An unknown or removed id raises
-NotFoundError. URLs, header values and secrets are sealed before they reach the database, which
+NotFoundError. URLs, header values and secrets are sealed before they reach the database. Sealing
 raises KeyUnavailableError if the workers have none of the keyring's keys.
 """
 
@@ -53,14 +53,14 @@ _NAMES = [each.name for each in fields(Terms)]
 _TERMS = sql.SQL(", ").join(map(sql.Identifier, _NAMES))
 _VALUES = sql.SQL(", ").join(map(sql.Placeholder, _NAMES))
 _COLUMNS = sql.SQL(_SQL.columns).format(terms=_TERMS)
-_MAX_NAMESAKES = 5
-_CONFLICTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
+_MAX_NAME_MATCHES = 5
+_CONFLICT_CONSTRAINTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
 
 
 def add_subscription(
     conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec, *, actor: str
 ) -> tuple[Subscription, str]:
-    """Add a subscription to future events. Return it and its secret, or its public key."""
+    """Add a subscription, which gets future events. Return it and its secret or public key."""
     need_transaction(conn)
     endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     with conn.cursor(row_factory=dict_row) as cur:
@@ -88,8 +88,8 @@ def find_duplicate(
 ) -> Subscription | None:
     """Return the oldest subscription with this tenant, name and URL, or None.
 
-    Locks the name until the transaction ends, so that concurrent callers add only one. A URL that
-    the keys cannot open is compared by its masked form.
+    Locks the name until the transaction ends, so that concurrent callers add only one subscription.
+    A URL that cannot be decrypted is compared by its masked form.
     """
     need_transaction(conn)
     tenant = spec.terms.tenant
@@ -110,7 +110,7 @@ def list_named(conn: Connection[Any], name: str, tenant: str | None) -> list[UUI
 
 
 def lock_allowance(conn: Connection[Any], tenant: str) -> None:
-    """Make other transactions wait that check this tenant's endpoints or tests against a limit."""
+    """Serialize the checks of a tenant's endpoint and test limits, until this transaction ends."""
     need_transaction(conn)
     conn.execute(_SQL.lock_allowance, {"tenant": tenant})
 
@@ -126,9 +126,10 @@ def count_tests(conn: Connection[Any], tenant: str) -> int:
 
 
 def check_redirect(conn: Connection[Any], subscription_id: UUID) -> bool:
-    """Return whether a subscription had no tenant at first. Needs an unbound connection.
+    """Check that a customer may change a URL. Return whether the tenant was assigned later.
 
-    Raises ConflictError while deliveries from that time are unfinished.
+    Raises ConflictError while deliveries from before the subscription had its tenant are
+    unfinished. The connection must not be bound to a tenant.
     """
     has_earlier = fetch_value(conn, _SQL.check_redirect, {"id": subscription_id})
     if has_earlier:
@@ -167,11 +168,11 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
     query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
-        params = {"name": name, "tenants": among or None, "maximum": _MAX_NAMESAKES + 1}
+        params = {"name": name, "tenants": among or None, "maximum": _MAX_NAME_MATCHES + 1}
         matches = cur.execute(query, params).fetchall()
     if not matches:
         raise NotFoundError(f"There is no subscription named {text!r}.")
-    if not among:  # a customer chooses its names, and must not make the operator's ambiguous
+    if not among:  # prefer the operator's own, so that a customer cannot make a name ambiguous
         matches = [one for one in matches if one.tenant in (None, EVERY_TENANT)] or matches
     if len(matches) > 1:
         raise _ambiguous(text, matches)
@@ -181,9 +182,9 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
 def _ambiguous(name: str, matches: Sequence[Subscription]) -> ConflictError:
     listed = ", ".join(
         f"{one.id} (tenant {one.tenant})" if one.tenant else f"{one.id} (no tenant)"
-        for one in matches[:_MAX_NAMESAKES]
+        for one in matches[:_MAX_NAME_MATCHES]
     )
-    more = " and others" if matches[_MAX_NAMESAKES:] else ""
+    more = " and others" if matches[_MAX_NAME_MATCHES:] else ""
     hint = ", or its tenant" if len({one.tenant for one in matches}) > 1 else ""
     return ConflictError(
         f"Several subscriptions are named {name!r}: {listed}{more}. Give the id of one{hint}."
@@ -199,7 +200,7 @@ def list_subscriptions(
     with_removed: bool = False,
     tenant: str | None = None,
 ) -> Page[Subscription]:
-    """List subscriptions, newest first. ``tenant="*"`` lists those that have that value."""
+    """List subscriptions, newest first. ``tenant="*"`` lists only those for every tenant."""
     whose = sql.SQL(_SQL.of_anyone if tenant is None else _SQL.of_tenant)
     return fetch_page(
         conn,
@@ -230,8 +231,8 @@ def update_subscription(
 ) -> Subscription:
     """Apply a change from ``read_change``. It affects every request built from now on.
 
-    A change to or from ``ed25519`` rotates the secret. Only a ``standard`` one stays valid for the
-    usual overlap, since both signatures fit its header.
+    Changing the scheme to or from ``ed25519`` rotates the secret. The old secret stays valid for
+    the usual overlap only if its scheme was ``standard``, whose header can hold both signatures.
 
     Raises:
         InvalidInputError: an active secret does not fit the new scheme, or the headers are too
@@ -249,7 +250,7 @@ def update_subscription(
     needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
     if scheme != old_scheme and not needs_key:
         _check_secrets_fit(_open_secrets(conn, endpoint_keyring, previous.id), previous, scheme)
-    _check_secrets_go_in_headers(conn, endpoint_keyring, previous.id, change.terms)
+    _check_secrets_for_headers(conn, endpoint_keyring, previous.id, change.terms)
     if headers and MASK in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = unmask(endpoint_keyring, subscription_id, headers, stored)
@@ -311,7 +312,7 @@ def pause_subscription(
 ) -> Subscription:
     """Hold a subscription's deliveries until it is resumed. Does nothing if already paused.
 
-    With ``is_new`` it counts as paused from its beginning, which causes no alert and no notice.
+    With ``is_new`` it counts as created paused, which causes no alert and no notice.
     """
     previous = lock_subscription(conn, subscription_id)
     why = check_line(reason or f"paused by {actor}", field="reason", longest=MAX_REASON_LENGTH)
@@ -321,7 +322,7 @@ def pause_subscription(
     if paused is None:
         return previous
     _log(conn, "pause", paused, actor, reason=why)
-    return replace(paused, paused_reason=why)  # a tenant can read its reason only once it is logged
+    return replace(paused, paused_reason=why)  # for a tenant, the row hides it until it is logged
 
 
 def turn_off(
@@ -332,7 +333,7 @@ def turn_off(
     actor: str,
     is_quiet: bool = False,
 ) -> Subscription:
-    """Give a subscription no more events until it is resumed. What waits already is held.
+    """Stop giving a subscription new events until it is resumed, and hold its waiting deliveries.
 
     With ``is_quiet`` its customer gets no notice.
     """
@@ -341,7 +342,7 @@ def turn_off(
     off = _run(conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet})
     if off is None:
         return previous
-    # As a pause, which is what decides who may read the reason, and who is told.
+    # Log this as a pause: that audit entry decides who may read the reason, and who is notified.
     _log(conn, "pause", off, actor, reason=why, off=True)
     return replace(off, paused_reason=why)
 
@@ -380,7 +381,7 @@ def _subscription(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
 
 
 def _without_mask(oauth2: Mapping[str, Any]) -> dict[str, Any]:
-    """Leave out the masked secret, because the database's encoding may lack the mask."""
+    """Drop the masked secret, because the database's encoding may lack the mask's characters."""
     return {name: value for name, value in oauth2.items() if name != "client_secret"}
 
 
@@ -390,7 +391,7 @@ def _run(conn: Connection[Any], query: str, params: Mapping[str, Any]) -> Subscr
         try:
             return cur.execute(composed, params).fetchone()
         except CheckViolation as error:
-            if error.diag.constraint_name in _CONFLICTS:
+            if error.diag.constraint_name in _CONFLICT_CONSTRAINTS:
                 raise ConflictError(error.diag.message_primary) from None
             raise
 
@@ -497,7 +498,7 @@ def open_certificate(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> 
 
 @dataclass(frozen=True, slots=True)
 class Secrets:
-    """All that is sealed of a subscription. ``secret`` is the current one, or its private key."""
+    """A subscription's decrypted values. ``secret`` is the current signing secret or key."""
 
     url: str = field(repr=False)
     headers: Mapping[str, str] = field(repr=False)
@@ -506,20 +507,20 @@ class Secrets:
     client_certificate: ClientCertificate | None
 
     def for_scheme(self, scheme: str) -> Secrets:
-        """Return them with the signing secret as a file has it for that scheme."""
+        """Return a copy whose signing secret is in the format that this scheme uses in a file."""
         return replace(self, secret=signing.as_written(self.secret, scheme))
 
 
 def read_secret_marks(conn: Connection[Any], subscription_id: UUID) -> dict[str, str]:
-    """Return a text for each sealed field, which changes when the field is replaced."""
+    """Return a fingerprint of each sealed field, which changes when the field is replaced."""
     (row,) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
     names = ("url", "headers", "oauth2", "client_certificate")
-    # A ciphertext ends with its tag, which a key rotation keeps.
+    # Use the authentication tag at the end of the ciphertext, which a key rotation does not change.
     return {name: (blob or b"")[-16:].hex() for name, blob in zip(names, row, strict=True)}
 
 
 def read_secrets(conn: Connection[Any], keyring: Keyring, subscription_id: UUID) -> Secrets:
-    """Decrypt a subscription's secrets, or raise like ``Keyring.open``. The caller logs it."""
+    """Decrypt a subscription's secrets, or raise like ``Keyring.open``. The caller audits it."""
     id_ = subscription_id
     ((url, headers, oauth2, certificate),) = conn.execute(_SQL.get_sealed, {"id": id_})
     ((secret_id, secret),) = conn.execute(_SQL.get_current_secret, {"id": id_})
@@ -548,7 +549,7 @@ def _open_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[st
     ]
 
 
-def _check_secrets_go_in_headers(
+def _check_secrets_for_headers(
     conn: Connection[Any], keyring: Keyring, id_: UUID, terms: Terms
 ) -> None:
     if templates.send_secret(terms.header_templates):
@@ -557,7 +558,7 @@ def _check_secrets_go_in_headers(
 
 
 def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:
-    """Raise InvalidInputError if the receiver cannot know the keys that another scheme would use.
+    """Raise InvalidInputError if a new scheme would sign with a key that the receiver lacks.
 
     Secrets are never rewritten, so that going back to the old scheme restores its signature.
     """
@@ -591,7 +592,7 @@ def rotate_secret(
     actor: str,
     secret: str | None = None,
 ) -> tuple[Subscription, str]:
-    """Replace the signing secret, by default with a new one. Return it, or its public key.
+    """Replace the signing secret with ``secret`` or a new one. Return it, or its public key.
 
     The old secret stays valid for ``overlap`` (0 to 30 days). At most three are valid at a time;
     older ones expire immediately.
@@ -621,7 +622,7 @@ def rotate_secret(
 def reveal_secret(
     conn: Connection[Any], endpoint_keyring: Keyring, subscription_id: UUID, *, actor: str
 ) -> tuple[Subscription, str]:
-    """Return a subscription and its current secret, or raise ConflictError if no key opens it."""
+    """Return a subscription and its current secret. Raise ConflictError if decryption fails."""
     sub = lock_subscription(conn, subscription_id)
     ((secret_id, sealed),) = conn.execute(_SQL.get_current_secret, {"id": sub.id})
     try:
@@ -635,7 +636,7 @@ def reveal_secret(
 def list_public_keys(
     conn: Connection[Any], subscription_id: UUID
 ) -> list[tuple[str, datetime | None]]:
-    """Return the valid public keys, newest first, each with its expiry. They are no secret."""
+    """Return the valid public keys, newest first, each with its expiry."""
     return conn.execute(_SQL.list_public_keys, {"id": subscription_id}).fetchall()
 
 
@@ -653,7 +654,7 @@ def has_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
 
 
 def read_overlap_end(conn: Connection[Any], subscription_id: UUID) -> datetime | None:
-    """Return when the last of the old secrets stops signing, if any still does."""
+    """Return when the last old secret expires, or None if no old secret is valid."""
     return fetch_value(conn, _SQL.read_overlap_end, {"id": subscription_id})
 
 

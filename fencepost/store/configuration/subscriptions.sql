@@ -41,24 +41,25 @@ SELECT {columns} FROM webhook_subscriptions
 SELECT id FROM webhook_subscriptions WHERE name = %(name)s AND tenant = %(tenant)s AND removed_at IS NULL
 
 -- name: lock_name
--- URLs are sealed, so no unique index can compare them.
+-- Serialize adding subscriptions of one name. A unique index cannot prevent duplicates, because the URLs are sealed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name)s, 0))
 
 -- name: lock_allowance
--- Its own statement, so that the count that follows sees what the previous holder committed.
+-- A separate statement, so that the count that follows sees what the previous lock holder committed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(tenant)s, 0))
 
 -- name: count_endpoints
 SELECT count(*) FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
 
 -- name: count_tests
--- Time is not indexed, so search the tenant's newest actions.
+-- The audit log has no index on time, so count among the tenant's newest actions.
 SELECT count(*)
   FROM (SELECT * FROM webhook_operator_actions WHERE tenant = %(tenant)s ORDER BY id DESC LIMIT 1000) a
  WHERE action = 'subscription.test' AND outcome = 'done' AND created_at > fencepost_now() - interval '1 minute'
 
 -- name: check_redirect
--- As webhook_refuse_redirect. There is no row for a subscription that always had its tenant.
+-- Whether the subscription has unfinished deliveries from before it had a tenant, as the trigger function webhook_refuse_redirect
+-- checks. Returns no row if the subscription always had its tenant.
 SELECT EXISTS (SELECT FROM webhook_deliveries d
                 WHERE d.subscription_id = s.id AND d.tenant IS NULL
                   AND (d.worker_id IS NOT NULL OR (d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL)))
@@ -109,7 +110,7 @@ UPDATE webhook_subscriptions
        certificate_expires_at = CASE WHEN %(keeps_certificate)s THEN certificate_expires_at ELSE %(certificate_expires_at)s END,
        certificate_sealed = CASE WHEN %(keeps_certificate)s THEN certificate_sealed ELSE %(certificate_sealed)s END,
        former_signatures = %(former_signatures)s,
-       -- A later revision than ours is needed for an option that this statement leaves as it is.
+       -- Keep a needs_revision above our own: a newer version set it, for an option that this statement does not touch.
        needs_revision = CASE WHEN needs_revision > %(revision)s THEN needs_revision ELSE %(needs_revision)s END,
        config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
@@ -125,7 +126,7 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: turn_off
--- A trigger makes it match no event, until a resume.
+-- While off_at is set, a trigger makes the subscription match no event.
 UPDATE webhook_subscriptions
    SET state = 'paused', paused_reason = %(reason)s, off_at = fencepost_now(),
        paused_at = CASE WHEN %(is_quiet)s THEN created_at ELSE fencepost_now() END, updated_at = fencepost_now()
@@ -134,7 +135,7 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: resume_subscription
--- Clears the streak that workers of 0.4.0 read, so that they do not pause it again.
+-- Also delete the failure streak that workers of 0.4.0 read, so that they do not pause the subscription again.
 WITH
 forgotten AS (DELETE FROM webhook_failing_subscriptions WHERE subscription_id = %(id)s)
 UPDATE webhook_subscriptions

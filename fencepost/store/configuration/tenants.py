@@ -92,7 +92,7 @@ def find_tenants(
 def read_activity(
     conn: Connection[Any], tenant: Tenant, backlog: Backlog | None = None
 ) -> TenantActivity:
-    """Return how its endpoints and any removal are doing. Pass ``backlog`` if it is loaded."""
+    """Return a tenant's endpoint health and erasure progress. Pass ``backlog`` if already read."""
     params = {"id": tenant.id, "maximum": COUNT_CAP + 1}
     ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
     backlog = backlog or read_backlog(conn, tenant=tenant.id)
@@ -111,9 +111,9 @@ def create_tenant(
     node: str | None = None,
     actor: str,
 ) -> Tenant:
-    """Make sure that a tenant exists with these limits, also after a removal.
+    """Create a tenant with these limits, or update or restore it if it exists or was removed.
 
-    In a fleet, a new tenant lives on ``node``, or else on the owner. Any other stays where it is.
+    In a fleet, a new tenant is placed on ``node``, by default the owner. An existing one stays put.
 
     Raises:
         InvalidInputError: there is no such node.
@@ -124,7 +124,7 @@ def create_tenant(
     current = _lock(conn, check_tenant(tenant)) if node is None else _place(conn, tenant, node)
     if current.removed_at is not None:
         check_scanned(conn, tenant)
-        if fetch_value(conn, _SQL.is_moving, {"id": tenant}):  # its erasure resumes after that
+        if fetch_value(conn, _SQL.is_moving, {"id": tenant}):  # erasure resumes after the move
             raise ConflictError(f"Tenant {tenant!r} is being moved. Try again after that.")
         conn.execute(_SQL.restore, {"id": tenant})
     _set_limits(conn, current, limits)
@@ -137,7 +137,7 @@ def is_scanning(conn: Connection[Any], tenant: str) -> bool:
 
 
 def check_scanned(conn: Connection[Any], tenant: str) -> None:
-    """Raise ConflictError until this node has had a tenant's removal, and found its events.
+    """Raise ConflictError until this node knows of a tenant's removal and has found its events.
 
     If the tenant were created again before that, the search would also find its new events.
     """
@@ -152,9 +152,9 @@ def check_scanned(conn: Connection[Any], tenant: str) -> None:
 def update_tenant(
     conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
 ) -> Tenant:
-    """Change the given limits, contacts or features, also of a new tenant. None clears one."""
+    """Change a tenant's limits, contacts or features, creating it if needed. None clears one."""
     limits = read_settings(limits)
-    if limits:  # an empty change makes no tenant
+    if limits:  # an empty change must not create the tenant
         _lock(conn, check_tenant(tenant))
     _set_limits(conn, _lock_unremoved(conn, tenant), limits)
     return _logged(conn, "update", tenant, actor, limits)
@@ -164,7 +164,7 @@ def pause_tenant(
     conn: Connection[Any], tenant: str, *, reason: str | None = None, actor: str
 ) -> Tenant:
     """Hold a tenant's own deliveries until it is resumed. Does nothing if already paused."""
-    why = check_reason(reason) or "paused by an operator"  # the tenant can read it
+    why = check_reason(reason) or "paused by an operator"  # tenants see this, so omit the actor
     current = _lock_unremoved(conn, tenant)
     if current.paused_reason is not None:
         return current
@@ -190,7 +190,7 @@ def check_removable(conn: Connection[Any], tenant: str) -> str:
 def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     """End a tenant's access and bulk actions, erase its endpoints and refuse its later events.
 
-    Once this is committed, ``erase_batch`` deals with its events and deliveries. Idempotent.
+    After the commit, ``erase_batch`` erases its events and deliveries. This is idempotent.
     """
     current = _lock(conn, check_removable(conn, tenant))
     if current.removed_at is not None:
@@ -214,7 +214,8 @@ def pick_to_erase(conn: Connection[Any]) -> str | None:
 def erase_batch(conn: Connection[Any], tenant: str, *, maximum: int = BATCH) -> bool:
     """Discard and erase a batch of a removed tenant's data. Return whether more can be done now.
 
-    An event is left for later while it is in the outbox, being sent, or on its way to ``*``.
+    An event is skipped for now while it is in the outbox, is being sent, or has an unfinished
+    delivery to a subscription for every tenant (``*``).
     """
     try:
         with conn.transaction():
@@ -269,7 +270,7 @@ def _set_limits(conn: Connection[Any], current: Tenant, limits: Mapping[str, obj
 def _logged(
     conn: Connection[Any], verb: str, tenant: str, actor: str, params: Mapping[str, object]
 ) -> Tenant:
-    if isinstance(contacts := params.get("contacts"), list):  # the log outlives an erasure
+    if isinstance(contacts := params.get("contacts"), list):  # the audit log is never erased
         params = {**params, "contacts": len(contacts)}
     log_action(conn, actor=actor, action=f"tenant.{verb}", target=tenant, params=params, affected=1)
     return get_tenant(conn, tenant)

@@ -1,4 +1,4 @@
--- Tenants. One that has only events has no row until it is first changed.
+-- Tenants. A tenant that only has events gets its row in webhook_tenants when it is first changed.
 
 -- name: columns
 id, t.max_in_flight, t.rate_limit_per_second, t.paused_reason, t.created_at, t.removed_at, t.erased_at,
@@ -12,7 +12,7 @@ SELECT {columns}
  WHERE t.id IS NOT NULL OR i.id = (SELECT min(e.tenant) FROM webhook_events e WHERE e.tenant >= i.id)
 
 -- name: list_tenants
--- A skip scan over both tables. The recursion yields the ids in order, and stops when the page is full.
+-- A skip scan over the tenants and the events. The recursion yields the tenant ids in order, and stops when the page is full.
 WITH RECURSIVE
 named AS NOT MATERIALIZED (SELECT e.tenant AS id FROM webhook_events e WHERE e.tenant IS NOT NULL),
 walk(place) AS (
@@ -33,7 +33,7 @@ SELECT {columns}
  ORDER BY {order}
 
 -- name: find_tenants
--- Only tenants with a row: one that has nothing but events is found by its whole id.
+-- Search only the tenants that have a row. A tenant that only has events can be found by its full id, with get_tenant.
 SELECT {columns}
   FROM webhook_tenants t
  WHERE t.removed_at IS NULL AND strpos(lower(t.id), lower(%(part)s)) > 0
@@ -41,7 +41,7 @@ SELECT {columns}
  LIMIT %(limit)s
 
 -- name: read_activity
--- The last success is exact if it is among the newest deliveries. Otherwise the rollups tell its minute or hour.
+-- The last success is exact if it is among the newest deliveries. Otherwise the rollups give its minute or hour.
 WITH
 subs AS MATERIALIZED (SELECT s.id, s.tenant_since FROM webhook_subscriptions s WHERE s.tenant = %(id)s AND s.removed_at IS NULL),
 recent AS MATERIALIZED (
@@ -76,7 +76,7 @@ SELECT count(*)
 INSERT INTO webhook_tenants (id, node) VALUES (%(id)s, %(node)s) ON CONFLICT DO NOTHING
 
 -- name: has_data
--- Publishing creates no tenant.
+-- Whether a tenant has events or refused rows. It may have them without a row of its own, because publishing creates none.
 SELECT EXISTS (SELECT FROM webhook_events WHERE tenant = %(id)s)
     OR EXISTS (SELECT FROM webhook_source_refusals WHERE tenant = %(id)s AND state <> 'discarded')
 
@@ -104,7 +104,7 @@ UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_sec
 UPDATE webhook_tenants SET paused_reason = %(reason)s, told_reason = %(reason)s, paused_at = fencepost_now() WHERE id = %(id)s
 
 -- name: resume
--- Clears the streaks that workers of 0.4.0 read, so that the pause does not count as time spent failing.
+-- Also delete the failure streaks that workers of 0.4.0 read, so that the pause does not count as time spent failing.
 WITH forgotten AS (
     DELETE FROM webhook_failing_subscriptions f USING webhook_subscriptions s
      WHERE s.tenant = %(id)s AND f.subscription_id = s.id
@@ -112,7 +112,7 @@ WITH forgotten AS (
 UPDATE webhook_tenants SET paused_reason = NULL, resumed_at = fencepost_now() WHERE id = %(id)s
 
 -- name: erase_endpoints
--- Of the sealed URL only the header stays (see sealing.py), since key rotation reads the key id of every row.
+-- Keep only the header of the sealed URL (see sealing.py), because key rotation reads the key id of every row.
 UPDATE webhook_subscriptions
    SET endpoint_sealed = substring(endpoint_sealed FOR 66 + get_byte(endpoint_sealed, 5)),
        endpoint_origin = '(erased)', endpoint_masked = '(erased)', headers_sealed = NULL, header_names = '{}',
@@ -131,7 +131,8 @@ UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
    AND (tenant = %(id)s OR filter -> 'tenant' = jsonb_build_array(%(id)s::text))
 
 -- name: remove
--- A trigger starts the erasure. A pause or a limit would only delay the end of its deliveries.
+-- Setting removed_at fires a trigger that starts the erasure. The pause and limits are cleared, because they would only delay
+-- ending the tenant's deliveries.
 UPDATE webhook_tenants
    SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL,
        told_reason = NULL, contacts = '{}', features = '{}'

@@ -1,4 +1,7 @@
-"""The nodes of a fleet, how to reach them, and how far their copies are."""
+"""The nodes of a fleet, how to connect to them, and how far replication to them has got.
+
+A *mark* is a rising number that the owner commits. A node that has a mark has all earlier edits.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,14 @@ _SQL: Final = load("fleet/fleet.sql")
 _ADDRESS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
 _POLL_SECONDS: Final = 0.005
 COPY_SECONDS: Final = 2.0
-"""How long an edit waits for the other nodes to get it."""
+"""How long an edit waits to be replicated to the other nodes."""
 MAX_REPORTS: Final = 200
 MARK_INTERVAL: Final = timedelta(seconds=10)
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One database of a fleet. ``is_here`` marks the one that this was read from."""
+    """One database of a fleet. ``is_here`` is true for the node that the fleet was read from."""
 
     name: str
     id: UUID
@@ -44,7 +47,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """The nodes, with the owner first. A single database has none, so it is false."""
+    """The nodes of a fleet, owner first. For a single database it is empty, and so false."""
 
     nodes: tuple[Node, ...] = ()
 
@@ -61,7 +64,7 @@ class Fleet:
 
     @property
     def here(self) -> Node:
-        """The node that this was read from."""
+        """The node that this fleet was read from."""
         return next(node for node in self if node.is_here)
 
     def named(self, name: str | None) -> Node:
@@ -105,17 +108,17 @@ def at_address(url: str, address: str) -> str:
 
 
 def mark_copies(owner: Connection[Any]) -> int | None:
-    """Return a mark that, once committed, follows all earlier edits. None unless on the owner."""
+    """Set and return a mark, which replicates after all earlier edits. None if not the owner."""
     return fetch_value(owner, _SQL.mark_copies)
 
 
 def read_mark(conn: Connection[Any]) -> int:
-    """Return the last mark that this node's copies have."""
+    """Return the latest mark that has been replicated to this node."""
     return fetch_value(conn, _SQL.read_mark) or 0
 
 
 def wait_for_mark(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
-    """Return whether this node's copies reach a mark in time."""
+    """Wait until a mark has been replicated to this node. Return False on timeout."""
     until = time.monotonic() + seconds
     while read_mark(conn) < mark:
         if time.monotonic() > until:
@@ -125,16 +128,16 @@ def wait_for_mark(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
 
 
 def is_report_due(conn: Connection[Any]) -> bool:
-    """Return whether this node has something to report, or no recent mark has reached it."""
+    """Return whether this node has local changes to report, or has received no recent mark."""
     return bool(fetch_value(conn, _SQL.is_report_due, {"interval": MARK_INTERVAL}))
 
 
 def send_reports(conn: Connection[Any], owner: Connection[Any]) -> int:
-    """Set a mark, tell the owner what this node has learned, and return the number of reports.
+    """Set a mark, report this node's changes to copied rows to the owner, and return their number.
 
     Both connections are in autocommit mode. A report that is sent twice changes nothing.
     """
-    if mark_copies(owner) is None:  # as with an address on localhost
+    if mark_copies(owner) is None:  # not the owner; its address may say localhost
         raise DatabaseUnavailableError("its address leads to another database")
     with conn.cursor(row_factory=dict_row) as cur:
         reports = cur.execute(_SQL.list_reports, {"maximum": MAX_REPORTS}).fetchall()
@@ -151,5 +154,5 @@ STALE_COPY = (
 
 
 def is_from_stale_copy(refusal: WrongNodeError) -> bool:
-    """Return whether a refusal by the node that a tenant was sent to is not due to a move."""
+    """Return whether a node refused a tenant because its copy is stale, not because of a move."""
     return str(refusal).startswith("this tenant lives on")

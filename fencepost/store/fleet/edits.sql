@@ -10,7 +10,7 @@ SELECT json_agg(e)::text FROM webhook_edits e WHERE e.mark > %(after)s
 SELECT webhook_take_edits(%(edits)s::json)
 
 -- name: list_kinds
--- A tenant's edit concerns its node, and during a move the other one too.
+-- The kinds of edit that a node lacks and is affected by. An edit of a tenant affects the tenant's node or, during a move, both.
 SELECT DISTINCT e.kind
   FROM webhook_edits e
  WHERE e.mark > %(after)s AND (%(subjects)s::text[] IS NULL OR e.subject = ANY (%(subjects)s))

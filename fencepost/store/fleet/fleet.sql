@@ -1,4 +1,4 @@
--- The nodes of a fleet, where tenants live, and what nodes tell the owner.
+-- The nodes of a fleet, where tenants live, and the local changes that nodes report to the owner.
 
 -- name: list_nodes
 SELECT n.name, n.id, n.address, n.is_owner, n.name = (SELECT t.name FROM webhook_this_node t) AS is_here

@@ -41,13 +41,13 @@ from fencepost.store.queries import load
 
 _SQL: Final = load("fleet/membership.sql")
 _NAME: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
-_LOCK: Final = 0x666C656574  # "fleet": one change of membership at a time
+_LOCK: Final = 0x666C656574  # the advisory lock for joining and leaving; "fleet" in ASCII
 _PATIENCE_SECONDS: Final = 30
-_BY_OWNER_URL: Final = "Made by fencepost node join, without --replication-url"
+_OWNER_URL_COMMENT: Final = "Made by fencepost node join, without --replication-url"
 OWNER_NAME: Final = "main"
 
 COPIED: Final[Mapping[str, tuple[str, ...]]] = {
-    "webhook_nodes": (),  # first: placing a tenant reads it
+    "webhook_nodes": (),  # must be first: the trigger that places a tenant reads it
     "webhook_tenants": (),
     "webhook_subscriptions": ("state", "paused_reason", "paused_at", "updated_at"),
     "webhook_signing_secrets": (),
@@ -60,39 +60,44 @@ COPIED: Final[Mapping[str, tuple[str, ...]]] = {
     "webhook_tenant_tokens": ("last_used_at",),
     "webhook_tenant_sessions": (),
 }
-"""The owner's tables, each with the columns that other nodes may change and then report."""
+"""The replicated tables, each with the columns that other nodes may change and then report."""
 
 NOTED: Final = tuple(
     table
     for table in COPIED
     if table not in {"webhook_nodes", "webhook_wrapped_keys", "webhook_login_links"}
 )
-"""The tables whose edits the owner notes. Only the owner uses links, and whoever changes nodes or
-keys waits for the copies."""
+"""The tables whose edits the owner records, so that lagging nodes can hold the affected work.
 
-_MERGED: Final = frozenset({"webhook_tenants", "webhook_subscriptions"})
-"""Their rows are never deleted, and a node's own tables depend on how they change."""
+Login links are used only on the owner. Code that changes nodes or keys waits for replication.
+"""
+
+_UPSERTED_TABLES: Final = frozenset({"webhook_tenants", "webhook_subscriptions"})
+"""Tables that are copied by upsert, not by delete and insert.
+
+Their rows are never deleted, and a node's own tables depend on how those rows change.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Joining:
-    """A node to add. The URLs are an administrator's, and go directly to the servers."""
+    """A node to add. The URLs must have an administrator's login, and not go through a pooler."""
 
     name: str
     url: str
     owner_url: str
     replication_url: str | None = None
-    """How the node's server connects to the owner. By default as before, or by ``owner_url``."""
+    """The URL by which the node replicates. Defaults to its previous one, or ``owner_url``."""
     owner_name: str | None = None
     address: str | None = None
     owner_address: str | None = None
-    """Where programs reach the two, if not at the same place as the administrator."""
+    """The addresses that programs use for the node and the owner, if the URLs' are different."""
 
 
 def join(new: Joining, *, in_schema: str, actor: str) -> bool:
-    """Add a node, or renew its copies and its slot. Safe to rerun.
+    """Add a node, or recreate an existing node's copies and replication slot. Safe to rerun.
 
-    Return whether the owner keeps any amount of WAL for a node that is away.
+    Return whether the owner would retain unlimited WAL for a node that is unreachable.
     """
     for field, name in (("name", new.name), ("owner_name", new.owner_name or OWNER_NAME)):
         if not _NAME.fullmatch(name):
@@ -126,25 +131,25 @@ def join(new: Joining, *, in_schema: str, actor: str) -> bool:
 
 
 def _undo_join(new: Joining, owner: Connection[Any], node: Connection[Any], in_schema: str) -> None:
-    """Remove a node unless it got through, since an unused slot would hold the owner's WAL."""
-    with _usable(node, new.url, in_schema, is_owner=False) as conn:
+    """Remove a node whose join did not complete, since its unused slot would retain WAL."""
+    with _reconnected_if_needed(node, new.url, in_schema, is_owner=False) as conn:
         if read_fleet(conn):
             return
-    with _usable(owner, new.owner_url, in_schema, is_owner=True) as conn:
+    with _reconnected_if_needed(owner, new.owner_url, in_schema, is_owner=True) as conn:
         _lock(conn)
         _remove(conn, read_fleet(conn).named(new.name))
-        ddl.change(conn, partial(_end_if_alone, conn))
+        ddl.change(conn, partial(_end_fleet_if_alone, conn))
 
 
 @contextmanager
-def _usable(
+def _reconnected_if_needed(
     conn: Connection[Any], url: str, in_schema: str, *, is_owner: bool
 ) -> Iterator[Connection[Any]]:
-    """Yield the connection, or a new one if it is lost or a signal has cut its work short."""
+    """Yield the connection, or a new one if it was lost or interrupted by a signal."""
     if conn.info.transaction_status == TransactionStatus.IDLE:
         yield conn
         return
-    if not conn.closed:  # its server may go on with a statement, and keep the locks
+    if not conn.closed:  # its backend may still be running a statement, and holding locks
         with connections.connect_as_login(url, timeout=10) as other:
             other.execute("SELECT pg_terminate_backend(%s, 5000)", (conn.info.backend_pid,))
         conn.close()
@@ -157,16 +162,16 @@ def leave(
 ) -> list[str]:
     """Remove a node that has no tenants and nothing left to send. It then refuses all events.
 
-    A node that ``is_lost`` is not contacted. Its tenants, which are returned, then live on the
-    owner, without their history.
+    With ``is_lost`` the node is not contacted. Its tenants are reassigned to the owner, without
+    their history, and returned.
     """
     with _as_admin(owner_url, in_schema, is_owner=True) as owner:
         _lock(owner)
         fleet = read_fleet(owner)
         leaving = fleet.named(name)
         _require_owner(fleet)
-        if leaving.is_owner and len(fleet) == 1:  # the last node's leaving was interrupted
-            ddl.change(owner, partial(_end_if_alone, owner))
+        if leaving.is_owner and len(fleet) == 1:  # finish an interrupted leave of the last node
+            ddl.change(owner, partial(_end_fleet_if_alone, owner))
             return []
         if leaving.is_owner:
             raise ConflictError("the owner cannot leave; the fleet ends when the last other does")
@@ -191,7 +196,7 @@ def leave(
             _remove(owner, leaving)
             params = {"lost": is_lost}
             log_action(owner, actor=actor, action="node.leave", target=name, params=params)
-        ddl.change(owner, partial(_end_if_alone, owner))
+        ddl.change(owner, partial(_end_fleet_if_alone, owner))
     return tenants
 
 
@@ -202,7 +207,7 @@ def forget_fleet(owner: Connection[Any]) -> None:
 
 
 def slot_of(node: Node) -> str:
-    """Return the name of a node's replication slot on the owner, and of its subscription."""
+    """Return the name of a node's replication slot, which its PostgreSQL subscription shares."""
     return f"fencepost_{node.name.replace('-', '_')}_{node.id.hex[:8]}"
 
 
@@ -222,8 +227,8 @@ def _as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[Connectio
             raise SettingsError(f"{address_of(url)} is a pooler; this needs the server's address")
         connections.prepare_for_migration(conn)
         _execute(conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema))
-        with _naming_rights(conn, url, is_owner=is_owner):
-            schema.revision(conn)  # a refusal is this login's, and not that of our roles
+        with _explain_missing_rights(conn, url, is_owner=is_owner):
+            schema.revision(conn)  # raises InsufficientPrivilege, unlike check_revision
             try:
                 schema.check_revision(conn)
             except FencepostError as error:
@@ -232,8 +237,8 @@ def _as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[Connectio
 
 
 @contextmanager
-def _naming_rights(conn: Connection[Any], url: str, *, is_owner: bool) -> Iterator[None]:
-    """Explain a refusal with all the rights that this login lacks, if it lacks any."""
+def _explain_missing_rights(conn: Connection[Any], url: str, *, is_owner: bool) -> Iterator[None]:
+    """Turn a permission error into a SettingsError that lists all the rights the login lacks."""
     try:
         yield
     except psycopg.errors.InsufficientPrivilege as error:
@@ -266,8 +271,8 @@ def _require_owner(fleet: Fleet) -> None:
         )
 
 
-def _try_rights(owner_url: str, owner: Connection[Any], node: Connection[Any]) -> None:
-    """Use the rights that joining would otherwise first need after it has taken a slot away."""
+def _test_rights(owner_url: str, owner: Connection[Any], node: Connection[Any]) -> None:
+    """Test the login's rights first, so that none is found missing after a slot is dropped."""
     with node.transaction(force_rollback=True):
         node.execute(_SQL.as_replica)
         node.execute("CREATE TEMPORARY TABLE trial ()")
@@ -290,7 +295,7 @@ def _check(new: Joining, owner: Connection[Any], node: Connection[Any]) -> None:
             "the owner needs logical replication; run there: ALTER SYSTEM SET wal_level = logical,"
             " or set that at your provider, and restart it"
         )
-    _try_rights(new.owner_url, owner, node)
+    _test_rights(new.owner_url, owner, node)
     if fleet and new.owner_name not in {None, fleet.owner.name}:
         raise ConflictError(f"the owner is called {fleet.owner.name}, and cannot be renamed")
     if new.name == (fleet.owner.name if fleet else new.owner_name or OWNER_NAME):
@@ -314,7 +319,7 @@ def _check(new: Joining, owner: Connection[Any], node: Connection[Any]) -> None:
 
 
 def _add(new: Joining, owner: Connection[Any]) -> None:
-    """Enter the node on the owner, which the first one turns into a fleet."""
+    """Register the node on the owner. For the first node, also turn the owner into a fleet."""
     if fleet := read_fleet(owner):
         statement: LiteralString = "ALTER PUBLICATION {} SET TABLE {}"
         name = fleet.owner.name
@@ -343,20 +348,20 @@ def _enter(owner: Connection[Any], name: str, url: str, *, is_owner: bool) -> ob
 def _subscribe(
     new: Joining, owner: Connection[Any], node: Connection[Any], fleet: Fleet, in_schema: str
 ) -> None:
-    """Copy the owner's tables as of a new slot, and follow the slot from there.
+    """Copy the owner's tables from a new slot's snapshot, then replicate from that slot.
 
-    PostgreSQL's own first copy needs empty tables, so it could not repair a node.
+    PostgreSQL's built-in initial copy needs empty tables, so it could not repair an existing node.
     """
     slot = slot_of(fleet.named(new.name))
     publication = _publication(fleet)
-    url = new.replication_url or _earlier_source(node, fleet) or new.owner_url
+    url = new.replication_url or _current_replication_url(node, fleet) or new.owner_url
     source_url = sql.Literal(url)
     subscribe = partial(
         _execute, node, _SQL.subscribe, slot=_name(slot), source=source_url, of=_name(publication)
     )
     node.execute(_SQL.stop_logging)
     try:
-        with node.transaction(force_rollback=True):  # before anything that works is taken down
+        with node.transaction(force_rollback=True):  # a dry run, before the old slot is dropped
             subscribe(name=_name(f"{slot}_trial"))
     except psycopg.errors.ConnectionFailure as error:
         raise SettingsError(
@@ -368,7 +373,7 @@ def _subscribe(
             "without a superuser, --replication-url must have a password, and the owner's"
             f" pg_hba.conf must ask for it ({_reason(error)})"
         ) from error
-    if is_member := bool(read_fleet(node)):  # its producers must not wait for the copying
+    if is_member := bool(read_fleet(node)):  # commit first, so the copy does not block producers
         ddl.change(node, partial(_add_triggers, node))
     _unsubscribe(node, fleet, _SQL.disable)
     _drop_slot(owner, slot)
@@ -388,16 +393,16 @@ def _subscribe(
         node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
         subscribe(name=_name(slot))
         if url == new.owner_url:
-            _execute(node, _SQL.describe, name=_name(slot), comment=sql.Literal(_BY_OWNER_URL))
+            _execute(node, _SQL.describe, name=_name(slot), comment=sql.Literal(_OWNER_URL_COMMENT))
 
 
-def _earlier_source(node: Connection[Any], fleet: Fleet) -> str | None:
-    """Return how the node has connected to the owner so far. None means as the administrator."""
+def _current_replication_url(node: Connection[Any], fleet: Fleet) -> str | None:
+    """Return the node's current replication URL, or None to use the administrator's."""
     for name, comment in _read_subscriptions(node, fleet).items():
         try:
             return fetch_value(node, _SQL.read_source, {"name": name})
         except psycopg.errors.InsufficientPrivilege:
-            if comment != _BY_OWNER_URL:
+            if comment != _OWNER_URL_COMMENT:
                 raise SettingsError(
                     "give --replication-url again: only a superuser can read the earlier one"
                 ) from None
@@ -412,7 +417,7 @@ def _replication_connection(owner_url: str) -> Connection[Any]:
 
 @contextmanager
 def _new_slot(owner_url: str, slot: str) -> Iterator[Connection[Any]]:
-    """Create a slot, and yield a connection that sees the owner as of the slot's beginning."""
+    """Create a slot, and yield a connection that reads the owner at the slot's snapshot."""
     with _replication_connection(owner_url) as source:
         source.execute(_SQL.prepare_source)
         source.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
@@ -431,7 +436,7 @@ def _add_triggers(node: Connection[Any]) -> None:
 def _copy(source: Connection[Any], node: Connection[Any], in_schema: str, table: str) -> None:
     names = list_columns(node, table)
     columns = _names(names)
-    if table in _MERGED:
+    if table in _UPSERTED_TABLES:
         target = _name(f"copied_{table}")
         _execute(node, "CREATE TEMPORARY TABLE {} (LIKE {}) ON COMMIT DROP", target, _name(table))
     else:
@@ -442,7 +447,7 @@ def _copy(source: Connection[Any], node: Connection[Any], in_schema: str, table:
     with source.cursor().copy(out) as reading, node.cursor().copy(into) as writing:
         for rows in reading:
             writing.write(rows)
-    if table in _MERGED:
+    if table in _UPSERTED_TABLES:
         excluded = sql.SQL(", ").join(_name("excluded", name) for name in names)
         parts = {"table": _name(table), "copied": target, "columns": columns, "excluded": excluded}
         _execute(node, _SQL.merge_rows, **parts)
@@ -461,13 +466,13 @@ def _close(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
     _drop_triggers(node)
     name = sql.Literal(fleet.owner.name)
     address = sql.Literal(fleet.owner.address)
-    _execute(node, _SQL.after_leaving, name=name, address=address)  # waits for open producers
+    _execute(node, _SQL.after_leaving, name=name, address=address)  # waits for open transactions
     while missed.make_up(node):
         pass
     if unfinished := fetch_column(node, _SQL.find_unfinished):
         raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
     _unsubscribe(node, fleet)
-    for tenant in fetch_column(node, _SQL.list_subscribed_tenants):  # no removal could do it later
+    for tenant in fetch_column(node, _SQL.list_subscribed_tenants):  # later removals would miss it
         node.execute(load("configuration/tenants.sql").erase_endpoints, {"id": tenant})
     node.execute(_SQL.forget_access)
     node.execute(_SQL.forget_fleet)
@@ -480,7 +485,7 @@ def _remove(owner: Connection[Any], node: Node) -> None:
             owner.execute(statement, {"name": node.name})
 
 
-def _end_if_alone(owner: Connection[Any]) -> None:
+def _end_fleet_if_alone(owner: Connection[Any]) -> None:
     """Make the owner a single database again if no other node is left."""
     if len(fleet := read_fleet(owner)) == 1:
         _execute(owner, "DROP PUBLICATION {}", _name(_publication(fleet)))
@@ -501,12 +506,12 @@ def _read_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | 
 
 
 def _drop_slot(owner: Connection[Any], slot: str) -> None:
-    """Drop a slot. Its sender ends with the node's subscription, or else has to be stopped."""
+    """Drop a slot, terminating its WAL sender if that is still running."""
     until = time.monotonic() + _PATIENCE_SECONDS
     while True:
         with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
             owner.execute(_SQL.stop_sender, {"slot": slot})
-        # A node that still runs may reconnect in between.
+        # A node that is still running may reconnect between these two statements; then try again.
         with suppress(psycopg.errors.ObjectInUse), owner.transaction():
             owner.execute(_SQL.drop_slot, {"slot": slot})
             return

@@ -1,8 +1,8 @@
 -- Joining and leaving a fleet, as an administrator.
 
 -- name: list_missing_rights
--- The GRANT statements for the rights that the login lacks. They only explain a refusal, because hosted servers grant some of
--- these through roles of their own.
+-- The GRANT statements for the rights that the login lacks. They are used only to explain an error, not as a check, because hosted
+-- servers grant some of these rights through roles of their own.
 SELECT format(statement, current_user, current_database())
   FROM pg_roles me
  CROSS JOIN LATERAL (VALUES
@@ -13,7 +13,7 @@ SELECT format(statement, current_user, current_database())
        ('GRANT SET ON PARAMETER session_replication_role TO %%I',
         %(is_owner)s OR has_parameter_privilege('session_replication_role', 'SET')),
        ('GRANT pg_create_subscription TO %%I', %(is_owner)s OR pg_has_role(to_regrole('pg_create_subscription'), 'USAGE')),
-       -- PostgreSQL 15 has no such role.
+       -- PostgreSQL 15 has no pg_create_subscription, so subscribing needs a superuser there.
        ('ALTER ROLE %%I SUPERUSER', %(is_owner)s OR to_regrole('pg_create_subscription') IS NOT NULL)
        ) AS rights(statement, is_held)
  WHERE me.rolname = current_user AND NOT me.rolsuper AND NOT is_held
@@ -60,12 +60,12 @@ CREATE OR REPLACE TRIGGER webhook_fleet_admit BEFORE INSERT ON webhook_tenant_ou
 CREATE OR REPLACE TRIGGER webhook_fleet_note AFTER INSERT OR UPDATE OR DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION webhook_note_edit()
 
 -- name: guard
--- Migrations and Fencepost's own functions run as the owner of the tables.
+-- Guard a copied table against local edits. The owner role is exempt, because migrations and Fencepost's own functions run as it.
 CREATE OR REPLACE TRIGGER webhook_fleet_guard BEFORE INSERT OR UPDATE OR DELETE ON {table}
     FOR EACH ROW WHEN (current_user <> 'fencepost_owner') EXECUTE FUNCTION webhook_guard_copy({learned})
 
 -- name: on_copies
--- Ordinary triggers do not fire for replicated rows. These keep the node's own tables in step with its copies.
+-- Ordinary triggers do not fire for replicated rows. These replica triggers keep the node's own tables in sync with its copies.
 CREATE OR REPLACE TRIGGER webhook_fleet_arrival BEFORE INSERT OR UPDATE ON webhook_subscriptions
     FOR EACH ROW EXECUTE FUNCTION webhook_copy_subscription();
 CREATE OR REPLACE TRIGGER webhook_fleet_flow AFTER INSERT OR UPDATE ON webhook_subscriptions
@@ -119,7 +119,7 @@ flows AS (DELETE FROM webhook_tenant_flows f USING gone WHERE f.tenant = gone.id
 DELETE FROM webhook_residents r USING gone WHERE r.tenant = gone.id
 
 -- name: forget_lateness
--- A new node has fanned out nothing yet, so no subscription has missed events on it.
+-- A new node has fanned out nothing yet, so no subscription can have missed events on it.
 DELETE FROM webhook_late_subscriptions
 
 -- name: list_subscriptions

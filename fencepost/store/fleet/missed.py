@@ -1,4 +1,4 @@
-"""Gives a subscription the events that a node fanned out before the subscription reached it."""
+"""Creates the deliveries that a subscription missed because it was replicated to a node late."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ BATCH: Final = 1000
 
 
 def make_up(conn: Connection[Any], tenant: str | None = None) -> bool:
-    """Search one batch of events for a late subscription. Return False if there was none.
+    """Create one batch of a late subscription's missed deliveries. Return False if none is late.
 
-    With ``tenant``, it takes only subscriptions that get this tenant's events.
+    With ``tenant``, only subscriptions that get this tenant's events are considered.
     """
     if not fetch_value(conn, _SQL.is_any_late):
         return False

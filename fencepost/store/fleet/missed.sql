@@ -1,4 +1,4 @@
--- The events that a node fanned out without a subscription, because that arrived late.
+-- Finds the events that a node fanned out before a subscription was replicated to it.
 
 -- name: is_any_late
 SELECT EXISTS (SELECT FROM webhook_late_subscriptions WHERE last_id IS NOT NULL)
@@ -11,13 +11,14 @@ SELECT l.subscription_id, l.since, l.last_id, s.tenant
    FOR UPDATE OF l SKIP LOCKED
 
 -- name: wait_for_fan_out
--- Wait for a running fan-out, which may have begun before the subscription arrived. Also keep retention away: it could delete an
+-- Wait for a running fan-out, which may have begun before the subscription arrived. Also block retention, which could delete an
 -- event without seeing its new deliveries.
 SELECT FROM webhook_retention FOR SHARE; SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))
 
 -- name: make_up
--- An event's id has the producer's time, which may differ from the database's. An ordered subscription sends by position, then
--- id, so these go first, in publishing order. A filter is evaluated before the first attempt.
+-- Create the missed deliveries for one batch of events. The scan starts five minutes early, because an event's id has the
+-- producer's clock. Position 0 makes an ordered subscription send these first, and their ids follow the publishing order. The
+-- subscription's filter is evaluated later, before the first attempt.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (SELECT * FROM webhook_subscriptions WHERE id = %(subscription_id)s AND removed_at IS NULL),
@@ -26,7 +27,7 @@ unread AS NOT MATERIALIZED (
      WHERE e.id > greatest(%(last_id)s, fencepost_uuid7_floor(%(since)s - interval '5 minutes'))
        AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s) AND EXISTS (SELECT FROM s)
 ),
--- Ids within one millisecond are in no order, so a batch ends between two milliseconds.
+-- Ids within one millisecond are in random order, so extend the batch to the end of its last millisecond.
 edge AS MATERIALIZED (
     SELECT (left(id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id FROM unread ORDER BY unread.id OFFSET %(maximum)s - 1 LIMIT 1
 ),

@@ -1,17 +1,17 @@
 """Moves a tenant to another node. Every step is a commit on one node, and can be repeated.
 
-Rows travel in parcels. The source deletes them and stores the parcel in one transaction, the target
-inserts them with a receipt in another, and then the source drops the parcel. So an event and its
-deliveries are never on two nodes.
+Rows are moved in batches called parcels. The source deletes the rows and stores the parcel in one
+transaction, the target inserts them with a receipt in another, and then the source drops the
+parcel. So an event and its deliveries are never on two nodes.
 
 1. The target gets copies of the idempotency keys. The tenant still works as usual.
-2. The source refuses events, waits for open producers, and stops sending.
-3. The target gets the newest keys and what a new event could overtake, and accepts events.
+2. The source refuses events, waits for producers' open transactions, and stops sending.
+3. The target gets the newest keys and the events that a new one could overtake, and accepts events.
 4. The backlog follows, each delivery once no worker holds it. Then the target starts sending.
 5. The history follows.
 
-A move that fails before step 3 commits is undone. After that it can only be finished. Workers
-do either for a move whose command has ended.
+A move that fails before step 3 commits is undone. After that it can only be finished. If the
+command that ran a move has died, workers undo or finish the move.
 """
 
 from __future__ import annotations
@@ -49,20 +49,20 @@ _LIST_BACKLOG: Final = _SQL.list_backlog.format(
 )
 
 PATIENCE: Final = timedelta(seconds=3)
-"""How long a move waits for something while the tenant cannot publish."""
+"""The timeout for a move's waits while the tenant cannot publish."""
 
-_LONG_PATIENCE: Final = timedelta(seconds=20)
-"""How long it waits for something at other times."""
+_LONG_TIMEOUT: Final = timedelta(seconds=20)
+"""The timeout for a move's waits while the tenant can still publish."""
 
 _BATCH: Final = 1000
 _POLL_SECONDS: Final = 0.05
-_SILENCE: Final = timedelta(minutes=1)  # after which a worker is taken for dead
-_LOCKED: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
+_WORKER_TIMEOUT: Final = timedelta(minutes=1)  # a worker without a heartbeat for this long is dead
+_LOCK_ERRORS: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
 
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """Which rows of a table move, and the columns whose values mean nothing on another node."""
+    """How a table moves: its row condition, the column values to replace, and any ON CONFLICT."""
 
     rows: LiteralString
     values: Mapping[str, LiteralString] = field(default_factory=dict)
@@ -71,8 +71,8 @@ class _Part:
 
 _OF_EVENTS: Final = "event_id = ANY (%(events)s::uuid[])"
 _OF_DELIVERIES: Final = "delivery_id = ANY (%(deliveries)s::uuid[])"
-_SEEN: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}  # by statistics and listeners
-_KEEP: Final = "ON CONFLICT DO NOTHING"
+_SEEN: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}  # counts as already processed
+_KEEP_EXISTING: Final = "ON CONFLICT DO NOTHING"
 _KEYS: Final = "webhook_tenant_idempotency_keys"
 _TRAIL: Final = "webhook_delivery_attempts"
 
@@ -93,7 +93,7 @@ PARCEL: Final[Mapping[str, _Part]] = {
         " SET event_id = excluded.event_id, mac = excluded.mac"
         " WHERE (old.event_id, old.mac) IS DISTINCT FROM (excluded.event_id, excluded.mac)",
     ),
-    "webhook_erasures": _Part(_OF_EVENTS, ending=_KEEP),
+    "webhook_erasures": _Part(_OF_EVENTS, ending=_KEEP_EXISTING),
     "webhook_tenant_outbox": _Part(_OF_EVENTS, {"id": "-r.id"}),
     "webhook_deliveries": _Part(
         "id = ANY (%(deliveries)s::uuid[])",
@@ -102,20 +102,24 @@ PARCEL: Final[Mapping[str, _Part]] = {
             "replay_id": "CASE WHEN r.next_attempt_at IS NULL THEN r.replay_id END",
         },
     ),
-    _TRAIL: _Part(_OF_DELIVERIES, _SEEN, _KEEP),  # a former node has its beginning
+    _TRAIL: _Part(_OF_DELIVERIES, _SEEN, _KEEP_EXISTING),  # a former node has the first rows
     "webhook_responses": _Part(_OF_DELIVERIES),
-    "webhook_fenced_writes": _Part(_OF_DELIVERIES, _SEEN, _KEEP),
-    "webhook_keyless_deliveries": _Part(_OF_DELIVERIES, ending=_KEEP),
+    "webhook_fenced_writes": _Part(_OF_DELIVERIES, _SEEN, _KEEP_EXISTING),
+    "webhook_keyless_deliveries": _Part(_OF_DELIVERIES, ending=_KEEP_EXISTING),
 }
 """The tables in a parcel. They are inserted in this order, and deleted in reverse."""
 
 _ENDPOINT_STATE: Final[Mapping[str, _Part]] = {
-    "webhook_notices": _Part(_SQL.of_subscriptions, ending=_KEEP),
-    "webhook_incidents": _Part(_SQL.of_subscriptions, ending=_KEEP),
-    "webhook_incident_steps": _Part(_SQL.of_incidents, ending=_KEEP),
-    "webhook_alerts": _Part(_SQL.of_subscriptions + " AND closed_at IS NULL", ending=_KEEP),
+    "webhook_notices": _Part(_SQL.of_subscriptions, ending=_KEEP_EXISTING),
+    "webhook_incidents": _Part(_SQL.of_subscriptions, ending=_KEEP_EXISTING),
+    "webhook_incident_steps": _Part(_SQL.of_incidents, ending=_KEEP_EXISTING),
+    "webhook_alerts": _Part(
+        _SQL.of_subscriptions + " AND closed_at IS NULL", ending=_KEEP_EXISTING
+    ),
 }
-_SHARED: Final[Mapping[str, _Part]] = {"webhook_reference_keys": _Part("true", ending=_KEEP)}
+_SHARED: Final[Mapping[str, _Part]] = {
+    "webhook_reference_keys": _Part("true", ending=_KEEP_EXISTING)
+}
 _PARTS: Final = {**PARCEL, **_ENDPOINT_STATE, **_SHARED}
 
 
@@ -185,10 +189,10 @@ class Mover:
         return self.at(self.fleet.owner.name)
 
     def at(self, name: str, purpose: str = "") -> Connection[Any]:
-        """Return a connection to a node. Each ``purpose`` has its own."""
+        """Return a cached connection to a node. Each ``purpose`` has a separate connection."""
         conn = self._connections.get((name, purpose))
         if conn is not None and conn.info.transaction_status == TransactionStatus.ACTIVE:
-            conn.close()  # a signal came in the middle of a statement
+            conn.close()  # a signal interrupted its last statement
         if conn is None or conn.closed:
             node = self.fleet.named(name)
             try:
@@ -214,8 +218,8 @@ class Mover:
 
         Raises:
             NotFoundError: there is no such tenant or node.
-            ConflictError: something is in the way, which the message names.
-            DatabaseUnavailableError: a node is away, or its copies are behind.
+            ConflictError: the move is blocked; the message says by what.
+            DatabaseUnavailableError: a node is unreachable, or its replication lags.
         """
         self.fleet.named(to)
         with self._locked(tenant):
@@ -233,7 +237,7 @@ class Mover:
                 yield from self._recover(unfinished)
 
     def check_lock(self) -> None:
-        """Raise if the tenant's lock is gone, since somebody else may then be ending its move."""
+        """Raise if the move's lock was lost, since another process may then have taken over."""
         self._connections[self.fleet.owner.name, "lock"].execute("SELECT")
 
     @contextmanager
@@ -246,7 +250,7 @@ class Mover:
             yield
 
     def give_up(self, lost: str) -> None:
-        """End the moves between the owner and a lost node, since the fleet may end with it."""
+        """Cancel the moves between the owner and a lost node, as the fleet may end with it."""
         owner = self.fleet.owner.name
         for move in list_moves(self.owner):
             if {move.source, move.target} == {owner, lost}:
@@ -265,7 +269,7 @@ class Mover:
                 params = {"from": move.source, "to": move.target, "undone": True}
                 self._log(self.owner, move.tenant, params, affected=0)
                 return
-        else:  # The remaining node keeps what it has, or passes it to the tenant's new home.
+        else:  # One node was lost. The other keeps its rows, or sends them to the tenant's node.
             transfer = Transfer(self, move.tenant, move.source or move.target or home, home)
             transfer.reopen()
             if transfer.source == home:
@@ -279,7 +283,7 @@ class Mover:
         for phase in transfer.steps(self.check_lock):
             transfer.phase = phase
             yield transfer
-            if phase is not Phase.SWITCHING:  # stopping there would leave the tenant without a node
+            if phase is not Phase.SWITCHING:  # aborting mid-switch would leave no node open
                 self.check_lock()
         if transfer.source not in self._tidied:
             self._tidied.add(transfer.source)
@@ -302,11 +306,11 @@ class Mover:
 
 
 class Transfer:
-    """One tenant on its way between two nodes.
+    """The state of one tenant's move between two nodes.
 
     Attributes:
         may_undo: false if the source is no longer the tenant's home.
-        events: how many this run has moved.
+        events: how many events this run has moved.
         refused_seconds: how long the tenant could not publish, if this run began the move.
     """
 
@@ -337,16 +341,17 @@ class Transfer:
             raise SchemaError("the two nodes have different schemas; run fencepost migrate on both")
         owner.execute(_SQL.register, self.params)
         self._wait_for_copies()
-        while missed.make_up(self._from, self.tenant):  # the target would not know of these
+        while missed.make_up(self._from, self.tenant):  # the target could not create these
             pass
         if obstacle := fetch_value(self._from, _SQL.find_obstacle, self.params):
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
-        # The target's search for an earlier removal's events would find those that arrive.
+        # Finish the target's scan for an earlier removal of this tenant, or it would erase the
+        # events that arrive.
         erase_batch(self._to, self.tenant)
         if is_scanning(self._to, self.tenant):
             raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
         if self.source == self._mover.fleet.owner.name:
-            for is_late in _tries(_LONG_PATIENCE):
+            for is_late in _tries(_LONG_TIMEOUT):
                 if not (older := fetch_value(owner, _SQL.find_unseen_producer, self.params)):
                     break
                 if is_late:
@@ -358,25 +363,25 @@ class Transfer:
     def _wait_for_copies(self) -> None:
         mark = mark_copies(self._mover.owner) or 0
         for name in (self.source, self.target):
-            if not wait_for_mark(self._mover.at(name), mark, seconds=_LONG_PATIENCE.seconds):
-                raise _behind(name)
+            if not wait_for_mark(self._mover.at(name), mark, seconds=_LONG_TIMEOUT.seconds):
+                raise _replication_lag_error(name)
 
     def has_closed(self) -> bool:
         """Return whether the source has stopped taking events."""
         return self._state(self._from) != "here"
 
     def steps(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
-        """Do what remains. ``check_lock`` raises if another command may have begun."""
+        """Run the remaining steps, yielding after each. ``check_lock`` raises on a lost lock."""
         if not self.has_closed() or self._state(self._to) == "arriving":
             yield from self._switch(check_lock)
         with _step(self._mover.owner) as owner:
             owner.execute(_SQL.direct_to_target, self.params)
         yield Phase.BACKLOG
-        yield from self._hand_over(_LIST_BACKLOG, Phase.BACKLOG)
+        yield from self._move_events(_LIST_BACKLOG, Phase.BACKLOG)
         self._catch_up()
         self._to.execute(_SQL.start_sending, self.params)
         yield Phase.HISTORY
-        yield from self._hand_over(_SQL.list_history, Phase.HISTORY)
+        yield from self._move_events(_SQL.list_history, Phase.HISTORY)
         self._catch_up()
         with _step(self._to) as target:
             self._copy(_SHARED)
@@ -388,11 +393,11 @@ class Transfer:
             self._delete(source, _ENDPOINT_STATE)
             self._set_state(source, "gone")
             source.execute(_SQL.start_sending, self.params)
-        erase_batch(self._from, self.tenant)  # lets a removal see that nothing is left here
+        erase_batch(self._from, self.tenant)  # lets a pending removal finish on the source
         yield Phase.HISTORY
 
     def _switch(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
-        """Close the source and open the target, or undo the move."""
+        """Switch the tenant's publishing from the source to the target, or undo the move."""
         may_be_open = False
         try:
             horizon = fetch_value(self._from, _SQL.read_horizon)
@@ -427,7 +432,7 @@ class Transfer:
         yield Phase.SWITCHING
 
     def _copy_keys(self) -> Iterator[Phase]:
-        """End at the first batch that is not full. A busy tenant always has one more key."""
+        """Copy the idempotency keys until a batch is not full: a busy tenant keeps adding more."""
         after = str(UUID(int=0))
         is_full = True
         while is_full:
@@ -446,7 +451,11 @@ class Transfer:
         self._insert(self._to, _KEYS, content)
 
     def _close(self) -> None:
-        """Pack all urgent events in one transaction, or workers would go on with the later ones."""
+        """Close the source, and pack the events that newer ones could overtake.
+
+        They are packed in one transaction. Otherwise workers could send the later ones out of
+        order.
+        """
         with _step(self._from, PATIENCE) as source:
             source.execute(_SQL.wait_for_producers, self.params)
             self._set_state(source, "leaving")
@@ -465,7 +474,7 @@ class Transfer:
 
     def _open(self, horizon: object) -> None:
         target = self._to
-        if self._state(target) != "arriving" or not self.has_closed():  # see undo
+        if self._state(target) != "arriving" or not self.has_closed():  # undo may have run
             raise ConflictError(f"somebody else has ended the move of tenant {self.tenant!r}")
         arrivals = {"arrivals": fetch_value(self._from, _SQL.read_arrivals, self.params)}
         parts = {"arrivals": sql.SQL(_SQL.arrivals)}
@@ -473,7 +482,7 @@ class Transfer:
             if fetch_value(target, sql.SQL(_SQL.has_subscriptions).format(**parts), arrivals):
                 break
             if is_late:
-                raise _behind(self.target)
+                raise _replication_lag_error(self.target)
         self._copy_new_keys(horizon)
         target.execute(sql.SQL(_SQL.align_arrivals).format(**parts), arrivals | {"grace": GRACE})
         self._delete(target, _ENDPOINT_STATE)
@@ -485,7 +494,7 @@ class Transfer:
         self._admit(target)
 
     def _admit(self, conn: Connection[Any]) -> list[UUID]:
-        """Open a node for the tenant's events, behind those in the source's parcels."""
+        """Make a node accept the tenant's events, queued behind those in the source's parcels."""
         self._set_state(conn, "here")
         parcels = fetch_column(self._from, _SQL.list_parcels, self.params)
         for parcel in parcels:
@@ -503,10 +512,11 @@ class Transfer:
         self._catch_up(self._from)
 
     def undo(self) -> None:
-        """End a move whose target has not opened.
+        """Cancel a move whose target does not accept events yet.
 
-        The lock on the target's row keeps it from opening meanwhile. While the target is away,
-        the move's own lock shows that nobody else has opened it.
+        Locking the tenant's row on the target keeps the target from opening meanwhile. If the
+        target is unreachable, still holding the move's lock proves that no other process has opened
+        it.
         """
         try:
             with _step(self._to) as target:
@@ -526,9 +536,9 @@ class Transfer:
             raise
         self._mover.owner.execute(_SQL.forget_move, self.params)
 
-    def _hand_over(self, query: LiteralString, phase: Phase) -> Iterator[Phase]:
+    def _move_events(self, query: LiteralString, phase: Phase) -> Iterator[Phase]:
         """Move the events that a query lists, in as many passes as it takes."""
-        yield from self._deliver(phase)
+        yield from self._send_parcels(phase)
         while True:
             after = UUID(int=0)
             found = 0
@@ -537,10 +547,10 @@ class Transfer:
                 after = rows[-1][0]
                 found = found + len(rows)
                 for events in self._divide([event for _, event in rows]):
-                    with suppress(*_LOCKED), _step(self._from, PATIENCE):
+                    with suppress(*_LOCK_ERRORS), _step(self._from, PATIENCE):
                         self._pack(events)
                     yield phase
-                    yield from self._deliver(phase)
+                    yield from self._send_parcels(phase)
             if not found:
                 return
             if self.events == before:
@@ -558,7 +568,7 @@ class Transfer:
         with _step(self._from, PATIENCE) as source:
             return fetch_column(source, _SQL.divide_events, {"events": uuids(events)})
 
-    def _deliver(self, phase: Phase) -> Iterator[Phase]:
+    def _send_parcels(self, phase: Phase) -> Iterator[Phase]:
         for parcel in fetch_column(self._from, _SQL.list_parcels, self.params):
             with _step(self._to) as target:
                 self._unpack(target, parcel)
@@ -568,7 +578,7 @@ class Transfer:
             yield phase
 
     def _pack(self, events: Sequence[UUID]) -> int:
-        """Put the events that are ready into a parcel, and return how many that were."""
+        """Put the events that are ready into a parcel, and return their number."""
         source = self._from
         ids = self._lock(events)
         ((count, ids["events"], ids["deliveries"]),) = source.execute(_SQL.list_ready, ids)
@@ -577,7 +587,7 @@ class Transfer:
         source.execute(_SQL.note_departures, ids)
         params = {**self.params, **ids, "parcel": uuid4()}
         for table in reversed(list(PARCEL)):
-            if table == _TRAIL:  # append-only
+            if table == _TRAIL:  # the trail is append-only, so copy it without deleting
                 query = _on(table, _SQL.pack_copies)
             else:
                 query = sql.SQL(_SQL.pack).format(rows=_on(table, _SQL.delete_rows))
@@ -645,7 +655,7 @@ class Transfer:
             conn.execute(_on(table, _SQL.delete_rows), self.params)
 
     def _catch_up(self, conn: Connection[Any] | None = None) -> None:
-        """Apply the edits that missed the rows in parcels."""
+        """Apply the edits (ordering, removal) that were made while the rows were in a parcel."""
         conn = conn or self._to
         with _step(conn):  # waits for an edit that is marking deliveries as ordered
             conn.execute(_SQL.take_turn, {"lock": "webhook_fan_out"})
@@ -654,9 +664,9 @@ class Transfer:
                 conn.execute(statement, self.params)
 
     def _run_source_jobs(self) -> None:
-        """Do the workers' part that packing waits for, since the source may have none."""
+        """Reap leases and update rollups, as packing needs: the source may have no workers."""
         conn = self._mover.at(self.source, "upkeep")
-        leases.reap_expired(conn, worker_id="tenant move", silence=_SILENCE)
+        leases.reap_expired(conn, worker_id="tenant move", silence=_WORKER_TIMEOUT)
         is_caught_up = False
         while not is_caught_up:
             with conn.transaction():
@@ -676,7 +686,7 @@ def _errors_as_ours() -> Iterator[None]:
     try:
         with connections.errors_as_ours():
             yield
-    except _LOCKED as error:
+    except _LOCK_ERRORS as error:
         raise ConflictError(
             "an open transaction, such as a producer's, is in the way; find it in"
             " pg_stat_activity, and try again"
@@ -684,14 +694,14 @@ def _errors_as_ours() -> Iterator[None]:
 
 
 @contextmanager
-def _step(conn: Connection[Any], patience: timedelta = _LONG_PATIENCE) -> Iterator[Connection[Any]]:
+def _step(conn: Connection[Any], patience: timedelta = _LONG_TIMEOUT) -> Iterator[Connection[Any]]:
     with conn.transaction():
         conn.execute(_SQL.begin, {"patience": connections.in_words(patience)})
         yield conn
 
 
 def _tries(limit: timedelta) -> Iterator[bool]:
-    """Yield again and again, with short pauses, whether the time is up."""
+    """Yield whether ``limit`` has passed, endlessly and with a short sleep in between."""
     until = time.monotonic() + limit.total_seconds()
     while True:
         yield time.monotonic() > until
@@ -702,5 +712,5 @@ def _on(table: str, statement: LiteralString) -> sql.Composed:
     return sql.SQL(statement).format(table=sql.Identifier(table), rows=sql.SQL(_PARTS[table].rows))
 
 
-def _behind(node: str) -> DatabaseUnavailableError:
+def _replication_lag_error(node: str) -> DatabaseUnavailableError:
     return DatabaseUnavailableError(f"the copies on node {node} are behind; see: fencepost doctor")

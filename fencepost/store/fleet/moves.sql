@@ -13,8 +13,8 @@ SELECT set_config(name, setting, true)
 SELECT pg_try_advisory_xact_lock('webhook_moves'::regclass::oid::integer, hashtext(%(tenant)s))
 
 -- name: limit_lock
--- Release the move's lock if its command freezes or its machine is gone. A statement without parameters also releases the
--- transaction's snapshot.
+-- These timeouts release the move's lock if its command freezes or its machine dies. Running a statement without parameters also
+-- releases the transaction's snapshot.
 SET LOCAL idle_in_transaction_session_timeout = '5min';
 SET LOCAL tcp_keepalives_idle = 10; SET LOCAL tcp_keepalives_interval = 5; SET LOCAL tcp_keepalives_count = 3
 
@@ -54,7 +54,7 @@ SELECT what FROM (VALUES
        ('workers have not yet found all that its removal must erase',
         EXISTS (SELECT FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant
                  WHERE r.tenant = %(tenant)s AND r.last_id IS NOT NULL AND t.removed_at IS NULL)),
-       -- The events of those deliveries have no tenant, so they stay on this node, and newer events would overtake them.
+       -- The events of such deliveries have no tenant, so they stay on this node, and newer events would overtake them.
        ('a subscription has unfinished deliveries from before it was given to the tenant',
         EXISTS (SELECT FROM webhook_subscriptions s JOIN webhook_deliveries d ON d.subscription_id = s.id
                  WHERE s.tenant = %(tenant)s AND s.tenant_since IS NOT NULL AND s.removed_at IS NULL
@@ -75,7 +75,7 @@ SELECT coalesce(o.name, 'unknown')
  LIMIT 1
 
 -- name: read_state
--- The lock waits for the commit of a mover that was just killed.
+-- FOR NO KEY UPDATE waits for a commit that is still in progress from a move that was just killed.
 SELECT state FROM webhook_residents WHERE tenant = %(tenant)s FOR NO KEY UPDATE
 
 -- name: set_state
@@ -84,16 +84,17 @@ VALUES (%(tenant)s, %(state)s, CASE (SELECT name FROM webhook_this_node) WHEN %(
     ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, peer = excluded.peer
 
 -- name: wait_for_producers
--- Wait for open producers, which hold this row FOR KEY SHARE. Updating the row under this lock also fails the producers whose
--- older snapshot still shows the tenant here.
+-- Wait for producers' open transactions, which hold this row FOR KEY SHARE. Updating the row under this lock also fails the
+-- producers whose older snapshot still shows the tenant here.
 SELECT FROM webhook_residents WHERE tenant = %(tenant)s FOR UPDATE
 
 -- name: stop_sending
--- Claims skip a tenant that lacks this row. The fan-out still leases deliveries that have no limit and no order.
+-- Claims skip a tenant that has no row in webhook_tenant_flows. The fan-out still leases deliveries that are neither rate-limited
+-- nor ordered.
 DELETE FROM webhook_tenant_flows WHERE tenant = %(tenant)s
 
 -- name: start_sending
--- Start with empty rate buckets, because the other node may just have used a full one.
+-- Start with empty rate limit buckets, because the other node may just have used up a full one.
 WITH started AS (
     INSERT INTO webhook_tenant_flows (tenant, tokens) VALUES (%(tenant)s, 0) ON CONFLICT DO NOTHING RETURNING tenant
 )
@@ -125,11 +126,12 @@ SELECT last_value FROM webhook_outbox_id_seq
 SELECT pg_advisory_xact_lock(hashtextextended(%(lock)s, 0))
 
 -- name: pass_position
--- Deliveries keep their positions, so new ones must be higher. The margin is for producers between the check and the call.
+-- Advance the outbox sequence past the source's, because moved deliveries keep their positions and new ones must sort after them.
+-- The margin covers producers that draw ids between the check and setval.
 SELECT setval('webhook_outbox_id_seq', %(position)s + 1000000) FROM webhook_outbox_id_seq WHERE last_value <= %(position)s
 
 -- name: renumber_outbox
--- The rows arrive with their ids negated.
+-- Moved outbox rows arrive with negated ids. Give them new ids from this node's sequence, in their original order.
 WITH new AS MATERIALIZED (
     SELECT o.id AS was, nextval('webhook_outbox_id_seq') AS id
       FROM (SELECT id FROM webhook_tenant_outbox WHERE tenant = %(tenant)s AND id < 0 ORDER BY id DESC) o
@@ -185,7 +187,7 @@ SELECT attname::text FROM pg_attribute
 INSERT INTO {table} AS old ({columns}) SELECT {values} FROM json_populate_recordset(NULL::{table}, %(content)s::json) r {ending}
 
 -- name: lock_outbox
--- Waits for a fan-out that has begun.
+-- Lock the tenant's outbox rows, which waits for a fan-out that is in progress.
 SELECT FROM webhook_tenant_outbox WHERE tenant = %(tenant)s FOR UPDATE
 
 -- name: list_urgent
@@ -209,7 +211,7 @@ SELECT d.id, d.event_id FROM webhook_deliveries d WHERE d.tenant = %(tenant)s AN
 
 -- name: list_history
 SELECT e.id, e.id FROM webhook_events e
- WHERE (e.tenant, e.id) > (%(tenant)s, %(after)s) AND e.tenant <= %(tenant)s   -- rules out the primary key
+ WHERE (e.tenant, e.id) > (%(tenant)s, %(after)s) AND e.tenant <= %(tenant)s   -- written as a range so that the primary key is not used
  ORDER BY e.tenant, e.id LIMIT %(maximum)s
 
 -- name: divide_events
@@ -221,8 +223,8 @@ SELECT array_agg(e.id)
  GROUP BY div(e.weight, 2000) ORDER BY div(e.weight, 2000)
 
 -- name: lock_events
--- A delivery that a worker claims during this statement is locked even if a WHERE then rejects it. So the deliveries are
--- chosen first and locked second, and the last column says whether one of them is now held.
+-- FOR UPDATE would lock a delivery that a worker claims during this statement, even if the WHERE clause then rejects it. So the
+-- deliveries are chosen first and locked second, and the last column says whether a worker now holds one of them.
 WITH
 e AS MATERIALIZED (SELECT e.id FROM webhook_events e WHERE e.id = ANY (%(events)s) FOR UPDATE SKIP LOCKED),
 d AS MATERIALIZED (
@@ -235,7 +237,7 @@ SELECT ARRAY(SELECT true FROM webhook_references r WHERE r.event_id = ANY (ARRAY
        ARRAY(SELECT id FROM e)::text, ARRAY(SELECT id FROM d)::text, EXISTS (SELECT FROM d WHERE d.worker_id IS NOT NULL)
 
 -- name: list_ready
--- The events whose deliveries are all locked, and counted in this node's statistics.
+-- The events that can be packed: all their deliveries are locked by us, and counted in this node's rollups.
 WITH
 p AS MATERIALIZED (SELECT upto, pending FROM webhook_rollup_progress),
 d AS MATERIALIZED (SELECT d.id, d.event_id FROM webhook_deliveries d WHERE d.event_id = ANY (%(events)s::uuid[])),
@@ -256,8 +258,8 @@ SELECT (SELECT count(*) FROM ready), ARRAY(SELECT id FROM ready)::text,
        ARRAY(SELECT d.id FROM d WHERE (d.event_id IN (SELECT id FROM ready)) IS TRUE)::text
 
 -- name: note_departures
--- Count the departing deliveries as passed on. Their replay stays on this node, and would otherwise wait for their outcomes
--- forever.
+-- Record the unfinished deliveries that leave this node, and count them as passed on in their bulk replay. The replay stays on this
+-- node, and would otherwise wait for their outcomes forever.
 WITH
 d AS MATERIALIZED (
     SELECT d.id, d.seq, d.replay_id FROM webhook_deliveries d
@@ -302,14 +304,15 @@ DELETE FROM webhook_receipts WHERE tenant = %(tenant)s
 SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_expire_trail', 0))
 
 -- name: catch_up_order
--- A subscription may have become ordered while these were in a parcel.
+-- Mark the moved deliveries as ordered if their subscription became ordered while they were in a parcel.
 UPDATE webhook_deliveries d SET is_ordered = true
   FROM webhook_subscriptions s
  WHERE s.tenant IN (%(tenant)s, '*') AND s.ordered
    AND d.subscription_id = s.id AND d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND NOT d.is_ordered
 
 -- name: catch_up_removal
--- The search for a removed tenant's events starts over. A node that joined after an earlier removal has no row yet.
+-- If the tenant was removed during the move, restart the scan for its events to erase. This is an upsert, because a node that
+-- joined after an earlier removal has no row for it.
 WITH removed AS (
     UPDATE webhook_tenants SET erased_at = NULL WHERE id = %(tenant)s AND removed_at IS NOT NULL RETURNING id
 )

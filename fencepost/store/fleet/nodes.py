@@ -1,4 +1,4 @@
-"""The state of a fleet's nodes, as commands, pages, metrics and alerts all judge it."""
+"""The health of a fleet's nodes, shared by commands, pages, metrics and alerts."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ _SQL: Final = load("fleet/nodes.sql")
 _TRIGGER: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON (\w+)")
 
 STALE_SECONDS: Final = 60
-"""Copies are stale when no mark has reached them for this long."""
+"""A node's copies are stale when it has received no mark from the owner for this long."""
 HELD_SECONDS: Final = 5
-"""They are also stale when something has waited for an edit for this long."""
+"""A node's copies are also stale when it has held work for a missing edit for this long."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What a node says of itself."""
+    """The status that a node reports about itself."""
 
     revision: str
     workers: int
     tenants: int
     mark_age: float | None
-    """Seconds since the last mark that arrived was set. None on the owner."""
+    """The age in seconds of the latest mark that this node has received. None on the owner."""
     reports: int
     moves: int
     held_age: float | None = None
-    """Seconds for which it has held something for an edit that it lacks."""
+    """For how many seconds the node has held work because it lacks an edit."""
     stalled_moves: Sequence[str] = ()
-    """On the owner, the tenants whose move is unfinished and has nobody working on it."""
+    """On the owner, the tenants with an unfinished move that no process is running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Slot:
     state: Literal["active", "inactive", "lost", "missing"]
     wal_bytes: int
     spare_bytes: int | None = None
-    """How much more WAL it may hold before it is lost. None without a limit."""
+    """How much more WAL the slot may retain before it is invalidated. None without a limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class Problem(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeHealth:
-    """A node's state. It has no status while away, and no slot while the owner is."""
+    """A node's health. ``status`` is None if it is unreachable, and ``slot`` if the owner is."""
 
     node: Node
     status: Status | None
@@ -95,7 +95,7 @@ class NodeHealth:
 
     @property
     def problems(self) -> dict[Problem, str]:
-        """What is wrong, worst first, each with a few words."""
+        """The node's problems, worst first, each with a short description."""
         status, slot = self.status, self.slot
         found = {} if status else {Problem.AWAY: "away"}
         found |= self._replication_problem()
@@ -117,7 +117,7 @@ class NodeHealth:
             waits = f", and webhooks have waited {format_duration(held * 1000)} for an edit"
         if slot and slot.state in {"lost", "missing"}:
             return {Problem.SLOT_LOST: f"replication slot is {slot.state}{waits}"}
-        # Workers set the marks, so without any an old mark is no sign of trouble.
+        # Workers request the marks, so on a node without workers an old mark does not mean lag.
         is_idle = status and not status.workers and slot and slot.state == "active"
         if waits or (age >= STALE_SECONDS and not is_idle):
             return {Problem.STALE: f"copies are {format_duration(age * 1000)} old{waits}"}
@@ -144,12 +144,12 @@ def read_slots(owner: Connection[Any], fleet: Fleet) -> dict[str, Slot]:
 
 
 def read_residents(conn: Connection[Any]) -> list[Resident]:
-    """Return what a node itself has recorded about its tenants."""
+    """Return a node's own record of the tenants that live or have lived on it."""
     return fetch_all(conn, Resident, _SQL.read_residents)
 
 
 def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
-    """List the triggers that joining created and that are gone or off, as ``table.trigger``."""
+    """List the fleet triggers that are missing or disabled on a node, as ``table.trigger``."""
     joining = load("fleet/membership.sql")
     script = joining.on_every_node + ("" if node.is_owner else joining.on_copies)
     wanted = {f"{table}.{name}" for name, table in _TRIGGER.findall(script)}
@@ -160,14 +160,14 @@ def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """Connections to the nodes that answer, and why the others do not, by name in fleet order."""
+    """Connections to the reachable nodes, and the errors of the others, by name in fleet order."""
 
     fleet: Fleet
     conns: Mapping[str, Connection[Any]]
     away: Mapping[str, str]
 
     def read_health(self) -> list[NodeHealth]:
-        """Return every node's state. One that fails to answer now counts as away."""
+        """Return every node's health. A node whose query fails counts as unreachable."""
         statuses = {}
         slots = {}
         for name, conn in self.conns.items():
@@ -182,7 +182,7 @@ class Reached:
         ]
 
     def wait_for_mark(self, mark: int, *, seconds: float) -> list[str]:
-        """Return the nodes that are away, or whose copies do not reach a mark in time."""
+        """Wait for a mark to replicate. Return the nodes that are unreachable or time out."""
         until = time.monotonic() + seconds
         behind = set(self.away)
         for name, conn in self.conns.items():
@@ -194,7 +194,7 @@ class Reached:
         return sorted(behind)
 
     def require_all(self, why: str) -> None:
-        """Raise DatabaseUnavailableError if a node is away. ``why`` says what it is needed for."""
+        """Raise DatabaseUnavailableError if a node is unreachable. ``why`` goes in the message."""
         if self.away:
             name, reason = next(iter(self.away.items()))
             raise DatabaseUnavailableError(f"node {name} is away, and {why}. {reason}")
@@ -210,7 +210,8 @@ def reach(
 ) -> Iterator[Reached]:
     """Connect to the other nodes, all at the same time, and close those connections afterwards.
 
-    Each is asked which node it is, except by a producer, whose role cannot read that.
+    Each database is checked to be the expected node, unless ``is_producer``: that role may not read
+    it.
     """
     conns = {}
     away = {}

@@ -28,7 +28,7 @@ FLEET_RULES: Final = MappingProxyType(
 
 COPY_SECONDS: Final = 10.0
 
-_PER_NODE: Final[Mapping[str, set[str]]] = {
+_PER_NODE_COLUMNS: Final[Mapping[str, set[str]]] = {
     "webhook_nodes": {"mark", "marked_at"},
     "webhook_tenants": {"erased_at"},
     "webhook_subscriptions": {"created_at", "updated_at", "tenant_since", "types_since"},
@@ -43,14 +43,14 @@ def verify_fleet(reached: Reached) -> list[Fault]:
 
     Nodes share no snapshot, so a fault counts only if it is found twice, with a mark in between.
     """
-    faults = _look(reached)
+    faults = _find_faults(reached)
     if not faults:
         return []
-    again = set(map(repr, _look(reached)))
+    again = set(map(repr, _find_faults(reached)))
     return [fault for fault in faults if repr(fault) in again]
 
 
-def _look(reached: Reached) -> list[Fault]:
+def _find_faults(reached: Reached) -> list[Fault]:
     owner = reached.conns[reached.fleet.owner.name]
     readers = {table: _reader(owner, table) for table in COPIED}
     before = {table: read(owner) for table, read in readers.items()}
@@ -72,9 +72,12 @@ _Reader = Callable[[Connection[Any]], dict[str, bytes]]
 
 
 def _reader(owner: Connection[Any], table: str) -> _Reader:
-    """Return a function that digests a table's rows. A node that is upgraded has more columns."""
+    """Return a function that hashes a table's rows, using only the columns that the owner has.
+
+    A node that was upgraded before the owner may have more columns.
+    """
     names = list_columns(owner, table)
-    shared = [name for name in names if name not in _PER_NODE.get(table, ())]
+    shared = [name for name in names if name not in _PER_NODE_COLUMNS.get(table, ())]
     key = next((name for name in ("id", "name") if name in names), None)
     query = sql.SQL(_SQL.digest_rows).format(
         key=sql.Identifier(key) if key else sql.SQL("encode(substr(token_hash, 1, 8), 'hex')"),
@@ -87,7 +90,7 @@ def _reader(owner: Connection[Any], table: str) -> _Reader:
 def _compare(
     before: Mapping[str, bytes], read: _Reader, conn: Connection[Any], owner: Connection[Any]
 ) -> Iterator[tuple[str, str]]:
-    """Yield the rows that differ, except those that the owner changed or has yet to hear about."""
+    """Yield the rows that differ, except those with a concurrent edit or an unsent report."""
     copies = read(conn)
     if copies == before:
         return
@@ -123,9 +126,9 @@ def _check_tenants(reached: Reached, behind: list[str]) -> Iterator[Fault]:
 def _misplaced(
     node: str, residents: Sequence[Resident], places: Mapping[str, str], *, is_behind: bool
 ) -> set[str]:
-    """Return the tenants on whose place a node and the owner disagree."""
+    """Return the tenants for which a node and the owner disagree about where they live."""
     here = {one.tenant for one in residents if one.state == "here"}
     listed = {tenant for tenant, place in places.items() if place == node}
-    if is_behind:  # it may not have heard of its new tenants yet
+    if is_behind:  # a lagging node may not know its new tenants yet
         return here - listed
     return here ^ listed

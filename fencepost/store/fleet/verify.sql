@@ -1,4 +1,4 @@
--- What the rules about a whole fleet read on each node.
+-- Reads what verify.py compares between the nodes of a fleet.
 
 -- name: list_places
 SELECT t.id, coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) FROM webhook_tenants t

@@ -1,1 +1,1 @@
-"""Statements on incidents, and on the alerts, notices and mail that follow from them."""
+"""Statements for incidents, and for the alerts, notices and mail that they cause."""

@@ -1,4 +1,4 @@
-"""Evaluates the alert rules, and keeps the alerts."""
+"""Evaluates the alert rules, and stores the resulting alerts."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _SQL = load("health/alerts.sql")
 INTERVAL: Final = timedelta(seconds=20)
 """The time between evaluations, across all workers."""
 
-_READ: Final = {
+_RULE_QUERIES: Final = {
     AlertKind.DLQ_GROWING: _SQL.dlq_growing,
     AlertKind.RETRIES_HIGH: _SQL.retries_high,
     AlertKind.QUEUE_OLD: _SQL.queue_old,
@@ -57,7 +57,7 @@ def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
     """Return every measurement that is at or above its threshold right now."""
     readings = [
         Reading(kind, *row)
-        for kind in _READ
+        for kind in _RULE_QUERIES
         for row in conn.execute(_composed(kind), _params(kind)).fetchall()
     ]
     readings += _read_failing(conn)
@@ -83,10 +83,10 @@ def _read_failing(conn: Connection[Any]) -> Sequence[Reading]:
 
 
 def read_wrong_nodes(reached: Reached) -> Sequence[Reading]:
-    """Return the problems of a fleet's nodes that this node has to follow.
+    """Return the readings of node problems for which this node keeps the alert.
 
-    The first node that answers and has workers raises them, so normally the owner. An open alert
-    stays with the node that opened it.
+    New alerts are raised by the first node that is reachable and has workers, normally the owner.
+    An open alert stays with the node that opened it.
     """
     nodes = reached.read_health()
     first = next((one.node for one in nodes if one.status and one.status.workers), None)
@@ -101,7 +101,7 @@ def read_wrong_nodes(reached: Reached) -> Sequence[Reading]:
         for problem in one.problems:
             kind = AlertKind(f"node.{problem}")
             holders = held_by.get((kind, one.node.id), set())
-            is_implied = problem is Problem.STALE and nodes[0].status is None  # the owner is away
+            is_implied = problem is Problem.STALE and nodes[0].status is None  # the owner is down
             if reached.fleet.here.name in holders or (is_first and not holders and not is_implied):
                 readings.append(Reading(kind, one.node.id, _measure(one, problem), one.node.name))
     return readings
@@ -165,7 +165,7 @@ def _params(kind: AlertKind) -> dict[str, object]:
 
 @cache
 def _composed(kind: AlertKind) -> sql.Composed:
-    return sql.SQL(_READ[kind]).format(
+    return sql.SQL(_RULE_QUERIES[kind]).format(
         ours=OURS,
         everything=EVERYTHING,
         is_ours=sql.SQL(_SQL.is_ours),

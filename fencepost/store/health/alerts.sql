@@ -1,5 +1,5 @@
--- Alert rules. They ignore deliveries of Fencepost's own events, so one alert cannot trigger another. The cost of a
--- reading does not depend on the number of deliveries.
+-- Alert rules. They ignore deliveries of Fencepost's own events, so one alert cannot trigger another. The cost of evaluating a rule
+-- does not depend on the number of deliveries.
 
 -- name: is_due
 SELECT e.at IS NULL OR fencepost_now() - e.at >= %(interval)s FROM webhook_alerts_evaluated e
@@ -9,7 +9,7 @@ SELECT e.at IS NULL OR fencepost_now() - e.at >= %(interval)s FROM webhook_alert
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ours
 
 -- name: dlq_growing
--- Counts the newest entries, except those that were replayed or discarded since. The note says that there are older ones.
+-- Count the recent dead letters that have not been replayed or discarded. The note is 'or more' if the count reached its limit.
 SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 AS value,
        CASE count(*) WHEN %(maximum)s THEN 'or more' END AS note
   FROM (SELECT d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%' AS counts
@@ -20,8 +20,8 @@ SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 A
 HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
 
 -- name: retries_high
--- Count the attempts in the latest rollups. Rollups that 0.2 wrote include our own events and list them in their last cells, so
--- subtract those.
+-- The share of retries among the attempts in the latest rollups. Rollups written by version 0.2 include Fencepost's own events, and
+-- count them in their last cells, so those are subtracted.
 SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL AS note
   FROM (SELECT sum(r.ended - o.ended) AS ended, sum(r.retries - o.retries) AS retries
           FROM webhook_rollups r
@@ -34,8 +34,8 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
  WHERE a.ended >= %(among)s AND a.retries >= %(least)s * a.ended
 
 -- name: queue_old
--- The oldest event in the outbox or the oldest due live delivery. Replays are throttled and paused subscriptions and
--- tenants are held, so neither counts. A skip scan finds the head of each non-empty lane.
+-- The age of the oldest event in the outbox, or of the oldest due delivery in a live lane. Replays, paused subscriptions and paused
+-- tenants wait on purpose, so they do not count. A skip scan finds the first delivery of each non-empty lane.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 first AS (
@@ -86,23 +86,24 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
 -- name: subscription_failing
--- A resumed subscription has to fail again first.
+-- Subscriptions with a lasting incident. After a resume, a subscription is listed only once it has failed again.
 SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delivered, 0), 1), i.cause, i.began_at
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
  WHERE {is_lasting} AND i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
 
 -- name: is_lasting
--- Whether people should hear of incident i of subscription s. They hear of a pause as that.
+-- Whether incident i of subscription s has lasted long enough to report. Paused subscriptions and tenants are excluded, because the
+-- pause is reported instead.
 i.closed_at IS NULL AND i.opened_at IS NOT NULL AND NOT i.is_of_own_events
 AND coalesce(i.recovered_at, (SELECT fencepost_now())) >= i.began_at + %(tell_after)s
 AND s.state = 'active' AND s.removed_at IS NULL AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
 
 -- name: subscription_paused
--- Skips subscriptions to our own events only: an endpoint that rejects alerts should not cause another.
+-- Skip subscriptions that get only Fencepost's own events, so that an endpoint that rejects alerts does not cause another alert.
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
- WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.paused_at IS DISTINCT FROM s.created_at   -- added paused, which is no news
+ WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.paused_at IS DISTINCT FROM s.created_at   -- not if it was created paused
    AND s.off_at IS NULL
    AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
    -- Keep an alert that is already open on this node. Otherwise moving the tenant would close it, and announce that the pause has
@@ -119,7 +120,7 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
  CROSS JOIN LATERAL (
        SELECT extract(epoch FROM fencepost_now() - greatest(n.paused_at, d.created_at))::float8 AS seconds
          FROM webhook_deliveries d
-        WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}   -- a range, for statistics that know no tenant
+        WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}   -- BETWEEN: statistics may show no tenants
         ORDER BY d.tenant, d.id
         LIMIT 1) w
  WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL AND w.seconds >= %(least)s
@@ -146,8 +147,8 @@ SELECT lower(g.gap) AS since, upper(g.gap) AS until
  LIMIT 1
 
 -- name: follow
--- A problem gets a row at its first reading. The alert opens once it has lasted for opens_after, and closes once it has
--- been absent for closes_after. A problem that clears before its alert opens is deleted.
+-- Update the alerts from the current readings. A problem gets a row at its first reading. Its alert opens once it has lasted for
+-- opens_after, and closes once it has been absent for closes_after. A problem that clears before its alert opens is deleted.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 rule AS MATERIALIZED (

@@ -24,16 +24,16 @@ from fencepost.store.sending.refused_rows import write_batch
 _SQL = load("health/diagnoses.sql")
 
 NOTE_EVERY: Final = timedelta(seconds=5)
-"""How often a worker notes one reason for one subscription."""
+"""The interval at which a worker records the same release reason for the same subscription."""
 
 MAX_EXAMINED: Final = 5_000
-"""Pages and metrics examine this many subscriptions with waits, and estimate the rest."""
+"""Pages and metrics examine this many subscriptions with delays, and estimate the rest."""
 
 MAX_NAMED: Final = 500
-"""They name this many with an incident of each health, and count the rest."""
+"""Pages and metrics name this many subscriptions with incidents per health, and count the rest."""
 
 _BATCH: Final = 1_000
-_ANY_TIME: Final = datetime.fromtimestamp(0, UTC)  # only waits have an age
+_ANY_TIME: Final = datetime.fromtimestamp(0, UTC)  # a placeholder: the time matters only for waits
 _PARAMS: Final[dict[str, Any]] = {
     "recent": RECENT,
     "lost_for": RECOVERY,
@@ -44,8 +44,8 @@ _PARAMS: Final[dict[str, Any]] = {
     ],
     "late": diagnosis.LATE,
     "fresh": 3 * NOTE_EVERY,
-    "newest": 10,  # of a subscription's lost deliveries
-    "maximum": 1_000,  # rows of the outbox, and rows that are set aside
+    "newest": 10,  # how many of a subscription's recent dead letters to examine
+    "maximum": 1_000,  # how many outbox rows, and how many set-aside rows, to examine
 }
 
 
@@ -70,7 +70,8 @@ def read_diagnoses(
 ) -> Mapping[UUID, Diagnosis]:
     """Return the health of each of these subscriptions, except removed ones.
 
-    ``may_wait=False`` saves the slow part, if a survey has shown that no delivery of theirs waits.
+    Pass ``may_wait=False`` to skip the slow search for waiting deliveries, if a survey has shown
+    that these subscriptions have none.
     """
     ids = list(subs)
     found = dict[UUID, Diagnosis]()
@@ -96,7 +97,7 @@ def read_survey(
     sub: UUID | None = None,
     maximum: int | None = MAX_EXAMINED,
 ) -> Survey:
-    """Find the unhealthy subscriptions, or a tenant's. A bound request must name its tenant."""
+    """Find the unhealthy subscriptions. A request bound to a tenant must pass ``tenant``."""
     if tenant is not None:
         own = [id_ for id_ in _list_of_tenants(conn, [tenant]) if sub in {None, id_}]
         return Survey(_unhealthy(read_diagnoses(conn, own)))
@@ -120,7 +121,7 @@ def _unhealthy(found: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
 
 
 def _read_troubled(conn: Connection[Any], suspects: Sequence[UUID], *, named: int | None) -> Survey:
-    """Diagnose the other subscriptions that have trouble, by their incidents alone."""
+    """Diagnose the subscriptions with an incident that are not ``suspects``, from the incident."""
     params = {"suspects": uuids(suspects), "named": named}
     found = {}
     counted = Counter[str]()
@@ -142,7 +143,7 @@ def merge_surveys(parts: Sequence[Survey]) -> Survey:
 
 
 def update_survey(owner: Connection[Any], survey: Survey) -> Survey:
-    """Apply the pauses, removals and names that the surveyed nodes' copies may still lack."""
+    """Apply the owner's pauses, removals and names to a survey, as other nodes may lag behind."""
     names = dict(owner.execute(_SQL.name_active, {"subs": uuids(survey.found)}).fetchall())
     found = {
         id_: replace(one, name=names[id_]) for id_, one in survey.found.items() if id_ in names
@@ -151,7 +152,7 @@ def update_survey(owner: Connection[Any], survey: Survey) -> Survey:
 
 
 def lacks_edits(conn: Connection[Any]) -> bool:
-    """Return whether this node holds work back until edits reach it."""
+    """Return whether this node is holding deliveries until an edit is replicated to it."""
     return bool(fetch_value(conn, _SQL.lacks_edits))
 
 
@@ -161,7 +162,7 @@ def count_subscriptions(conn: Connection[Any]) -> Totals:
 
 
 def note_releases(conn: Connection[Any], releases: Sequence[Released]) -> None:
-    """Record why these deliveries were given back. Pass one for each subscription and reason."""
+    """Record why deliveries were released. Pass at most one per subscription and reason."""
 
     def write(some: Sequence[Released]) -> Sequence[Released]:
         params = {
@@ -172,12 +173,12 @@ def note_releases(conn: Connection[Any], releases: Sequence[Released]) -> None:
         conn.execute(_SQL.note_releases, _PARAMS | params)
         return some
 
-    # A refused note is dropped: the next release brings another.
+    # Ignore rows that the database refuses: the next release records the reason again.
     write_batch(conn, releases, write)
 
 
 def forget_releases(conn: Connection[Any]) -> None:
-    """Delete the notes of releases that are over."""
+    """Delete the recorded release reasons that no longer apply."""
     conn.execute(_SQL.forget_releases, _PARAMS)
 
 

@@ -1,5 +1,5 @@
--- The signs from which health/diagnosis.py decides a subscription's health: its incident, and why its deliveries wait. No statement
--- reads more than a few deliveries of a subscription, and finding the unhealthy ones costs nothing for those that are idle.
+-- Reads what health/diagnosis.py needs to decide a subscription's health: its incident, and why its deliveries wait. No statement
+-- reads more than a few deliveries per subscription, and idle subscriptions add nothing to the cost of a survey.
 
 -- name: read_signs
 SELECT s.id, s.name, s.tenant,
@@ -22,7 +22,7 @@ SELECT s.id, s.name, s.tenant,
         LIMIT 1) i ON true
 
 -- name: troubled
--- The same incident for each subscription that has trouble and is not paused.
+-- The current incident, chosen as in read_signs, of each unhealthy subscription that is neither paused nor among the suspects.
 SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id, i.health, i.cause, i.began_at, i.opened_at,
        i.recovered_at, i.last_failure_id, i.failed, i.delivered, i.dead
   FROM webhook_incidents i
@@ -33,7 +33,8 @@ SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id
  ORDER BY i.subscription_id, i.closed_at DESC NULLS FIRST
 
 -- name: read_troubled
--- The worst of each health. Of the others, one stands for all that have the same cause, and has their number.
+-- Return the worst subscriptions of each health individually. For the rest, return one example per health and cause, with their
+-- count in the first column.
 WITH ranked AS MATERIALIZED (
     SELECT i.*, row_number() OVER (PARTITION BY i.health ORDER BY i.dead DESC, i.failed DESC, i.name COLLATE "C") > %(named)s AS is_other
       FROM ({troubled}) i
@@ -54,11 +55,11 @@ CASE WHEN i.opened_at IS NOT NULL AND i.recovered_at IS NULL THEN i.began_at END
 SELECT fencepost_now(), current_user = 'fencepost_tenant'
 
 -- name: stuck
--- Find what is stuck outside the subscriptions' queues: in the outbox, set aside, or under an expired lease. All these are empty
--- while nothing is wrong.
+-- CTEs that find work stuck outside the subscriptions' queues: in the outbox, set aside, or under an expired lease. They are all
+-- empty while nothing is wrong.
 t AS MATERIALIZED (SELECT fencepost_now() AS now, fencepost_now() - %(late)s AS late),
 obstacles AS MATERIALIZED (SELECT * FROM webhook_obstacles),
--- The oldest events that await fan-out, under their tenant ('' for none) and again under '*'.
+-- The oldest events that await fan-out. Each is listed twice: under its tenant ('' for none), and under '*'.
 unfanned AS MATERIALIZED (
     SELECT w.whose, e.event_type, e.only_subscription_id, min(o.created_at) AS since, r.error AS refusal
       FROM (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s) o
@@ -125,8 +126,8 @@ SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
   FROM subs s
  CROSS JOIN LATERAL (SELECT * FROM webhook_releases h WHERE h.subscription_id = s.id OFFSET 0) h
  CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = h.example_id OFFSET 0) d
- -- A noted release still applies while its example delivery waits or is being tried again, and is not overdue. Workers note only
- -- some releases, so a recent note also applies if its example has been released again since.
+ -- A recorded release reason still applies while its example delivery waits or is being tried again, and is not overdue. Workers
+ -- record only some releases, so a recent record also applies if its example has been released again since.
  WHERE d.next_attempt_at IS NOT NULL AND h.due_at > (SELECT late FROM t)
    AND (d.seq = h.seq OR (d.worker_id IS NOT NULL AND d.seq <= h.seq + 2) OR h.noted_at > (SELECT now FROM t) - %(fresh)s)
 UNION ALL
@@ -138,14 +139,14 @@ SELECT s.id, o.reason, NULL, o.message, NULL FROM obstacles o JOIN subs s ON s.t
 UNION ALL
 SELECT h.id, 'crash_suspect', h.updated_at, NULL, h.head_id FROM heads h WHERE h.lane = 2
 UNION ALL
--- One delivery that we lose is a problem, however many arrive.
+-- A dead letter that was not the receiver's fault is a problem, however many other deliveries succeed.
 SELECT s.id, d.last_error, d.dead_at, NULL, d.id
   FROM subs s
  CROSS JOIN LATERAL (
        SELECT DISTINCT ON (d.last_error) d.*
          FROM (SELECT d.id, d.dead_at, d.last_error, d.discarded_at, d.event_type FROM webhook_deliveries d
                 WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s
-                  AND coalesce(d.last_error, '') = ANY (%(losses)s::text[])  -- or the planner would read all that ever failed
+                  AND coalesce(d.last_error, '') = ANY (%(losses)s::text[])  -- coalesce keeps the planner off the failure index
                 ORDER BY d.dead_at DESC LIMIT %(newest)s) d
         WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.test%%'
         ORDER BY d.last_error, d.dead_at DESC) d
@@ -160,7 +161,7 @@ SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.examp
 SELECT EXISTS (SELECT FROM webhook_absent_subscriptions)
 
 -- name: read_absent
--- The subscriptions that have not reached this node, while events wait for them.
+-- The subscriptions that have not been replicated to this node yet, and for which events are waiting.
 WITH {stuck}
 SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since
   FROM webhook_absent_subscriptions a JOIN unfanned u ON u.whose = a.tenant
@@ -168,8 +169,8 @@ SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since
  GROUP BY a.id, a.tenant
 
 -- name: list_suspects
--- List the subscriptions whose deliveries may wait, for read_waits to examine. Rare reasons come first, because the operator must
--- see each. The others are in random order, so that any part of them is a fair sample.
+-- List the subscriptions whose deliveries may be delayed, for read_waits to examine. Those with rare reasons come first, so that
+-- none is cut off. The rest are in hash order, so that any part of the list is a fair sample.
 WITH RECURSIVE
 {stuck},
 -- A skip scan finds the head of each lane that is not empty.
@@ -229,7 +230,7 @@ SELECT s.id, s.name FROM webhook_subscriptions s
 SELECT EXISTS (SELECT FROM webhook_tenants_behind)
 
 -- name: count_subscriptions
--- All of them, those that are paused themselves, and those whose tenant is.
+-- Count all subscriptions, those that are paused themselves, and those whose tenant is paused.
 SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL) AS total,
        (SELECT count(*) FROM webhook_subscriptions s
          WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
@@ -240,7 +241,8 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
          WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL) AS tenant_paused
 
 -- name: note_releases
--- Keep "since" only if this release follows the last example's due time closely. After a longer gap it is a new problem.
+-- Record each release as the example for its subscription and reason. "since" is kept if the release comes soon after the previous
+-- example was due. After a longer gap, the release starts a new problem.
 INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id, seq, due_at, since, noted_at)
 SELECT d.subscription_id, i.reason, i.message, d.id, d.seq, d.next_attempt_at, t.now, t.now
   FROM unnest(%(ids)s::uuid[], %(reasons)s::text[], %(messages)s::text[]) AS i(id, reason, message)

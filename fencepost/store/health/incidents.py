@@ -30,7 +30,7 @@ _MAX_REPLAYS: Final = 20
 class IncidentFilter:
     """Which incidents to list. The times apply to the first failure.
 
-    A ``stalled`` one is paused, or has recovered and is not settled.
+    ``only="stalled"`` selects unsettled incidents whose subscription is paused or has recovered.
     """
 
     sub: UUID | None = None
@@ -92,10 +92,10 @@ def read_steps(conn: Connection[Any], id_: UUID) -> list[Step]:
 
 
 def read_account(conn: Connection[Any], id_: UUID) -> Account:
-    """Count what has become of an incident's deliveries, by the filters of their lists."""
+    """Count an incident's deliveries by outcome, with the filters that its delivery lists use."""
     parts = parts_of(id_)
     waiting = parts.pop("waiting")
-    parts["queued"] = replace(waiting, state=tuple(WAITING))  # each of these has an index
+    parts["queued"] = replace(waiting, state=tuple(WAITING))  # split up, to use both indexes
     parts["held"] = replace(waiting, state=tuple(HELD))
     counts = {
         name: sql.SQL(_SQL.count).format(conditions=where(scope)[0])
@@ -107,12 +107,12 @@ def read_account(conn: Connection[Any], id_: UUID) -> Account:
 
 
 def read_failure(conn: Connection[Any], delivery_id: UUID, seq: int) -> Failure | None:
-    """Return a failure of the trail, unless retention has deleted it."""
+    """Return a FAILED row of the trail, or None if retention has deleted it."""
     return fetch_one(conn, Failure, _SQL.read_failure, {"delivery_id": delivery_id, "seq": seq})
 
 
 def list_replays(conn: Connection[Any], incident: Incident) -> list[UUID]:
-    """List the last bulk replays for its subscription before it was settled."""
+    """List the latest bulk replays of an incident's subscription, started before it was settled."""
     params = {
         "sub": incident.subscription_id,
         "since": incident.began_at,

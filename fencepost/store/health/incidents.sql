@@ -1,4 +1,4 @@
--- Reads incidents. A record that has not opened is none.
+-- Reads incidents. A row without opened_at does not count as an incident yet.
 
 -- name: get_incident
 SELECT {columns} FROM webhook_incidents i WHERE i.id = %(id)s AND i.opened_at IS NOT NULL
@@ -39,7 +39,7 @@ SELECT s.incident_id, s.at, s.kind, s.note FROM webhook_incident_steps s WHERE s
 (SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(maximum)s) d)
 
 -- name: read_account
--- One statement, so that a delivery that moves is counted once.
+-- All counts are in one statement, so that a delivery that changes state meanwhile is counted once.
 SELECT {arrived} AS arrived, least({queued} + {held}, %(maximum)s) AS waiting, {dead} AS dead, {discarded} AS discarded
 
 -- name: read_failure
@@ -50,7 +50,7 @@ SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status, f.detail
  WHERE f.delivery_id = %(delivery_id)s AND f.seq = %(seq)s AND f.state = 'FAILED'
 
 -- name: list_replays
--- A draft is started within minutes, and its id has its time.
+-- The bound on the id is for the index: an id contains the time of the draft, and a draft is started within minutes.
 SELECT r.id FROM webhook_replays r
  WHERE r.id >= fencepost_uuid7_floor(%(since)s - interval '1 hour')
    AND r.started_at BETWEEN %(since)s AND coalesce(%(until)s::timestamptz, 'infinity')

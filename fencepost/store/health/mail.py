@@ -1,4 +1,4 @@
-"""The queue of e-mail. News for one recipient gathers in one message, so nobody is flooded."""
+"""The e-mail queue. Items for one recipient are batched into one message, to avoid a flood."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SQL = load("health/mail.sql")
 
 
 class Pace(NamedTuple):
-    """How often a recipient gets a message."""
+    """A rate limit for one recipient: the minimum gap between messages, and the daily maximum."""
 
     gap: timedelta
     max_a_day: int
@@ -32,10 +32,10 @@ class Pace(NamedTuple):
 TENANT_PACE: Final = Pace(timedelta(minutes=10), 6)
 OPERATOR_PACE: Final = Pace(timedelta(minutes=5), 24 * 60)
 PATIENCE: Final = timedelta(days=3)
-"""How long a message is tried."""
+"""How long a failing message is retried."""
 TEST_LIFE: Final = timedelta(minutes=5)
-"""How long a test waits for a worker."""
-_LEASE: Final = timedelta(minutes=5)  # after which another worker tries, if this one is gone
+"""How long a test message waits for a worker before it is deleted."""
+_LEASE: Final = timedelta(minutes=5)  # after this, another worker may claim the message
 _FIRST_WAIT = timedelta(minutes=1)
 _MAX_WAIT = timedelta(hours=1)
 _MAX_ITEMS: Final = 1000
@@ -59,13 +59,13 @@ class Mail:
 
 
 def tell_tenant(conn: Connection[Any], tenant: str, items: Sequence[Item]) -> None:
-    """Queue news for each of a tenant's contacts."""
+    """Queue items for each of a tenant's contacts."""
     contacts = fetch_value(conn, _SQL.read_contacts, {"tenant": tenant}) or ()
     _tell(conn, tenant, contacts, items, TENANT_PACE)
 
 
 def tell_operators(conn: Connection[Any], recipients: Iterable[str], items: Sequence[Item]) -> None:
-    """Queue news for each operator."""
+    """Queue items for each operator."""
     conn.execute(_SQL.take_turn)
     _tell(conn, None, recipients, items, OPERATOR_PACE)
 
@@ -77,7 +77,7 @@ def _tell(
     news: Sequence[Item],
     pace: Pace,
 ) -> None:
-    """Add to each one's waiting message, or queue a new one."""
+    """Add the items to each recipient's waiting message, or queue a new message."""
     waiting = {recipient: (id_, items) for id_, recipient, items in _lock_waiting(conn, tenant)}
     for recipient in recipients:
         id_, items = waiting.get(recipient, (None, []))
@@ -95,7 +95,7 @@ def _tell(
 
 
 def withdraw(conn: Connection[Any], tenant: str, topic: str) -> None:
-    """Take a topic out of the messages to a tenant that have not been tried yet."""
+    """Remove the items on a topic from a tenant's messages that have not been attempted yet."""
     for id_, _, items in _lock_waiting(conn, tenant):
         _set_items(conn, id_, [item for item in items if item.get("topic") != topic])
 
@@ -118,13 +118,13 @@ def add_test(conn: Connection[Any], recipient: str) -> UUID:
 
 
 def claim(conn: Connection[Any], environment: str | None = None) -> Mail | None:
-    """Take the next message that is due, to ``settle`` or ``drop`` it."""
+    """Lease the next message that is due. The caller must ``settle`` or ``drop`` it."""
     params = {"lease": _LEASE, "environment": environment}
     return fetch_one(conn, Mail, _SQL.claim.format(is_our_environment=IS_OURS), params)
 
 
 def settle(conn: Connection[Any], mail: Mail, error: str | None, *, is_final: bool) -> None:
-    """Record that a message was sent, or why not. Unless that is final, it is tried again."""
+    """Record that a message was sent, or its error. Unless ``is_final``, schedule a retry."""
     wait = None
     if not (is_final or mail.is_test):
         wait = min(_MAX_WAIT, _FIRST_WAIT * 2 ** min(mail.attempts - 1, 10))
@@ -148,18 +148,18 @@ def forget_mail(conn: Connection[Any], *, keep: timedelta) -> None:
 
 
 def read_failures(conn: Connection[Any]) -> tuple[int, str | None]:
-    """Return how many messages are being retried or lately failed, and the newest one's error."""
+    """Return how many messages are being retried or failed recently, and the latest error."""
     count, error = conn.execute(_SQL.read_failures).fetchone() or (0, None)
     return count, error
 
 
 def was_tried(conn: Connection[Any]) -> bool:
-    """Return whether the mail server has taken or refused any message that is still kept."""
+    """Return whether any stored message has been sent, or has failed to send."""
     return bool(fetch_value(conn, _SQL.was_tried))
 
 
 def read_test(conn: Connection[Any], id_: UUID) -> MailStatus:
-    """Return what has become of a test message, or raise NotFoundError."""
+    """Return the status of a test message, or raise NotFoundError."""
     if found := fetch_one(conn, MailStatus, _composed(_SQL.read_test), {"id": id_}):
         return found
     raise NotFoundError(f"There is no test message {id_}. No worker took it in time.")
@@ -168,7 +168,7 @@ def read_test(conn: Connection[Any], id_: UUID) -> MailStatus:
 def list_about(
     conn: Connection[Any], incident_id: UUID, tenant: str | None, since: datetime
 ) -> list[MailStatus]:
-    """List the first messages that tell of an incident."""
+    """List the earliest messages that mention an incident."""
     params = {"incident": str(incident_id), "tenant": tenant, "since": since, "limit": 200}
     return fetch_all(conn, MailStatus, _composed(_SQL.list_about), params)
 

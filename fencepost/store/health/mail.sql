@@ -1,10 +1,10 @@
--- The queue of e-mail. A message's created_at is the time for which it was planned.
+-- The e-mail queue. A message's created_at is the time for which it was first scheduled.
 
 -- name: read_contacts
 SELECT contacts FROM webhook_tenants WHERE id = %(tenant)s
 
 -- name: take_turn
--- Alerts and notices are told in transactions of their own.
+-- Serialize changes to the operators' mail, because alerts and notices queue it from separate transactions.
 SELECT pg_advisory_xact_lock('webhook_mail'::regclass::oid::integer, 0)
 
 -- name: lock_waiting
@@ -20,8 +20,8 @@ SELECT m.id, m.recipient, m.items FROM webhook_mail m
 UPDATE webhook_mail SET items = %(items)s WHERE id = %(id)s
 
 -- name: add
--- It waits until the gap after the last message has passed, and until a day has room for it. Bad news does not wait for the gap
--- after a message that said all was well.
+-- Schedule a new message for when the gap since the recipient's last one has passed, and the daily limit allows it. Bad news does
+-- not wait for the gap after a message that had only good news.
 WITH
 earlier AS MATERIALIZED (
     SELECT coalesce(m.sent_at, m.created_at) AS at, strpos(m.items::text, '"is_good": false') > 0 AS is_bad FROM webhook_mail m
@@ -38,7 +38,8 @@ SELECT %(tenant)s, %(recipient)s, %(items)s, p.at, p.at FROM planned p
 INSERT INTO webhook_mail (recipient, items, next_attempt_at, is_test) VALUES (%(recipient)s, %(items)s, fencepost_now(), true) RETURNING id
 
 -- name: claim
--- A recipient's messages go in order. So while the server is down, news gathers in the second. A test waits for none.
+-- Each recipient's messages are sent in order, so while the mail server is down, new items collect in the second message. Test
+-- messages skip the queue.
 UPDATE webhook_mail SET attempts = attempts + 1, next_attempt_at = fencepost_now() + %(lease)s
  WHERE id = (SELECT m.id FROM webhook_mail m
               WHERE m.next_attempt_at <= (SELECT fencepost_now())
@@ -58,7 +59,7 @@ UPDATE webhook_mail
  WHERE id = %(id)s AND attempts = %(attempts)s
 
 -- name: hasten
--- The server works again, so the messages that wait for a retry need not wait any longer.
+-- A test message has shown that the mail server works again, so retry the failed messages now.
 UPDATE webhook_mail SET next_attempt_at = fencepost_now()
  WHERE id IN (SELECT m.id FROM webhook_mail m
                WHERE m.next_attempt_at > fencepost_now() + %(lease)s AND m.last_error IS NOT NULL FOR UPDATE SKIP LOCKED)
@@ -67,13 +68,13 @@ UPDATE webhook_mail SET next_attempt_at = fencepost_now()
 DELETE FROM webhook_mail WHERE id = %(id)s
 
 -- name: forget_mail
--- A test that no worker has taken would keep workers without a mail server from resting.
+-- Unclaimed test messages are deleted early, because they would keep workers that have no mail server from going idle.
 DELETE FROM webhook_mail m
  WHERE m.created_at < fencepost_now() - CASE WHEN m.is_test AND m.attempts = 0 THEN %(test_life)s ELSE %(keep)s END
     OR (SELECT c.removed_at IS NOT NULL FROM webhook_tenants c WHERE c.id = m.tenant)
 
 -- name: read_trouble
--- A test that failed is forgiven by any message that left after it.
+-- Count the failed messages. A failed test message is ignored once any later message has been sent.
 SELECT count(*), (array_agg(m.last_error ORDER BY m.created_at DESC))[1]
   FROM webhook_mail m
  WHERE m.last_error IS NOT NULL AND (m.next_attempt_at IS NOT NULL OR m.created_at > fencepost_now() - interval '24 hours')

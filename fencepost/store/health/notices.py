@@ -1,6 +1,6 @@
-"""Tells customers of their endpoints: by events to their other endpoints, and by e-mail.
+"""Notifies customers about their endpoints, by events to their other endpoints and by e-mail.
 
-Call all of this in the transaction of ``tracking.take_incidents``.
+Call these functions in the transaction of ``tracking.take_incidents``.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from fencepost.subscriptions.conventions import Conventions
 _SQL = load("health/notices.sql")
 
 _PARAMS: Final = {
-    "limit": 200,  # of each kind at a time
+    "limit": 200,  # notices of each kind per run
     "max_told": MAX_TOLD,
     "warning": CERTIFICATE_WARNING,
     "stages": list(CERTIFICATE_STAGES),
@@ -43,7 +43,7 @@ _STEPS: Final = {"failing": StepKind.TOLD, "paused": StepKind.TOLD, "reminder": 
 
 
 def claim_notices(conn: Connection[Any]) -> Sequence[Notice]:
-    """Return the notices that are due, ends first, and mark them as told."""
+    """Return the notices that are due, those about ended problems first, and mark them as sent."""
     due = [*_claim(conn, _SQL.end_notices), *_claim(conn, _SQL.claim_recoveries)]
     due += _claim(conn, _SQL.claim_failing)
     due += _claim(conn, _SQL.claim_reminders)
@@ -55,7 +55,7 @@ def claim_notices(conn: Connection[Any]) -> Sequence[Notice]:
 
 
 def take_over_news(conn: Connection[Any]) -> Sequence[Notice]:
-    """Return what workers of 0.4.0 have published, but not mailed yet."""
+    """Claim the notices that workers of version 0.4.0 have published, but not mailed yet."""
     return _claim(conn, _SQL.take_over_news)
 
 
@@ -64,22 +64,22 @@ def _claim(conn: Connection[Any], statement: LiteralString) -> list[Notice]:
 
 
 def list_paused_by_customers(owner: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:
-    """Return those of the subscriptions that their own tenant paused. Only the owner knows."""
+    """Return the subscriptions that their own tenant paused, by the owner node's audit log."""
     return fetch_column(owner, _composed(_SQL.list_paused_by_customers), {"ids": list(ids)})
 
 
 def put_off_pauses(conn: Connection[Any], ids: Sequence[UUID]) -> None:
-    """Undo the claim of these subscriptions' pauses, so that they are due again."""
+    """Unclaim the pause notices of these subscriptions, so that they are due again."""
     conn.execute(_SQL.put_off_pauses, {"ids": list(ids)})
 
 
 def publish_notices(
     conn: Connection[Any], notices: Sequence[Notice], producer: Producer, conventions: Conventions
 ) -> None:
-    """Publish each that is an event to its recipients, and with its tenant to the operator."""
+    """Publish the notices that are events, to their recipient endpoints and to the operator."""
     if not conventions.endpoint_notices:
         notices = [replace(one, recipients=()) for one in notices]
-    _note_told(conn, notices)
+    _record_notified(conn, notices)
     if not (events := [one for one in notices if one.is_event]):
         return
     publish_own(conn, [one.for_operator for one in events], producer=producer)
@@ -109,7 +109,7 @@ def _insert_sealed(conn: Connection[Any], batch: Sequence[Sealed], node: str) ->
     conn.execute(_SQL.publish_notices, params)
 
 
-def _note_told(conn: Connection[Any], notices: Sequence[Notice]) -> None:
+def _record_notified(conn: Connection[Any], notices: Sequence[Notice]) -> None:
     now = read_clock(conn)
     steps = [
         Step(one.incident_id, now, _STEPS[one.kind], str(len(one.recipients)))
@@ -123,7 +123,7 @@ def _note_told(conn: Connection[Any], notices: Sequence[Notice]) -> None:
 def mail_notices(
     conn: Connection[Any], notices: Sequence[Notice], operators: Sequence[str]
 ) -> None:
-    """Queue them for their tenants' contacts. Operators get the reminders that have no tenant."""
+    """Queue notices as mail to tenants' contacts. Reminders without a tenant go to operators."""
     causes = _read_causes(conn, [one.incident_id for one in notices if one.incident_id])
     by_tenant: defaultdict[str, list[Item]] = defaultdict(list)
     reminders = []
@@ -143,7 +143,7 @@ def mail_notices(
 
 
 def _read_causes(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID | None, str]:
-    """Describe each incident's last failure. Its message only selects a hint."""
+    """Describe each incident's last failure. The error message is used only to choose a hint."""
     rows = conn.execute(_SQL.read_causes, {"ids": uuids(ids)})
     return {
         id_: f"{outcome(status, error)}. {hint(status, error, message)}"
@@ -152,7 +152,7 @@ def _read_causes(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID | None
 
 
 def count_certificates(conn: Connection[Any]) -> dict[int, int]:
-    """Return how many client certificates expire within each stage's days, or have expired."""
+    """Count the client certificates that expire within each stage's days, or have expired."""
     return dict(conn.execute(_SQL.count_certificates, _PARAMS).fetchall())
 
 

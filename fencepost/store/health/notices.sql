@@ -1,5 +1,6 @@
--- What is due to be told. Each statement marks it as told, and returns the columns of a Notice. They run under the lock of the
--- incidents. An incident has its own marks; pauses and certificates have theirs in webhook_notices, which 0.4.0 shares.
+-- Claims the notices that are due. Each claim marks its notices as sent, returns the columns of a Notice, and runs under the lock
+-- of take_incidents. Notices about incidents are marked on the incident. Those about pauses and certificates are marked in
+-- webhook_notices, which workers of 0.4.0 also use.
 
 -- name: endpoint
 fencepost_uuid7(fencepost_now()) AS id, nullif(s.tenant, '*') AS tenant, s.id AS subscription_id, s.name, s.endpoint_masked AS url,
@@ -35,7 +36,7 @@ SELECT {endpoint}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS inc
  WHERE NOT n.was_told_by_0_4
 
 -- name: claim_reminders
--- Once for each time at which a pause is planned.
+-- Remind of an upcoming automatic pause, once for each time that the pause is scheduled for.
 WITH
 due AS MATERIALIZED (
     SELECT i.id
@@ -52,7 +53,8 @@ SELECT {endpoint}, 'reminder' AS kind, 'failing' AS reason, n.failing_since AS s
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
 
 -- name: claim_recoveries
--- Only a closed incident cannot relapse. Whoever was never told hears of it only if many events were lost.
+-- Announce a recovery only once the incident is closed, because an open one can relapse. A customer who was never told of the
+-- incident gets this notice only if many events were lost.
 WITH
 told AS (
     UPDATE webhook_incidents i SET is_end_told = true
@@ -71,7 +73,8 @@ SELECT {endpoint}, 'recovered' AS kind, CASE m.missing WHEN 0 THEN 'complete' EL
  WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events AND (i.told_at IS NOT NULL OR m.missing >= %(many)s)
 
 -- name: claim_pauses
--- The reason is the pause's own text, which the caller replaces by its code: it is not meant for customers. Off has none.
+-- The reason is the pause's free text, or empty if the subscription was turned off. The text is not meant for customers, so the
+-- caller replaces it with a code.
 WITH
 told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)
@@ -92,7 +95,7 @@ SELECT {endpoint}, n.kind, CASE WHEN s.off_at IS NULL THEN s.paused_reason ELSE 
  WHERE {is_news}
 
 -- name: is_news
--- The pause n of subscription s is no news if the customer made it, or if the subscription was added paused.
+-- Whether pause n of subscription s needs a notice. It does not if the customer paused it, or if it was created paused.
 NOT ({is_paused_by_customer} OR n.since = s.created_at)
 
 -- name: is_paused_by_customer
@@ -107,7 +110,8 @@ SELECT s.id FROM unnest(%(ids)s::uuid[]) AS s(id) WHERE {is_paused_by_customer}
 DELETE FROM webhook_notices WHERE kind = 'paused' AND subscription_id = ANY (%(ids)s)
 
 -- name: end_notices
--- Forgets the pauses and certificates that are over. After the pause of an incident, its recovery is the news.
+-- Delete the marks of pauses that have ended and of certificates that were replaced, and return a notice for each. A resume during
+-- an announced incident is returned as 'withdrawn', because the recovery is announced instead.
 WITH
 over AS (
     DELETE FROM webhook_notices n
@@ -128,7 +132,8 @@ SELECT {endpoint}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_ex
  WHERE n.kind <> 'failing'
 
 -- name: claim_certificates
--- Once per certificate and stage. Such a row has the kind 'certificate DAYS', and the expiry as its time.
+-- Notify once per certificate and warning stage. The mark in webhook_notices has the kind 'certificate DAYS', and the expiry in its
+-- column since.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 told AS (
@@ -151,7 +156,7 @@ SELECT {endpoint}, n.kind, CASE WHEN n.since > t.now THEN 'expiring' ELSE 'expir
  CROSS JOIN t
 
 -- name: take_over_news
--- 0.4.0 kept news here until it was mailed. Its recoveries follow from the incidents.
+-- Take over the unmailed notices that workers of 0.4.0 keep in webhook_news. Skip a recovery that claim_recoveries will announce.
 WITH taken AS (DELETE FROM webhook_news RETURNING *)
 SELECT {endpoint}, split_part(n.reason, ' ', 1) AS kind, coalesce(nullif(split_part(n.reason, ' ', 2), ''), 'complete') AS reason, n.since,
        CASE n.topic WHEN 'certificate' THEN n.since END AS due_at,

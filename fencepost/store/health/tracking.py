@@ -1,7 +1,7 @@
 """Keeps the incidents up to date with the trail, and pauses the endpoints that keep failing.
 
-The trail is their only source. So it does not matter which worker made an attempt, of which
-release, or whether it crashed afterwards. Call ``track`` in the transaction of ``take_incidents``.
+Incidents are derived from the trail alone, so it does not matter which worker or version made an
+attempt, or whether it crashed afterwards. Call ``track`` in the transaction of ``take_incidents``.
 """
 
 from __future__ import annotations
@@ -30,10 +30,12 @@ from fencepost.store.queries import load, moments, texts, uuids
 _SQL = load("health/tracking.sql")
 
 BATCH_ROWS = 50_000
-"""Rows of the trail, but a batch has whole transactions."""
+"""Trail rows per batch. A batch may be larger, because it never splits a transaction."""
 
 _ENDLESS: Final = 2**63 - 1
-_CAUSES: Final = [code for code, reason in REASONS.items() if reason.whose is Whose.RECEIVER]
+_RECEIVER_ERRORS: Final = [
+    code for code, reason in REASONS.items() if reason.whose is Whose.RECEIVER
+]
 _KEPT: Final = frozenset(
     {
         "id",
@@ -45,7 +47,7 @@ _KEPT: Final = frozenset(
         "told_at",
     }
 )
-"""The columns that an update leaves alone. Notices set the last."""
+"""The columns that updating an incident leaves unchanged. ``told_at`` is set by the notices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,19 +60,24 @@ class Tracked:
 
 
 def take_incidents(conn: Connection[Any]) -> bool:
-    """Take the lock of incidents and notices for this transaction, unless another worker has it."""
+    """Take the incident and notice lock for this transaction. Return False if it is held."""
     return bool(fetch_value(conn, _SQL.take_incidents))
 
 
 def track(conn: Connection[Any], *, worker_id: str) -> Tracked:
-    """Apply the next batch of outcomes and, once there are no more, the passing of time."""
+    """Apply the next batch of outcomes to the incidents. Once caught up, also apply timeouts."""
     conn.execute(load("statistics/rollups.sql").pin_plan)
     conn.execute(
         _SQL.restart_after_restore.format(is_restored=load("statistics/rollups.sql").is_restored)
     )
     ((upto, pending, stop, now),) = conn.execute(_SQL.read_batch, {"rows": BATCH_ROWS})
     is_caught_up = stop is None
-    params = {"upto": upto, "pending": pending, "stop": stop or _ENDLESS, "causes": _CAUSES}
+    params = {
+        "upto": upto,
+        "pending": pending,
+        "stop": stop or _ENDLESS,
+        "causes": _RECEIVER_ERRORS,
+    }
     outcomes = _read_outcomes(conn, params)
     conn.execute(_SQL.unpin_plan)
     if is_caught_up:
@@ -89,7 +96,7 @@ def track(conn: Connection[Any], *, worker_id: str) -> Tracked:
 
 
 def _read_outcomes(conn: Connection[Any], params: Mapping[str, Any]) -> dict[UUID, list[Outcome]]:
-    """Return each subscription's outcomes in order. A success wins a tie."""
+    """Return each subscription's outcomes by time. At equal times, a success comes last."""
     with conn.cursor(row_factory=args_row(Outcome), binary=True) as cur:
         rows = cur.execute(_SQL.read_outcomes, params, prepare=False).fetchall()
     outcomes: dict[UUID, list[Outcome]] = {}
@@ -103,13 +110,15 @@ def _read_outcomes(conn: Connection[Any], params: Mapping[str, Any]) -> dict[UUI
 def _follow(
     conn: Connection[Any], outcomes: Mapping[UUID, Sequence[Outcome]], now: datetime | None
 ) -> list[Incident]:
-    """Return the changed records. Without ``now``, time passes only up to the last outcome."""
+    """Apply outcomes and return the changed incidents, as of ``now`` or else the last outcome."""
     params = {"subs": uuids(outcomes)}
     with conn.cursor(row_factory=args_row(Endpoint), binary=True) as cur:
         endpoints = cur.execute(_composed(_SQL.read_endpoints), params).fetchall()
     found = fetch_incidents(conn, _composed(_SQL.read_current), params)
     current = {incident.subscription_id: incident for incident in found}
-    earlier = _read_earlier(conn, {id_: outcomes[id_] for id_ in outcomes.keys() - current})
+    earlier = _read_earlier_successes(
+        conn, {id_: outcomes[id_] for id_ in outcomes.keys() - current}
+    )
     records = []
     for endpoint in endpoints:
         its_own = outcomes[endpoint.id]
@@ -126,10 +135,10 @@ def _follow(
     return records
 
 
-def _read_earlier(
+def _read_earlier_successes(
     conn: Connection[Any], outcomes: Mapping[UUID, Sequence[Outcome]]
 ) -> defaultdict[UUID, list[Minute]]:
-    """Return the successes of the minutes before each subscription's first failure."""
+    """Return the successes per minute shortly before each subscription's first failure."""
     first: dict[UUID, datetime] = {}
     for id_, its_own in outcomes.items():
         if failures := [outcome.at for outcome in its_own if outcome.cause]:
@@ -184,7 +193,10 @@ def _pause(conn: Connection[Any], records: Sequence[Incident], worker_id: str) -
 
 
 def unsettle(conn: Connection[Any], tenant: str) -> None:
-    """Take back what was settled while a tenant's dead letters were still on their way here."""
+    """Mark a moved tenant's incidents as unsettled again if they still have missing events.
+
+    They may have been settled before the tenant's dead letters arrived on this node.
+    """
     conn.execute(_composed(_SQL.unsettle), {"tenant": tenant})
 
 

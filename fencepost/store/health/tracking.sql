@@ -1,15 +1,18 @@
--- Incidents follow the trail. Writers hold the lock of take_incidents.
+-- Updates the incidents from the trail. Writers hold the lock of take_incidents.
 
 -- name: take_incidents
--- A separate statement, so that the following ones see what the previous holder committed. 0.4.0 takes it for its notices.
+-- A separate statement, so that the following ones see what the previous lock holder committed. Workers of 0.4.0 take the same lock
+-- for their notices.
 SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
 
 -- name: restart_after_restore
--- This cluster will repeat the transaction ids of restored rows, and begun_at keeps those rows from being read again.
+-- After a restore from another cluster, start over with this cluster's transaction ids. They will repeat those of restored rows, so
+-- begun_at keeps those rows from being read again.
 UPDATE webhook_incident_progress p SET upto = DEFAULT, pending = DEFAULT, begun_at = fencepost_now() WHERE {is_restored}
 
 -- name: read_batch
--- The next batch ends with the transaction of the trail row that fills it.
+-- Return the progress and where the next batch stops: after the transaction that wrote the last row that fits. The stop is NULL if
+-- all remaining rows fit.
 SELECT p.upto, p.pending,
        (SELECT a.written_in + 1 FROM webhook_delivery_attempts a
          WHERE a.written_in >= p.upto AND a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
@@ -18,7 +21,7 @@ SELECT p.upto, p.pending,
   FROM webhook_incident_progress p
 
 -- name: read_outcomes
--- Reads each trail row once, by the method that rollups.py explains. Discards have a count of 0.
+-- Read each trail row once, by the method that rollups.py explains. A discard is returned with a count of 0 attempts.
 WITH
 reach AS MATERIALIZED (
     SELECT least(%(stop)s, pg_snapshot_xmax(s)::text::bigint) AS upto,
@@ -37,7 +40,7 @@ ends AS MATERIALIZED (
        AND a.created_at >= (SELECT coalesce(p.begun_at, '-infinity') FROM webhook_incident_progress p)
 ),
 progress AS (
-    -- An idle database writes nothing.
+    -- Save the progress only if there were outcomes or it has moved far, so that an idle database is not written to.
     UPDATE webhook_incident_progress p SET upto = r.upto, pending = r.pending
       FROM reach r
      WHERE EXISTS (SELECT FROM ends) OR r.upto > p.upto + 100 OR r.upto = %(stop)s
@@ -50,7 +53,7 @@ failures AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT n.state, n.detail FROM webhook_delivery_attempts n WHERE n.delivery_id = e.delivery_id AND n.seq = e.seq + 1 OFFSET 0) n
      WHERE e.state = 'FAILED' AND d.event_type NOT LIKE 'fencepost.test%%'
-       -- A worker that froze or gave up says nothing about the endpoint.
+       -- Ignore failures caused by a worker that stalled or aborted the request: they say nothing about the endpoint.
        AND e.detail ->> 'code' IS DISTINCT FROM 'aborted' AND n.detail ->> 'reason' IS DISTINCT FROM 'stalled'
        AND coalesce(e.detail ->> 'class', 'failed') = ANY (%(causes)s::text[])
 ),
@@ -71,7 +74,7 @@ others AS MATERIALIZED (
 SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
-       -- uuid has no max. An event that names its subscription, such as a notice, skips the filter.
+       -- ARRAY, because uuid has no max(). Skip events addressed to one subscription, such as notices: they bypass its filter.
        (max(ARRAY[o.delivery_id]) FILTER (
             WHERE w.has_expression AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
        NULL, NULL, 0, false, false
@@ -82,7 +85,7 @@ SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
 SELECT set_config(name, NULL, true) FROM unnest('{enable_nestloop, enable_mergejoin, enable_sort}'::text[]) AS name
 
 -- name: list_to_review
--- Those that time, a pause, a resume or an edit may have changed.
+-- The subscriptions whose open incident may have changed without an attempt: by a timeout, a pause, a resume or an edit.
 SELECT i.subscription_id
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
@@ -95,7 +98,8 @@ SELECT i.subscription_id
         OR coalesce(s.removed_at, s.off_at) IS NOT NULL)
 
 -- name: read_endpoints
--- In a fleet, a tenant's incidents move with it. A subscription that is no tenant's has its own on every node.
+-- In a fleet, only a tenant's own node tracks its incidents. A subscription without a single tenant has separate incidents on every
+-- node.
 SELECT s.id, nullif(s.tenant, '*') AS tenant, s.paused_reason, s.paused_at, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
        coalesce(s.removed_at, s.off_at) AS removed_at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
@@ -121,7 +125,7 @@ SELECT o.id, extract(epoch FROM r.starts_at)::bigint, r.delivered
 DELETE FROM webhook_incidents WHERE id = ANY (%(ids)s::uuid[])
 
 -- name: write_records
--- In the given order, which closes a subscription's incident before its next one is inserted.
+-- Rows are written in the given order, so that a subscription's incident is closed before its next one is inserted.
 INSERT INTO webhook_incidents ({columns})
 SELECT {columns} FROM jsonb_populate_recordset(NULL::webhook_incidents, %(records)s)
     ON CONFLICT (id) DO UPDATE SET {assignments}
@@ -132,7 +136,7 @@ SELECT * FROM unnest(%(ids)s::uuid[], %(times)s::timestamptz[], %(kinds)s::text[
     ON CONFLICT DO NOTHING
 
 -- name: is_missing
--- Whether incident i has touched a delivery that is dead or unfinished. Each part has an index.
+-- Whether a delivery that incident i delayed or lost is still dead or unfinished. Each of the three tests uses its own index.
 ((SELECT true FROM webhook_deliveries d WHERE {touched} AND d.dead_at >= i.began_at AND d.discarded_at IS NULL LIMIT 1)
  OR (SELECT true FROM webhook_deliveries d WHERE {touched} AND d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL LIMIT 1)
  OR (SELECT true FROM webhook_deliveries d WHERE {touched} AND d.worker_id IS NOT NULL LIMIT 1)) IS TRUE
@@ -168,7 +172,8 @@ SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text, jsonb_build
 RETURNING target::uuid
 
 -- name: forget_incidents
--- An incident stays while one of its events is missing, as that does. A move of 0.4.0 leaves its tenant's incidents behind.
+-- An incident is kept while any of its events is missing, unless its subscription was removed. Also delete the incidents of removed
+-- tenants, and those that a tenant move by 0.4.0 left behind.
 DELETE FROM webhook_incidents i
  WHERE (i.closed_at < (SELECT fencepost_now() - %(keep)s)
         AND (i.settled_at < (SELECT fencepost_now() - %(keep)s)

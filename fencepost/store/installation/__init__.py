@@ -1,1 +1,1 @@
-"""Statements on our own objects in the database: roles, grants, checks and removal."""
+"""Statements for Fencepost's own database objects: roles, grants, checks and removal."""

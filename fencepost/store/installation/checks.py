@@ -43,7 +43,7 @@ class WorkerSign:
     version: str
     silent_seconds: float
     clock_ahead: float | None
-    """Seconds ahead of the database's clock. None for workers of an older release."""
+    """How many seconds the worker's clock is ahead of the database's. None for older workers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +151,7 @@ def list_tenant_addresses(conn: Connection[Any]) -> list[str]:
 
 
 def expiring_certificates(conn: Connection[Any]) -> list[tuple[str, str | None, datetime, bool]]:
-    """List client certificates with under 30 days left: subscription, tenant, expiry, is past."""
+    """List certificates with under 30 days left, as (subscription, tenant, expiry, has expired)."""
     return conn.execute(_SQL.expiring_certificates).fetchall()
 
 
@@ -181,7 +181,7 @@ def list_stalled_slots(conn: Connection[Any]) -> list[Oversized]:
 
 
 def list_fleet_triggers(conn: Connection[Any]) -> list[str]:
-    """List the triggers of a node that are enabled as they should be, as ``table.trigger``."""
+    """List the fleet triggers that are enabled in the right mode, as ``table.trigger``."""
     return fetch_column(conn, _SQL.list_fleet_triggers)
 
 

@@ -50,7 +50,7 @@ SELECT id, name, endpoint_sealed
  LIMIT %(maximum)s;
 
 -- name: waiting_key_ids
--- A sample is enough: a missing key blocks everything that it sealed.
+-- A sample of the waiting deliveries is enough, because a missing key blocks every payload that it sealed.
 SELECT DISTINCT p.key_id
   FROM (SELECT event_id FROM webhook_deliveries
          WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL
@@ -115,7 +115,8 @@ SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes
  ORDER BY s.bytes DESC;
 
 -- name: read_replication
--- Count the standbys, which any role can do without seeing their details. A fleet's nodes also replicate, but are not standbys.
+-- Any role can count the standbys, even without the right to see their details. A fleet's nodes also replicate, but are not
+-- standbys, so they are excluded.
 SELECT pg_is_in_recovery() AS is_standby,
        current_setting('synchronous_standby_names') AS waits_for,
        (SELECT count(*) FROM pg_stat_replication s

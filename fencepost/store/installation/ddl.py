@@ -1,4 +1,7 @@
-"""Schema changes that give way to the application, whose statements queue behind a lock request."""
+"""Runs DDL with a short lock timeout and retries, so that the application is not blocked.
+
+While DDL waits for a table lock, all other statements on that table queue behind it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ _BEING_VACUUMED: Final = """
 
 
 class BlockedError(ConflictError):
-    """Another transaction held a table for longer than our patience."""
+    """Another transaction kept a table locked until the retries ran out."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -57,13 +60,13 @@ def change(conn: Connection[Any], work: Callable[[], T], patience: timedelta = P
 
 
 def retry(conn: Connection[Any], attempt: Callable[[], T], patience: timedelta) -> T:
-    """Repeat an attempt that rolls back on a lock timeout, or raise BlockedError."""
+    """Retry ``attempt`` after lock timeouts, and raise BlockedError once ``patience`` is over."""
     until = None
     while True:
         try:
             return attempt()
         except _BLOCKED as error:
-            # Count from the first refusal: building an index before it may have taken minutes.
+            # Start the clock at the first lock timeout: an index build before it may take minutes.
             until = until or time.monotonic() + patience.total_seconds()
             if time.monotonic() >= until:
                 raise BlockedError from error
@@ -72,7 +75,10 @@ def retry(conn: Connection[Any], attempt: Callable[[], T], patience: timedelta) 
 
 
 def _interrupt_autovacuum(conn: Connection[Any]) -> None:
-    """Autovacuum yields only after a second. Wait that long for a lock that blocks no write."""
+    """Make autovacuum release our tables, by waiting for a lock that blocks no writes.
+
+    Autovacuum cancels itself only after it has blocked a lock request for a second.
+    """
     with suppress(*_BLOCKED, errors.InsufficientPrivilege), conn.transaction(force_rollback=True):
         limit_lock_waits(conn, "2s")
         for table in fetch_column(conn, _BEING_VACUUMED):

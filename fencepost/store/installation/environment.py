@@ -1,7 +1,7 @@
-"""The names of ``FENCEPOST_ENVIRONMENT`` under which workers may send from this database.
+"""The values of ``FENCEPOST_ENVIRONMENT`` under which workers may send from this database.
 
-A copy carries the original's names, so the workers of another environment hold back. A standby
-that takes over has the same workers, and needs nothing.
+A copy of the database still lists the original's environments, so workers of another environment
+send nothing from it. A promoted standby has the same workers, and needs no change.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ ADVICE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The database's names, as a program called ``name`` sees them. The empty name is one too.
+    """The environments that a database accepts, as seen from environment ``name`` (may be empty).
 
     Attributes:
-        is_open: the original database still learns new names, as it does after an upgrade.
-        is_accepted: a worker called ``name`` may send.
-        held: the names of the running workers that may not.
-        is_sending: a worker that may send runs on this very database.
+        is_open: the original database still accepts new environments, as after an upgrade.
+        is_accepted: a worker of environment ``name`` may send.
+        held: the environments of the running workers that may not send.
+        is_sending: a worker that may send is running on this database, not just on its original.
     """
 
     name: str
@@ -46,7 +46,7 @@ class Environment:
 
     @property
     def mismatch(self) -> str | None:
-        """Why workers hold back or would, if so."""
+        """Why workers are not allowed to send, or None if they are."""
         if self.held:
             return explain_mismatch(self.held[0], self.names)
         if self.is_accepted or self.is_sending:
@@ -55,7 +55,7 @@ class Environment:
 
 
 class Outbound(NamedTuple):
-    """Where a database would send, and what waits to be sent."""
+    """Counts of the subscriptions, and of the events, deliveries and mails waiting to be sent."""
 
     subscriptions: int
     events: int
@@ -70,12 +70,12 @@ class Outbound(NamedTuple):
 
 
 def in_words(*names: str) -> str:
-    """Return the names of environments for a sentence."""
+    """Format environment names for use in a sentence."""
     return " and ".join(f'"{name}"' if name else "an unnamed environment" for name in names)
 
 
 def explain_mismatch(name: str, names: Sequence[str]) -> str:
-    """Return why a worker called ``name`` holds back."""
+    """Return why a worker of environment ``name`` may not send."""
     if not names:
         return (
             "the database has no record of its environment; unless it is being restored, run:"
@@ -88,12 +88,12 @@ def explain_mismatch(name: str, names: Sequence[str]) -> str:
 
 
 def join(conn: Connection[Any], name: str) -> Sequence[str]:
-    """Record a name if the database accepts it, and return all its names."""
+    """Record an environment name if the database accepts it, and return all accepted names."""
     return fetch_value(conn, _SQL.join, {"name": name}) or ()
 
 
 def read(conn: Connection[Any], name: str) -> Environment | None:
-    """Return the names, or None while a restore has not written them."""
+    """Return the accepted environments, or None if a restore has not written them yet."""
     return fetch_one(conn, Environment, _SQL.read, {"name": name, "silence": SILENT_AFTER})
 
 
@@ -103,11 +103,11 @@ def count_outbound(conn: Connection[Any]) -> Outbound:
 
 
 def confirm(conn: Connection[Any], name: str, *, is_only: bool) -> None:
-    """Accept a name, as the owner role. With ``is_only``, accept no other."""
+    """Accept an environment name, as the owner role. With ``is_only``, forget all other names."""
     conn.execute(_SQL.confirm, {"name": name, "is_only": is_only})
 
 
 def detach(conn: Connection[Any], name: str) -> None:
-    """Remove every way to the original's customers, then give the copy its own name."""
+    """Cut a copy off from the original's customers, and assign it to environment ``name``."""
     conn.execute(_SQL.detach)
     confirm(conn, name, is_only=True)

@@ -1,7 +1,8 @@
 -- Which environment the database belongs to.
 
 -- name: is_ours
--- A condition for the statements that take work to send, because a restore can replace the database under a running worker.
+-- Whether the database accepts the worker's environment. Every statement that claims work checks this, because a restore can
+-- replace the database under a running worker.
 (%(environment)s::text IS NULL OR EXISTS (SELECT FROM webhook_environment e WHERE e.is_only_row AND %(environment)s = ANY (e.names)))
 
 -- name: join
@@ -23,7 +24,8 @@ SELECT (SELECT count(*) FROM webhook_subscriptions WHERE removed_at IS NULL) AS 
        (SELECT count(*) FROM webhook_mail WHERE next_attempt_at IS NOT NULL) AS mails
 
 -- name: detach
--- A pause would not do: one click would resume it. Workers move the waiting deliveries of a removed subscription to the DLQ.
+-- Remove the subscriptions instead of pausing them, because one click would undo a pause. Workers then move their waiting
+-- deliveries to the DLQ.
 UPDATE webhook_subscriptions SET removed_at = fencepost_now(), config_version = config_version + 1, updated_at = fencepost_now()
  WHERE removed_at IS NULL;
 DELETE FROM webhook_signing_secrets;

@@ -28,7 +28,7 @@ _SQL: Final = load("installation/grants.sql")
 _TENANT_VIEWS: Final = "tenant_views"
 _PRIVILEGE: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
 _OWNERS_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
-"""Functions and views use their owner's rights, so the old owner keeps the tables until last."""
+"""Functions and views run with their owner's rights, so tables change their owner last."""
 
 
 class Grant(NamedTuple):
@@ -41,7 +41,7 @@ class Grant(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """How the grants differ from the declaration. ``foreign`` are those to roles that it lacks."""
+    """How the grants differ from ``grants.toml``. ``foreign`` are those to unlisted roles."""
 
     missing: set[Grant]
     excess: set[Grant]
@@ -57,7 +57,7 @@ class Login(NamedTuple):
 
 
 def compare(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Comparison:
-    """Compare the grants on these objects with the declaration."""
+    """Compare the grants on these objects with ``grants.toml``."""
     actual = set(_read_grants(conn, objects))
     declared = {grant for each in objects for grant in _declared_on(each)}
     foreign = {grant for grant in actual if grant.role not in {OWNER, *_read_declaration()}}
@@ -65,7 +65,7 @@ def compare(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Compariso
 
 
 def list_absent(objects: Sequence[SchemaObject]) -> list[str]:
-    """Return the names that the declaration has and the database lacks."""
+    """Return the names of the objects that ``grants.toml`` lists and the database lacks."""
     present = {(each.is_for_tenants, each.name) for each in objects}
     declared = {
         (section == _TENANT_VIEWS, name)
@@ -83,9 +83,9 @@ def list_misowned(objects: Sequence[SchemaObject]) -> list[SchemaObject]:
 def restore_owners(
     conn: Connection[Any], objects: Sequence[SchemaObject], patience: timedelta
 ) -> int:
-    """Give the objects back to the owner role, as the login. Return how many that were.
+    """Give the objects back to the owner role, as the login. Return how many were changed.
 
-    Each locks its table, so each has its own transaction. Publishing works after every one.
+    Each change locks its table, so each has its own transaction. Publishing works in between.
     """
     misowned = list_misowned(objects)
     # The version table comes last, because its owner identifies our functions.
@@ -103,7 +103,7 @@ def restore_owners(
 
 
 def restore_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> int:
-    """Make the grants match the declaration, and return how many differed. This locks no table."""
+    """Make the grants match ``grants.toml`` and return how many differed. This locks no table."""
     missing, excess, _ = compare(conn, objects)
     count = len(missing) + len(excess)
     if excess:
@@ -115,7 +115,7 @@ def restore_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> in
 
 
 def may_confine(conn: Connection[Any]) -> bool:
-    """Return whether the dashboard may take the tenants' role, which a copy of roles can lose."""
+    """Return whether the dashboard's role is in the tenant role, which a restore can undo."""
     query = "SELECT pg_has_role('fencepost_dashboard', to_regrole(%(tenant)s), 'MEMBER')"
     return bool(fetch_value(conn, query, {"tenant": TENANT}))
 
@@ -133,7 +133,7 @@ def list_logins(conn: Connection[Any], schema: str, objects: Sequence[SchemaObje
 
 
 def list_locked_out_readers(conn: Connection[Any], objects: Sequence[SchemaObject]) -> list[str]:
-    """Return the roles that default privileges let read new tables, but not ours."""
+    """Return the roles that may read new tables by default privileges, but cannot read ours."""
     tables = [each.oid for each in objects if each.kind == "TABLE"]
     return fetch_column(conn, _SQL.list_locked_out_readers, {"tables": tables})
 
@@ -152,7 +152,7 @@ def _declared_on(on: SchemaObject) -> Iterator[Grant]:
             if not columns:
                 yield Grant(on, role, privilege, None)
             for column in re.findall(r"\w+", columns):
-                if column in on.columns:  # a later revision may add it
+                if column in on.columns:  # skip columns that a later revision adds
                     yield Grant(on, role, privilege, column)
 
 
@@ -170,7 +170,7 @@ def _target(on: SchemaObject) -> str:
 
 
 def _execute(conn: Connection[Any], template: str, grants: Iterable[Grant]) -> None:
-    """Run one statement for each object and role, in an order that keeps dumps alike."""
+    """Run one GRANT or REVOKE per object and role, sorted so that schema dumps are reproducible."""
     privileges = defaultdict(list)
     for grant in grants:
         column = f" ({sql.Identifier(grant.column).as_string()})" if grant.column else ""

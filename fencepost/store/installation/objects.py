@@ -1,6 +1,7 @@
-"""Tells Fencepost's objects from the application's, even after a restore has changed their owner.
+"""Identifies Fencepost's database objects, even after a restore has changed their owner.
 
-They may share a schema and the prefix ``webhook_``, so the names are read from the migrations.
+The application may use the same schema and the prefix ``webhook_``, so our objects' names are read
+from the migrations.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class SchemaObject:
     Attributes:
         address: its name for SQL, with the schema and any argument types.
         is_for_tenants: it is in the schema of the tenants' views.
-        is_identity: it is a column's sequence, which follows its table.
+        is_identity: it is an identity column's sequence, altered and dropped with its table.
     """
 
     oid: int
@@ -48,7 +49,7 @@ class SchemaObject:
 
     @property
     def kind_in_grants(self) -> str:
-        """The keyword for it in GRANT and REVOKE."""
+        """The keyword for this kind of object in GRANT and REVOKE."""
         return "TABLE" if self.kind == "VIEW" else self.kind
 
 
@@ -64,7 +65,7 @@ def list_objects(conn: Connection[Any], schema: str, revision: str) -> list[Sche
 
 
 def list_clashes(conn: Connection[Any], schema: str, current: str | None, target: str) -> list[str]:
-    """Return the application's tables and views that have names which a migration will need."""
+    """Return the application's tables and views whose names a pending revision needs."""
     new = _names(target, of_functions=False) - _names(current or "", of_functions=False)
     return fetch_column(conn, _SQL.list_clashes, {"schema": schema, "relations": list(new)})
 
@@ -84,7 +85,7 @@ def _names(revision: str, *, of_functions: bool) -> set[str]:
 
 @cache
 def _read_statements() -> list[tuple[str, bool, str, str]]:
-    """Return what each revision drops, and then what it creates."""
+    """Return the revisions' CREATE and DROP statements, by revision and with drops first."""
     return sorted(
         (file.name.partition("_")[0], verb == "CREATE", kind, name)
         for file in (resource("migrations") / "sql").glob("*.sql")

@@ -1,7 +1,7 @@
 """The roles, schemas and rights that a migration needs before it can create anything.
 
 Roles belong to the whole server, so another installation may have created them. Managed servers
-have no superuser. What the login may not do itself is therefore listed for an administrator.
+have no superuser, so statements that the login may not run are listed for an administrator.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TENANT: Final = "fencepost_tenant"
 
 _HAS_ROLE: Final = "SELECT FROM pg_roles WHERE rolname = %s"
 _HAS_SCHEMA: Final = "SELECT FROM pg_namespace WHERE nspname = %s"
-_IS_FOREIGN: Final = f"{_HAS_SCHEMA} AND NOT pg_has_role(nspowner, 'USAGE')"
+_IS_NOT_OURS: Final = f"{_HAS_SCHEMA} AND NOT pg_has_role(nspowner, 'USAGE')"
 _IS_MEMBER: Final = (
     "SELECT FROM pg_roles m, pg_roles r"
     " WHERE m.rolname = %s AND r.rolname = %s AND pg_has_role(m.oid, r.oid, %s)"
@@ -32,19 +32,19 @@ _MAY_USE: Final = (
     "SELECT FROM pg_roles r, pg_namespace n"
     " WHERE r.rolname = %s AND n.nspname = %s AND has_schema_privilege(r.oid, n.oid, %s)"
 )
-_WITHOUT_ROLES: Final = (
+_NO_CREATEROLE_ADVICE: Final = (
     " Where nobody may create roles, give Fencepost a database on another server and publish over"
     " HTTP (docs/reference/database.md)."
 )
 _REFUSALS: Final = (
     errors.InsufficientPrivilege,
-    errors.UndefinedObject,  # these two follow from an earlier refusal
+    errors.UndefinedObject,  # this and the next follow from an earlier refused statement
     errors.InvalidSchemaName,
 )
 
 
 class _Need(NamedTuple):
-    """A statement, the right that it takes, and a query that has a row once it is not needed."""
+    """A setup statement, the right needed to run it, and a query that has a row once it is done."""
 
     statement: sql.Composed
     right: str
@@ -52,7 +52,7 @@ class _Need(NamedTuple):
     params: tuple[str, ...]
     is_required: bool = True
     is_repeated: bool = False
-    """Run it even if the query has a row, because ``PUBLIC`` may lose its rights later."""
+    """Grant even if the role has the right, which may come from a revocable grant to PUBLIC."""
 
 
 def prepare(conn: Connection[Any], schema: str) -> None:
@@ -61,29 +61,31 @@ def prepare(conn: Connection[Any], schema: str) -> None:
     Raises:
         SchemaError: the login lacks rights. It names them, and the statements that need them.
     """
-    # Supabase's supautils before 3.2.3 crashes the server on a grant to the keyword for the login.
+    # Grant to the login by name: a GRANT to CURRENT_USER crashes a Supabase server whose supautils
+    # is older than 3.2.3.
     ((login,),) = conn.execute("SELECT current_user::text").fetchall()
-    unmet = [need for need in _needs(conn, login, schema) if not _meet(conn, need)]
+    unmet = [need for need in _setup_statements(conn, login, schema) if not _meet(conn, need)]
     if any(need.is_required for need in unmet):
         rights = "; ".join(dict.fromkeys(need.right for need in unmet if need.right))
         statements = " ".join(f"{need.statement.as_string(conn)};" for need in unmet)
-        choices = _WITHOUT_ROLES if "CREATEROLE" in rights else ""
+        choices = _NO_CREATEROLE_ADVICE if "CREATEROLE" in rights else ""
         raise SchemaError(
             f"The login {login!r} may not prepare this database. It lacks: {rights}.{choices}"
             " Use the owner's login (under systemd: systemctl start fencepost-migrate), or, if this"
             f" one is to migrate, have an administrator run this in the database"
             f" {conn.info.dbname!r} first: {statements}"
         )
-    # Without this, our roles only miss the ages of other logins' transactions.
+    # This grant is optional: without it, our roles cannot see the age of other logins'
+    # transactions.
     if _has_row(conn, _IS_MEMBER, (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")):
         _try(conn, _sql("GRANT pg_read_all_stats TO {}, {}", *ROLES[1:3]))
 
 
-def _needs(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
-    """Yield the needs in order. Each is worked out after the one before has been tried."""
+def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
+    """Yield the setup statements in order. Each is built only after the previous one was tried."""
     # Since PostgreSQL 16, CREATEROLE covers only the roles that the login created, and a role's
     # creator can grant it but cannot SET ROLE to it.
-    is_16 = conn.info.server_version >= 160000  # noqa: PLR2004 - the form libpq gives it in
+    is_16 = conn.info.server_version >= 160000  # noqa: PLR2004 - libpq's number for version 16
     can_set = "SET" if is_16 else "MEMBER"
     roles = (*ROLES, TENANT)
     existing = [role for role in roles if _has_row(conn, _HAS_ROLE, (role,))]
@@ -97,14 +99,15 @@ def _needs(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
             else "CREATEROLE",
             _IS_MEMBER,
             (member, role, can_set),
-            # The other grants only let a small installation do with one login.
+            # The other roles are granted only so that a small installation can use a single login.
             is_required=role in {OWNER, TENANT},
         )
     for name, users in ((schema, roles[1:]), (views_of(schema), (TENANT,))):
         right = f"CREATE on the database {conn.info.dbname}"
         yield _Need(_sql("CREATE SCHEMA {}", name), right, _HAS_SCHEMA, (name,))
-        # On its own schema, or on none, a grant fails only because of an earlier refusal.
-        right = f"ownership of the schema {name}" if _has_row(conn, _IS_FOREIGN, (name,)) else ""
+        # If the login owns the schema, or it is missing, a grant can fail only because an earlier
+        # statement was refused. Then there is no further right to ask for.
+        right = f"ownership of the schema {name}" if _has_row(conn, _IS_NOT_OURS, (name,)) else ""
         grant = _sql("GRANT CREATE ON SCHEMA {} TO {}", name, OWNER)
         yield _Need(grant, right, _MAY_USE, (OWNER, name, "CREATE"))
         for role in (OWNER, *users):
@@ -120,7 +123,7 @@ def _meet(conn: Connection[Any], need: _Need) -> bool:
 
 
 def _try(conn: Connection[Any], statement: sql.Composed) -> None:
-    """Run a statement unless it is refused. It can race with a migration of another database."""
+    """Run a statement, ignoring refusals. Retry if it races with another database's migration."""
     for attempt in range(1, 21):
         try:
             with suppress(*_REFUSALS, errors.DuplicateObject):

@@ -1,4 +1,4 @@
-"""Removes an installation. Without CASCADE, PostgreSQL itself protects what is not ours."""
+"""Removes an installation. CASCADE is never used, so the application's objects are safe."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _SQL: Final = load("installation/uninstall.sql")
 
 ALL_ROLES: Final = (*ROLES, TENANT)
 KINDS: Final = ("VIEW", "TABLE", "FUNCTION", "SEQUENCE")
-"""In the order of dropping. Indexes, triggers and statistics go with their tables."""
+"""The order in which objects are dropped. Indexes, triggers and statistics go with their tables."""
 
 
 class Contents(NamedTuple):
-    """What has not been delivered, and how many workers run."""
+    """Counts of the undelivered events and deliveries, and of the running workers."""
 
     waiting_events: int
     waiting_deliveries: int
@@ -33,7 +33,7 @@ class Contents(NamedTuple):
 
 
 def count_contents(conn: Connection[Any]) -> Contents:
-    """Count what has not been delivered."""
+    """Count the undelivered events and deliveries, and the running workers."""
     return fetch_all(conn, Contents, _SQL.count_contents, {"silence": SILENT_AFTER})[0]
 
 
@@ -74,7 +74,7 @@ def drop_objects(
 
 
 def drop_schemas_and_roles(conn: Connection[Any], schema: str) -> list[str]:
-    """Drop the schemas if they are empty and the roles if they are unused. Return what stays."""
+    """Drop the schemas if empty and the roles if unused. Return a message for each that is kept."""
     conn.execute("RESET ROLE")
     roles = sql.SQL(", ").join(map(sql.Identifier, ALL_ROLES))
     kept = []

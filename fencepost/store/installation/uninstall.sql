@@ -12,7 +12,8 @@ SELECT (SELECT count(*) FROM webhook_outboxes) AS waiting_events,
 LOCK TABLE webhook_events, webhook_deliveries IN SHARE MODE
 
 -- name: list_callers
--- PostgreSQL records no dependency for a function's body, such as that of a trigger which publishes.
+-- Find the application's functions that publish by searching their source, because PostgreSQL records no dependencies for a
+-- function's body.
 SELECT p.pronamespace::regnamespace || '.' || quote_ident(p.proname)
   FROM pg_proc p
  WHERE p.proname !~ '^(webhook_publish|fencepost_)' AND p.proowner <> 'fencepost_owner'::regrole

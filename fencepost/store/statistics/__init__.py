@@ -1,1 +1,1 @@
-"""Statements that keep and read the rollups, and count the backlog."""
+"""Statements that maintain and read the rollups, and count the backlog."""

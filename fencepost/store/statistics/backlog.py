@@ -43,7 +43,7 @@ SAMPLED_PAGES: Final = 4_000
 LATELY: Final = timedelta(hours=1)
 
 NEWEST: Final = 50
-"""How many of a subscription's deliveries are searched for its last failure or answer."""
+"""How many of a subscription's deliveries are searched for its last failure or response."""
 
 STATUS_SAMPLE_SIZE: Final = 2_000
 """The sample size of ``count_statuses``. Each row may cost a disk read."""
@@ -51,7 +51,7 @@ STATUS_SAMPLE_SIZE: Final = 2_000
 _DISCARDED_SCAN_LIMIT: Final = 100
 
 FEW: Final = 10_000
-"""Up to this many dead letters are counted on request (about 10 ms). A worker counts more."""
+"""Up to this many dead letters are counted live (about 10 ms). Larger counts come from a worker."""
 
 MAX_GROUPS: Final = 50
 
@@ -59,9 +59,9 @@ MAX_TALLIES: Final = 1_000
 """How many groups of dead letters are merged into causes."""
 
 FAILED: Final = 3_000
-"""How many failed deliveries are searched for those that are being retried."""
+"""How many of the newest failed deliveries are searched for those that are being retried."""
 
-_ROLLUPS_SEARCHED: Final = 1_000  # for a last success; that many hours are 41 days
+_ROLLUPS_SEARCHED: Final = 1_000  # rollups searched for the last success; as hours, 41 days
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,13 +111,13 @@ class StandingOfOne:
 
     @classmethod
     def merged(cls, parts: Sequence[StandingOfOne]) -> StandingOfOne:
-        """Return its backlog on several nodes."""
+        """Merge one subscription's backlogs from several nodes."""
         return cls(parts[0].id, **_add_up(parts, ("waiting", "sleeping", "dead"), CAP_OF_EACH))
 
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """A subscription's due deliveries, capped at ``CAP_OF_EACH``, and since when the first is."""
+    """A subscription's number of due deliveries, up to ``CAP_OF_EACH``, and the oldest due time."""
 
     id: UUID
     count: int
@@ -149,7 +149,7 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class LastKnown:
-    """Since when a subscription is paused or has only failed, and its last known answer."""
+    """A subscription's last known response, and since when it has been paused or failing."""
 
     id: UUID
     paused_at: datetime | None
@@ -159,11 +159,11 @@ class LastKnown:
     status: int | None
     error: str | None
     at: datetime | None
-    changed_at: datetime | None = None  # its last edit
+    changed_at: datetime | None = None  # when the subscription was last edited
 
     @classmethod
     def merged(cls, parts: Sequence[LastKnown]) -> LastKnown:
-        """Return its health on several nodes, of which one may have paused it on its own."""
+        """Merge one subscription's state from several nodes. It is paused if any node paused it."""
         answered = [(part.at, place) for place, part in enumerate(parts) if part.at]
         streaks = [
             Streak(part.id, part.failing_since, None if part.failing_since else part.at, part.at)
@@ -184,11 +184,11 @@ class Streak:
     id: UUID
     failing_since: datetime | None
     last_success_at: datetime | None
-    last_failure_at: datetime | None  # known only while it fails
+    last_failure_at: datetime | None  # None unless the subscription is failing
 
     @classmethod
     def merged(cls, parts: Sequence[Streak]) -> Streak:
-        """Return its streak on several nodes. A success on one ends the failures before it."""
+        """Merge the streaks from several nodes. A success on any node ends earlier failures."""
 
         def since(part: Streak) -> datetime | None:
             success = latest(other.last_success_at for other in parts if other is not part)
@@ -209,7 +209,7 @@ class Fenced:
 
     count: int
     last_at: datetime | None
-    last_id: UUID | None = None  # the delivery of the latest
+    last_id: UUID | None = None  # the delivery of the latest fenced write
 
     @classmethod
     def merged(cls, parts: Sequence[Fenced]) -> Fenced:
@@ -221,7 +221,7 @@ class Fenced:
 
 @dataclass(frozen=True, slots=True)
 class StatusCount:
-    """The number of deliveries with this last HTTP status, or without one, this error class."""
+    """The number of deliveries with this last HTTP status or, if they have none, this error."""
 
     status: int | None
     count: int
@@ -293,7 +293,7 @@ def measure_backlog(conn: Connection[Any]) -> Backlog:
 def read_backlogs(
     conn: Connection[Any], subs: Collection[UUID], *, tenant: str | None = None
 ) -> Mapping[UUID, StandingOfOne]:
-    """Return the backlog of each of these subscriptions. ``tenant`` is that of a bound request."""
+    """Return the backlog of each subscription. Pass ``tenant`` if the request is bound to one."""
     query = _in_lanes(_SQL.read_backlogs, tenant)
     params = {"subs": uuids(subs), "tenant": tenant, "maximum": CAP_OF_EACH + 1}
     rows = fetch_all(conn, StandingOfOne, query, params)
@@ -301,7 +301,7 @@ def read_backlogs(
 
 
 def _in_lanes(statement: str, tenant: str | None) -> sql.Composed:
-    """Choose the index of due deliveries. A tenant's has the tenant in place of the lane."""
+    """Fill in the lanes to scan. The per-tenant index has the tenant in place of the lane."""
     return sql.SQL(statement).format(
         lane=sql.SQL("lane" if tenant is None else "tenant"),
         lanes=sql.SQL("0, 1, 2" if tenant is None else "%(tenant)s::text"),
@@ -309,7 +309,7 @@ def _in_lanes(statement: str, tenant: str | None) -> sql.Composed:
 
 
 def count_waiting(conn: Connection[Any], *, tenant: str | None = None) -> Sequence[Waiting]:
-    """Count due deliveries up to ``CAP_OF_EACH``, for the subscriptions with any, most first."""
+    """List the subscriptions with due deliveries, largest count (up to ``CAP_OF_EACH``) first."""
     lanes = _SQL.busy_lanes if tenant is None else _SQL.tenant_lanes
     query = sql.SQL(_SQL.count_waiting).format(
         lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.everything)),
@@ -321,7 +321,7 @@ def count_waiting(conn: Connection[Any], *, tenant: str | None = None) -> Sequen
 
 
 def read_streaks(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Streak]:
-    """Return since when each subscription fails. Its last success is never later than the truth."""
+    """Return each subscription's failure streak. Its last success may be early, but never late."""
     params = {"subs": uuids(subs), "newest": NEWEST, "rollups": _ROLLUPS_SEARCHED}
     return {row.id: row for row in fetch_all(conn, Streak, _SQL.read_streaks, params)}
 
@@ -335,13 +335,13 @@ def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping
 
 
 def read_health(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, LastKnown]:
-    """Return the pauses and last answer of each subscription. See also ``read_diagnoses``."""
+    """Return the pauses and last response of each subscription. See also ``read_diagnoses``."""
     rows = fetch_all(conn, LastKnown, _SQL.read_health, {"subs": uuids(subs), "newest": NEWEST})
     return {row.id: row for row in rows}
 
 
 def has_workers(conn: Connection[Any]) -> bool:
-    """Return whether any worker runs. Bound requests may ask too."""
+    """Return whether any worker is running. This also works for a request bound to a tenant."""
     return bool(fetch_value(conn, _SQL.has_workers, {"silent_after": SILENT_AFTER}))
 
 
@@ -351,7 +351,7 @@ def count_fenced(
     """Count the stale writes that fencing refused within ``LATELY``."""
     params = {"sub": sub, "tenant": tenant, "maximum": CAP_OF_EACH + 1, "lately": LATELY}
     found = cast("Fenced", fetch_one(conn, Fenced, _SQL.count_fenced, params))
-    if (sub or tenant) and count_fenced(conn).count > CAP_OF_EACH:  # those of others fill the cap
+    if (sub or tenant) and count_fenced(conn).count > CAP_OF_EACH:  # others' writes hit the cap
         now = read_clock(conn)
         rolled = read_figures(
             conn, Window(now - LATELY, now), sub, of=COUNTERS, tenant=tenant
@@ -402,16 +402,17 @@ def read_groups(
 ) -> DeadGroups:
     """Return up to ``maximum`` groups of the matching dead letters, excluding discarded ones.
 
-    Large sets come from a worker's last count if the filter uses only subscription, error and
-    status. Otherwise the newest are counted now, within the scan limit of a list's first page.
-    Up to ``tallies`` groups are also returned without a sample, for ``read_causes``.
+    A large set is read from a worker's cached counts if the filter uses only subscription, error
+    and status. Otherwise the newest dead letters are counted live, within the scan limit of a
+    list's first page. Up to ``tallies`` groups are also returned without a sample, for
+    ``read_causes``.
     """
     scope = replace(lists.pin(conn, scope), state=(State.DLQ,), discarded=False)
     as_of = None
     is_all = True
-    conditions, params = _tallied(scope)
-    if _is_tallied(scope):
-        as_of = _read_counted(conn, conditions, params)
+    conditions, params = _cached_count_conditions(scope)
+    if _can_use_cached_counts(scope):
+        as_of = _read_cached_count_time(conn, conditions, params)
     newest = None
     if as_of is None:
         conditions, params = lists.where(scope)
@@ -478,8 +479,8 @@ def count_dead(conn: Connection[Any]) -> tuple[int, datetime | None]:
 
     The time is None for a live count, which stops at ``FEW + 1``.
     """
-    conditions, params = _tallied(DeliveryFilter())
-    as_of = _read_counted(conn, conditions, params)
+    conditions, params = _cached_count_conditions(DeliveryFilter())
+    as_of = _read_cached_count_time(conn, conditions, params)
     if as_of is None:
         return count_capped(conn, DeliveryFilter(state=(State.DLQ,), discarded=False), FEW), None
     return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
@@ -490,13 +491,13 @@ def read_last_entry(conn: Connection[Any], *, tenant: str | None = None) -> date
     return fetch_value(conn, _SQL.read_last_entry, {"subs": list(read_sources(conn, None, tenant))})
 
 
-def _is_tallied(scope: DeliveryFilter) -> bool:
-    """Return whether the cached group counts can answer this filter."""
+def _can_use_cached_counts(scope: DeliveryFilter) -> bool:
+    """Return whether the cached group counts are enough to evaluate this filter."""
     plain = DeliveryFilter(state=(State.DLQ,), discarded=False)
     return replace(scope, sub=(), err=(), code=()) == plain
 
 
-def _tallied(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
+def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     """Build the filter's conditions on the cached group counts."""
     wanted = {_SQL.of_sub: scope.sub, _SQL.of_err: scope.err, _SQL.of_code: scope.code}
     conditions = [_SQL.everything, *(each for each, values in wanted.items() if values)]
@@ -510,7 +511,7 @@ def _tallied(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     return sql.SQL("\n AND ").join(map(sql.SQL, conditions)), params
 
 
-def _read_counted(
+def _read_cached_count_time(
     conn: Connection[Any], conditions: sql.Composed, params: Mapping[str, Any]
 ) -> datetime | None:
     """Return the time of the cached count if it has more than ``FEW`` matches."""

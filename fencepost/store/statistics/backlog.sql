@@ -8,8 +8,8 @@ SELECT due_at <= fencepost_now() FROM webhook_dead_groups_counted
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_dead_groups', 0))
 
 -- name: pin_plan
--- An index-only scan takes a third of the time even if half the rows are dead letters. The count is not urgent, so
--- leave the other cores to deliveries.
+-- Force an index-only scan, which takes a third of the time even if half the rows are dead letters. Use no parallel workers: the
+-- count is not urgent, and deliveries need the cores.
 SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)
 
 -- name: recount
@@ -33,7 +33,7 @@ ON CONFLICT (subscription_id, error, status) DO UPDATE SET count = excluded.coun
  WHERE (c.count, c.first_at, c.last_at) IS DISTINCT FROM (excluded.count, excluded.first_at, excluded.last_at)
 
 -- name: note_counted
--- Spend at most a fiftieth of the time counting, and wait at least ten seconds.
+-- Schedule the next recount so that counting takes at most a fiftieth of the time, and at least ten seconds from now.
 UPDATE webhook_dead_groups_counted
    SET as_of = %(as_of)s,
        due_at = fencepost_now() + greatest(interval '10 seconds', 50 * (clock_timestamp() - transaction_timestamp()))
@@ -70,7 +70,8 @@ EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) 
          WHERE c.status BETWEEN r.low AND r.high)
 
 -- name: of_tally
--- The largest cached groups. Those that are shown must still have a dead letter, and their first and last come from the index.
+-- The largest groups by the cached counts. For those that are shown, the first and last dead letter are read live from the index,
+-- and a group that has none left is dropped.
 WITH
 largest AS MATERIALIZED (
     SELECT c.*, row_number() OVER () AS rank
@@ -144,14 +145,14 @@ SELECT s.tenant
 d.subscription_id = %(sub)s
 
 -- name: of_many
--- Leaves out what a subscription got before it had a tenant, in a form that does not affect the choice of index.
+-- Exclude the deliveries from before a subscription had a tenant. The coalesce keeps that test from affecting the choice of index.
 d.subscription_id = ANY (%(subs)s::uuid[]) AND coalesce(d.tenant, '') <> ''
 
 -- name: of_tenant
 d.tenant = %(tenant)s AND {scope}
 
 -- name: busy_lanes
--- A skip scan visits the non-empty lanes. The head is when the first delivery is due.
+-- A skip scan over the non-empty lanes. The column head is the due time of a lane's first delivery.
 (SELECT d.subscription_id, d.lane, d.next_attempt_at AS head
    FROM webhook_deliveries d
   WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
@@ -169,7 +170,8 @@ SELECT following.*
         LIMIT 1) following
 
 -- name: tenant_lanes
--- The index of a tenant's waiting deliveries has no lanes: each subscription is one range, with the tenant as its "lane".
+-- The per-tenant counterpart of busy_lanes. The per-tenant index has no lanes, so each subscription is one range, with the tenant
+-- in place of the lane.
 SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS head
   FROM unnest(%(subs)s::uuid[]) AS s(id)
  CROSS JOIN LATERAL (
@@ -183,7 +185,7 @@ SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS h
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes}),
--- The lanes in which something is due.
+-- The lanes that have a due delivery.
 place AS MATERIALIZED (
     SELECT l.subscription_id, l.lane, l.head, t.now,
            (SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
@@ -244,7 +246,7 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
                  WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {by_time}
                  ORDER BY d.dead_at DESC
                  LIMIT %(max_dead)s) c) AS dead_lately,
-       -- Looks past a limited number of discarded deliveries.
+       -- The oldest dead letter that is not discarded, searched for among the oldest few only.
        (SELECT min(d.dead_at) FILTER (WHERE d.discarded_at IS NULL)
           FROM (SELECT d.dead_at, d.discarded_at
                   FROM webhook_deliveries d
@@ -332,8 +334,8 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
         LIMIT 1) f
 
 -- name: read_health
--- The time of an answer is not indexed, so search the newest deliveries. While the endpoint fails, all of those may still be
--- waiting.
+-- The time of the last response is not indexed, so search the newest deliveries. While the endpoint fails, those may all be unsent,
+-- so also check the newest failed delivery.
 SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
        f.began_at AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
        webhook_error(a.last_error, a.last_status) AS error, s.updated_at AS changed_at
@@ -353,7 +355,8 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
  WHERE s.id = ANY (%(subs)s)
 
 -- name: read_streaks
--- The time of a success is not indexed. It is exact among the newest deliveries; otherwise the rollups tell its minute or hour.
+-- The time of the last success is not indexed. It is exact if it is among the newest deliveries; otherwise the rollups give its
+-- minute or hour.
 SELECT o.id, f.began_at AS failing_since,
        CASE WHEN f.began_at IS NOT NULL THEN (
            SELECT coalesce(d.dead_at, d.updated_at) FROM webhook_deliveries d
@@ -381,7 +384,7 @@ SELECT o.id, f.began_at AS failing_since,
                 LIMIT 5) d) recent
 
 -- name: count_waiting
--- Among equal counts, which are capped, the longest wait comes first.
+-- Counts are capped and so often equal. Among equal counts, the longest wait comes first.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes})
@@ -399,8 +402,9 @@ SELECT l.subscription_id AS id, least(count(*), %(maximum)s) AS count, min(d.nex
  ORDER BY count DESC, since, l.subscription_id
 
 -- name: count_retrying
--- Searches all that wait if they are few, and otherwise the newest failed deliveries. A failure from before a replay is ignored,
--- and a local error uses no attempt.
+-- Group the deliveries that are being retried by subscription and error. Search all waiting deliveries if there are few, and
+-- otherwise the newest failed ones. Failures from before a replay are ignored. Local errors and expired leases always count,
+-- because they may have used no attempt.
 WITH
 waiting AS MATERIALIZED (
     SELECT d.* FROM webhook_deliveries d
@@ -423,7 +427,8 @@ SELECT d.subscription_id, webhook_error(d.last_error, d.last_status) AS error, c
  GROUP BY 1, 2, 3
 
 -- name: read_first_attempts
--- first_attempt_at moves forward while a delivery is overdue. The ids are given so that the planner can prune the trail's partitions.
+-- Read the first attempts from the trail, because first_attempt_at moves forward while a delivery is overdue. The ids are listed so
+-- that the planner can prune the trail's partitions.
 SELECT a.delivery_id, min(a.created_at) FROM webhook_delivery_attempts a
  WHERE a.delivery_id = ANY (%(ids)s) AND a.state = 'ATTEMPTED'
  GROUP BY a.delivery_id

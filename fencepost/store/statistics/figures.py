@@ -4,8 +4,8 @@ A window's start is rounded down to the minute, or to the hour if it is more tha
 ``sub=None`` means all subscriptions. ``of`` selects the durations to read, and fewer are faster;
 the counters are always included, and so are the DLQ reasons unless ``of`` is ``COUNTERS``.
 
-A tenant's figures are the sum of its subscriptions'. One that was given its tenant later counts
-from the next whole minute (or hour).
+A tenant's figures are the sum of its subscriptions' figures. A subscription that was assigned to
+the tenant later is included from the next whole minute (or hour).
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ _SQL = load("statistics/figures.sql")
 ALL: Final = frozenset(Measure)
 
 COUNTERS: Final = None
-"""As ``of``, reads neither durations nor reasons, which is several times as fast."""
+"""Pass this as ``of`` to read only the counters, which is several times as fast."""
 
-_REASONS: Final = len(figures.REASONS) + 1
-"""Includes ``OTHER_REASON``."""
+_REASON_CELLS: Final = len(figures.REASONS) + 1
+"""The number of cells that count DLQ reasons, including ``OTHER_REASON``."""
 
 WINDOW: Final = timedelta(hours=24)
 
@@ -58,7 +58,7 @@ _MAX_TRANSACTION: Final = timedelta(hours=1)
 _LENGTHS: Final = (HALF_HOUR, *figures.LENGTHS)
 
 _Sources: TypeAlias = Mapping[UUID, datetime | None]
-"""The ids whose rollups to read, each with the time from which they count, if any."""
+"""The subscription ids whose rollups to read, each with the earliest time to include, if any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class Reach:
 
 
 def read_reach(conn: Connection[Any], subs: Iterable[UUID] = ()) -> Reach:
-    """Return the time range that the rollups cover. A tenant sees only those of its ``subs``."""
+    """Return the time range that the rollups cover. A bound request must pass ``subs``."""
     params = {"everything": EVERYTHING, "subs": uuids(subs)}
     return cast("Reach", fetch_one(conn, Reach, _SQL.read_reach, params))
 
@@ -93,7 +93,7 @@ def read_pulse(
     conn: Connection[Any], window: Window, sub: UUID | None = None, *, tenant: str | None = None
 ) -> int:
     """Return a cheap checksum that changes whenever this window's figures do."""
-    params = _runs(conn, read_sources(conn, sub, tenant), window)
+    params = _rollup_params(conn, read_sources(conn, sub, tenant), window)
     column = _SQL.written_in if tenant is None else _SQL.activity
     return cast("int", fetch_value(conn, _composed(_SQL.read_pulse, column), params))
 
@@ -112,7 +112,7 @@ def read_figures(
     tenant: str | None = None,
 ) -> Figures:
     """Return the figures of a window."""
-    runs = _runs(conn, read_sources(conn, sub, tenant), window)
+    runs = _rollup_params(conn, read_sources(conn, sub, tenant), window)
     return _read(conn, _SQL.together, runs, of).get(True, Figures())
 
 
@@ -126,7 +126,7 @@ def read_figures_of_each(
 ) -> Mapping[UUID, Figures]:
     """Return a window's figures for each of these subscriptions, including idle ones."""
     wanted = list(subs)
-    runs = _runs(conn, _sources(conn, wanted, tenant), window)
+    runs = _rollup_params(conn, _sources(conn, wanted, tenant), window)
     sums = _read(conn, _SQL.by_subscription, runs, of)
     return {sub: sums.get(sub, Figures()) for sub in wanted}
 
@@ -152,7 +152,7 @@ def read_series(
         if length == HOUR or (not step % length and figures.floor(begins_at, length) == begins_at)
     ]
     sources = read_sources(conn, sub, tenant)
-    runs = _runs(conn, sources, window, lengths)
+    runs = _rollup_params(conn, sources, window, lengths)
     sums = _read(conn, _SQL.by_time, runs | {"step": step, "begins_at": begins_at}, of)
     whole = Figures.added_up(sums.values())
     begins = (begins_at + n * step for n in range(-((begins_at - window.until) // step)))
@@ -162,15 +162,15 @@ def read_series(
 def read_steps_of_each(
     conn: Connection[Any], window: Window, step: timedelta, subs: Iterable[UUID], *, tenant: str
 ) -> Mapping[tuple[UUID, int], Figures]:
-    """Return the counters of a tenant's subscriptions by the number of the step, if it had any."""
-    runs = _runs(conn, _sources(conn, list(subs), tenant), window, (HOUR,))
+    """Return the counters of a tenant's subscriptions by id and step number, except empty steps."""
+    runs = _rollup_params(conn, _sources(conn, list(subs), tenant), window, (HOUR,))
     steps = {"begins_at": window.since, "seconds": step.total_seconds()}
     sums = _read(conn, _SQL.by_subscription_and_time, runs | steps, COUNTERS)
     return {(UUID(key.split()[0]), int(key.split()[1])): each for key, each in sums.items()}
 
 
 def read_sources(conn: Connection[Any], sub: UUID | None, tenant: str | None) -> _Sources:
-    """Return whose rollups make up the figures of a subscription, a tenant or everything."""
+    """Return the ids of the rollups to read for a subscription, a tenant or everything."""
     return _sources(conn, None if sub is None else [sub], tenant)
 
 
@@ -180,7 +180,7 @@ def _sources(conn: Connection[Any], subs: list[UUID] | None, tenant: str | None)
     return dict(conn.execute(_SQL.read_sources, {"tenant": tenant, "subs": subs}).fetchall())
 
 
-def _runs(
+def _rollup_params(
     conn: Connection[Any],
     sources: _Sources,
     window: Window,
@@ -190,7 +190,8 @@ def _runs(
     first, last = window.since, window.until
     since, until = figures.floor(first, HOUR), figures.ceil(last, HOUR)
     summed_upto = since
-    # Days and weeks cannot be split at the time from which a source counts.
+    # Sums of days and weeks cannot be split, so use hours if a subscription joined its tenant
+    # within the window.
     if last - first > figures.DAY and not any(at and at > since for at in sources.values()):
         reach = read_reach(conn, sources)
         summed_upto = reach.summed_upto
@@ -198,7 +199,7 @@ def _runs(
         until = max(until, reach.kept_from or until)
     runs = [Run(MINUTE, figures.floor(first, MINUTE), last)]
     if HALF_HOUR in lengths and list(sources) == [EVERYTHING] and last - first > 2 * HOUR:
-        runs = _with_halves(conn, runs[0])
+        runs = _with_half_hours(conn, runs[0])
     whole_hours = [length for length in lengths if length >= HOUR]
     summed = min(max(since, summed_upto), until)
     runs += [*figures.cover(since, summed, whole_hours), Run(HOUR, summed, until)]
@@ -211,8 +212,8 @@ def _runs(
     }
 
 
-def _with_halves(conn: Connection[Any], minutes: Run) -> list[Run]:
-    """Replace minutes with half hours, as far as these have sums."""
+def _with_half_hours(conn: Connection[Any], minutes: Run) -> list[Run]:
+    """Replace the middle of a run of minutes with half-hour sums, where those exist."""
     summed = cast("Window", fetch_one(conn, Window, _SQL.read_halves, {"kept": MINUTES_KEPT}))
     first = max(summed.since, figures.ceil(minutes.since, HALF_HOUR))
     last = min(summed.until, figures.floor(minutes.until, HALF_HOUR))
@@ -246,7 +247,9 @@ def _read(
     if ALL.issubset(of):
         cells = _SQL.all_cells
     low, high = int(min(of, default=0)), int(max(of, default=0))
-    cells_sql = sql.SQL(cells).format(width=figures.WIDTH, reasons=_REASONS, low=low, high=high)
+    cells_sql = sql.SQL(cells).format(
+        width=figures.WIDTH, reasons=_REASON_CELLS, low=low, high=high
+    )
     query = _composed(_SQL.read_figures, "r.*", key, cells_sql.as_string())
     arguments = {**params, "measures": [int(measure) for measure in of]}
     with conn.cursor(row_factory=dict_row, binary=True) as cur:
@@ -284,10 +287,10 @@ def read_stats(
 
 
 def add_up_stats(each: Each, window: Window, sub: UUID | None, tenant: str | None) -> Stats:
-    """Return the statistics of a window on several nodes, as of the one that is furthest behind.
+    """Add up a window's statistics from several nodes. The result is as of the slowest node.
 
-    All nodes take the same hours from their rollups, because a tenant's deliveries move with it
-    while their rollups stay. A node whose rollups begin later was empty until then.
+    All nodes read the same hours from their rollups, because a tenant's deliveries move with it
+    while their rollups stay. A node whose rollups begin later had no deliveries before then.
     """
     spans, times = zip(*each(lambda conn: _find_hours(conn, window, sub, tenant)), strict=True)
     hours = Window(min(span.since for span in spans), min(span.until for span in spans))
@@ -320,9 +323,9 @@ def _count_states(
 ) -> Counter[State]:
     """Count the deliveries created in a window by their current state.
 
-    DELIVERED is the total minus all other states, which is negative on a node that a tenant moved
-    to. The total comes from the rollups of ``hours``, and before them from an index. Only the first
-    minute and the last two hours are counted row by row.
+    DELIVERED is the total minus all other states, and can be negative on a node that a tenant moved
+    to. The total comes from the rollups for ``hours``, and from an index for the time before them.
+    Only the first minute and the last two hours are counted row by row.
     """
     scope = DeliveryFilter(sub=(sub,) if sub else (), tenant=() if tenant is None else (tenant,))
     conditions, params = where(scope)

@@ -15,24 +15,25 @@ SELECT p.begun_at, p.summed_upto, p.as_of,
   FROM webhook_rollup_progress p
 
 -- name: read_halves
--- The half hours that have sums, except those whose minutes may be folded before the sums are read.
+-- The time range that has half-hour sums. It starts late enough that its minutes cannot be folded into hours before the sums are
+-- read, which would count them twice.
 SELECT greatest(p.folded_upto, date_bin('1 hour', fencepost_now() - %(kept)s, 'epoch')) + interval '1 hour' AS since,
        p.halves_upto AS until
   FROM webhook_rollup_progress p
 
 -- name: read_pulse
--- Every change rewrites a row with a higher transaction id, so the figures themselves need not be read.
+-- A checksum of a window's rollups. Every change gives a row a higher transaction id, so summing the ids is enough.
 SELECT coalesce(sum(r.written_in), 0)::bigint FROM {runs} CROSS JOIN LATERAL ({rows}) r
 
 -- name: written_in
 r.xmin::text::bigint AS written_in
 
 -- name: activity
--- Stands in for written_in in a tenant's views, which have no xmin: the sum of the counters also rises with every change.
+-- Replaces written_in for a tenant, whose views have no xmin. The sum of the counters also rises with every change.
 r.received::bigint + r.attempts + r.ended + r.failed + r.lease_expiries + r.replayed + r.discarded + r.fenced AS written_in
 
 -- name: read_sources
--- Removed subscriptions keep their history.
+-- Removed subscriptions are included, because their history still counts for the tenant.
 SELECT s.id, s.tenant_since
   FROM webhook_subscriptions s
  WHERE s.tenant = %(tenant)s AND (%(subs)s::uuid[] IS NULL OR s.id = ANY (%(subs)s))
@@ -58,7 +59,7 @@ greatest(date_bin(%(step)s, r.starts_at, %(begins_at)s), %(begins_at)s)
 SELECT unnest(r.cells) AS cell, unnest(r.counts) AS count
 
 -- name: some_cells
--- Cells are sorted, so a binary search finds the end of the reasons and the range of the requested measures.
+-- Cells are sorted, so a binary search (width_bucket) finds the DLQ reasons at the start, and the range of the requested measures.
 SELECT u.cell, u.count
   FROM (SELECT unnest(r.cells[:c.reasons] || r.cells[c.first:c.last]) AS cell,
                unnest(r.counts[:c.reasons] || r.counts[c.first:c.last]) AS count
@@ -67,7 +68,7 @@ SELECT u.cell, u.count
  WHERE u.cell < {width} OR u.cell / {width} = ANY (%(measures)s::integer[])
 
 -- name: reasons_alone
--- The reasons are the first few cells.
+-- Read only the DLQ reasons, which are the first few cells.
 SELECT u.cell, u.count
   FROM (SELECT unnest(r.cells[:{reasons}]) AS cell, unnest(r.counts[:{reasons}]) AS count) u
  WHERE u.cell < {width}
@@ -93,7 +94,7 @@ SELECT t.*, coalesce(p.cells, '{{}}') AS cells, coalesce(p.counts, '{{}}') AS co
   LEFT JOIN packed p ON p.key = t.key
 
 -- name: read_counters
--- Leaves the arrays unread, which are compressed and make up most of a row.
+-- Read only the counters, and skip the compressed arrays that make up most of a row.
 SELECT {key} AS key, {sums} FROM {runs} CROSS JOIN LATERAL ({rows}) r GROUP BY 1
 
 -- name: sums
@@ -107,7 +108,8 @@ r.subscription_id, r.starts_at, r.received, r.attempts, r.ended, r.retries, r.de
 r.lease_expiries, r.dead, r.replayed, r.discarded, r.fenced
 
 -- name: read_totals
--- Everything is counted in exactly one of: a minute, an hour, or the total of expired hours.
+-- The all-time counters. Each delivery is counted in exactly one place: a minute's rollup, an hour's, or the total of expired
+-- hours.
 SELECT f.received + coalesce(r.received, 0) AS received, f.attempts + coalesce(r.attempts, 0) AS attempts,
        f.ended + coalesce(r.ended, 0) AS ended, f.retries + coalesce(r.retries, 0) AS retries,
        f.delivered + coalesce(r.delivered, 0) AS delivered,
@@ -134,12 +136,12 @@ SELECT d.current_state, count(*)
  GROUP BY d.current_state
 
 -- name: within
--- For bounds that are whole minutes.
+-- A creation time range by id alone, which is exact because the bounds are whole minutes.
 d.id >= fencepost_uuid7_floor(%(since)s) AND d.id < fencepost_uuid7_floor(%(until)s) AND {conditions}
 
 -- name: count_all
--- Finished deliveries lie all over the table, so they are counted from indexes alone. No index has the event type, so our
--- own few are subtracted.
+-- Count from indexes alone, because finished deliveries are scattered over the table. The indexes used lack the event type, so the
+-- few deliveries of Fencepost's own events are counted separately and subtracted.
 SELECT (SELECT count(*) FROM webhook_deliveries d WHERE {scope})
      - (SELECT count(*) FROM webhook_deliveries d WHERE d.event_type LIKE 'fencepost.%%' AND {scope})
 

@@ -67,7 +67,7 @@ class Progress:
         fold_before: the cutoff for folding minutes into hours, if any are due.
         whole_day: the next complete day to sum, if any.
         has_whole_half: a half hour is complete and has not been summed.
-        is_restored: it comes from a cluster with higher transaction ids.
+        is_restored: this record was restored from a cluster with higher transaction ids.
     """
 
     upto: int
@@ -84,7 +84,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Rolled:
-    """The number of trail rows that a run counted, and whether that was all of them."""
+    """The number of trail rows that a run counted, and whether none are left to count."""
 
     rows: int
     is_caught_up: bool
@@ -115,10 +115,11 @@ def read_progress(conn: Connection[Any]) -> Progress:
 def roll_up(conn: Connection[Any], *, transactions: int) -> Rolled:
     """Count the rows committed since the last run, from at most ``transactions`` transactions.
 
-    Also note the types of new events.
+    Also record the types of newly published events.
     """
     at = read_progress(conn)
-    # Statistics are stale during a backlog, and a plan for an empty trail would scan all of it.
+    # Planner statistics are stale during a backlog, and a plan made for an empty trail would scan
+    # the whole table.
     conn.execute(_SQL.pin_plan)
     conn.execute(_SQL.note_types, {"batch": TYPES_BATCH}, prepare=False)
     stop = _ENDLESS if at.is_restored else at.upto + transactions
@@ -157,7 +158,7 @@ def sum_up(conn: Connection[Any], day: datetime) -> None:
 
 
 def sum_halves(conn: Connection[Any]) -> None:
-    """Sum the minutes of ``EVERYTHING`` by the half hour, so that a day is 48 rows, not 1,440."""
+    """Sum the ``EVERYTHING`` rollups by half hour, so that a day is 48 rows, not 1,440."""
     ((since, until),) = conn.execute(_composed("take_halves"))
     params = {"part": 1, "length": figures.HALF_HOUR // MINUTE, "of_each": False}
     conn.execute(_composed("sum_up"), {**params, "since": since, "until": until})

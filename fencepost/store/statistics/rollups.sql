@@ -8,7 +8,8 @@ SELECT fencepost_now() - p.ran_at FROM webhook_rollup_progress p
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ours
 
 -- name: is_restored
--- Whether progress p comes from a cluster with higher transaction ids: it is ahead of this one, or a row that it has yet to read is.
+-- Whether progress row p was restored from a cluster with higher transaction ids: its position, or an uncounted trail row, is ahead
+-- of this cluster's current transaction id.
 (p.upto > pg_snapshot_xmax(pg_current_snapshot())::text::bigint
  OR (SELECT a.created_at >= coalesce(p.begun_at, '-infinity') FROM webhook_delivery_attempts a
       WHERE a.written_in >= pg_snapshot_xmax(pg_current_snapshot())::text::bigint
@@ -16,7 +17,7 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ou
       ORDER BY a.written_in DESC LIMIT 1) IS TRUE)
 
 -- name: read_progress
--- xmin holds only the low 32 bits of the transaction id.
+-- noted_in is the row's xmin, extended from its 32 bits to a full transaction id.
 SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest - p.xmin::text::bigint) & 4294967295) AS noted_in,
        CASE WHEN e.edge > p.folded_upto THEN e.edge END AS fold_before,
        CASE WHEN d.day <= p.folded_upto - interval '24 hours' THEN d.day END AS whole_day,
@@ -55,8 +56,8 @@ reach AS MATERIALIZED (
                   WHERE x::text::bigint < %(stop)s) AS pending
       FROM s
 ),
--- Most trails are plain: the five rows of a success at the first attempt, or their start. Such a trail is counted from one
--- row with its five times, which saves the joins that the others need.
+-- The deliveries with new trail rows. Most trails are "plain": the five rows of a success at the first attempt, or the first few of
+-- those. A plain trail is counted from its five timestamps here, which saves the joins that other trails need.
 touched AS MATERIALIZED (
     SELECT a.delivery_id, min(a.seq) AS first_seq, max(a.seq) AS last_seq, count(*) AS rows,
            bool_or(a.state IN ('DELIVERED', 'DLQ')) AS finished,
@@ -88,7 +89,7 @@ concerned AS NOT MATERIALIZED (
            SELECT d.subscription_id FROM webhook_deliveries d
             WHERE d.id = i.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
--- The segment that each new row ends, and the total time. Earlier rows may have been counted long ago.
+-- For plain trails: the duration of the segment that each new row ends, and the total time. Rows from earlier runs are looked up.
 plain AS MATERIALIZED (
     SELECT c.subscription_id, date_bin('1 minute', g.finish, 'epoch') AS minute, {cell} AS cell, count(*) AS count
       FROM concerned c
@@ -109,7 +110,7 @@ plain AS MATERIALIZED (
      WHERE c.is_plain AND g.finish >= %(begun_at)s AND g.begin IS NOT NULL
      GROUP BY 1, 2, 3
 ),
--- The other trails: their new rows, and the earlier ones that these need.
+-- For trails that are not plain: their new rows, and the earlier rows needed to compute durations.
 told AS MATERIALIZED (
     SELECT c.subscription_id, c.delivery_id, a.*
       FROM concerned c
@@ -208,7 +209,7 @@ counted AS MATERIALIZED (
       FROM happened h
      GROUP BY GROUPING SETS ((h.subscription_id, h.minute), (h.minute))
 ),
--- Merge with the minute's existing cells. There is no concurrent writer.
+-- Add the new cells to the minute's existing ones. The rollup lock rules out a concurrent writer.
 merged AS (
     SELECT m.subscription_id, m.minute, m.cell, sum(m.count) AS count
       FROM (SELECT c.subscription_id, c.minute, c.cell, c.count FROM cell c
@@ -254,7 +255,7 @@ g.measure * {width}
 + least({last}, ceil(ln(greatest(1, date_part('epoch', g.finish - g.begin) / {smallest})) / {log_gamma}))::integer
 
 -- name: add
--- Adds to the counters. The cells have already been merged.
+-- On conflict, add to the existing counters but replace the cells, which the statement has already merged.
 ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
    SET received = r.received + EXCLUDED.received, attempts = r.attempts + EXCLUDED.attempts,
        ended = r.ended + EXCLUDED.ended, retries = r.retries + EXCLUDED.retries,
@@ -265,8 +266,8 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
        fenced = r.fenced + EXCLUDED.fenced, cells = EXCLUDED.cells, counts = EXCLUDED.counts
 
 -- name: fold_minutes
--- Folds a batch of old minutes into their hours. Subscriptions are found by time, so that idle ones cost nothing, and
--- folded one after another, so that an hour is rarely written twice.
+-- Fold a batch of old minute rollups into their hours. Subscriptions are found through their old rows, so idle ones cost nothing.
+-- They are folded one after another, so an hour is rarely written twice.
 WITH
 whose AS MATERIALIZED (
     SELECT DISTINCT r.subscription_id AS id
@@ -338,7 +339,8 @@ late AS (
 SELECT count(*) FROM old
 
 -- name: forget_hours
--- Longer periods are deleted once they have fully expired. Until then, readers use their remaining hours.
+-- Delete the expired hours. The sums of longer periods are deleted once they have fully expired; until then, readers use their
+-- remaining hours.
 WITH
 whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
 hours AS (
@@ -352,7 +354,7 @@ DELETE FROM webhook_rollup_sums r
  WHERE r.subscription_id = w.id AND r.minutes = l.minutes AND r.starts_at <= %(before)s - l.minutes * interval '1 minute'
 
 -- name: rows
--- One subscription's rollups of one length that start in a time range. Only one of the branches runs.
+-- One subscription's rollups of one length that start in a time range. The length decides which of the two tables is read.
 SELECT {columns} FROM webhook_rollups r
  WHERE s.minutes IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
    AND r.starts_at >= s.since AND r.starts_at < s.until
@@ -363,7 +365,8 @@ SELECT {columns} FROM webhook_rollup_sums r
 OFFSET 0
 
 -- name: sum_up
--- Sums periods from their parts, replacing earlier sums: for all together, and optionally for every subscription that has any.
+-- Sum shorter periods into longer ones, replacing earlier sums. This covers the total of all subscriptions and, if of_each is set,
+-- each subscription.
 WITH
 whose AS (SELECT s.id FROM webhook_subscriptions s WHERE %(of_each)s UNION ALL SELECT {everything}),
 part AS MATERIALIZED (
@@ -406,7 +409,8 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
 UPDATE webhook_rollup_progress SET summed_upto = %(upto)s
 
 -- name: take_halves
--- Returns the half hours to sum, and deletes those whose minutes were folded. Most rows are counted within a minute.
+-- Return the range of half hours to sum next, and delete the sums whose minutes were folded into hours. The range ends at least a
+-- minute before as_of, because most trail rows are counted within a minute.
 WITH
 due AS MATERIALIZED (
     SELECT greatest(p.halves_upto, p.folded_upto) AS since, p.folded_upto,
@@ -423,7 +427,8 @@ UPDATE webhook_rollup_progress SET halves_upto = due.until FROM due RETURNING du
 UPDATE webhook_rollup_progress SET folded_upto = %(upto)s
 
 -- name: note_types
--- Events without a subscription have no trail, so this reads the events themselves, by their primary key.
+-- Record when each event type was last published. This reads the events themselves, because an event that no subscription gets has
+-- no trail. Each pass has its own lag, so the later ones find events that committed late.
 WITH
 passes AS MATERIALIZED (
     SELECT p.lag, p.last_id, fencepost_uuid7(fencepost_now() - p.lag + interval '1 millisecond') AS stop FROM webhook_type_passes p

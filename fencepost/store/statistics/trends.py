@@ -66,8 +66,8 @@ def list_overdue(
 ) -> Sequence[Overdue]:
     """List due deliveries, longest overdue first, except those of paused subscriptions and tenants.
 
-    ``is_live`` leaves out what the alert ``queue.old`` does: our own events and, unless there is a
-    tenant (whose index has no lanes), replays.
+    ``is_live`` excludes the same deliveries as the alert ``queue.old``: Fencepost's own events, and
+    replays. With ``tenant``, replays are included, because the per-tenant index has no lanes.
     """
     scope, params = _scope(sub, None)
     lanes = _BACKLOG.busy_lanes if tenant is None else _BACKLOG.tenant_lanes

@@ -13,7 +13,7 @@ SELECT (SELECT count(*)
                  LIMIT %(maximum)s) c)
 
 -- name: list_overdue
--- The first rows overall are in the lanes whose heads are first, so only that many lanes are read.
+-- The N most overdue deliveries are in the N lanes whose first deliveries are most overdue, so only those lanes are read.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes}),
