@@ -38,10 +38,10 @@ SCOPES: Final = (
     "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes", PORTAL_LINKS,
     "incidents", "mail", "sources",
 )  # fmt: skip
-"""The parts of the API that a token can be limited to. The others are first path segments."""
+"""The parts of the API that a token can be limited to. Most are a route's first path segment."""
 
 MAX_NAME_LENGTH: Final = 64  # characters in a user or token name
-MAX_HOST_NAME_LENGTH: Final = 128  # characters in what a portal link says of its user and tenant
+MAX_HOST_NAME_LENGTH: Final = 128  # characters in the user and tenant names of a portal link
 MAX_TOKEN_DAYS: Final = 3650
 PORTAL_LINK_SECONDS: Final = 3600
 MAX_LINK_SECONDS: Final = 7 * 86400
@@ -95,7 +95,7 @@ def is_password(password: str, password_hash: str | None) -> bool:
 
     Pass None as the hash of an unknown account: the check then fails, but takes just as long.
     """
-    decoy = _decoy()  # always, so that the time it takes to create reveals nothing
+    decoy = _decoy()  # even for known accounts, so that its creation time reveals nothing
     too_long = len(_bytes(password)) > _MAX_PASSWORD_BYTES
     with _place():
         try:

@@ -39,8 +39,8 @@ _ENDPOINTS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 _NAME_CLAIMS: Final = ("preferred_username", "email", "name")
 _MAX_SUBJECT_LENGTH: Final = 255  # OpenID Connect Core, section 2
 _CHECK_CLIENT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
-_CALLS: Final = threading.BoundedSemaphore(16)
-"""Anyone can start a login, so a slow provider must not hold all of the server's threads."""
+_PROVIDER_SLOTS: Final = threading.BoundedSemaphore(16)
+"""Limits calls to the provider, so that anonymous logins cannot occupy all server threads."""
 
 
 class ProviderError(FencepostError):
@@ -95,9 +95,10 @@ def finish(settings: Settings, redirect_uri: str, attempt: Attempt, code: str) -
         claims = _validate(client, token, attempt.nonce)
         lacks_role = settings.oidc_roles and not claim_values(claims, settings.oidc_role_claim)
         if (lacks_role or not _name(claims)) and client.server_metadata.get("userinfo_endpoint"):
-            # Told of its lifetime, Authlib would renew a token that has a minute or less.
+            # Omit the expiry, or Authlib would try to refresh a token with under a minute left.
             bearer = {"access_token": token["access_token"], "token_type": "bearer"}
-            more = client.userinfo(token=bearer | {"userinfo": claims})  # compares the subjects
+            # Authlib checks that the subjects match.
+            more = client.userinfo(token=bearer | {"userinfo": claims})
             claims = {**more, **claims}
     values = claim_values(claims, settings.oidc_role_claim)
     roles = [role for value, role in settings.oidc_roles if value in values]
@@ -152,7 +153,7 @@ def _validate(client: _Client, token: Mapping[str, Any], nonce: str) -> dict[str
 @contextmanager
 def _connect(settings: Settings) -> Iterator[_Client]:
     """Discover the provider, and turn whatever fails in the block into a ProviderError."""
-    if not _CALLS.acquire(blocking=False):
+    if not _PROVIDER_SLOTS.acquire(blocking=False):
         raise ProviderError("too many logins are waiting for it; try again in a few seconds")
     try:
         yield _discover(settings)
@@ -165,7 +166,7 @@ def _connect(settings: Settings) -> Iterator[_Client]:
     except OSError as error:  # includes the errors of requests
         raise ProviderError(_describe_failure(error)) from None
     finally:
-        _CALLS.release()
+        _PROVIDER_SLOTS.release()
 
 
 def _discover(settings: Settings) -> _Client:

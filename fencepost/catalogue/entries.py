@@ -26,7 +26,7 @@ FEATURE: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
 _MAX_JSON_BYTES: Final = 500_000  # of an example, and of a schema
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
-_RULES: Final = frozenset({
+_VALIDATION_KEYWORDS: Final = frozenset({
     "type", "properties", "required", "items", "prefixItems", "enum", "const", "allOf", "anyOf",
     "oneOf", "not", "if", "$ref", "$schema", "$dynamicRef", "additionalProperties", "contains",
     "patternProperties", "unevaluatedProperties", "propertyNames", "dependentRequired",
@@ -41,8 +41,8 @@ _NOTES: Final = ("title", "description", "example", "default", "deprecated", "$"
 class EventType:
     """A described event type. ``example`` and ``schema`` are parsed JSON, or None.
 
-    No tenant sees or receives an ``internal`` type, and only those with its ``feature`` one that
-    names a feature. ``label`` is its name in a header template's ``{event.label}``.
+    No tenant sees or receives an ``internal`` type, and a type with a ``feature`` is limited to
+    tenants with that feature. ``label`` is the value of ``{event.label}`` in header templates.
     """
 
     name: str
@@ -60,12 +60,12 @@ class EventType:
 
     @property
     def shown_example(self) -> object:
-        """Its example, or else one that is made from its schema, or None."""
+        """The stored example, or else one generated from the schema, or None."""
         return make_example(self.schema) if self.example is None else self.example
 
     @property
     def is_private(self) -> bool:
-        """Whether it is closed to any tenant."""
+        """Whether the type is hidden from some or all tenants."""
         return self.internal or self.feature is not None
 
     @property
@@ -82,7 +82,7 @@ class Entry(EventType):
     has_schema: bool = False
     last_published_at: datetime | None = None
     mismatches: int = 0  # retained events that broke the schema; stops after MAX_COUNTED
-    findings: Sequence[Any] = ()  # the newest of them, from store.events.list_findings
+    findings: Sequence[Any] = ()  # the newest mismatches, from the store's list_findings
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +177,7 @@ def _schema(value: object) -> object:
     value = repair(value)
     compile_schema(value)
     # Unknown keywords are legal, so a payload pasted by mistake would pass and check nothing.
-    if isinstance(value, dict) and _RULES.isdisjoint(value):
+    if isinstance(value, dict) and _VALIDATION_KEYWORDS.isdisjoint(value):
         for key in value:
             if not key.startswith(_NOTES):
                 raise InvalidInputError(

@@ -1,4 +1,4 @@
-"""Makes an example payload from a JSON Schema. What it returns is valid."""
+"""Generates an example payload that is valid against a JSON Schema."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from urllib.parse import unquote
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
-_MAX_DEPTH: Final = 8  # optional fields end here; required ones go on
-_MAX_STEPS: Final = 20_000  # schemas visited and characters made
-_VARIANTS: Final = 3  # of each anyOf and oneOf
+_MAX_DEPTH: Final = 8  # below this depth, only required fields are generated
+_MAX_STEPS: Final = 20_000  # limit on schemas visited plus characters generated
+_VARIANTS: Final = 3  # alternatives tried in each anyOf and oneOf
 _FORMATS: Final = {
     "date-time": "2026-01-02T09:30:00Z", "date": "2026-01-02", "time": "09:30:00Z",
     "duration": "PT1H", "email": "name@example.com", "hostname": "example.com",
@@ -37,7 +37,7 @@ def make_example(schema: object) -> object:
                 InvalidInputError, ArithmeticError, LookupError, RecursionError, TypeError,
                 ValueError, re.error,
             ):  # fmt: skip
-                example = _Maker(schema, variant).make(schema, depth)
+                example = _ExampleGenerator(schema, variant).make(schema, depth)
                 if compile_schema(schema).is_valid(example):
                     return example
     return None
@@ -53,13 +53,13 @@ def resolve(root: object, ref: str) -> dict[str, Any]:
     return node if isinstance(node, dict) else {}
 
 
-class _Maker:
+class _ExampleGenerator:
     def __init__(self, root: dict[str, Any], variant: int) -> None:
         self._root = root
         self._variant = variant
         self._steps = 0
 
-    def _spend(self, steps: int = 1) -> int:
+    def _count_steps(self, steps: int = 1) -> int:
         self._steps += steps
         if self._steps > _MAX_STEPS:
             raise ValueError("too large")
@@ -67,7 +67,7 @@ class _Maker:
 
     def _flatten(self, schema: object) -> dict[str, Any]:
         """Merge a schema with those that it includes, and with one of its alternatives."""
-        self._spend()
+        self._count_steps()
         merged = dict(schema) if isinstance(schema, dict) else {}
         parts = list(merged.pop("allOf", ()))
         if "$ref" in merged:
@@ -87,7 +87,8 @@ class _Maker:
         schema = self._flatten(given)
         own = [schema[keyword] for keyword in ("example", "default") if keyword in schema]
         listed = schema["examples"] if isinstance(schema.get("examples"), list) else []
-        offered = [*listed, *own] if depth > 0 else []  # the last try does not trust them
+        # The last try, at depth 0, ignores the schema's examples, which may be invalid.
+        offered = [*listed, *own] if depth > 0 else []
         if values := [schema["const"]] if "const" in schema else offered or schema.get("enum"):
             return values[0]
         return self._of_kind(_kind(schema), schema, depth, name)
@@ -106,14 +107,14 @@ class _Maker:
             items = schema.get("items")
             first = items if isinstance(items, list) else schema.get("prefixItems", [])
             count = min(max(schema.get("minItems", 0), depth > 0), schema.get("maxItems", math.inf))
-            rest = [items] * self._spend(max(0, int(count) - len(first)))
+            rest = [items] * self._count_steps(max(0, int(count) - len(first)))
             return [self.make(each, depth - 1, name) for each in (*first, *rest)]
         if kind in {"integer", "number"}:
             return _number(schema, is_whole=kind == "integer")
         return self._text(schema, name) if kind == "string" else {"boolean": True}.get(kind)
 
     def _text(self, schema: dict[str, Any], name: str) -> str:
-        shortest = self._spend(schema.get("minLength", 0))
+        shortest = self._count_steps(schema.get("minLength", 0))
         if "pattern" in schema:
             parsed = import_module("re._parser").parse(schema["pattern"])
             texts = (self._matching(parsed, repeats) for repeats in (4, shortest, 0))
@@ -123,10 +124,10 @@ class _Maker:
         return text.ljust(shortest, "x")[: schema.get("maxLength")]
 
     def _matching(self, parsed: Iterable[tuple[object, Any]], repeats: int) -> str:
-        """Return a text for a parsed pattern. Open repetitions come this often."""
+        """Return text that matches a parsed regex, using ``repeats`` for open repetitions."""
         text = ""
         for operator, value in parsed:
-            self._spend()
+            self._count_steps()
             match str(operator):
                 case "LITERAL":
                     text += chr(value)
@@ -141,7 +142,7 @@ class _Maker:
                 case "MAX_REPEAT" | "MIN_REPEAT":
                     once = self._matching(value[2], repeats)
                     count = max(value[0], min(repeats if len(once) == 1 else 0, value[1]))
-                    self._spend(count * len(once))
+                    self._count_steps(count * len(once))
                     text += once * count
                 case _:  # anchors and look-arounds
                     pass

@@ -14,9 +14,11 @@ from fencepost.text import one_line
 if TYPE_CHECKING:
     from jsonschema_rs import ValidationError, Validator
 
-_BACKTRACKS: Final = 100_000  # only patterns with look-around or back references need any
+_BACKTRACK_LIMIT: Final = 100_000  # only patterns with look-around or back references backtrack
 _MAX_PATH_LENGTH: Final = 120  # characters of a path, and of an explanation
-_QUOTING_KEYS: Final = frozenset({"additionalProperties", "unevaluatedProperties", "propertyNames"})
+_RULES_THAT_QUOTE_KEYS: Final = frozenset(
+    {"additionalProperties", "unevaluatedProperties", "propertyNames"}
+)
 
 
 def compile_schema(schema: object) -> Validator:
@@ -25,14 +27,14 @@ def compile_schema(schema: object) -> Validator:
 
     if not isinstance(schema, dict | bool):
         raise InvalidInputError("schema", "schema must be a JSON Schema: an object, true or false")
-    patterns = jsonschema_rs.FancyRegexOptions(backtrack_limit=_BACKTRACKS)
+    patterns = jsonschema_rs.FancyRegexOptions(backtrack_limit=_BACKTRACK_LIMIT)
     try:
         return jsonschema_rs.validator_for(
             schema, offline=True, mask="the value", pattern_options=patterns
         )
     except jsonschema_rs.ValidationError as error:
         reason = error.message
-        if error.kind.name == "anyOf":  # a rule of the meta-schema, which would only confuse
+        if error.kind.name == "anyOf":  # the meta-schema's own message would confuse users
             reason = f"{json.dumps(error.instance, default=str)} is not allowed here"
         if error.instance_path:
             reason = f"{_path(error.instance_path)}: {reason}"
@@ -72,14 +74,14 @@ def find_mismatch(
         reason = error.message
         if not may_quote_keys:
             path = _path(_masked_steps(error, document))
-            if error.kind.name in _QUOTING_KEYS:
+            if error.kind.name in _RULES_THAT_QUOTE_KEYS:
                 reason = "a property is not allowed"
         return f"{_short(path)}: {_short(reason)} (rule: {_short(str(rule))})"
     return None
 
 
 def _masked_steps(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON
-    for step in error.instance_path:  # a key of digits comes as a number, like an index
+    for step in error.instance_path:  # the validator reports a numeric key as an int, like an index
         if isinstance(value, list):
             yield step
             value = value[int(step)]

@@ -1,4 +1,4 @@
-"""Rewrites what is valid in a JSON Schema, but that the validator cannot compile.
+"""Rewrites valid JSON Schema constructs that the validator cannot compile.
 
 This is done before a schema is stored, so that producers and workers of any version can use it.
 """
@@ -29,16 +29,19 @@ _ESCAPE: Final = r"\\(?:[pPu]\{[^}]*\}|.)"
 _CLASS: Final = rf"\[(?:{_ESCAPE}|[^\]\\])*\]"
 _TOKEN: Final = re.compile(rf"{_CLASS}|{_ESCAPE}|\{{[\d,]+\}}|.", re.DOTALL)
 _SET: Final = re.compile(r"\\[dDsSwWpP].*")
-_COUNTED: Final = re.compile(rf"\^({_CLASS}|{_ESCAPE}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$")
+_COUNTED_REPETITION: Final = re.compile(
+    rf"\^({_CLASS}|{_ESCAPE}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$"
+)
 _SPELLINGS: Final = {
     "{": r"\{", "}": r"\}", "[^]": r"[\s\S]", r"\0": r"\x00", r"\A": "^", r"\Z": "$", r"\z": "$",
 }  # fmt: skip
 
 
 def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> object:
-    """Return a schema that means the same, as far as possible in terms that can be compiled.
+    """Return an equivalent schema, rewritten where possible so that it compiles.
 
-    A ``pattern`` that still cannot is an error, or is left out and given to ``on_dropped``.
+    A ``pattern`` that still does not compile raises InvalidInputError or, if ``on_dropped`` is
+    given, is removed and passed to it.
     """
     try:
         repaired = deepcopy(schema)
@@ -79,10 +82,11 @@ def _parts(schema: object) -> Iterator[dict[str, Any]]:
 
 
 def _repair_pattern(schema: dict[str, Any]) -> bool:
-    """Return whether the schema's pattern can be compiled afterwards."""
+    """Rewrite the schema's pattern in place, and return whether it now compiles."""
     pattern = schema["pattern"] = _escape_literals(schema["pattern"])
-    # The validator makes a copy of a class for each repetition, and runs out of room.
-    if not _compiles(pattern) and (counted := _COUNTED.fullmatch(pattern)):
+    # The validator expands a counted repetition such as [a-z]{1,5000} and hits its size limit, so
+    # move the counts to minLength and maxLength.
+    if not _compiles(pattern) and (counted := _COUNTED_REPETITION.fullmatch(pattern)):
         one, least, comma, maximum = counted.groups()
         lengths = {"minLength": int(least)}
         if maximum or not comma:

@@ -22,7 +22,7 @@ _PARSER_ERROR: Final = re.compile(
     r"(?:missing (?P<missing>'.+?') at|(?P<unknown>token recognition error at:)|[a-z ]+ input)"
     r" '(?P<text>.*)'"
 )
-_OTHER_LANGUAGES_SYNTAX: Final = {  # of other languages
+_OTHER_LANGUAGES_SYNTAX: Final = {
     token: advice
     for words, advice in {
         "= ===": "compare with ==",
@@ -43,7 +43,7 @@ _SYNONYMS: Final = {
     "tostring": "string", "tolowercase": "lowerAscii", "lower": "lowerAscii", "now": "event.time",
     "touppercase": "upperAscii", "upper": "upperAscii", "some": "exists", "every": "all",
 }  # fmt: skip
-_WANTS: Final = {
+_ARGUMENT_ADVICE: Final = {
     "timestamp": 'takes seconds since 1970, or a time such as "2026-01-31T12:00:00Z"',
     "duration": 'takes a text such as "1h30m" in h, m, s, ms, us or ns, of at most 292 years',
     "matches": "needs a valid regular expression, without look-around or back references",
@@ -53,7 +53,7 @@ _WANTS: Final = {
 
 
 def syntax_error(text: str, error: ValueError) -> ExpressionError:
-    """Return the library's complaint about the syntax, with advice for a habit from elsewhere."""
+    """Convert the CEL library's syntax error, adding advice if it is another language's syntax."""
     found = _SYNTAX.search(str(error))
     message = "it cannot be read"
     if found:
@@ -70,7 +70,7 @@ def syntax_error(text: str, error: ValueError) -> ExpressionError:
 
 
 def _in_words(complaint: str) -> str:
-    """Replace the parser's terms."""
+    """Reword a message of the CEL parser in plain English."""
     found = _PARSER_ERROR.fullmatch(complaint)
     if found is None:
         return "this cannot be read"
@@ -104,7 +104,7 @@ def named(types: Types) -> str:
 
 
 def no_condition(part: Node, types: Types) -> ExpressionError:
-    """Return the error for a value that stands where true or false must."""
+    """Return the error for a non-boolean value that is used as a condition."""
     fix = "write out each comparison" if part.kind == "literal" else "compare it with == or != null"
     return ExpressionError(f"{part.quote} is {_a(types)}, not true or false; {fix}", part.start)
 
@@ -114,7 +114,7 @@ def misfit(node: Node, types: Sequence[Types]) -> ExpressionError:
     return ExpressionError(_misfit(node, types), node.at)
 
 
-def _misfit(node: Node, types: Sequence[Types]) -> str:  # noqa: PLR0911 - one for each mistake
+def _misfit(node: Node, types: Sequence[Types]) -> str:  # noqa: PLR0911 - a return per mistake
     for part, one in zip(node.parts, types, strict=False):
         if one == {"null"} and part.kind != "literal":
             return f"{part.quote} is null; test {part.quote} != null first"
@@ -152,7 +152,7 @@ def _conversion(node: Node, types: Sequence[Types]) -> str:
 def refused(node: Node) -> ExpressionError:
     """Return the error for operands of the right types, but with values that a node cannot take."""
     if node.kind == "call":
-        message = f"{node.name}() {_WANTS.get(node.name, 'cannot take these arguments')}"
+        message = f"{node.name}() {_ARGUMENT_ADVICE.get(node.name, 'cannot take these arguments')}"
     elif node.kind == "map":
         message = "the keys of a map must be strings, ints or bools, and must differ"
     else:

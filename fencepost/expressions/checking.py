@@ -1,4 +1,4 @@
-"""Finds what can never work in an expression, whatever the payload, so that it is not saved."""
+"""Static checks that reject an expression on saving if it would fail for every payload."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _EVENT_FIELDS: Final = {
     "time": Types({"timestamp"}),
     "type": _STRING,
 }
-_EVENT: Final = Types({"map"})  # told from other maps by its identity
+_EVENT: Final = Types({"map"})  # compared with `is`, to distinguish the event from other maps
 _VARIABLES: Final = {"event": _EVENT, "payload": JSON | {"bytes"}}
 _TYPE_NAMES: Final = "bool bytes double int list map null_type string type uint".split()  # noqa: SIM905
 _FUNCTIONS: Final = {name for name in SIGNATURES if name[0].isalpha()} - {"in"} | {"has", *LOOPS}
@@ -38,7 +38,7 @@ _SAMPLES: Final[dict[str, object]] = {
     "matches": "",
     **dict.fromkeys(CALENDAR.split(), datetime(2000, 1, 1, tzinfo=UTC)),
 }
-"""Receivers on which to try a pattern or a time zone."""
+"""Sample values to call these methods on, to validate a constant pattern or time zone."""
 _ROUNDING: Final = frozenset({"math.ceil", "math.floor", "math.round", "math.trunc"})
 
 
@@ -66,13 +66,13 @@ def _infer(node: Node, variables: Mapping[str, Types]) -> Types:
         raise advice.unknown(node, "function", _FUNCTIONS)
     deciding = {"&&": "false", "||": "true"}.get(node.name)
     if any(part.text == deciding for part in node.parts) and _is_constant(node):
-        return _BOOL  # whatever the other operands are
+        return _BOOL  # short-circuits, so the other operands are not checked
     keys = uint_keys(node)
     types = tuple(Types({"int"}) if p in keys else _infer(p, variables) for p in node.parts)
     return _infer_from_parts(node, types, variables)
 
 
-def _infer_from_parts(  # noqa: PLR0911 - one for each kind of node
+def _infer_from_parts(  # noqa: PLR0911 - a return per kind of node
     node: Node, types: tuple[Types, ...], variables: Mapping[str, Types]
 ) -> Types:
     match node.kind:
@@ -107,7 +107,7 @@ def _field(node: Node, whole: Types) -> Types:
 
 
 def _items(whole: Types) -> Types:
-    """Return the types of what a list or map holds. Only a part of the payload holds JSON."""
+    """Return the possible types of a list's or map's items: JSON in the payload, otherwise any."""
     return JSON if whole in (JSON, _VARIABLES["payload"]) else ANY
 
 
@@ -128,7 +128,8 @@ def _loop(node: Node, variables: Mapping[str, Types]) -> Types:
 def _map(node: Node, types: tuple[Types, ...]) -> Types:
     seen = set()
     for key, one in zip(node.parts[::2], types[::2], strict=True):
-        if not one & {"string", "int", "bool"}:  # the library tells a uint from an equal int
+        # No uint keys: the CEL library treats 1u and 1 as different keys.
+        if not one & {"string", "int", "bool"}:
             raise advice.refused(node._replace(at=key.start))
         if key.kind == "literal":
             if (value := repr(evaluate(key, {}))) in seen:
@@ -195,7 +196,7 @@ def _check_body(node: Node) -> None:
 
 
 def _try_constants(node: Node) -> None:
-    """Evaluate the largest parts that are the same for every event."""
+    """Evaluate the largest constant subexpressions, to raise their errors now."""
     if _is_constant(node):
         evaluate(node, {})
         return
@@ -215,5 +216,5 @@ def _is_constant(node: Node, bound: frozenset[str] = frozenset()) -> bool:
         inside = bound | {variable.name}
         return _is_constant(whole, bound) and all(_is_constant(body, inside) for body in bodies)
     if node.kind == "name":
-        return node.name in bound  # the name of a type may be a loop's variable further out
+        return node.name in bound  # even a type's name may be shadowed by an outer loop's variable
     return all(_is_constant(part, bound) for part in node.parts)

@@ -1,7 +1,7 @@
-"""Decides filters that only compare fields with constants, without the evaluator's process.
+"""A fast path that evaluates simple filters, which compare fields with constants, in process.
 
-They cannot take long, and the way there and back costs more than the rest of a fan-out. Whatever
-is in any doubt, such as a missing field or values of two types, is left to the evaluator.
+Such filters are always quick, and a round trip to the evaluator process costs more than the rest of
+a fan-out. Any unclear case, such as a missing field or mixed types, goes to the evaluator.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _Comparison(NamedTuple):
 
 
 def decide(job: Job) -> Matched | Rejected | None:
-    """Return what the evaluator would make of a filter, or None if it has to be asked."""
+    """Return a simple filter's result, or None if the evaluator process is needed."""
     if job.purpose != "filter" or len(job.text) > _MAX_TEXT_LENGTH:
         return None
     if len(job.subject.payload) > _MAX_PAYLOAD_BYTES or not (comparisons := _read(job.text)):
@@ -70,7 +70,7 @@ def _read(text: str) -> list[_Comparison] | None:
 
 
 def _comparison(node: Node) -> _Comparison:
-    """Raise ValueError or KeyError if the node is anything else."""
+    """Convert a node that compares a field with a constant, or raise ValueError or KeyError."""
     field, literal = node.parts
     path: list[str] = []
     while field.kind == "field":

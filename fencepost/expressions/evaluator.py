@@ -1,7 +1,7 @@
-"""The process that evaluates expressions and schemas, and is ended if one takes too much.
+"""The child process that evaluates expressions and schemas under CPU and memory limits.
 
-It talks MessagePack on standard input; see ``sandbox.py`` for the other side. No message that it
-sends contains a value from a payload.
+It exchanges MessagePack on standard input; see ``sandbox.py`` for the parent's side. Its error
+messages never contain a value from a payload.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from fencepost.expressions.syntax import ExpressionError, Node
 from fencepost.expressions.values import read_payload
 
 _LARGE_BYTES: Final = 16_384
-_FREE_COMPILING, _MAX_COMPILING = 0.01, 0.25
-"""Seconds. Compiling happens once, so its usual time says nothing about an expression's cost."""
+_FREE_COMPILE_SECONDS, _MAX_COMPILE_SECONDS = 0.01, 0.25
+"""Seconds of compile time that are not charged to a job, since it is cached, and the limit."""
 _KILLS: Final = {-signal.SIGPROF: "slow", -signal.SIGABRT: "memory", -signal.SIGSEGV: "memory"}
 _RENEW: Final = 75
 """The exit status with which a process asks to be replaced."""
@@ -49,7 +49,7 @@ def _programs(purpose: str, text: str, *, has_large: bool) -> list[tuple[Node, c
 
 
 def _allow(seconds: float) -> None:
-    """Have the kernel end this process after so much more processor time, or never for 0."""
+    """Have the kernel kill this process after this much more processor time; 0 cancels that."""
     signal.setitimer(signal.ITIMER_PROF, seconds)
 
 
@@ -69,16 +69,16 @@ class Evaluator:
     ) -> tuple[str, object, float]:
         """Return ``ok``, ``error`` or ``memory``, a value, and the seconds to charge.
 
-        ``limits`` are the seconds for the job itself, and for loading a large payload or finding
+        ``limits`` are time limits: for the job itself, and for loading a large payload or finding
         the cause of a failure.
         """
         purpose, text, fields, event, content_type = job
         seconds, spare = limits
         began = time.thread_time()
         try:
-            _allow(spare if purpose == "schema" else _MAX_COMPILING)
+            _allow(spare if purpose == "schema" else _MAX_COMPILE_SECONDS)
             work = self._compile(purpose, text, content_type, spare)
-            began = min(began + _FREE_COMPILING, time.thread_time())
+            began = min(began + _FREE_COMPILE_SECONDS, time.thread_time())
             is_large = len(payload) > _LARGE_BYTES
             _allow(spare if is_large else seconds)
             if purpose in {"filter", "transform"}:
@@ -99,7 +99,7 @@ class Evaluator:
         except MemoryError:
             kind = "memory"
             value = None
-        except BaseException as error:  # noqa: BLE001 - a panic in Rust is no Exception
+        except BaseException as error:  # noqa: BLE001 - a Rust panic is not an Exception
             kind = "error"
             value = f"it cannot be evaluated ({type(error).__name__})"
         _allow(0)
@@ -137,13 +137,13 @@ class Evaluator:
         self._variables[name] = value
 
     def _filter(self, text: str, spare: float) -> str | None:
-        """Return the first condition that is false. As in CEL, that outweighs any error."""
+        """Return the first false condition, or None. As in CEL, false wins over errors."""
         failed = None
         is_boolean = True
         for node, condition in _programs("filter", text, has_large=self._has_large):
             try:
                 value = condition.execute(self._context)
-            except Exception:  # noqa: BLE001 - explained below
+            except Exception:  # noqa: BLE001 - _cause finds the reason below
                 failed = failed or node
                 continue
             if value is False:
@@ -178,7 +178,7 @@ def _answer(parent: socket.socket, kind: str, value: object, seconds: float) -> 
 
 
 def _serve(parent: socket.socket, evaluator: Evaluator, is_busy: mmap.mmap, memory: int) -> int:
-    """Answer the jobs of each batch until its budget is spent. Return the exit status."""
+    """Run each batch's jobs until its time budget is spent, and return the exit status."""
     with parent.makefile("rb") as stream:
         while size := int.from_bytes(stream.read(4)):
             budget, limits, payloads, jobs = msgspec.msgpack.decode(stream.read(size))
@@ -193,18 +193,19 @@ def _serve(parent: socket.socket, evaluator: Evaluator, is_busy: mmap.mmap, memo
                 _answer(parent, kind, value, seconds)
                 if kind == "memory":
                     return _RENEW
-            # What others have left in the caches must not count against an expression's memory.
+            # Restart once half of the memory limit is used, so that caches filled by earlier jobs
+            # do not count against a later expression.
             if resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _RSS_UNIT > memory // 2:
                 return _RENEW
     return 0
 
 
 def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
-    """Serve the parent from a fork, and answer for each fork that a job has ended.
+    """Serve the parent from a fork, and report the failure if a job gets that fork killed.
 
-    The library cannot be interrupted, but a new fork is ready within a millisecond or two.
+    The CEL library cannot be interrupted, but a new fork is ready within a millisecond or two.
     """
-    for number in (signal.SIGINT, signal.SIGTERM):  # a draining worker still needs answers
+    for number in (signal.SIGINT, signal.SIGTERM):  # a draining worker still needs results
         signal.signal(number, signal.SIG_IGN)
     for limit, maximum in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_DATA, memory_bytes)):
         with suppress(ValueError, OSError):  # the limit is lower already

@@ -1,4 +1,4 @@
-"""The functions that we give the library: its extensions, ours, and corrections of its own.
+"""The functions registered with the CEL library: its extensions, ours, and fixes for built-ins.
 
 The library tries its own function of a name first, and ours only for other types of arguments.
 Names that begin with ``_`` are called by what ``rewriting.py`` writes.
@@ -51,17 +51,17 @@ _CALENDAR: Final[dict[str, Callable[[datetime], int]]] = {
 
 
 def _require(condition: object) -> bool:
-    """Fail the expression otherwise. ``advice.py`` words the message."""
+    """Fail the expression unless ``condition`` holds. ``advice.py`` supplies the message."""
     if not condition:
         raise ValueError
     return True
 
 
-# Times go back to the library as text, since Python's lack nanoseconds.
+# Times are returned to the CEL library as text, because Python's types lack nanoseconds.
 
 
 def _timestamp_text(value: object, text: str) -> str:
-    """Return a time in UTC. The library would keep an offset, and count hours and days in it."""
+    """Return a timestamp as UTC text, or the library's getHours() etc. would use its offset."""
     fraction = ""
     if type(value) is int:
         at = _EPOCH + timedelta(seconds=value)
@@ -81,17 +81,21 @@ def _nanoseconds(text: str) -> int:
 
 
 def _is_duration_text(value: str | timedelta) -> bool:
-    """Check a text, since the library ignores what it cannot read and clips what is too long."""
+    """Return whether a value is duration text, and raise if that text is invalid or too long.
+
+    The CEL library would ignore what it cannot parse, and clamp a duration that is too long.
+    """
     return not isinstance(value, timedelta) and _require(_nanoseconds(value) in _INT64)
 
 
 def _string(value: object, text: str) -> str:
-    """Correct the ``text`` that the library has made of a value."""
+    """Fix ``text``, the result of the CEL library's ``string(value)``."""
     if isinstance(value, bytes):
         return str(unwrapped(value)) if is_wrapped(value) else value.decode()
     if isinstance(value, timedelta):
         _require(abs(value) <= MAX_DURATION)
-        length = min(_nanoseconds(text), 2**64 - _nanoseconds(text))  # it wraps negative ones
+        # The library wraps negative durations around at 2**64.
+        length = min(_nanoseconds(text), 2**64 - _nanoseconds(text))
         return f"{'-' * text.startswith('-')}{Decimal(length).scaleb(-9).normalize():f}s"
     return _timestamp_text(value, text) if isinstance(value, datetime) else text
 
@@ -125,7 +129,7 @@ def _distinct(items: list[object]) -> list[object]:
 
 
 def _of_one_kind(function: Callable[[list[Any]], object], *arguments: Any) -> object:  # noqa: ANN401
-    """Call a function that orders a list or several arguments. Python would order true and 2."""
+    """Call min, max or sort, rejecting large integers and booleans mixed with other types."""
     items = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], list) else arguments
     _require(len({isinstance(item, bool) for item in items}) <= 1)
     _require(not any(map(is_wrapped, items)))
@@ -144,7 +148,7 @@ def _compare(one: object, other: object) -> float:
 
 
 def _checked(name: str, function: Callable[..., object]) -> Callable[..., object]:
-    """Hold a function to its signature, and its integers to 64 bits."""
+    """Wrap a function to check its argument types, and that an integer result fits in 64 bits."""
 
     def call(*arguments: object) -> object:
         _require(result_of(name, tuple(Types({type_name(one)}) for one in arguments)))

@@ -1,9 +1,9 @@
-"""Shares the evaluation of expressions between tenants.
+"""Schedules the evaluation of expressions fairly between tenants.
 
-Expressions begin in the quick lane, whose process gives each a few milliseconds. One that needs
-more moves to the slow lane, which has a process of its own, and goes there directly until it is
-quick again. In each lane the owner that has used the least processor time goes next. All accounts
-are kept in processor time, so a busy machine changes nothing about whose turn it is.
+Expressions start in the quick lane, whose process allows each a few milliseconds. An expression
+that needs more moves to the slow lane, which has its own process, and stays there until it is quick
+again. In each lane, the owner (tenant) that has used the least processor time goes next. Usage is
+measured in processor time, so load on the machine does not affect the order.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ TURN_SECONDS: Final = 0.002
 """A lane picks the next owner after this much processor time, or after one longer job."""
 
 FREE_SECONDS, DETOUR_SECONDS = 0.0005, 0.01
-"""What ``try_quickly`` may spend: about what a delivery costs for each job, and so much more."""
+"""The budget of ``try_quickly``: a free amount per job (about a delivery's cost), plus a total."""
 
 _MIN_SECONDS: Final = 0.00002
-_BYTES_A_SECOND: Final = 50_000_000  # at which a body is encrypted and stored
+_BYTES_A_SECOND: Final = 50_000_000  # the assumed rate of encrypting and storing a body
 _DECAY: Final = 0.75
 _MAX_REMEMBERED: Final = 20_000
 
@@ -51,10 +51,10 @@ class Task:
 
 
 class Costs:
-    """The processor time to expect of each expression: its recent peak, which fades with each run.
+    """Estimates each expression's processor time as its recent peak, which decays with each run.
 
-    A new expression is expected to be like its owner's other new ones, or an owner could hold up
-    the quick lane with one after another. The caller must hold a lock.
+    A new expression inherits the estimate of its owner's other new expressions. Otherwise an owner
+    could block the quick lane with a stream of new slow ones. The caller must hold a lock.
     """
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class Costs:
 
 @dataclass(slots=True)
 class _Lane:
-    """Start-time fair queueing. An owner that was idle begins level with those that are served."""
+    """A start-time fair queue of tasks by owner. An owner earns no credit while idle."""
 
     sandbox: Sandbox
     is_busy: bool = False
@@ -90,7 +90,7 @@ class _Lane:
         return self.queues[owner]
 
     def take(self, cost: Callable[[Job], float]) -> list[Task]:
-        """Remove the tasks of one turn, of which each owner gets an equal part."""
+        """Dequeue the tasks for one turn, whose time is divided equally among the owners."""
         owners = sorted(self.queues, key=lambda o: self.used[o] + cost(self.queues[o][0].job))
         self.level = min(self.used[owner] for owner in owners)
         if len(self.used) > len(owners) + _MAX_REMEMBERED:
@@ -154,7 +154,7 @@ class Lanes:
             if lane.is_busy or not lane.queues:
                 return []
             tasks = lane.take(self._costs.of if is_slow else self._cost_if_quick)
-            if not is_slow:  # they may have turned out to be slow while they waited
+            if not is_slow:  # a queued task's expression may have proved slow in the meantime
                 self.submit([task for task in tasks if not self._cost_if_quick(task.job)])
                 if not (tasks := [task for task in tasks if not task.is_slow]):
                     return []
@@ -183,7 +183,7 @@ class Lanes:
             lane.queue(task.job.owner).appendleft(task)
 
     def run(self, jobs: Sequence[Job]) -> list[Result]:
-        """Return the result of each job. The threads that wait here evaluate for each other."""
+        """Return the result of each job. While waiting, a thread also runs other threads' jobs."""
         return [self._run(Task(job)) for job in jobs]
 
     def _run(self, task: Task) -> Result:
@@ -224,11 +224,11 @@ class Lanes:
         return results
 
     def _cost_if_quick(self, job: Job) -> float:
-        """Return what a job takes of the quick lane: nothing if it belongs in the slow one."""
+        """Return a job's estimated cost, or 0 if the job belongs in the slow lane."""
         return cost if (cost := self._costs.of(job)) < QUICK_SECONDS else 0
 
     def _evaluate(self, jobs: Sequence[Job], *, is_slow: bool) -> list[tuple[Result | None, float]]:
-        """Return the first results and their costs. None is for a job that needs the slow lane."""
+        """Run jobs for one turn, and return results and costs. None means "needs the slow lane"."""
         limits = {} if is_slow else {"limit": QUICK_SECONDS, "spare": QUICK_SECONDS}
         answers = self._lanes[is_slow].sandbox.run_some(jobs, budget=TURN_SECONDS, **limits)
         done: list[tuple[Result | None, float]] = []
@@ -243,4 +243,4 @@ class Lanes:
 
 
 shared: Final = Lanes()
-"""For checks and trials. A worker has its own."""
+"""The lanes for validating and trying out expressions. A worker has its own."""

@@ -1,4 +1,4 @@
-"""Compiles expressions for the library, evaluates them, and finds out why one failed."""
+"""Compiles and evaluates expressions with the CEL library, and finds the cause of a failure."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def read(text: str) -> Node:
 
 
 def program(node: Node, *, has_large: bool = False) -> cel.Program:
-    """Compile a part of an expression, as ``rewrite`` corrects it."""
+    """Compile a subexpression, after ``rewrite`` has worked around the library's bugs."""
     try:
         return _compile(rewrite(node, has_large=has_large))
     except ValueError:
@@ -118,10 +118,10 @@ def _explain(node: Node, values: list[Any]) -> ExpressionError:
         return ExpressionError(f"{node.name!r} is unknown", node.at)
     if node.name in SIGNATURES and not result_of(node.name, types):
         return advice.misfit(node, types)
-    return _lacking(node, values[0]) if node.name == "[]" else advice.refused(node)
+    return _missing_item_error(node, values[0]) if node.name == "[]" else advice.refused(node)
 
 
-def _lacking(node: Node, whole: object) -> ExpressionError:
+def _missing_item_error(node: Node, whole: object) -> ExpressionError:
     if isinstance(whole, list):
         return ExpressionError("a list is too short for its index; test size() first", node.at)
     key = ungrouped(node.parts[1])

@@ -1,4 +1,4 @@
-"""Replaces the constructs for which the library gives a wrong value or none."""
+"""Rewrites the constructs that the CEL library evaluates wrongly or not at all."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ def rewrite(node: Node, *, has_large: bool = False) -> str:
     ``has_large`` is for a payload with wrapped integers, which the library cannot compare.
     """
     parts = {part.start: rewrite(part, has_large=has_large) for part in node.parts}
-    for key in uint_keys(node):  # it tells them from equal ints
+    for key in uint_keys(node):  # the library treats 1u and 1 as different keys
         parts[key.start] = f"({key.text} <= 9223372036854775807u ? int({key.text}) : {key.text})"
     if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
-        # These would take a wrapped integer for bytes.
+        # These operations would treat a wrapped integer as bytes, so force an error with 1 / 0.
         parts = {
             part.start: _let(part, parts[part.start], lambda v: f"_is_large({v}) ? 1 / 0 : {v}")
             for part in node.parts
         }
     texts = list(parts.values())
-    better = _corrected(node, texts) or (has_large and _with_large(node, texts))
+    better = _corrected(node, texts) or (has_large and _rewrite_for_large_ints(node, texts))
     return better or splice(node, lambda part: parts[part.start])
 
 
-def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR0911 - one a fault
+def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR0911 - case per bug
     def let(write: Callable[[str], str]) -> str:
         return _let(node.parts[0], texts[0], write)
 
     match node.kind, node.name, texts:
-        case "call", "size", [_]:  # it counts a string's bytes
+        case "call", "size", [_]:  # the library counts bytes, not characters
             return let(lambda v: f"type({v}) == type('') ? _size({v}) : size({v})")
         case "call", "string", [_]:
             return let(lambda v: f"_string({v}, string({v}))")
@@ -42,16 +42,17 @@ def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR09
             return let(lambda v: f"timestamp(_timestamp({v}, string({v})))")
         case "call", "duration", [_]:
             return let(lambda v: f"_is_duration_text({v}) ? duration({v}) : {v}")
-        case "call", "matches", [text, pattern] if node.at == node.start:  # it has only the method
+        # The library has matches() only as a method.
+        case "call", "matches", [text, pattern] if node.at == node.start:
             return f"({text}).matches({pattern})"
-        case "operator", "-", [_]:  # it negates true, and the lowest int to itself
+        case "operator", "-", [_]:  # the library accepts -true, and overflows on the lowest int
             return let(lambda v: f"_can_negate({v}) ? -{v} : {v}")
-        case "operator", "!", [operand]:  # it drops !! unchecked
+        case "operator", "!", [operand]:  # the library drops !! without checking the type
             return f"!({operand})"
         case "operator", "+", [left, right] if node.parts[0][:2] == ("call", "duration"):
-            return f"({right} + {left})"  # it adds to a timestamp only in this order
+            return f"({right} + {left})"  # the library only supports timestamp + duration
         case "operator", "+", [left, right] if _may_be_map(node.parts[1]):
-            # It appends a map's keys to a list.
+            # For list + map the library appends the map's keys, so force an error with 1 / 0.
             checked = _let(node.parts[1], right, lambda v: f"type({v}) == type({{}}) ? 1 / 0 : {v}")
             return f"{left} + {checked}"
         case "call", name, _ if name in _EXTREMES and any(map(_is_uint, node.parts)):
@@ -64,7 +65,7 @@ def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR09
             return None
 
 
-def _with_large(node: Node, texts: list[str]) -> str | None:
+def _rewrite_for_large_ints(node: Node, texts: list[str]) -> str | None:
     match node.kind, node.name, texts:
         case "operator", operator, [left, right] if operator in ORDERINGS:
             return f"(_compare({left}, {right}) {operator} 0.0)"

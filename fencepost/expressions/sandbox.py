@@ -1,7 +1,7 @@
 """Runs filters, transformations and schema checks in a child process.
 
-Customers write expressions, and the library can be neither interrupted nor limited. In a process
-of its own, one that takes too much time or memory ends only that process.
+Customers write expressions, and the CEL library can be neither interrupted nor limited. An
+expression that uses too much time or memory therefore kills only the child process.
 """
 
 from __future__ import annotations
@@ -63,18 +63,18 @@ class Subject(NamedTuple):
 
 
 class Job(NamedTuple):
-    """One expression or schema on one event. ``owner`` is the tenant whose turn it uses."""
+    """An expression or schema to run on an event. ``owner`` is the tenant charged for the time."""
 
     purpose: Purpose | Literal["check filter", "check transform", "schema"]
     text: str
     subject: Subject
     owner: str | None = None
-    content_type: str | None = None  # that a transformation names
+    content_type: str | None = None  # the subscription's transform_content_type
 
 
 @dataclass(frozen=True, slots=True)
 class Matched:
-    """The filter is true, or the check has found nothing."""
+    """The filter is true, or the schema or expression check has passed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Postponed:
-    """The expression was not evaluated, for a reason that passes."""
+    """The expression was not evaluated, for a temporary reason."""
 
     why: str
     delay: timedelta = timedelta(seconds=30)
@@ -135,7 +135,8 @@ class _Child:
         self._socket.settimeout(_SILENCE_SECONDS)
         self._stream = self._socket.makefile("rb")
         arguments = map(str, (MEMORY_BYTES, RESULT_BYTES, niceness))
-        kept = ("PYTHON", "LD_", "DYLD_", "HOME")  # without our keys
+        # All other variables are withheld, since they may hold keys.
+        kept = ("PYTHON", "LD_", "DYLD_", "HOME")
         environ = {name: value for name, value in os.environ.items() if name.startswith(kept)}
         with theirs:
             self._process = subprocess.Popen(  # noqa: S603 - our own program
@@ -150,7 +151,7 @@ class _Child:
     def ask(
         self, jobs: Sequence[Job], budget: float, limits: tuple[float, float]
     ) -> Iterator[tuple[str, Any, float]]:
-        """Yield an answer for each of the first jobs. Raise OSError if it ends or hangs."""
+        """Yield responses for the jobs that ran. Raise OSError if the process dies or hangs."""
         payloads: dict[int, tuple[int, bytes]] = {}
         encoded: list[object] = []
         size = 0
@@ -193,9 +194,9 @@ class _Child:
 
 
 class Sandbox:
-    """Evaluates batches, for any thread. The process starts on first use.
+    """Evaluates batches of jobs in a child process, which starts on first use. Thread-safe.
 
-    ``is_gentle`` gives it a low priority, so that it takes the processor time that others leave.
+    ``is_gentle`` gives the process a low scheduling priority.
     """
 
     def __init__(self, *, is_gentle: bool = False) -> None:
@@ -242,7 +243,7 @@ class Sandbox:
                 log.error("evaluator.failed status=%s error=%r", status, error)  # noqa: TRY400
                 done += [(BROKEN, 0.0)] * (len(jobs) - len(done))
             except BaseException:
-                # Its remaining answers must not be taken for the next batch's.
+                # End the child, or its unread responses would be taken for the next batch's.
                 _close(self._running)
                 raise
         return done

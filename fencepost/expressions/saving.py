@@ -27,7 +27,8 @@ def check_expression(purpose: Purpose, text: str) -> None:
     """Raise InvalidInputError if an expression is malformed, or would fail on every event."""
     if len(text) > MAX_LENGTH:
         raise InvalidInputError(purpose, f"{purpose} must be at most {MAX_LENGTH} characters long")
-    trial = Job(purpose, text, _SAMPLE, owner=str(hash(text)))  # so that it has a turn of its own
+    # A separate owner per expression, so that checks are scheduled fairly.
+    trial = Job(purpose, text, _SAMPLE, owner=str(hash(text)))
     check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
     for job in (check, trial):
         (result,) = lanes.shared.run([job])

@@ -77,7 +77,7 @@ _TABLE: Final = {
 }
 
 SIGNATURES: Final[dict[str, list[str]]] = {}
-"""Each name's forms, such as ``string int: string``. ``...`` is for one argument or more."""
+"""Each function's overloads, such as ``string int: string``. ``...`` means one or more."""
 for _names, _forms in _TABLE.items():
     for _name in _names.split():
         SIGNATURES.setdefault(_name, []).extend(_forms.split(", "))
@@ -85,7 +85,7 @@ for _names, _forms in _TABLE.items():
 
 @lru_cache(maxsize=4096)
 def result_of(name: str, arguments: tuple[Types, ...]) -> Types:
-    """Return the types that a function may give. There are none if it cannot take these."""
+    """Return a function's possible result types, which are empty if no overload matches."""
     result = Types()
     for form in SIGNATURES[name]:
         takes, gives = form.split(": ")

@@ -11,12 +11,12 @@ from fencepost.expressions.syntax import tokens
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """An expression.
+    """The fields of the payload and the event that an expression reads.
 
     Attributes:
         payload_fields: the top-level fields that it reads, or None if it needs the whole payload.
         event_fields: the same for ``event``.
-        reads_refs: it names ``event.refs``. Otherwise even the whole ``event`` lacks them.
+        reads_refs: whether it names ``event.refs``. If not, ``event`` is passed without them.
     """
 
     payload_fields: tuple[str, ...] | None
@@ -25,7 +25,7 @@ class Source:
 
     @property
     def reads_payload(self) -> bool:
-        """Whether the payload must be decrypted for it."""
+        """Whether the payload must be decrypted for the expression."""
         return self.payload_fields != ()
 
 

@@ -1,4 +1,4 @@
-"""The tree of an expression, which the library does not reveal."""
+"""Parses an expression into a syntax tree, because the CEL library does not expose its own."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _MAX_QUOTE_LENGTH: Final = 60
 LOOPS: Final = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
 ORDERINGS: Final = frozenset({"<", "<=", ">", ">="})
 RELATIONS: Final = ORDERINGS | {"==", "!=", "in"}
-_BINARY: Final = ({"||"}, {"&&"}, RELATIONS, {"+", "-"}, {"*", "/", "%"})  # loosest first
+_BINARY: Final = ({"||"}, {"&&"}, RELATIONS, {"+", "-"}, {"*", "/", "%"})  # lowest precedence first
 
 
 class ExpressionError(Exception):
@@ -56,8 +56,8 @@ class Node(NamedTuple):
             ``call`` or ``operator``.
         name: of the variable, field, function or operator, or the type of a literal.
         parts: the operands. A method's first is its receiver. A map has keys and values in turn,
-            ``has`` the map that it asks, and a loop its range, its variable and its bodies.
-        at: the index that messages point to.
+            ``has`` the map that it tests, and a loop its range, its variable and its bodies.
+        at: the offset in the source that error messages point to.
     """
 
     kind: str
@@ -152,7 +152,7 @@ class _Parser:
         return self._node("call", name, [receiver, *arguments], at)
 
     def _is_qualified(self, namespace: str, name: str) -> bool:
-        """Return False for a method of a loop variable that is named like a namespace."""
+        """Return whether ``namespace.name`` is a function, rather than a loop variable's method."""
         is_variable = re.search(rf"\.\s*(?:{'|'.join(LOOPS)})\s*\(\s*{namespace}\s*,", self._text)
         return not is_variable or name == "range"
 
@@ -224,7 +224,7 @@ def uint_keys(node: Node) -> list[Node]:
 
 
 def splice(node: Node, write: Callable[[Node], str]) -> str:
-    """Return a node's text, with what ``write`` makes of each of its parts in their places."""
+    """Return a node's text, with each of its parts replaced by ``write(part)``."""
     pieces = []
     done = node.start
     for part in node.parts:

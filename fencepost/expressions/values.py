@@ -15,8 +15,10 @@ import msgspec
 from fencepost.expressions.syntax import ExpressionError
 
 INTEGERS: Final = range(-(2**63), 2**64)
-"""What the library holds exactly. It would round any other integer to a double, so those are
-*wrapped*: their digits travel as bytes, which JSON does not have, after ``_MARK``."""
+"""The integers that the CEL library represents exactly; it would round others to doubles.
+
+Those are *wrapped*: passed as bytes (a type that JSON lacks), with ``_MARK`` before the digits.
+"""
 _MARK: Final = b"\xfflarge"
 _MARK_IN_JSON: Final = base64.b64encode(_MARK)
 
@@ -24,7 +26,7 @@ _TYPE_NAMES: Final = {
     type(None): "null", bool: "bool", int: "int", float: "double", str: "string", bytes: "bytes",
     list: "list", dict: "map", datetime: "timestamp", timedelta: "duration",
 }  # fmt: skip
-_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
+_DIGITS_TO_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
 _split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -41,10 +43,10 @@ def is_wrapped(value: object) -> bool:
 def read_payload(payload: bytes, fields: Sequence[str] | None) -> tuple[object, bool]:
     """Return a payload as JSON, or else as text or bytes, and whether it has wrapped integers.
 
-    An object may have only ``fields``.
+    If ``fields`` is given, the other keys of a top-level object may be omitted.
     """
     value = decode_payload(payload, fields)
-    if b"0" * 19 not in payload.translate(_AS_ZEROS):
+    if b"0" * 19 not in payload.translate(_DIGITS_TO_ZEROS):
         return value, False
     wrapped: list[int] = []
     return _wrap(value, wrapped), bool(wrapped)
@@ -65,7 +67,7 @@ def decode_payload(payload: bytes, fields: Sequence[str] | None) -> object:
 
 
 def _decode_leniently(payload: bytes) -> object:
-    """Accept a byte order mark, numbers out of range, and half a surrogate pair, as ``?``."""
+    """Decode JSON that has a byte order mark, huge numbers or lone surrogates (read as ``?``)."""
     return json.loads(json.dumps(json.loads(payload), ensure_ascii=False).encode(errors="replace"))
 
 
@@ -109,7 +111,7 @@ def to_json(value: object) -> bytes:
         raise ExpressionError("the keys of a map must be strings") from None
     if _MARK_IN_JSON in data:
         data = msgspec.json.encode(unwrapped(value), order="sorted")
-    if b"null" in data and not _is_finite(value):  # the encoder writes null for these
+    if b"null" in data and not _is_finite(value):  # the encoder writes infinity and NaN as null
         raise ExpressionError("JSON has no infinity and no NaN; test with math.isFinite() first")
     return data
 

@@ -42,12 +42,12 @@ class AlertKind(StrEnum):
 
     @property
     def is_about_node(self) -> bool:
-        """Whether one node of a fleet may raise it about another."""
+        """Whether the alert is about a node of a fleet. Another node may raise it."""
         return self.startswith("node.")
 
     @property
     def is_about_source(self) -> bool:
-        """Whether it is about a source. The alert's note then begins with its name."""
+        """Whether the alert is about a source. Its note then begins with the source's name."""
         return self.startswith("source.")
 
     @property
@@ -93,7 +93,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
             0.5, _10_MIN, _5_MIN, "{share} of all attempts are retries", among=100
         ),
         AlertKind.QUEUE_OLD: Rule(60, _5_MIN, _5_MIN, "A delivery has been due for {time}"),
-        # These are the incident's own times.
+        # This alert opens and closes with the same delays as the incident.
         AlertKind.SUBSCRIPTION_FAILING: Rule(
             0,
             TELL_AFTER,
@@ -118,7 +118,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
         AlertKind.SOURCE_FAILING: Rule(0, _1_MIN, _1_MIN, "Source {note}"),
         AlertKind.SOURCE_BEHIND: Rule(BEHIND_SECONDS, _1_MIN, _1_MIN, "Source {note}"),
         AlertKind.SOURCE_REFUSED: Rule(1, _IMMEDIATELY, _IMMEDIATELY, "Source {note}"),
-        # The thresholds of these are in store/fleet/nodes.py. Their note is the node's name.
+        # The thresholds of node alerts are in store/fleet/nodes.py. Their note is the node's name.
         AlertKind.NODE_AWAY: Rule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
         AlertKind.NODE_SLOT_LOST: Rule(
             0, _1_MIN, _5_MIN, "Node {note} has lost its replication slot and gets no changes"
@@ -145,7 +145,7 @@ MAX_COUNTED: Final = 1_000
 class Reading:
     """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
 
-    In a reading about a node, a source or a reason, ``subscription_id`` holds an id of that.
+    In a reading about a node, a source or a reason, ``subscription_id`` holds its id instead.
     ``since`` is when the problem began, if that is known.
     """
 
@@ -157,7 +157,7 @@ class Reading:
 
 
 def readings_of(survey: Survey) -> Sequence[Reading]:
-    """Return one reading for each reason that blocks deliveries, however many subscriptions'."""
+    """Return one reading per reason that blocks deliveries, counting the subscriptions affected."""
     readings = []
     for reason, hit in survey.by_reason().items():
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
@@ -196,11 +196,11 @@ class Alert:
     opened_at: datetime
     closed_at: datetime | None
     node: str | None = None
-    """The node that it is about. None on a single database."""
+    """The node that the alert is about. None on a single database."""
     tenant: str | None = None
-    """The subscription's. Customers choose their endpoints' names, so two may have the same."""
+    """The subscription's tenant, which tells apart endpoints that have the same name."""
     is_quiet: bool = False
-    """It is open, but no check has found its problem for a minute."""
+    """Whether the alert is still open although no check has found its problem for a minute."""
     incident_id: UUID | None = None
 
     @property

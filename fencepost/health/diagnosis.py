@@ -1,4 +1,4 @@
-"""The one health of a subscription or tenant, and the only place that decides it."""
+"""Decides the health of a subscription or tenant. No other module does."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from fencepost.health.incidents import RECENT, Health
 from fencepost.models import Tenant
 
 LATE: Final = timedelta(minutes=1)
-"""A shorter wait is no problem."""
+"""A wait that ends by itself counts as a problem only after this long."""
 
 _RANKS: Final = {health: rank for rank, health in enumerate(Health)}
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A reason that applies, with the worker's own message and one delivery, where known."""
+    """A reason for failed or delayed deliveries, with any worker's message and an example."""
 
     reason: Reason
     since: datetime | None = None
@@ -37,11 +37,11 @@ class Problem:
 
 
 class Trouble(NamedTuple):
-    """What health needs of an incident's record.
+    """The fields of an incident's record that a diagnosis needs.
 
     Attributes:
-        incident_id: None until the trouble counts.
-        since: its first failure, while it counts and goes on.
+        incident_id: None until the failures are enough to open an incident.
+        since: the time of the first failure, while the incident is open.
     """
 
     health: str
@@ -55,7 +55,7 @@ class Trouble(NamedTuple):
 
     @property
     def problem(self) -> Problem:
-        """Its cause, or that there were failures if it is over."""
+        """The cause of the failures, or just "failed" if the endpoint is recovering."""
         if self.health == Health.RECOVERING:
             return Problem(REASONS["failed"])
         return Problem(reason_of(self.cause), self.since, None, self.example_id)
@@ -65,8 +65,8 @@ class Signs(NamedTuple):
     """What one database knows about a subscription.
 
     Attributes:
-        trouble: its current incident or, failing that, one that still degrades it.
-        waits: why its deliveries are given back, not taken, or lost by us.
+        trouble: its current incident, or else a past one that still makes it degraded.
+        waits: why its deliveries are released, are not claimed, or fail on our side.
         has_delivered: a request has succeeded within ``RECENT``. Known only if there are waits.
     """
 
@@ -84,7 +84,7 @@ class Diagnosis:
     """A health and the problems behind it, the most serious first.
 
     Attributes:
-        failed: recent failures, like ``delivered`` and ``dead``.
+        failed: the number of recent failures. ``delivered`` and ``dead`` cover the same period.
     """
 
     health: Health = Health.HEALTHY
@@ -98,12 +98,12 @@ class Diagnosis:
 
     @property
     def full_name(self) -> str:
-        """The subscription's name, after its tenant's."""
+        """The subscription's name, prefixed with its tenant."""
         return full_name(self.tenant, self.name)
 
     @property
     def is_off(self) -> bool:
-        """Whether it is paused only because it is turned off."""
+        """Whether the subscription counts as paused only because it is turned off."""
         return self.health is Health.PAUSED and {p.reason.code for p in self.problems} == {"off"}
 
     @classmethod
@@ -114,7 +114,7 @@ class Diagnosis:
             return ranked[0]
         return replace(
             ranked[0],
-            problems=_each_once(chain.from_iterable(part.problems for part in ranked)),
+            problems=_unique_by_reason(chain.from_iterable(part.problems for part in ranked)),
             failed=sum(part.failed for part in parts),
             delivered=sum(part.delivered for part in parts),
             dead=sum(part.dead for part in parts),
@@ -122,12 +122,12 @@ class Diagnosis:
         )
 
     def for_customer(self) -> Diagnosis:
-        """Return it without what is only the operator's to know."""
+        """Return the diagnosis without workers' messages or details of problems on our side."""
         shown = (
             Problem(OUR_SIDE, each.since) if each.reason.whose is Whose.SENDER else each
             for each in self.problems
         )
-        problems = _each_once(replace(each, message=None) for each in shown)
+        problems = _unique_by_reason(replace(each, message=None) for each in shown)
         return replace(self, problems=problems)
 
 
@@ -137,7 +137,7 @@ def full_name(tenant: str | None, name: str) -> str:
 
 
 def diagnose(signs: Signs) -> Diagnosis:
-    """Decide a subscription's health: that of its incident, unless waits or a pause are worse."""
+    """Return a subscription's health: the worst of its pause, its incident and its waits."""
     trouble = signs.trouble
     incident_id = trouble.incident_id if trouble else None
     if signs.pause:
@@ -162,11 +162,11 @@ def diagnose(signs: Signs) -> Diagnosis:
 def _health_of_waits(waits: Sequence[Problem], signs: Signs) -> Health:
     if not waits:
         return Health.HEALTHY
-    is_stopped = any(_stops(wait, signs.now) for wait in waits)
+    is_stopped = any(_blocks_deliveries(wait, signs.now) for wait in waits)
     return Health.FAILING if is_stopped and not signs.has_delivered else Health.DEGRADED
 
 
-def _stops(wait: Problem, now: datetime) -> bool:
+def _blocks_deliveries(wait: Problem, now: datetime) -> bool:
     is_past = wait.reason.source is Source.FAILURE and now - (wait.since or now) > RECENT
     return wait.reason.stops and not is_past
 
@@ -176,12 +176,12 @@ def _counts(wait: Problem, now: datetime) -> bool:
 
 
 def _ranked(problems: Sequence[Problem]) -> Sequence[Problem]:
-    """Put what stops deliveries first. Workers are to blame for a delay only if nothing else is."""
+    """Sort blocking problems first. Report busy workers only if there is no other problem."""
     others = [each for each in problems if each.reason.code != "busy"]
-    return _each_once(sorted(others or problems, key=lambda each: not each.reason.stops))
+    return _unique_by_reason(sorted(others or problems, key=lambda each: not each.reason.stops))
 
 
-def _each_once(problems: Iterable[Problem]) -> Sequence[Problem]:
+def _unique_by_reason(problems: Iterable[Problem]) -> Sequence[Problem]:
     first: dict[str, Problem] = {}
     for each in problems:
         first.setdefault(each.reason.code, each)
@@ -215,24 +215,24 @@ class Survey:
     """The subscriptions that are neither healthy nor paused.
 
     Attributes:
-        estimates: how many more have each health and each reason, if not all were examined.
+        estimates: estimated counts, by health and reason, of the subscriptions not examined.
     """
 
     found: Mapping[UUID, Diagnosis] = field(default_factory=dict)
     estimates: Counter[str] = field(default_factory=Counter)
 
     def having(self, health: Health) -> list[UUID]:
-        """Return those of a health, with the most dead letters and failures first."""
+        """Return the subscriptions with this health, most dead letters and failures first."""
         rows = [(id_, each) for id_, each in self.found.items() if each.health is health]
         rows.sort(key=lambda row: (-row[1].dead, -row[1].failed, row[1].name, row[0]))
         return [id_ for id_, _ in rows]
 
     def ranked(self) -> list[UUID]:
-        """Return all, in the order of ``Health``."""
+        """Return the ids of all subscriptions found, worst health first."""
         return [id_ for health in Health for id_ in self.having(health)]
 
     def worst(self, maximum: int) -> list[UUID]:
-        """Return the first of ``ranked``."""
+        """Return the ids of up to ``maximum`` subscriptions, worst health first."""
         return self.ranked()[:maximum]
 
     def count(self) -> Counter[str]:

@@ -1,7 +1,7 @@
-"""The incident: the one record of an endpoint's trouble, and the rules by which it moves.
+"""Incidents: the record of an endpoint's failures, and the rules for its changes of state.
 
-A record begins with a failure, and opens when the trouble counts. One that never opens is deleted
-when the trouble has passed. Nothing here reads a clock or a database.
+A record is created at the first failure, and opens once failures reach a threshold. A record that
+never opens is deleted when the failures stop. This module reads no clock and no database.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from uuid import UUID
 from fencepost.deliveries.customer_wording import EXPRESSION_ERRORS
 
 RECENT: Final = timedelta(minutes=5)
-"""The attempts that make up a share of failures, from the start of that minute."""
+"""The window for failure rates. Its start is rounded down to a whole minute."""
 MANY: Final = 10
-"""So many failures count at once, in a row or as ``FAILING_SHARE`` of the recent attempts."""
+"""This many failures open an incident, if in a row or ``FAILING_SHARE`` of recent attempts."""
 LASTING: Final = timedelta(minutes=1)
-"""Fewer failures in a row count if they are this far apart."""
+"""Fewer than ``MANY`` failures in a row open an incident if they span this long."""
 FAILING_SHARE: Final = 0.5
 DEGRADED_SHARE: Final = 0.05
 
 QUIET: Final = timedelta(seconds=15)
-"""While failures are still many, a success recovers only after this long without another."""
+"""While the failure rate is still high, recovery needs a success and this long without failure."""
 CALM: Final = timedelta(seconds=1)
-"""Until then, it is recovering if ``MANY`` succeed in a row, this long after a failure."""
+"""An open incident is "recovering" once ``MANY`` succeed in a row, this long after a failure."""
 RECOVERY: Final = timedelta(minutes=15)
-"""Trouble within this time of a recovery belongs to the same incident."""
+"""Failures within this time after a recovery belong to the same incident."""
 
 TELL_AFTER: Final = timedelta(minutes=10)
 PAUSE_AFTER: Final = timedelta(days=5)
 REMIND_BEFORE: Final = timedelta(days=1)
 
 MAX_RELAPSE_STEPS: Final = 25
-"""Further relapses are only counted."""
+"""Relapses beyond this number are counted, but not added to the incident's history."""
 
 GONE: Final = "the endpoint answered 410 Gone"
 _FAILING: Final = "failing without one success since "
@@ -45,7 +45,7 @@ _MINUTE: Final = timedelta(minutes=1)
 
 
 class Health(StrEnum):
-    """How a subscription is doing. It is the first of these that applies."""
+    """A subscription's health. The first member that applies wins."""
 
     PAUSED = "paused"
     FAILING = "failing"
@@ -55,7 +55,7 @@ class Health(StrEnum):
 
 
 class Stage(StrEnum):
-    """How far an incident has come."""
+    """The stage that an incident has reached."""
 
     FAILING = "failing"
     TOLD = "told"
@@ -73,7 +73,7 @@ class PauseCause(StrEnum):
 
     @classmethod
     def of(cls, reason: str) -> PauseCause:
-        """Read it from the reason, which is all that 0.4.0's workers and other nodes pass on."""
+        """Derive the cause from the reason text, which is all that 0.4.0 and other nodes send."""
         if reason == GONE:
             return cls.GONE
         return cls.FAILING if reason.startswith(_FAILING) else cls.MANUAL
@@ -96,7 +96,7 @@ class Step(NamedTuple):
     """A line of an incident's history.
 
     Attributes:
-        note: the cause's code of an opening, relapse or pause, or how many endpoints were told.
+        note: the cause of an opening, relapse or pause, or the number of endpoints notified.
     """
 
     incident_id: UUID
@@ -110,7 +110,7 @@ class Outcome(NamedTuple):
 
     Attributes:
         cause: the error class, or None for successes.
-        delivery_id: of successes, the newest that has passed the filter, if any.
+        delivery_id: the failed delivery or, for successes, the newest that ran an expression.
         is_own: the event is an alert or a notice.
     """
 
@@ -126,9 +126,9 @@ class Outcome(NamedTuple):
 
 
 class Endpoint(NamedTuple):
-    """What the rules need of a subscription. ``resumed_at`` may be its tenant's.
+    """The fields of a subscription that the incident rules need.
 
-    One that is off counts as removed.
+    ``resumed_at`` may be when its tenant was resumed. A turned-off subscription counts as removed.
     """
 
     id: UUID
@@ -153,21 +153,22 @@ class Incident:
     """A row of ``webhook_incidents``.
 
     Attributes:
-        cause: the error class of the last failure, like ``status``.
+        cause: the error class of the last failure. ``status`` is its HTTP status.
         began_at: the first failure.
-        opened_at: when the trouble began to count.
+        opened_at: when the failures reached the threshold for an incident.
         pauses_at: a failure from then on pauses the subscription, unless a success comes first.
         paused_at: set while the subscription is paused, like ``pause_cause``.
         recovered_at: the success that ended the trouble. A relapse clears it.
-        closed_at: from then on, trouble is another incident.
-        settled_at: when nothing was missing any more.
-        is_of_own_events: only alerts and notices have failed, which nobody is told of.
+        closed_at: failures after this time start a new incident.
+        settled_at: when the last missing event was delivered or discarded.
+        is_of_own_events: only alerts and notices have failed, so nobody is notified.
         streak: the failures since the last success, the first at ``failing_since``.
         success_streak: the successes since the last failure, up to ``MANY``.
-        oldest_delivery_id: the oldest that has failed.
-        minutes: the ``RECENT`` ones. ``failed``, ``delivered`` and ``dead`` are their sums.
-        review_at: when time alone may change it.
-        steps: those that have not been stored yet.
+        oldest_delivery_id: the oldest delivery that has failed.
+        minutes: counts per minute within ``RECENT``.
+            ``failed``, ``delivered`` and ``dead`` are their sums.
+        review_at: when to re-evaluate the incident even without new outcomes.
+        steps: history entries that have not been stored yet.
     """
 
     id: UUID
@@ -219,7 +220,7 @@ class Incident:
 
     @property
     def is_open(self) -> bool:
-        """Whether the trouble counts and goes on."""
+        """Whether the incident has opened, and has neither recovered nor closed."""
         return bool(self.opened_at and not self.recovered_at and not self.closed_at)
 
     @property
@@ -239,7 +240,7 @@ class Incident:
             self._add_successes(outcome)
 
     def _add_failure(self, failure: Outcome, delivery_id: UUID) -> None:
-        """Count a failure. One that committed after a later success starts no streak."""
+        """Count a failure. If it is older than the last success, it does not extend the streak."""
         self._count(failure.at, failed=1, dead=failure.is_dead)
         self.oldest_delivery_id = min(self.oldest_delivery_id, delivery_id)
         self.is_of_own_events &= failure.is_own
@@ -258,10 +259,11 @@ class Incident:
             self._open(failure.at)
 
     def _add_successes(self, successes: Outcome) -> None:
-        """Count successes. They end the streak, unless they prove nothing about its failures."""
+        """Count successes, and end the failure streak unless they predate it."""
         self._count(successes.at, delivered=successes.attempts)
         if self.cause in EXPRESSION_ERRORS:
-            # A filter fails at once, so the request of an earlier event may end after that.
+            # Expressions fail without a request, so an older event can still succeed afterwards.
+            # Only a newer delivery shows that the expression works again.
             if not successes.delivery_id or successes.delivery_id < self.last_failure_id:
                 return
         elif self.failing_since and successes.at < self.failing_since:
@@ -274,7 +276,7 @@ class Incident:
             self.succeeding_since = successes.at
 
     def judge(self, at: datetime) -> None:
-        """Open or relapse if the trouble counts."""
+        """Open or reopen the incident if the failures have reached a threshold."""
         if self._counts:
             self._open(at)
 
@@ -325,7 +327,7 @@ class Incident:
         return since is not None and since >= (self.resumed_at or since)
 
     def is_noise_before(self, failure: Outcome) -> bool:
-        """Return whether its failures are too few or too old to belong to a new streak's story."""
+        """Return whether this record's failures are too few or old to be related to ``failure``."""
         if self.opened_at or self.streak:
             return False
         return failure.at - self.began_at > RECENT or not (self.dead or self._often_fails)
@@ -364,10 +366,10 @@ class Incident:
         return endpoint.resumed_at != self.resumed_at and endpoint.paused_at != self.paused_at
 
     def follow_pause(self, endpoint: Endpoint, now: datetime) -> None:
-        """Note that the subscription was paused. A pause that was not by hand always counts."""
+        """Record that the subscription was paused. An automatic pause always opens the incident."""
         if self.paused_at or not (endpoint.paused_reason and endpoint.paused_at):
             return
-        if endpoint.paused_at > now:  # earlier outcomes are still to come
+        if endpoint.paused_at > now:  # outcomes from before the pause are not yet processed
             return
         self.paused_at = endpoint.paused_at
         self.pause_cause = PauseCause.of(endpoint.paused_reason)
@@ -376,7 +378,7 @@ class Incident:
         self._step(self.paused_at, StepKind.PAUSED, self.pause_cause)
 
     def abandon(self, at: datetime) -> None:
-        """End it because the subscription was removed, turned off or given to a tenant."""
+        """End the incident, as the subscription was removed, turned off or given to a tenant."""
         if not self.settled_at:
             self._step(at, StepKind.REMOVED)
         self.closed_at = self.closed_at or at
@@ -402,7 +404,7 @@ class Incident:
 
     def _recover(self, at: datetime) -> None:
         self.recovered_at = at
-        self.keep_minutes([])  # a relapse needs trouble of its own
+        self.keep_minutes([])  # failures from before the recovery must not cause a relapse
         if self.relapses < MAX_RELAPSE_STEPS:
             self._step(at, StepKind.RECOVERED)
 
@@ -423,7 +425,7 @@ class Incident:
     @property
     def _health(self) -> Health:
         is_broken = self.cause in EXPRESSION_ERRORS and not self.settled_at
-        if self._is_coming_back and not is_broken:
+        if self._is_recovering and not is_broken:
             return Health.RECOVERING
         if self.is_open:
             is_stopped = self._is_down or self._mostly_fails or (is_broken and self.streak > 0)
@@ -441,7 +443,7 @@ class Incident:
         return Health.DEGRADED if self._often_fails or is_unproven else Health.HEALTHY
 
     @property
-    def _is_coming_back(self) -> bool:
+    def _is_recovering(self) -> bool:
         if not (self._may_recover and self.last_success_at):
             return False
         is_calm = self.last_success_at - self.last_failure_at >= CALM
@@ -454,7 +456,7 @@ class Incident:
             yield self.last_failure_at + QUIET
         if self.recovered_at:
             yield self.recovered_at + RECOVERY
-        if self.pause_reason:  # the subscription's row may be locked
+        if self.pause_reason:  # review again at once, in case a row lock delays the pause
             yield now
 
 
@@ -473,7 +475,8 @@ def follow(
 ) -> list[Incident]:
     """Apply a subscription's new outcomes, and return each record that they touch, oldest first.
 
-    All but the last are closed. ``earlier`` are the minutes before a first failure.
+    All but the last record are closed. ``earlier`` holds the counts per minute before a first
+    failure.
     """
     records = [current] if current else []
     if current and current.tenant != endpoint.tenant:
@@ -507,7 +510,7 @@ def _follow_endpoint(records: Sequence[Incident], endpoint: Endpoint, now: datet
 
 
 def _still_open(records: Sequence[Incident], at: datetime) -> Incident | None:
-    """Return the record that takes an outcome at this time, if there is one."""
+    """Return the latest record, unless it is closed by the time ``at``."""
     if not records or records[-1].closed_at:
         return None
     records[-1].pass_time(at)
@@ -521,7 +524,7 @@ def _begin(
     noise: Incident | None,
     earlier: Sequence[Minute],
 ) -> Incident:
-    """Begin a record. It replaces the record ``noise``, and takes over its minutes."""
+    """Start a record at a failure. It replaces the record ``noise``, and inherits its counts."""
     delivery_id = cast("UUID", failure.delivery_id)
     record = Incident(
         id=id_,

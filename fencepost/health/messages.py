@@ -1,4 +1,4 @@
-"""What an e-mail says, and how news joins a message that has not left yet."""
+"""The wording of e-mails, and how new items are merged into an unsent e-mail."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ _GOOD: Final = {("resumed", "manual"), ("recovered", "complete")}
 
 
 class Item(TypedDict):
-    """One matter in a message. It has no payload, answer, secret or path of a URL.
+    """One item in an e-mail. It never contains a payload, response, secret or URL path.
 
     Attributes:
         topic: a later item on the same topic replaces it.
-        is_first: nothing on its topic has left before it.
-        kind: that of its notice, or ``alert``.
+        is_first: no earlier item on this topic has been sent.
+        kind: the kind of its notice, or ``alert``.
     """
 
     title: str
@@ -66,7 +66,7 @@ class Item(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class MailStatus:
-    """What has become of a message. For tenants, ``last_error`` is empty."""
+    """The sending status of an e-mail. For tenants, ``last_error`` is empty."""
 
     id: UUID
     tenant: str | None
@@ -80,7 +80,7 @@ class MailStatus:
 
     @property
     def state(self) -> Literal["sent", "failed", "retrying", "waiting"]:
-        """Whether it has left, was given up, or is still to be sent."""
+        """Whether the e-mail was sent, has failed for good, or is still to be sent."""
         if self.sent_at:
             return "sent"
         if self.next_attempt_at is None:
@@ -100,13 +100,13 @@ TEST: Final[Item] = {
 
 
 def topic_of(subscription_id: UUID, kind: str) -> str:
-    """Name what a kind of notice is about. An end has the topic of what it ends."""
+    """Return a notice's topic. A recovery or resume shares the topic of the problem it ends."""
     topics = {"reminder": "failing", "recovered": "failing", "resumed": "paused"}
     return f"{subscription_id} {topics.get(kind, kind)}"
 
 
 def describe(notice: Notice, cause: str = "", *, for_operator: bool = False) -> Item:
-    """Put a notice into words, given the endpoint's last failure in whole sentences."""
+    """Return the e-mail item for a notice. ``cause`` describes the last failure in sentences."""
     happened, text = _WORDS[notice.kind, notice.reason]
     values = {
         "since": _minute(notice.since),
@@ -130,7 +130,7 @@ def describe(notice: Notice, cause: str = "", *, for_operator: bool = False) -> 
 
 
 def describe_alert(alert: Alert) -> Item:
-    """Put an alert that has opened or closed into words."""
+    """Return the e-mail item for an alert that has opened or closed."""
     item: Item = {
         "title": alert.summary,
         "about": str(alert.kind),
@@ -149,7 +149,7 @@ def _with_incident(item: Item, incident_id: UUID | None) -> Item:
 
 
 def gather(waiting: Sequence[Item], news: Sequence[Item]) -> list[Item]:
-    """Add news to a message. What is over before anybody has heard of it is left out."""
+    """Merge new items into an unsent e-mail, dropping problems that ended before being reported."""
     items = {item.get("topic", place): item for place, item in enumerate(waiting)}
     for place, item in enumerate(news, len(waiting)):
         topic = item.get("topic", place)

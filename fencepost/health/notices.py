@@ -12,7 +12,7 @@ from fencepost.models import CERTIFICATE_WARNING
 from fencepost.subscriptions.conventions import Conventions
 
 MAX_TOLD: Final = 20
-"""Recipients of one notice, or n endpoints that fail together would cause n * n events."""
+"""The limit on a notice's recipients. Without it, n failing endpoints would cause n * n events."""
 CERTIFICATE_STAGES: Final = (CERTIFICATE_WARNING.days, 7, 0)
 """Days before a client certificate expires at which it is announced."""
 
@@ -30,11 +30,11 @@ EVENTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """News of an endpoint.
+    """A notification about an endpoint.
 
     Attributes:
         kind: one in ``EVENTS``, or ``reminder``, ``recovered`` or ``resumed``.
-        url: masked.
+        url: the endpoint's URL, masked.
         recipients: the tenant's other endpoints.
         due_at: when a certificate expires, or from when a failure pauses the endpoint.
         missing: the dead letters that a recovered incident has left.
@@ -57,13 +57,13 @@ class Notice:
 
     @property
     def is_event(self) -> bool:
-        """Whether it is published. The operator's own endpoints have alerts instead."""
+        """Whether to publish the notice as an event. Operators' endpoints get alerts instead."""
         is_known = (self.kind, self.reason) in EVENTS
         return is_known and (self.tenant is not None or self.is_about_certificate)
 
     @property
     def is_about_certificate(self) -> bool:
-        """Whether a client certificate expires."""
+        """Whether the notice is about an expiring client certificate."""
         return self.kind == "certificate_expiring"
 
     @property
@@ -73,7 +73,7 @@ class Notice:
 
     @property
     def payload(self) -> dict[str, object]:
-        """The event, under its stored type."""
+        """The event's payload, with the event type as stored, before any renaming for customers."""
         payload: dict[str, object] = {
             "type": self.event_type,
             "id": str(self.id),

@@ -1,4 +1,4 @@
-"""An incident from its first failure to now: the account of its events, and its timeline."""
+"""The report of an incident: counts of the affected deliveries, and a timeline."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from fencepost.health.messages import MailStatus
 from fencepost.models import Action, Replay, Subscription
 
 MAX_COUNTED: Final = 100_000
-"""One more than this, in any part of an account, means more."""
+"""The cap on each count in an ``Account``. ``MAX_COUNTED + 1`` means "more than this"."""
 EDITS_BEFORE: Final = timedelta(hours=25)
-"""Long enough to show the rotation whose old secret has just expired."""
+"""How far before an incident edits are shown: enough for a rotation whose overlap just ended."""
 
 _SAME_COMMIT: Final = timedelta(milliseconds=100)
 _LOGGED_WITHIN: Final = timedelta(seconds=5)
@@ -49,7 +49,7 @@ _MAIL: Final = {
 
 
 class Account(NamedTuple):
-    """What has become of the deliveries that an incident has delayed or lost."""
+    """The deliveries that an incident has affected, counted by their current state."""
 
     arrived: int
     waiting: int
@@ -58,12 +58,12 @@ class Account(NamedTuple):
 
     @property
     def touched(self) -> int:
-        """All of them."""
+        """The total number of affected deliveries."""
         return sum(self)
 
     @property
     def missing(self) -> int:
-        """Those that have neither arrived nor been discarded."""
+        """The number of deliveries that were neither delivered nor discarded."""
         return self.waiting + self.dead
 
     @property
@@ -99,7 +99,7 @@ class Story:
 
     Attributes:
         actions: the audit log's entries about the subscription.
-        is_tenant_paused: nothing is sent, whatever becomes of the subscription.
+        is_tenant_paused: if true, nothing is sent even if the subscription is resumed.
     """
 
     incident: Incident
@@ -115,7 +115,7 @@ class Story:
 
     @property
     def is_paused(self) -> bool:
-        """Whether the subscription is paused now. Its incident follows within seconds."""
+        """Whether the subscription is paused now. The incident's record may lag by seconds."""
         return self.subscription.state == "paused" and not self.subscription.removed_at
 
     @property
@@ -125,7 +125,7 @@ class Story:
 
     @property
     def is_answering(self) -> bool:
-        """Whether a request has succeeded since the last failure, though it is still open."""
+        """Whether the incident is open, but a request has succeeded since the last failure."""
         return self.incident.is_open and self.incident.has_succeeded
 
 
@@ -145,7 +145,7 @@ class Entry:
     """A line of an incident's timeline.
 
     Attributes:
-        is_bad: something that should have happened did not.
+        is_bad: the line reports a problem, such as an e-mail that could not be sent.
     """
 
     at: datetime
@@ -187,14 +187,14 @@ def count_missing(account: Account) -> str:
 
 def timeline(story: Story, *, for_customer: bool) -> list[Entry]:
     """Return what has happened, oldest first."""
-    teller = _Narrator(story, for_customer=for_customer)
+    teller = _TimelineBuilder(story, for_customer=for_customer)
     entries = [*teller.edits(), *teller.failures(), *teller.steps()]
     entries += [*teller.mail(), *teller.replays(), *teller.end()]
     return sorted(entries, key=lambda entry: entry.at)
 
 
-class _Narrator:
-    """Words a story for the operator, or for the customer whose endpoint it is."""
+class _TimelineBuilder:
+    """Builds an incident's timeline entries, worded for the operator or for the customer."""
 
     def __init__(self, story: Story, *, for_customer: bool) -> None:
         self._story = story
@@ -245,7 +245,7 @@ class _Narrator:
                 yield Entry(self._time_of(step), step.kind, summary)
 
     def _time_of(self, step: Step) -> datetime:
-        """A 410 pauses a moment before its failure is written, but is to be read after it."""
+        """Return a step's time, moving a pause by 410 after the failure that caused it."""
         if step.kind != StepKind.PAUSED or step.note != PauseCause.GONE:
             return step.at
         failures = [self._incident.began_at, self._incident.last_failure_at]
@@ -253,7 +253,7 @@ class _Narrator:
         return max([step.at, *(at for at in failures if at - step.at < _SAME_COMMIT)])
 
     def _describe(self, step: Step) -> str | None:
-        """Return None for a kind of step that only a later version knows."""
+        """Return a step's summary, or None for a step that is redundant or of an unknown kind."""
         if step.kind == StepKind.PAUSED:
             return self._paused(step)
         if step.kind == StepKind.RESUMED:
@@ -286,7 +286,7 @@ class _Narrator:
         return None
 
     def _told(self, step: Step) -> Iterator[Entry]:
-        """Say whom events have told. Each e-mail has a line of its own."""
+        """Yield the entry that says who was notified by event. E-mails have their own entries."""
         tenant = self._incident.tenant
         endpoints = int(step.note or 0)
         others = "other endpoint" if endpoints == 1 else f"{endpoints} other endpoints"
@@ -305,7 +305,7 @@ class _Narrator:
             yield Entry(step.at, step.kind, f"Nobody at {tenant} was told", why, is_bad=True)
 
     def mail(self) -> Iterator[Entry]:
-        """Yield one line for all recipients of the same news who have fared alike."""
+        """Yield one entry for each group of e-mails with the same minute, content and status."""
         alike: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
         for message in self._story.mail:
             minute = message.created_at.replace(second=0, microsecond=0)

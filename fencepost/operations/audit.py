@@ -1,7 +1,7 @@
-"""The audit log of all nodes.
+"""Reading the audit log across all nodes.
 
-Each node numbers its own entries, and no index has their times. So the nodes are read in the order
-of their ids and interleaved by time, and a fleet's cursor holds one id for each node.
+Each node numbers its own entries, and their times are not indexed. So each node is read in id order
+and the results are merged by time. A fleet's cursor holds one id per node, its "cut".
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from fencepost.operations.context import Context
 from fencepost.store.fleet import Node
 from fencepost.store.history.audit import list_actions
 
-_TOP: Final = 2**63 - 1  # the cut of a node that a cursor does not know
+_MAX_ID: Final = 2**63 - 1  # a node that is missing from the cursor is read from its newest entry
 
 
 @dataclass(frozen=True, slots=True)
 class Logged:
-    """An entry. ``node`` is None on a single database, and for a bound caller."""
+    """An audit entry. ``node`` is None on a single database and for a tenant-bound caller."""
 
     row: Action
     node: str | None = None
@@ -41,7 +41,7 @@ def list_logged(
     before: Position | None = None,
 ) -> Page[Logged]:
     """Return a page of entries, newest first. Raises InvalidInputError."""
-    nodes = ctx.fleet.nodes  # also for a tenant, whose edits are logged on the owner
+    nodes = ctx.fleet.nodes  # even for one tenant, because its edits are logged on the owner node
     cursor = before or after
     if cursor is not None and isinstance(cursor.id, str) != bool(nodes):
         field = "before" if before else "after"
@@ -49,11 +49,11 @@ def list_logged(
     if not nodes:
         page = list_actions(ctx.conn, scope, limit=limit, after=after, before=before)
         return Page([_show(ctx, row) for row in page.rows], page.next, page.prev)
-    cuts = _read_cuts(cursor)
+    cuts = _parse_cursor(cursor)
 
     def read(conn: Connection[Any]) -> tuple[Node, Page[Action]]:
         node = ctx.node or nodes[0]
-        cut = cuts.get(_tag(node), _TOP)
+        cut = cuts.get(_tag(node), _MAX_ID)
         side = {"before": Position(cut - 1)} if before else {"after": Position(cut)}
         return node, list_actions(conn, scope, limit=limit, **side)
 
@@ -61,7 +61,10 @@ def list_logged(
 
 
 def _show(ctx: Context, row: Action, node: str | None = None) -> Logged:
-    """Number a tenant's entries by their microsecond. The ids count everybody's."""
+    """Wrap an audit entry for the caller.
+
+    A tenant gets the time in microseconds as the id, since real ids reveal other tenants' activity.
+    """
     if ctx.caller.tenant is None:
         return Logged(row, node)
     return Logged(replace(row, id=round(row.created_at.timestamp() * 1e6)))
@@ -75,15 +78,15 @@ def _merge(
     limit: int,
     is_backwards: bool,
 ) -> Page[Logged]:
-    """Take the entries nearest to the cursor, and move each node's cut past those taken."""
+    """Merge the nodes' pages by time, and advance each node's cursor id past the entries used."""
     step = -1 if is_backwards else 1
     streams = [[(row, node) for row in page.rows[::step]] for node, page in pages.items()]
     merged = heapq.merge(
         *streams, key=lambda each: (each[0].created_at, each[1].name), reverse=not is_backwards
     )
     taken = list(islice(merged, limit))
-    cuts = _read_cuts(cursor)
-    if cursor is None:  # what is logged from now on comes before the first page
+    cuts = _parse_cursor(cursor)
+    if cursor is None:  # entries logged from now on sort before the first page
         cuts = {_tag(node): page.rows[0].id + 1 if page.rows else 0 for node, page in pages.items()}
     cuts |= {_tag(node): row.id + is_backwards for row, node in taken}
     has_more = sum(map(len, streams)) > limit or any(
@@ -94,11 +97,11 @@ def _merge(
     return Page(rows[::step], *(onwards, cursor if taken else None)[::step])
 
 
-def _read_cuts(cursor: Position | None) -> dict[str, int]:
-    """Return for each node the lowest id on the newer side of a cursor."""
+def _parse_cursor(cursor: Position | None) -> dict[str, int]:
+    """Parse a fleet's cursor into the lowest id on its newer side, for each node."""
     pairs = (each.split(":") for each in str(cursor.id).split()) if cursor else ()
     return {tag: int(cut) for tag, cut in pairs}
 
 
 def _tag(node: Node) -> str:
-    return node.id.hex[-6:]  # not its name, because customers can decode a cursor
+    return node.id.hex[-6:]  # not the node's name, because customers can decode a cursor

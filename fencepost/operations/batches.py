@@ -1,4 +1,4 @@
-"""Publishing the lines of a batch together, on however many nodes their tenants live."""
+"""Publishing an NDJSON batch as a whole, even if its tenants are on different nodes."""
 
 from __future__ import annotations
 
@@ -31,13 +31,16 @@ class RefusedLineError(FencepostError):
         super().__init__(self.at_line(str(error)))
 
     def at_line(self, message: str) -> str:
-        """Replace the event's place in a message with its line, which counts blank ones."""
+        """Replace a message's "event N" prefix with the line number, which counts blank lines."""
         prefix = _EVENT_PREFIX.match(message)
         return f"Line {self.line}: {message[prefix.end() if prefix else 0 :]}"
 
 
 class PartlyPublishedError(FencepostError):
-    """A node failed after another had committed. ``may_repeat`` if keys make a repeat safe."""
+    """One node failed after another had committed its part of the batch.
+
+    ``may_repeat`` is true if idempotency keys make it safe to send the whole batch again.
+    """
 
     def __init__(self, lines: Sequence[int], *, may_repeat: bool) -> None:
         self.lines = lines
@@ -45,7 +48,7 @@ class PartlyPublishedError(FencepostError):
         super().__init__(self.describe(f"The lines {', '.join(map(str, lines))}"))
 
     def describe(self, which: str) -> str:
-        """Return the message, with these words for the lines."""
+        """Return the error message, with ``which`` naming the lines that may be missing."""
         again = "the batch again" if self.may_repeat else "only those again"
         return (
             f"A database failed during the commit. {which} may be missing, and all others were"
@@ -86,7 +89,7 @@ def _publish_all(
     traceparent: str | None,
     homes: Homes,
 ) -> list[Published]:
-    """Publish in one transaction on each node. They are nested, so that all write first."""
+    """Publish in nested transactions, one per node, so that all nodes write before any commits."""
     committed: dict[int, Published] = {}
 
     def write(nodes: Sequence[Node | None]) -> None:
@@ -103,7 +106,8 @@ def _publish_all(
         committed.update(zip(places, done, strict=True))
 
     try:
-        # In the order in which pages take connections, since nothing would notice a deadlock.
+        # Take connections in the same order as dashboard pages do, because a deadlock between
+        # connection pools would go undetected.
         write(sorted(set(homes.values()), key=lambda n: (not n.is_owner, n.name) if n else ()))
     except Exception as error:
         if not committed:

@@ -1,7 +1,8 @@
 """Reading, drafting, starting and stopping bulk actions on all nodes.
 
-Each node concerned has a portion under the same id. Nodes commit one after another, so an action
-can reach only some of them. It then raises an error that says so, and repeating it completes it.
+Each node involved stores its portion of the action under the same id. Nodes commit one after
+another, so a request may change only some of them. It then raises PartlyChangedError, and retrying
+the request changes the rest.
 """
 
 from __future__ import annotations
@@ -33,23 +34,27 @@ from fencepost.store.sending import bulk
 B = TypeVar("B", bound=BulkAction)
 T = TypeVar("T")
 DRAFT_TIMEOUT: Final = "5 s"
-COUNT_TIMEOUT: Final = "12 s"  # for everything since a time; a dialog waits 15 s
+# For drafts that count everything since a given time; below the dialog's 15 s timeout.
+COUNT_TIMEOUT: Final = "12 s"
 _DONE: Final = {"start": "started", "pause": "paused", "resume": "resumed", "cancel": "cancelled"}
 
 
 class PartlyChangedError(DatabaseUnavailableError):
-    """A node did not answer, so its portion of a bulk action is as it was."""
+    """A node was unreachable, so its portion of a bulk action is unchanged."""
 
 
 class _NoMatchError(Exception):
-    """Rolls back the draft of a node that has nothing to add."""
+    """Raised to roll back the draft on a node where nothing matches."""
 
 
 # Reading
 
 
 def find(ctx: Context, kind: type[B], id_: UUID) -> B:
-    """Return a bulk action. Raises NotFoundError, or NodeAwayError if it may be a draft."""
+    """Return a bulk action, merged from its portions on all nodes.
+
+    Raises NotFoundError, or NodeAwayError if an unreachable node may have it or part of its draft.
+    """
     if not ctx.nodes():
         return bulk.get(ctx.conn, kind, id_)
     for action in _gather(ctx, kind, [id_]):
@@ -76,14 +81,14 @@ def list_started(
     page = merge_pages(
         pages, lambda row: Position(row.id), limit=limit, is_backwards=before is not None
     )
-    return replace(page, rows=_as_wholes(ctx, kind, page.rows))
+    return replace(page, rows=_merge_with_other_portions(ctx, kind, page.rows))
 
 
 def list_running(ctx: Context, kind: type[B], maximum: int) -> Sequence[B]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
     found = ctx.each(lambda conn: bulk.list_running(conn, kind, maximum))
     unique = {row.id: row for rows in found for row in rows}
-    return _as_wholes(ctx, kind, [unique[id_] for id_ in sorted(unique)[:maximum]])
+    return _merge_with_other_portions(ctx, kind, [unique[id_] for id_ in sorted(unique)[:maximum]])
 
 
 def list_parts(
@@ -105,7 +110,7 @@ def measure_parts(ctx: Context, replay: Replay) -> bulk.Parts:
 
 
 def awaits_worker(ctx: Context, replay: Replay) -> bool:
-    """Return whether all that is left of a replay is on nodes where no worker can begin it."""
+    """Return whether every unfinished portion of a replay is waiting for a worker to start it."""
 
     def is_served(conn: Connection[Any]) -> bool | None:
         portion = bulk.get(conn, Replay, replay.id)
@@ -117,11 +122,11 @@ def awaits_worker(ctx: Context, replay: Replay) -> bool:
 
 
 def on_portions(ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]) -> list[T]:
-    """Return what ``work`` returns on each node that has a portion of the action and answers."""
+    """Run ``work`` on each reachable node that has a portion of the action; return the results."""
     return ctx.each(work, _named(ctx, action.portions))
 
 
-def _as_wholes(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
+def _merge_with_other_portions(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
     return _gather(ctx, kind, [row.id for row in rows]) if rows and ctx.nodes() else rows
 
 
@@ -157,7 +162,7 @@ def draft_replay(
     scope: DeliveryFilter,
     *,
     may_leave_out: bool = False,
-    **terms: Any,  # noqa: ANN401 - those of the store's draft_replay
+    **terms: Any,  # noqa: ANN401 - passed to the store's draft_replay
 ) -> Replay:
     """Count the deliveries that a replay would send. See ``_draft``."""
     is_failed = not scope.discarded and set(scope.state) <= {State.DLQ, State.RETRIED}
@@ -187,7 +192,7 @@ def draft_backfill(
     until: datetime,
     *,
     may_leave_out: bool = False,
-    **terms: Any,  # noqa: ANN401 - those of the store's draft_backfill
+    **terms: Any,  # noqa: ANN401 - passed to the store's draft_backfill
 ) -> Replay:
     """Count the events that a subscription missed. See ``_draft``."""
     with ctx.acting("replay.draft"):
@@ -212,8 +217,8 @@ def _draft(
 ) -> B:
     """Draft a bulk action by calling ``make(conn, scope, actor=, portion_of=)`` on each node.
 
-    Raises NodeAwayError if a node that may have matches is away, unless ``may_leave_out`` is set.
-    Nothing is left out of a customer's draft, since a customer could not be told what is missing.
+    Raises NodeAwayError if a node that may have matches is unreachable, unless ``may_leave_out`` is
+    set. A tenant-bound caller always gets the error, since it cannot be told which node is missing.
     """
     scope = pin(ctx.conn, scope)
     if not ctx.nodes():
@@ -311,7 +316,10 @@ def _join(
     count: Callable[..., Any],
     left_out: Iterable[str],
 ) -> B:
-    """Record the other portions in each one. Until then, the draft is expired and not logged."""
+    """Link the nodes' portions into one draft, and write its audit entry.
+
+    A portion counts as expired until it is linked, so an incomplete draft cannot be started.
+    """
     kept = {name: result for name, result in counted.items() if result}
     if not kept:
         kept = _by_node(ctx, partial(count, keeps_empty=True), _named(ctx, counted)[:1])
@@ -342,9 +350,10 @@ def start(
     asked: Mapping[str, object],
     timeout: str | None = None,
 ) -> B:
-    """Start a draft by calling ``begin(conn, actor=, whole=)`` on one node, then on the others.
+    """Start a draft by calling ``begin(conn, actor=, whole=)`` on one node, then start the rest.
 
-    That first commit decides: it checks the whole's count and a tenant's limit, and is logged.
+    The first node's transaction checks the total count and the tenant's replay limit, and writes
+    the audit entry.
     """
     act = partial(ctx.acting, f"{kind.thing}.start", id_, asked=asked, timeout=timeout)
     if not ctx.nodes():
@@ -358,9 +367,9 @@ def start(
         _check_not_cancelled(action)
         started = begin(conn, actor=actor, whole=action)
     waiting = [name for name in others if name in _in_states(action, ["DRAFT"])]
-    # If it was started before, this request only completes it.
+    # If the action was already started, this request only starts its remaining portions.
     logged_as = None if action.started_at is None else "resume"
-    return _spread(
+    return _change_portions(
         ctx, action, "start", waiting, partial(bulk.follow, started=started), logged_as=logged_as
     )
 
@@ -392,7 +401,7 @@ def move(
         is_started = is_restart and bulk.follow(conn, action)
         return is_started or bulk.move_portion(conn, kind, id_, verb)
 
-    return _spread(ctx, action, verb, names, change, logged_as=verb)
+    return _change_portions(ctx, action, verb, names, change, logged_as=verb)
 
 
 def _in_states(action: BulkAction, states: Collection[str]) -> list[str]:
@@ -409,7 +418,7 @@ def _check_not_cancelled(action: BulkAction) -> None:
         raise ConflictError(f"This {action.thing} was cancelled; {rest}.")
 
 
-def _spread(
+def _change_portions(
     ctx: Context,
     action: B,
     verb: str,
@@ -418,7 +427,7 @@ def _spread(
     *,
     logged_as: str | None,
 ) -> B:
-    """Change the portions on these nodes, with one audit entry. Raise if one is not reached."""
+    """Change the portions on these nodes, with one audit entry. Raise if a node is unreachable."""
     missed = list(action.unread)
     actor = ctx.caller.name
     for place, name in enumerate(names):
@@ -449,7 +458,7 @@ def _spread(
 
 
 def advance_discard(ctx: Context, discard: Discard) -> Discard:
-    """Run one batch of a discard on each of its nodes, as a worker would, and return it."""
+    """Run one batch of a discard on each of its nodes, and return the updated discard."""
 
     def run(_: Connection[Any]) -> None:
         with ctx.transaction() as conn:

@@ -35,10 +35,10 @@ T = TypeVar("T")
 
 NOT_YOUR_TENANT: Final = "Your access is limited to one tenant, and does not include this."
 
-_CONFIGURATION: Final = (
+_EDIT_ACTION_PREFIXES: Final = (
     "subscription.", "tenant.", "event_type.", "user.", "token.", "configuration.",
 )  # fmt: skip
-_NO_EDITS: Final = frozenset(
+_NON_EDIT_ACTIONS: Final = frozenset(
     {"subscription.test", "subscription.try", "subscription.reveal_secret"}
 )
 
@@ -49,7 +49,7 @@ class Caller:
 
     Attributes:
         name: for the audit log, such as ``user dana`` or ``cli root``.
-        tenant: the only one that the caller can see, or None for an operator.
+        tenant: the only tenant that the caller can see, or None for an operator.
         is_customer: the caller may do only what the portal offers.
         scopes: the parts of the API that its token covers, or None for all.
     """
@@ -60,7 +60,7 @@ class Caller:
     scopes: Sequence[str] | None = None
 
     def own_tenant(self, asked: str | None) -> str | None:
-        """Return the tenant to act for. A bound caller gets its own, and may name no other."""
+        """Return the tenant to act for. A tenant-bound caller may only ask for its own tenant."""
         if self.tenant is not None and asked not in (None, self.tenant):
             if asked != EVERY_TENANT:
                 check_tenant(asked)
@@ -88,7 +88,7 @@ class Context(ABC):
     @property
     @abstractmethod
     def keyring(self) -> Keyring:
-        """The keys that open payloads and references."""
+        """The keys that decrypt payloads and references."""
 
     @property
     @abstractmethod
@@ -108,20 +108,20 @@ class Context(ABC):
 
     @abstractmethod
     def transaction(self, *, timeout: str | None = None) -> AbstractContextManager[Connection[Any]]:
-        """Yield ``conn``, then commit. ``timeout`` replaces the limit on statements, if any."""
+        """Yield ``conn``, then commit. ``timeout``, if given, overrides the statement timeout."""
 
-    def release(self) -> None:  # noqa: B027 - only pools need it
-        """Give up the connections before slow work. They are taken again when needed."""
+    def release(self) -> None:  # noqa: B027 - only pooled connections need releasing
+        """Return connections to the pool before slow work. They are reacquired when needed."""
 
-    def refuse_used_key(self, conn: Connection[Any]) -> None:  # noqa: B027 - only HTTP has repeats
-        """Raise if the request that this transaction serves was already carried out."""
+    def refuse_used_key(self, conn: Connection[Any]) -> None:  # noqa: B027 - optional, for HTTP
+        """Claim the request's idempotency key in this transaction, or raise if it is used."""
 
     # The fleet
 
     @property
     @abstractmethod
     def fleet(self) -> Fleet:
-        """All nodes. It is false on a single database."""
+        """All nodes. On a single database the fleet is empty, and so falsy."""
 
     @abstractmethod
     def refresh_fleet(self) -> Fleet:
@@ -135,7 +135,7 @@ class Context(ABC):
     @property
     @abstractmethod
     def missing(self) -> set[str]:
-        """The names of the nodes that did not answer, whose data the result therefore lacks."""
+        """The names of the unreachable nodes, whose data is missing from results."""
 
     @property
     def sees_nodes(self) -> bool:
@@ -144,16 +144,16 @@ class Context(ABC):
 
     @abstractmethod
     def nodes(self, tenant: str | None = None) -> Sequence[Node]:
-        """Return the nodes that may have the caller's rows, or a tenant's, with its home first."""
+        """Return the nodes that may have the caller's or ``tenant``'s rows, home node first."""
 
     @abstractmethod
     def each(
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
-        """Return what ``work`` returns on each of ``nodes()`` that answers, in their order.
+        """Run ``work`` on each reachable node of ``among`` or ``nodes()``; return results in order.
 
-        It may run on them at the same time, and needs a ``transaction`` for what it writes. Raises
-        NodeAwayError if no node answers.
+        The calls may run concurrently, and ``work`` must open a ``transaction`` to write. Raises
+        NodeAwayError if no node is reachable.
         """
 
     @abstractmethod
@@ -166,15 +166,15 @@ class Context(ABC):
 
     @abstractmethod
     def lender(self) -> edits.Lend:
-        """Return a function that lends any thread a connection to a node, with all its rows."""
+        """Return a thread-safe function that lends a connection to a node, not tenant-bound."""
 
     @abstractmethod
     def node_away(self, *names: str) -> NodeAwayError:
-        """Return the error that tells the caller that these nodes are needed."""
+        """Return the error that says that these nodes are needed but unreachable."""
 
     @abstractmethod
     def report_lag(self, outcome: edits.Outcome) -> None:
-        """Tell the caller which nodes lack its edit."""
+        """Tell the caller which nodes have not yet received its configuration change."""
 
     def use_owner(self) -> None:
         """In a fleet, make the owner the current node. Raises NodeAwayError."""
@@ -182,16 +182,16 @@ class Context(ABC):
             self.use(self.fleet.owner)
 
     def read_copied(self, work: Callable[[Connection[Any]], T]) -> T:
-        """Read from the configuration, of which every node has a copy."""
+        """Run a read of the configuration, which is replicated to every node."""
         return work(self.conn)
 
     def note_homes(self, homes: Mapping[str | None, Node | None]) -> None:  # noqa: B027 - optional
-        """Remember which node took each tenant's events. None forgets it."""
+        """Cache which node accepted each tenant's events. None clears a tenant's entry."""
 
     def locate(self, has_it: Callable[[Connection[Any]], object]) -> Node | None:
         """Return the first node where ``has_it`` is true and raises no NotFoundError, or None.
 
-        Raises NodeAwayError if a node that is away may have it.
+        Raises NodeAwayError if there is no match and a node was unreachable.
         """
 
         def look(conn: Connection[Any]) -> Node | None:
@@ -225,7 +225,7 @@ class Context(ABC):
         The store logs successful actions itself. A ``ConflictError`` is logged here, in a separate
         transaction, and re-raised. ``asked`` is logged with it, so it must not contain secrets.
 
-        In a fleet, an edit of the configuration runs on the owner, and is then put in force on the
+        In a fleet, an edit of the configuration runs on the owner, and is then propagated to the
         other nodes.
         """
         caller = self.caller
@@ -243,11 +243,11 @@ class Context(ABC):
                     _limit_replays(conn, caller.tenant, self.settings.tenant_replays_per_hour)
                 subjects = edits.list_own(conn) if is_copied else []
         except WrongNodeError:
-            raise  # the caller follows it
+            raise  # the caller retries on the right node
         except ConflictError as error:
             self.log_refusal(action, target, str(error), asked)
             raise
-        if is_copied:  # an edit that changed nothing may repeat one that a node still lacks
+        if is_copied:  # a no-op edit may be the retry of an edit that a node still lacks
             self.report_lag(self.put_in_force(subjects or [str(target)]))
 
     def log_refusal(
@@ -271,9 +271,9 @@ class Context(ABC):
             )
 
     def put_in_force(self, subjects: Sequence[str] = ()) -> edits.Outcome:
-        """Put all committed edits in force on the other nodes. This never fails.
+        """Propagate all committed configuration edits to the other nodes. This never raises.
 
-        The outcome is about the edits of ``subjects``, or without any about all that a node lacks.
+        The outcome reports on the edits of ``subjects`` or, if there are none, on all edits.
         """
         fleet = self.fleet
         if not (others := [node.name for node in fleet.nodes[1:]]):
@@ -283,7 +283,7 @@ class Context(ABC):
             with lend(fleet.owner) as owner:
                 mark = mark_copies(owner) or 0
                 owner.commit()
-        except Exception as error:  # noqa: BLE001 - the edit is committed, and must be answered
+        except Exception as error:  # noqa: BLE001 - the edit is committed, so do not fail now
             log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
             return edits.Outcome(others, others)
         return edits.put_in_force(fleet, lend, mark=mark, subjects=subjects, seconds=COPY_SECONDS)
@@ -291,11 +291,11 @@ class Context(ABC):
 
 def is_edit(action: str) -> bool:
     """Return whether an action changes the configuration, which the nodes of a fleet copy."""
-    return action.startswith(_CONFIGURATION) and action not in _NO_EDITS
+    return action.startswith(_EDIT_ACTION_PREFIXES) and action not in _NON_EDIT_ACTIONS
 
 
 def _limit_replays(conn: Connection[Any], tenant: str, maximum: int) -> None:
-    """Refuse the replay that this transaction has logged, if it is one too many."""
+    """Raise if the replay that this transaction has logged exceeds the tenant's hourly limit."""
     if not maximum:
         raise ForbiddenError("Replays are turned off.")
     if (wait := read_replay_wait(conn, tenant, maximum)) is not None:

@@ -1,4 +1,4 @@
-"""The DLQ's counts, groups and causes, over all nodes that answer."""
+"""The DLQ's counts, groups and causes, across all reachable nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def count(ctx: Context, scope: DeliveryFilter) -> int:
 
 
 def count_dead(ctx: Context) -> tuple[int, datetime | None]:
-    """Return the size of the DLQ, and when it was counted unless that is now."""
+    """Return the size of the DLQ, and when it was counted (None if the count is current)."""
     return merge_counts(ctx.each(backlog.count_dead))
 
 

@@ -34,7 +34,8 @@ def locate(ctx: Context, id_: UUID) -> UUID:
 def locate_event(ctx: Context, id_: UUID) -> UUID:
     """Make an event's node the current one, and return its id.
 
-    Raises NodeAwayError, and NotFoundError, which says so if a source's row was refused.
+    Raises NodeAwayError or NotFoundError. If a source's row with this id was refused, the message
+    says so.
     """
     ctx.use(ctx.locate(lambda conn: get_event(conn, id_)))
     try:
@@ -66,7 +67,7 @@ def nodes_for(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]:
 
 
 def for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
-    """Fill in what is no parameter: ``is_bound``, ``as_sent`` and every node's ``ref_hash``."""
+    """Set the filter's internal fields: ``is_bound``, ``as_sent`` and each node's ``ref_hash``."""
     as_sent = ctx.settings.conventions.has_own_name and any(
         glob.startswith("webhook") for glob in scope.type
     )
@@ -88,7 +89,7 @@ def list_page(
     is_oldest_first: bool = False,
     replica: Callable[[], Connection[Any]] | None = None,
 ) -> Page[Delivery]:
-    """Return a page of the deliveries of all nodes. See ``store.deliveries.list_deliveries``."""
+    """Return a page of the deliveries of all nodes. See the store's ``list_deliveries``."""
     pages = ctx.each(
         lambda conn: deliveries.list_deliveries(
             replica() if replica else conn,
@@ -135,7 +136,7 @@ def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.
 def read_references(
     ctx: Context, scope: DeliveryFilter, rows: Sequence[Delivery]
 ) -> list[tuple[str, ...]]:
-    """Return the references of each row of a list. Without the keys, there are none."""
+    """Return the event references of each delivery. They are empty if no keyring is configured."""
     ids = {row.event_id for row in rows}
     labels = dict[UUID, Label]()
     with suppress(SettingsError):

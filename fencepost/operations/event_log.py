@@ -19,7 +19,7 @@ def list_page(
     after: Position | None = None,
     before: Position | None = None,
 ) -> Page[LoggedEvent]:
-    """Return a page of the event log, newest first. A bound caller gets its tenant's."""
+    """Return a page of the event log, newest first. A tenant-bound caller sees only its events."""
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To list events, the token needs the scope deliveries too.")
     scope = replace(scope, tenant=ctx.caller.own_tenant(scope.tenant))

@@ -1,6 +1,6 @@
 """The health of subscriptions and tenants, from the nodes that have their deliveries.
 
-What is removed has no health, and neither has what lives on a node that is away.
+Results omit subscriptions and tenants that were removed or are on an unreachable node.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def of_subscriptions(
         return {}
     found = dict(Reads(ctx, tenant).add(diagnoses.read_diagnoses, ids, may_wait=may_wait)())
     missing = [id_ for id_ in ids if id_ not in found]
-    if missing and ctx.fleet:  # their copies may be on the way
+    if missing and ctx.fleet:  # new subscriptions may not have replicated to their node yet
         found |= diagnoses.read_diagnoses(ctx.conn, missing)
     away = _find_away(ctx, {each.tenant for each in found.values()})
     return {
@@ -40,7 +40,7 @@ def of_subscriptions(
 
 
 def of_listed(ctx: Context, subs: Collection[Subscription]) -> Mapping[UUID, Diagnosis]:
-    """Return what can be read of their health. The rest of an answer does not depend on it."""
+    """Return the health of listed subscriptions, or nothing on a database error."""
     with suppress(DatabaseUnavailableError, OperationalError):
         return of_subscriptions(ctx, [sub.id for sub in subs], _only({sub.tenant for sub in subs}))
     return {}
@@ -63,7 +63,7 @@ def survey(ctx: Context, tenant: str | None = None, sub: UUID | None = None) -> 
 
 
 def current(ctx: Context, survey: Survey) -> Survey:
-    """Return a survey of all nodes without what was paused or removed while one of them lags."""
+    """Drop paused and removed subscriptions from a survey, as a lagging node may report them."""
     return diagnoses.update_survey(ctx.conn, survey) if ctx.fleet else survey
 
 
@@ -72,5 +72,5 @@ def _only(tenants: Collection[str | None]) -> str | None:
 
 
 def _find_away(ctx: Context, tenants: Collection[str | None]) -> Collection[str | None]:
-    # A bound caller is not told which node is its own, so it may be any that is away.
+    # A tenant-bound caller cannot see which node is its own, so assume it is an unreachable one.
     return tenants if ctx.missing and not ctx.sees_nodes else find_away(ctx, tenants)

@@ -1,4 +1,4 @@
-"""Listing incidents, reading one, and sending what it has left missing."""
+"""Listing incidents, reading one, and resending the events that its endpoint missed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _UNSENDABLE: Final = ("erased", "removed")
 
 
 class Sent(NamedTuple):
-    """What ``send_missing`` has done. There is no replay if all was on its way already."""
+    """The result of ``send_missing``. ``replay`` is None if nothing needed replaying."""
 
     replay: Replay | None
     was_resumed: bool
@@ -45,7 +45,7 @@ def list_page(
     after: Position | None = None,
     before: Position | None = None,
 ) -> Page[Incident]:
-    """Return a page of incidents, newest first. A bound caller gets its tenant's."""
+    """Return a page of incidents, newest first. A tenant-bound caller sees only its incidents."""
     scope = replace(scope, tenant=ctx.caller.own_tenant(scope.tenant))
     pages = ctx.each(
         lambda conn: incidents.list_incidents(conn, scope, limit=limit, after=after, before=before),
@@ -80,7 +80,7 @@ def read_story(ctx: Context, id_: UUID) -> Story:
 
 
 def _read_actions(ctx: Context, incident: Incident) -> Sequence[Action]:
-    """Return the last of what was done to the subscription before and during the incident."""
+    """Return the subscription's latest audit entries from before and during the incident."""
     done = ActionFilter(target=str(incident.subscription_id), outcome="done")
     before = replace(done, since=incident.began_at - EDITS_BEFORE, until=incident.began_at)
     since = replace(done, since=incident.began_at, until=incident.recovered_at)
@@ -125,7 +125,7 @@ def _replay(ctx: Context, story: Story) -> Replay | None:
             return bulk.find(ctx, Replay, earlier.id)
         if earlier.reason == reason and earlier.state == "PAUSED":
             bulk.move(ctx, Replay, earlier.id, "cancel")
-    # A period instead of the filter `incident`, which workers of 0.4.0 do not know.
+    # Select by time range, because 0.4.0 workers do not know the list filter `incident`.
     until = incident.recovered_at and incident.recovered_at + timedelta(microseconds=1)
     scope = DeliveryFilter(sub=(incident.subscription_id,), until=until)
     draft = bulk.draft_replay(ctx, scope, failed_since=incident.began_at, reason=reason)

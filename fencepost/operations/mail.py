@@ -1,4 +1,4 @@
-"""The test message. A worker sends it, because only workers know the mail server."""
+"""The test e-mail. A worker sends it, because only workers have the mail server's settings."""
 
 from __future__ import annotations
 
@@ -28,6 +28,6 @@ def send_test(ctx: Context, recipient: str) -> MailStatus:
 
 
 def read_test(ctx: Context, id_: UUID) -> MailStatus:
-    """Return what has become of a test message, or raise NotFoundError."""
+    """Return the status of a test e-mail, or raise NotFoundError."""
     ctx.use_owner()
     return mail.read_test(ctx.conn, id_)

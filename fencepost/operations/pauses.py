@@ -1,4 +1,4 @@
-"""Resuming a pause: what has waited meanwhile, and the choice to send or to discard it."""
+"""Resuming a paused subscription or tenant, and sending or discarding its waiting deliveries."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from fencepost.store.sending import bulk as bulk_store
 
 MAX_COUNTED: Final = 100_000
 PATIENCE_SECONDS: Final = 10.0
-"""How long a request discards. Workers do the rest, and the pause stays until then."""
+"""How long a resume waits for its discard. Workers finish a longer one, and the pause stays."""
 
 _POLL_SECONDS: Final = 0.1
 _REASON: Final = "discarded on resuming"
@@ -37,7 +37,7 @@ class Waiting(NamedTuple):
     oldest_at: datetime | None
 
     def in_words(self, now: datetime) -> str:
-        """Return one sentence."""
+        """Describe the number of waiting deliveries and the age of the oldest."""
         if self.oldest_at is None:
             return "No event waits."
         age = format_duration((now - self.oldest_at).total_seconds() * 1000)
@@ -48,17 +48,17 @@ class Waiting(NamedTuple):
 
 
 def of_subscription(id_: UUID) -> DeliveryFilter:
-    """Return what waits for a subscription."""
+    """Return the list filter for a subscription's waiting deliveries."""
     return DeliveryFilter(sub=(id_,), state=tuple(sorted(WAITING)))
 
 
 def of_tenant(tenant: str) -> DeliveryFilter:
-    """Return what waits for a tenant."""
+    """Return the list filter for a tenant's waiting deliveries."""
     return DeliveryFilter(tenant=(tenant,), state=tuple(sorted(WAITING)))
 
 
 def read_waiting(ctx: Context, scope: DeliveryFilter) -> Waiting:
-    """Count what waits on all nodes that answer."""
+    """Count the waiting deliveries on all reachable nodes."""
     count = partial(deliveries.count_with_oldest, scope=scope, maximum=MAX_COUNTED + 1)
     found = ctx.each(count, nodes_for(ctx, scope))
     return Waiting(sum(number for number, _ in found), earliest(oldest for _, oldest in found))
@@ -67,7 +67,7 @@ def read_waiting(ctx: Context, scope: DeliveryFilter) -> Waiting:
 def resume_subscription(
     ctx: Context, id_: UUID, *, discard: bool = False, patience: float = PATIENCE_SECONDS
 ) -> Subscription:
-    """End a subscription's pause, or turn it on. With ``discard``, what waits is not sent."""
+    """Resume or turn on a subscription. With ``discard``, discard its waiting deliveries first."""
     if discard:
         ctx.use_owner()
         if subscriptions.get_subscription(ctx.conn, id_).state == "paused":
@@ -79,7 +79,7 @@ def resume_subscription(
 def resume_tenant(
     ctx: Context, tenant: str, *, discard: bool = False, patience: float = PATIENCE_SECONDS
 ) -> Tenant:
-    """End a tenant's pause. With ``discard``, what waits for any of its endpoints is not sent."""
+    """Resume a tenant. With ``discard``, discard its waiting deliveries first."""
     if discard:
         ctx.use_owner()
         if tenants.get_tenant(ctx.conn, tenant).state == "paused":
@@ -89,7 +89,7 @@ def resume_tenant(
 
 
 def _discard(ctx: Context, scope: DeliveryFilter, patience: float) -> None:
-    """Discard all that waits now, or raise ConflictError. Later events are sent."""
+    """Discard the deliveries waiting now. Raise ConflictError if not done within ``patience``."""
     deadline = time.monotonic() + patience
     action = bulk.draft_discard(ctx, scope, reason=_REASON)
     if not action.eligible:
@@ -108,6 +108,7 @@ def _discard(ctx: Context, scope: DeliveryFilter, patience: float) -> None:
 def _advance(ctx: Context, action: Discard) -> Discard:
     if ctx.caller.tenant is None:
         return bulk.advance_discard(ctx, action)
-    # A tenant's role may not set a locked delivery aside, so a worker runs its batches.
+    # A tenant's database role lacks the right to set locked deliveries aside, so wait for a worker
+    # to run the batches.
     threading.Event().wait(_POLL_SECONDS)
     return bulk.find(ctx, Discard, action.id)

@@ -68,5 +68,5 @@ def reveal_body(ctx: Context, delivery_id: UUID) -> Body:
 
 
 def why_sealed(ctx: Context, error: Exception) -> str:
-    """Say why something cannot be decrypted. Tenants are not told the names of keys."""
+    """Return why decryption failed. Tenants get a generic reason, which names no key."""
     return str(error) if ctx.caller.tenant is None else "there is a problem on our side"

@@ -1,4 +1,4 @@
-"""Publishing on the node of a fleet where a tenant lives, also while it moves."""
+"""Publishing on a tenant's home node in a fleet, with retries while the tenant is being moved."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from fencepost.store.history.audit import log_change
 
 T = TypeVar("T")
 Homes = Mapping[str | None, Node | None]
-"""The node of each tenant. Events without one go to the owner. A single database has no node."""
+"""Each tenant's node, or None on a single database. Events without a tenant go to the owner."""
 
 MOVE_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.05
 
 
 class TenantMovingError(DatabaseUnavailableError):
-    """No node took a tenant's events in time."""
+    """No node accepted a tenant's events in time, because the tenant is being moved."""
 
 
 class NodeBehindError(DatabaseUnavailableError):
-    """A tenant's node lacks the tenant, or the subscription that a request names."""
+    """The tenant, or the subscription that a request names, has not replicated to its node yet."""
 
 
 def at_homes(ctx: Context, tenants: Collection[str | None], publish: Callable[[Homes], T]) -> T:
@@ -42,10 +42,11 @@ def at_homes(ctx: Context, tenants: Collection[str | None], publish: Callable[[H
             ctx.note_homes(dict.fromkeys(tenants))
             named = _find_node(ctx, error.node)
             if named is None or time.monotonic() > until:
-                raise _not_taken(ctx, error) from error
+                raise _unavailable_error(ctx, error) from error
             ctx.release()  # do not hold a connection while waiting
             threading.Event().wait(_POLL_SECONDS)
-            # The refusal is newer than any list, but does not say which tenant it is about.
+            # The error names the right node but not the tenant, so with several tenants look their
+            # nodes up again.
             homes = (
                 dict.fromkeys(tenants, named) if len(tenants) == 1 else _find_homes(ctx, tenants)
             )
@@ -71,7 +72,7 @@ def publish_by_hand(ctx: Context, event_type: str, payload: bytes, tenant: str |
     return at_homes(ctx, [event.tenant], publish)
 
 
-def _not_taken(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
+def _unavailable_error(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
     message = "Events cannot be accepted right now. Try again shortly."
     if is_from_stale_copy(refusal):
         return NodeBehindError(STALE_COPY if ctx.sees_nodes else message)
@@ -79,7 +80,7 @@ def _not_taken(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableErro
 
 
 def _require_subscriptions(ctx: Context, homes: Homes) -> None:
-    """Raise NodeBehindError if a node may just not have a new subscription yet."""
+    """Raise NodeBehindError if a tenant's node is still waiting for a subscription change."""
     ctx.release()
     for tenant, node in homes.items():
         if node is not None and not node.is_owner:
@@ -91,7 +92,7 @@ def _require_subscriptions(ctx: Context, homes: Homes) -> None:
 def _find_homes(ctx: Context, tenants: Collection[str | None]) -> Homes:
     if not ctx.fleet:
         return dict.fromkeys(tenants)
-    if ctx.caller.tenant is not None:  # its view of the table has no nodes
+    if ctx.caller.tenant is not None:  # a tenant-bound connection cannot read tenants' nodes
         return dict.fromkeys(tenants, ctx.nodes()[0])
     homes: dict[str | None, Node | None] = dict.fromkeys(tenants, ctx.fleet.owner)
     if named := list(filter(None, tenants)):

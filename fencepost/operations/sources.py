@@ -1,4 +1,4 @@
-"""Sources and their refused rows. In a fleet, the owner has them all."""
+"""Managing sources and their refused rows. In a fleet, all are stored on the owner node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from fencepost.store.relay.refusals import Choice
 
 
 def read_spec(fields: Mapping[str, Any]) -> SourceSpec:
-    """Validate a source's settings. One that is None gets its default. Raises InvalidInputError."""
+    """Validate a source's settings, using defaults for None. Raises InvalidInputError."""
     return SourceSpec(
         name=check_name(fields.get("name")),
         url=_check("url", values.database_url, fields.get("url") or ""),
@@ -37,7 +37,7 @@ def _check(name: str, read: Callable[[str], str], text: str) -> str:
 
 
 def try_source(spec: SourceSpec) -> None:
-    """Connect from here, and raise SourceError unless a worker could relay the source."""
+    """Connect to a source from this process, and raise SourceError if it cannot be relayed."""
     outbox.check_source(spec.url, spec.schema, clock=time.monotonic)
 
 
@@ -61,7 +61,10 @@ def add(ctx: Context, spec: SourceSpec) -> Source:
 
 
 def edited(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSpec:
-    """Return a source's settings with some changed. A new URL needs no key for the old one."""
+    """Return a source's settings with ``changes`` applied.
+
+    The stored URL is decrypted only if it is kept, so it can be replaced without its key.
+    """
     source = get(ctx, name)
     stored = SourceSpec(name=name, url="", schema=source.schema, keep_seconds=source.keep_seconds)
     if "url" not in changes:
@@ -108,7 +111,7 @@ def list_refused(
 
 
 def explain_missing(ctx: Context, text: str) -> str | None:
-    """Say why there is no event with this id, if a source's row was refused. Not to a tenant."""
+    """Return why the source's row with this event id was refused. Tenants always get None."""
     if ctx.caller.tenant is None:
         with suppress(ValueError, NodeAwayError):
             id_ = UUID(text)
@@ -118,7 +121,7 @@ def explain_missing(ctx: Context, text: str) -> str | None:
 
 
 def choose(ids: Sequence[UUID], code: str | None, *, is_all: bool) -> Choice:
-    """Choose refused rows in exactly one way, so that an omission never means all of them."""
+    """Select refused rows by exactly one of ids, code or all, so an omission never selects all."""
     if bool(ids) + bool(code) + is_all != 1:
         raise InvalidInputError("ids", "Choose the rows by either their ids, or a code, or all.")
     return Choice(ids=list(ids) or None, code=code)

@@ -1,6 +1,6 @@
-"""Figures of the whole fleet: the store's reads, run on each node and merged.
+"""Statistics of the whole fleet: the store's queries, run on each node and merged.
 
-Call these outside ``Context.each``. On a single database they just run the read.
+Call these functions outside ``Context.each``. On a single database they just run the query.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ T = TypeVar("T")
 
 
 def on_nodes(ctx: Context, tenant: str | None = None, *, timeout: str | None = None) -> Each:
-    """Return the nodes that have a tenant's rows, or all. ``timeout`` is that of a statement."""
+    """Return a function that runs a query on a tenant's nodes, or on all nodes.
+
+    ``timeout`` is the statement timeout.
+    """
 
     def run(query: Callable[[Connection[Any]], T], conn: Connection[Any]) -> T:
         if timeout is None:
@@ -48,7 +51,7 @@ def on_nodes(ctx: Context, tenant: str | None = None, *, timeout: str | None = N
 
 
 class Reads:
-    """Reads that share one visit to each node, which is made when the first result is needed."""
+    """A batch of queries that run together on each node when the first result is needed."""
 
     def __init__(self, ctx: Context, tenant: str | None = None) -> None:
         self._each = on_nodes(ctx, tenant)
@@ -83,7 +86,7 @@ def read(
     return Reads(ctx).add(query, *args, **more)()
 
 
-# Merges of the types that have none of their own. Each gets the results of two nodes or more.
+# Merge functions for result types without a merge method. Each gets two or more nodes' results.
 
 
 def _merge_activity(parts: Sequence[TenantActivity]) -> TenantActivity:

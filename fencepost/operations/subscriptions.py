@@ -1,4 +1,4 @@
-"""Adding, changing, testing and trying subscriptions, and what a customer may do of that."""
+"""Adding, changing and testing subscriptions, and the limits that apply to customers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ CUSTOMER_FIELDS: Final = frozenset(
 )
 
 Review = Callable[[Terms, Subscription | None], object]
-"""Sees the new terms, and the subscription as it was, before they are saved. It may raise."""
+"""A hook called with the new terms and the old subscription before saving. It may raise."""
 
 
 class DuplicateError(ConflictError):
@@ -57,7 +57,7 @@ class DuplicateError(ConflictError):
 
 
 class Added(NamedTuple):
-    """A subscription with its secret or public key, which is None if it existed already."""
+    """A subscription with its secret or public key. ``secret`` is None if nothing was added."""
 
     subscription: Subscription
     secret: str | None
@@ -72,7 +72,8 @@ def add(
 ) -> Added:
     """Validate and add a subscription.
 
-    ``if_exists`` applies when the tenant has one with this name and URL. A customer never gets two.
+    ``if_exists`` applies when the tenant already has a subscription with this name and URL.
+    Customers can never add a duplicate.
     """
     _check_customer(ctx, {name: value for name, value in fields.items() if value is not None})
     _check_customer_scheme(ctx, fields)
@@ -133,7 +134,7 @@ def save(ctx: Context, old: Subscription, change: SubscriptionChange) -> Subscri
 
 
 def set_secret(ctx: Context, id_: UUID, secret: str) -> None:
-    """Rotate a given secret in, inside ``acting``."""
+    """Rotate to the given signing secret. Call this inside ``acting``."""
     subscriptions.rotate_secret(
         ctx.conn, ctx.endpoint_keyring, id_, secret=secret, actor=ctx.caller.name
     )
@@ -145,7 +146,7 @@ def endpoint_rules(ctx: Context) -> EndpointRules:
 
 
 def why_full(ctx: Context) -> str | None:
-    """Return why the caller cannot add another endpoint, if that is so."""
+    """Return an error message if the caller's tenant has reached its endpoint limit."""
     maximum = ctx.settings.tenant_max_endpoints
     tenant = ctx.caller.tenant
     if tenant is None or subscriptions.count_endpoints(ctx.conn, tenant) < maximum:
@@ -162,13 +163,14 @@ def host_of(url: str) -> str:
 
 
 def default_name(ctx: Context, url: str, *, of: UUID | None = None) -> str:
-    """Name a tenant's endpoint after its host, with a number if that name has another URL."""
+    """Name an endpoint after its host, adding a number if another endpoint has that name."""
     name = host_of(url)
     numbers = itertools.count(2)
     while True:
         others = set(subscriptions.list_named(ctx.conn, name, ctx.caller.tenant)) - {of}
         urls = subscriptions.open_urls(ctx.conn, ctx.endpoint_keyring, others).values()
-        if not others or (of is None and url in urls):  # adding that is refused as a duplicate
+        # The same name and URL is later refused as a duplicate.
+        if not others or (of is None and url in urls):
             return name
         name = f"{host_of(url)} ({next(numbers)})"
 
@@ -187,7 +189,7 @@ def _check_customer(ctx: Context, fields: Mapping[str, Any]) -> None:
 
 
 def customer_schemes(ctx: Context, current: Subscription | None = None) -> list[str]:
-    """Return the schemes that a customer may choose for an endpoint, also those that it has had."""
+    """Return the signature schemes open to a customer, including the endpoint's past ones."""
     conventions = ctx.settings.conventions
     chosen = {*signing.STANDARD_SCHEMES, conventions.scheme}
     if current:
@@ -206,9 +208,9 @@ def _check_customer_scheme(
 
 
 def _refuse_redirect(ctx: Context, id_: UUID) -> None:
-    """Keep a tenant from redirecting what was queued before the subscription became its own.
+    """Refuse a URL change while deliveries from before the subscription had a tenant are pending.
 
-    A trigger does this on a single database. Raises ConflictError or NodeAwayError.
+    On a single database a trigger does this check. Raises ConflictError or NodeAwayError.
     """
     for node in ctx.fleet:
         with ctx.on(node), ctx.lender()(node) as conn:
@@ -231,7 +233,7 @@ def rotate_secret(
 
 
 def send_test(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
-    """Publish a test event, and return its id. The tenant's node counts how many it sends."""
+    """Publish a test event, and return its id. Tenants are rate limited, on their home node."""
 
     def send(homes: Homes) -> UUID:
         with ctx.on(homes[tenant]), ctx.acting("subscription.test", id_) as (conn, actor):

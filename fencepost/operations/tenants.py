@@ -24,10 +24,10 @@ def create(
 ) -> Tenant:
     """Create a tenant, or set the given limits if it exists.
 
-    Raises ConflictError for a removed one while its nodes still look for events to erase.
+    Raises ConflictError if the tenant was removed and its nodes are still finding events to erase.
     """
     if node is not None and not ctx.fleet:
-        ctx.refresh_fleet()  # it may have begun only just now
+        ctx.refresh_fleet()  # the database may have only just become a fleet
     asked = {**limits, **({"node": node} if node else {})}
     with ctx.acting("tenant.create", id_, asked=asked) as (conn, actor):
         with suppress(NotFoundError):
@@ -61,7 +61,7 @@ def read(ctx: Context, id_: str) -> Tenant:
 
 
 def with_erasure(ctx: Context, tenant: Tenant) -> Tenant:
-    """Return a removed tenant as erased only once each of its nodes has erased its part."""
+    """Return the tenant, with ``erased_at`` set only if all of its nodes have erased its data."""
     if not (tenant.erased_at and ctx.fleet):
         return tenant
 
@@ -79,12 +79,12 @@ def with_erasure(ctx: Context, tenant: Tenant) -> Tenant:
 
 
 def read_activity(ctx: Context, tenant: Tenant) -> TenantActivity:
-    """Return how a tenant's endpoints and any removal are doing."""
+    """Return a tenant's endpoint statistics and, if it was removed, the progress of erasure."""
     return Reads(ctx, tenant.id).add(tenants.read_activity, tenant)()
 
 
 def find_away(ctx: Context, ids: Collection[str | None]) -> Mapping[str | None, str]:
-    """Return the node of each of these tenants whose figures could not be read."""
+    """Map each of these tenants whose home node is unreachable to that node's name."""
     if not ctx.missing or not ctx.sees_nodes:
         return {}
     named = [id_ for id_ in ids if id_ and id_ != EVERY_TENANT]

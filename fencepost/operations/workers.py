@@ -17,7 +17,7 @@ _MAX_FENCED: Final = 50
 
 
 class Seen(NamedTuple):
-    """A worker. ``node`` is the one whose deliveries it sends, or None on a single database."""
+    """A worker with its health and the node that it serves (None on a single database)."""
 
     row: Worker
     health: str
@@ -30,11 +30,11 @@ class Workers:
 
     rows: Sequence[Seen]
     fenced: Sequence[FencedWrite]
-    unserved: Sequence[str | None]  # the nodes where none is running
+    unserved: Sequence[str | None]  # the nodes without a running worker
 
 
 def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> Workers:
-    """Load the workers of the nodes that answer."""
+    """Load the workers of all reachable nodes."""
 
     def read(conn: Connection[Any]) -> Workers:
         name = ctx.node.name if ctx.node else None

@@ -86,9 +86,10 @@ REASONS: Final = MappingProxyType(
 """Cell numbers of the errors that send a delivery to the DLQ."""
 
 OURS: Final = 1000 * WIDTH
-"""The first of the last four cells, which count attempts for Fencepost's own events.
+"""The first of four cells that count attempts for Fencepost's own alerts and notices.
 
-Add 1 for retries and 2 for successes. Only 0.2.0 workers write them; later ones skip these events.
+The offset from it is 1 for a retry, plus 2 for a success. Only 0.2.0 workers write these cells;
+later workers leave such events out of the rollups.
 """
 
 
@@ -307,7 +308,7 @@ DAY: Final = timedelta(days=1)
 WEEK: Final = timedelta(weeks=1)
 
 LENGTHS: Final = (HOUR, DAY, WEEK, 4 * WEEK)
-"""Each is a multiple of the previous one, so even a year is the sum of a few dozen rows."""
+"""Rollup period lengths. Each divides the next, so a year is the sum of a few dozen rows."""
 
 ORIGIN: Final = datetime(1970, 1, 5, tzinfo=UTC)
 """Midnight on a Monday. Periods of every length are aligned to it."""

@@ -15,7 +15,7 @@ MAX_COUNTED: Final = 100_000
 
 _MIN_CHANGE: Final = 3
 _NOISE: Final = 0.005
-"""A change below this share of the arrivals comes from the deliveries that are in flight."""
+"""A change below this fraction of new deliveries is just noise from deliveries in flight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Trend:
 
     @classmethod
     def added_up(cls, parts: Sequence[Trend]) -> Trend:
-        """Return the trend of several nodes, whose rollups need not be equally far."""
+        """Return the combined trend of several nodes, whose rollups may lag differently."""
         return cls(
             min(sum(part.size for part in parts), MAX_COUNTED + 1),
             _rounded(sum(part.per_minute for part in parts)),
@@ -60,7 +60,7 @@ class Trend:
 
     @property
     def clears_in(self) -> timedelta | None:
-        """The time until it is empty at this rate, if it is shrinking."""
+        """The time until the backlog is empty at this rate, or None if it is not shrinking."""
         return MINUTE * (self.size / -self.per_minute) if self.per_minute < 0 else None
 
     @property
@@ -91,7 +91,7 @@ def _rounded(rate: float) -> float:
 def sizes_before(size: int, changes: Sequence[int], *, is_capped: bool) -> list[int]:
     """Return the size after each of the changes that led to ``size``.
 
-    A backlog is never negative, which shows how much a capped ``size`` is too low at least.
+    A capped ``size`` is only a lower bound, so all sizes are then raised until none is negative.
     """
     sizes = list(accumulate((-change for change in reversed(changes)), initial=size))[::-1]
     missing = max(0, -min(sizes)) if is_capped else 0

@@ -1,4 +1,4 @@
-"""Incoming webhooks of Slack, Microsoft Teams and Discord: what to send, and what they answer."""
+"""Incoming webhooks of Slack, Microsoft Teams and Discord: request bodies and responses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from urllib.parse import parse_qs, urlsplit
 from fencepost.deliveries.retry import MAX_RETRY_AFTER, header
 from fencepost.models import Reply
 
-# A payload stays text: it cannot leave its code block, mention anybody or become a link.
+# These transformations escape the payload, so that it cannot break out of its code block, mention
+# anybody or become a link.
 TEMPLATES: Final = MappingProxyType(
     {
         "slack": r"""{
@@ -52,7 +53,7 @@ _SUCCESS_WORDS: Final = frozenset({"", "1", "ok", "accepted", "success", "true"}
 _FAILURE_WORDS: Final = frozenset({"error", "fail", "failed", "failure"})
 _DISCORD: Final = re.compile(r"https://([a-z]+\.)?discord(app)?\.com/api/")
 _VERSION: Final = re.compile(r"/api/v([0-9]{1,3})/")
-_COUNTS_SECONDS_FROM: Final = 8  # Discord's URLs without a version get version 6
+_FIRST_VERSION_WITH_SECONDS: Final = 8  # Discord's URLs without a version get version 6
 
 
 def expression(transform: str) -> str:
@@ -61,7 +62,7 @@ def expression(transform: str) -> str:
 
 
 def says_failed(body: bytes) -> bool:
-    """Return whether a chat service's 2xx answer reports a failure.
+    """Return whether a chat service's 2xx response reports a failure.
 
     For a success Slack says ``ok``, Teams ``1`` or nothing, and Discord nothing or the message.
     Slack's Web API has ``ok`` in an object. Services that take Slack's format have ``success``
@@ -78,7 +79,7 @@ def says_failed(body: bytes) -> bool:
 
 
 def confirming(url: str) -> str:
-    """Ask Discord to answer after saving the message. Otherwise it reports no failure to do so."""
+    """Add ``wait=true`` to a Discord URL, without which a failure to save goes unreported."""
     query = urlsplit(url).query
     if not _DISCORD.match(url) or "wait" in parse_qs(query):
         return url
@@ -86,15 +87,15 @@ def confirming(url: str) -> str:
 
 
 def asked_wait(url: str, transform: str | None, reply: Reply) -> timedelta | None:
-    """Return how long Discord asks to wait, or None if ``Retry-After`` means what HTTP says.
+    """Return how long Discord asks to wait, or None to use the standard ``Retry-After``.
 
-    Old versions count whole milliseconds, in the body and in the header. An answer with another
-    body comes from Cloudflare in front of it.
+    Old API versions give milliseconds, in both the body and the header. A response with any other
+    body comes from Cloudflare, in front of Discord.
     """
     if transform != "discord" and not _DISCORD.match(url):
         return None
     version = _VERSION.search(url)
-    is_old = version is None or int(version[1]) < _COUNTS_SECONDS_FROM
+    is_old = version is None or int(version[1]) < _FIRST_VERSION_WITH_SECONDS
     said = _parse(reply.body)
     wait = said.get("retry_after") if isinstance(said, dict) else None
     if is_old and not reply.body:

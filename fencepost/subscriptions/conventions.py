@@ -1,4 +1,4 @@
-"""What an installation calls things in its requests, and the defaults of its new subscriptions."""
+"""An installation's header and event type names, and its defaults for new subscriptions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NEUTRAL_NAME: Final = "webhook"
 
 
 class OwnHeaders(NamedTuple):
-    """The names of the headers that say which delivery a request is."""
+    """The names of the headers that identify a request's delivery."""
 
     delivery: str
     attempt: str
@@ -33,7 +33,10 @@ class OwnHeaders(NamedTuple):
 
 @dataclass(frozen=True)
 class Conventions:
-    """The settings of these names. ``signature`` has those of ``signing.FIELDS`` that are set."""
+    """An installation's naming and default settings. Each field mirrors the setting of its name.
+
+    ``signature`` holds the ``signing.FIELDS`` that are set.
+    """
 
     header_prefix: str = USUAL_PREFIX
     event_type_header: str | None = None
@@ -47,14 +50,14 @@ class Conventions:
 
     @property
     def of_workers(self) -> dict[str, object]:
-        """Those that decide what a worker sends, unless they are the usual ones."""
+        """The settings that affect what a worker sends and that differ from the defaults."""
         names = ("header_prefix", "event_type_header", "user_agent", "endpoint_notices")
         values = {name: getattr(self, name) for name in names}
         return {name: value for name, value in values.items() if value != getattr(USUAL, name)}
 
     @property
     def has_own_name(self) -> bool:
-        """Whether customers are to see the company's name instead of ours."""
+        """Whether a custom header prefix is set, which hides the name Fencepost from customers."""
         return self.header_prefix != USUAL_PREFIX
 
     @property
@@ -71,11 +74,11 @@ class Conventions:
 
     @property
     def scheme(self) -> str:
-        """The scheme of a subscription that names none."""
+        """The default signature scheme."""
         return str(self.signature.get("signature_scheme") or "standard")
 
     def check(self) -> None:
-        """Raise InvalidInputError if a name is reserved or taken, or the signature is unfit."""
+        """Raise InvalidInputError if a name is reserved or taken, or the signature is invalid."""
         for name in self.headers if self.has_own_name else ():
             if name != self.event_type_header:
                 check_name("header_prefix", name)
@@ -85,7 +88,7 @@ class Conventions:
         check_signing(self.inherit_signature({}), self.header_templates, taken=self.headers)
 
     def for_customer(self, event_type: str) -> str:
-        """Return what a customer reads for a stored type. Only tests and notices can differ."""
+        """Return an event type as customers see it. Only tests and notices are renamed."""
         return RENAMED.sub(NEUTRAL_NAME, event_type) if self.has_own_name else event_type
 
     def header_for_customer(self, name: str) -> str:
@@ -98,9 +101,10 @@ class Conventions:
         return self.for_customer(tested or event_type) if tested or to_tenant else event_type
 
     def inherit_signature(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Complete the signature's fields of a subscription that is new or changes its scheme.
+        """Fill in the signature fields of a subscription that is new or changes its scheme.
 
-        It gets the installation's if it names no scheme, or the same one and none of its parts.
+        The installation's signature settings apply if the subscription names no scheme, or names
+        the installation's scheme without customizing it.
         """
         fields = {name: given[name] for name in signing.FIELDS if name in given}
         named = fields.pop("signature_scheme", None)

@@ -1,4 +1,4 @@
-"""What Fencepost proves its identity with: OAuth2 client credentials and client certificates."""
+"""Credentials for authenticating to endpoints: OAuth2 clients and TLS client certificates."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class OAuth2Client:
         return self.as_json() | {"token_url": mask_url(self.token_url), "client_secret": MASK}
 
     def is_masked(self, shown: Mapping[str, Any] | None) -> bool:
-        """Return whether a value stands for the stored one, which is displayed as ``shown``."""
+        """Return whether the secret or token URL is a masked placeholder for the stored value."""
         return shown is not None and (
             self.client_secret == MASK or self.token_url == shown["token_url"]
         )
@@ -186,7 +186,8 @@ def read_certificate(value: object) -> ClientCertificate | None:
         key.private_bytes(encoding, *plain).decode(),
     )
     if chain[0].public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSASSA_PSS:
-        # cryptography writes such a key as plain RSA, which OpenSSL does not match to it.
+        # Keep the original PEM. `cryptography` would write an RSA-PSS key as plain RSA, which
+        # OpenSSL does not match to the certificate.
         blocks = [block for block in BLOCK.findall(key_pem.decode()) if "PRIVATE KEY" in block]
         read = replace(read, key="\n".join(blocks))
     _check_usable(read, chain[0].not_valid_before_utc)

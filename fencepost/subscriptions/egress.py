@@ -16,7 +16,7 @@ Network = IPv4Network | IPv6Network
 
 NOT_PUBLIC: Final = "{host} is not allowed; use a server with a public address"
 
-# ``ipaddress.is_global`` is not used: its answer for NAT64, 6to4, site-local and multicast
+# ``ipaddress.is_global`` is not used: its result for NAT64, 6to4, site-local and multicast
 # addresses differs between patch releases of Python, and is the unsafe one in older ones.
 _FORBIDDEN_V4: Final = tuple(
     (IPv4Network(network), why)
@@ -48,7 +48,7 @@ _ALLOWED_V6: Final = IPv6Network("2000::/3")
 _FORBIDDEN_V6: Final = tuple(
     (IPv6Network(network), why)
     for network, why in (
-        ("2001::/23", "a protocol assignment"),  # Teredo is in here
+        ("2001::/23", "a protocol assignment"),  # includes Teredo
         ("2001:db8::/32", "a documentation address"),
         ("2002::/16", "a 6to4 address"),
         ("2620:4f:8000::/48", "an AS112 address"),
@@ -77,10 +77,10 @@ _METADATA: Final = frozenset(
         "fd20:ce::254",
     )
 )
-_OF_RECEIVERS: Final = frozenset(
+_ALLOWABLE_REASONS: Final = frozenset(
     {"a loopback address", "a private address", "a carrier-grade NAT address"}
 )
-_ANYWHERE: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - it is compared, not bound to
+_WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only compared, never bound
 
 
 def read_address(text: str) -> Address | None:
@@ -139,14 +139,14 @@ class EndpointRules:
     own: frozenset[tuple[str, int]] = frozenset()
     tenant_networks: tuple[Network, ...] = ()
     setting: str = "FENCEPOST_ALLOW_NETWORKS"
-    """Where ``allow_networks`` comes from."""
+    """The name of the setting that ``allow_networks`` comes from, for error messages."""
     is_discreet: bool = False
     """Whether refusals leave out settings and resolved addresses."""
     practice: tuple[str, int] | None = None
     """The address and port of the practice receiver, which may use plain HTTP."""
 
     def of(self, tenant: str | None) -> EndpointRules:
-        """Return the rules for a subscription with this tenant. ``*`` is the operator's."""
+        """Return the rules for a subscription's tenant. None and ``*`` get the operator's rules."""
         return self if tenant in (None, EVERY_TENANT) else self.of_tenants()
 
     def of_tenants(self) -> EndpointRules:
@@ -169,22 +169,22 @@ class EndpointRules:
         if why is not None or _lists_exactly(self.allow_networks, address):
             return why
         ours = (host for host, listening in self.own if listening == port)
-        return "Fencepost's own" if any(_leads_to(host, address) for host in ours) else None
+        return "Fencepost's own" if any(_reaches_host(host, address) for host in ours) else None
 
     def setting_to_allow(self, address: str) -> str | None:
-        """Return the ``NAME=value`` that exempts a blocked address, if a receiver may be there."""
-        if refusal(address, allow_networks=self.allow_networks) not in _OF_RECEIVERS:
+        """Return the ``NAME=value`` that allows a blocked loopback, private or NAT address."""
+        if refusal(address, allow_networks=self.allow_networks) not in _ALLOWABLE_REASONS:
             return None
         networks = (*self.allow_networks, ip_network(address))
         return f"{self.setting}={','.join(map(str, networks))}"
 
 
-def _leads_to(host: str, address: str) -> bool:
+def _reaches_host(host: str, address: str) -> bool:
     """Return whether ``address`` reaches a server that listens on ``host``."""
     ip = read_address(address)
     if ip is None:
         return False
-    return _is_local(str(ip)) if host in _ANYWHERE else str(ip) in _addresses(host)
+    return _is_local(str(ip)) if host in _WILDCARD_HOSTS else str(ip) in _addresses(host)
 
 
 @cache

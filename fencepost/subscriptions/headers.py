@@ -74,7 +74,7 @@ def check_headers(headers: Mapping[str, str], *, ours: Iterable[str] = ()) -> No
 
 
 def check_name(field: str, name: object, *, taken: Iterable[str] = ()) -> None:
-    """Raise InvalidInputError unless a signature, a timestamp or a type may go in this header."""
+    """Raise InvalidInputError unless ``name`` is a valid header name, not reserved or ``taken``."""
     if not is_name(name) or len(str(name)) > MAX_NAME_CHARACTERS:
         raise InvalidInputError(
             field, f"{field} must be a header name of at most {MAX_NAME_CHARACTERS} characters"

@@ -44,7 +44,7 @@ class Kind(ABC):
     """The type of an option's values, and their check.
 
     Attributes:
-        written_as: how a file, a form or a flag writes one: as text, texts, lines, number, numbers,
+        written_as: the syntax in a file, form or CLI flag: text, texts, lines, number, numbers,
             flag, expression or document.
     """
 
@@ -56,7 +56,7 @@ class Kind(ABC):
         """What a value must be, for errors and the reference."""
 
     def check(self, name: str, value: object) -> object:
-        """Return a value as it is stored, or raise InvalidInputError. It is never None."""
+        """Return a value in its stored form, or raise InvalidInputError. ``value`` is not None."""
         if not self.accepts(value):
             raise InvalidInputError(name, f"{name} must be {self.expected}")
         return value
@@ -87,7 +87,7 @@ class Text(Kind):
 
 @dataclass(frozen=True)
 class Choice(Kind):
-    """One of some words."""
+    """One of a fixed set of strings."""
 
     values: tuple[str, ...]
 
@@ -101,7 +101,7 @@ class Choice(Kind):
 
 @dataclass(frozen=True)
 class Matching(Kind):
-    """Text of a certain form, taken as it is."""
+    """Text that must match a pattern, and is stored unchanged."""
 
     pattern: str
     form: str
@@ -118,7 +118,7 @@ class Matching(Kind):
 
 
 class MediaType(Kind):
-    """The type of a body in UTF-8."""
+    """A media type for a UTF-8 body."""
 
     expected = "a media type such as application/cloudevents+json, with no charset but UTF-8"
 
@@ -135,7 +135,7 @@ class MediaType(Kind):
 
 @dataclass(frozen=True)
 class Number(Kind):
-    """A number from ``lowest`` to ``highest``. A ``lowest`` of 0 is itself left out."""
+    """A number from ``lowest`` to ``highest``, inclusive, except that 0 is never valid."""
 
     written_as = "number"
 
@@ -152,7 +152,7 @@ class Number(Kind):
     def accepts(self, value: object) -> TypeGuard[float]:
         if isinstance(value, bool) or not isinstance(value, int | float):
             return False
-        is_in_range = value > 0 and self.lowest <= value <= self.highest  # NaN is in none
+        is_in_range = value > 0 and self.lowest <= value <= self.highest  # false for NaN
         return is_in_range and (isinstance(value, int) or not self.is_whole)
 
     def check(self, name: str, value: object) -> object:
@@ -206,7 +206,7 @@ class Patterns(Kind):
 
 
 class Templates(Kind):
-    """Header templates, which a form has on a line each."""
+    """Header templates, written one per line in a form."""
 
     written_as = "lines"
     expected = "a list of `NAME: VALUE`"
@@ -217,7 +217,7 @@ class Templates(Kind):
 
 
 class Expression(Kind):
-    """CEL. ``spec.read_expression`` checks it, which takes a sandbox."""
+    """A CEL expression. ``spec.read_expression`` validates it, because that needs the sandbox."""
 
     written_as = "expression"
     expected = "an expression, as text"
@@ -254,10 +254,10 @@ class Option:
     """One option. Its name and default are those of its field.
 
     Attributes:
-        flag: the command line's, if it is not the name.
+        flag: the command-line flag, if it differs from the name.
         by_customers: the portal and customers' tokens may set it.
-        since: the revision that added it, if the release before lacks it. Older workers skip a
-            subscription that has another value than the default.
+        since: the migration that added it, if the previous release lacks it. Older workers skip a
+            subscription that sets it to anything but the default.
     """
 
     kind: Kind
@@ -281,7 +281,7 @@ _SECONDS: Final = Number(0, MAX_WAIT)
 # fmt: off
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sending:
-    """The options that a worker reads to make a request and to judge its answer."""
+    """The options that a worker reads to make a request and to judge its response."""
 
     signature_scheme: Annotated[str, Option(
         Choice(signing.SCHEMES),
@@ -384,20 +384,20 @@ class Sending:
 
     @property
     def signs_with_one_secret(self) -> bool:
-        """Whether an old secret signs in place of the new one, for as long as both are valid."""
+        """Whether only one signature fits, so that the old secret signs during a rotation."""
         signature = self.signature
         is_single = signature.is_single and bool(signature.header)
         return is_single or templates.use_one_secret(self.header_templates)
 
     @property
     def signature(self) -> signing.Signature:
-        """How its requests are signed."""
+        """How the subscription's requests are signed."""
         return signing.read_signature({name: getattr(self, name) for name in signing.FIELDS})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terms(Sending):
-    """All that is not secret of a subscription's settings. SQL applies the options added here."""
+    """A subscription's non-secret settings. The options declared here are enforced in SQL."""
 
     name: str
     tenant: str | None = None  # "*" receives the events of every tenant

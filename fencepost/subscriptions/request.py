@@ -1,4 +1,4 @@
-"""The headers of a request, for the worker that sends them and for all that show them."""
+"""Builds a request's headers, both for sending and for display."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ def request_headers(
     """Return all headers but ``Host``, ``Content-Length`` and ``Connection``, in their order.
 
     Args:
-        options: the subscription's.
-        conventions: the installation's.
-        content_type: that of the body as it is sent.
+        options: the subscription's options.
+        conventions: the installation's header names and defaults.
+        content_type: the media type of the body as it is sent.
         event_id: the ``webhook-id``.
-        event_type: as it is stored, which for a test has a prefix.
+        event_type: the stored type, which has a prefix for test events.
         to_tenant: whether the subscription is a tenant's.
-        delivery_id: the delivery's.
-        attempt: its number, from 1.
+        delivery_id: the delivery's id.
+        attempt: the attempt's number, from 1.
         token: the lease's fencing token.
-        signed: the timestamp and the signature's headers, or None if the reader signs.
-        tenant: the event's, only for a subscription for ``*``.
-        traceparent: the event's. A custom header of that name replaces it.
+        signed: the timestamp and the signature's headers, or None to leave them out.
+        tenant: the event's tenant, given only if the subscription is for all tenants (``*``).
+        traceparent: the event's trace context. A custom header of that name replaces it.
         custom: the subscription's own headers.
     """
     headers = [

@@ -12,7 +12,7 @@ scheme        signed with HMAC          header's value
 ``custom``    as its parts say          as its parts say, for one secret
 ============  ========================  =====================================
 
-The key of the first two is the base64 after ``whsec_``. That of the others is the secret's text.
+For ``standard`` and ``svix`` the key is the base64 after ``whsec_``; otherwise the secret's text.
 ``ed25519`` signs the same bytes as ``standard`` with a private key (``whsk_``), as version ``v1a``.
 Receivers hold only the public key (``whpk_``).
 
@@ -47,7 +47,7 @@ SCHEMES: Final = (
     "custom",
 )
 STANDARD_SCHEMES: Final = frozenset({"standard", "ed25519"})
-"""Those of Standard Webhooks."""
+"""The schemes that the Standard Webhooks specification defines."""
 
 ALGORITHMS: Final = ("sha256", "sha1", "sha512")
 ENCODINGS: Final = ("hex", "base64")
@@ -94,22 +94,22 @@ class Signature:
 
     @property
     def is_single(self) -> bool:
-        """Whether its header has room for only one signature."""
+        """Whether the scheme's header has room for only one signature."""
         return self.scheme in {"github", "shopify", "custom"}
 
     @property
     def has_key_in_base64(self) -> bool:
-        """Whether its key is the base64 after ``whsec_``, and not the secret's text."""
+        """Whether the HMAC key is the base64 after ``whsec_``, and not the secret's text."""
         return self.scheme in _KEYED_BY_BASE64
 
     @property
     def names(self) -> list[str]:
-        """The headers that it sets."""
+        """The names of the headers that the signature sets."""
         names = ["svix-id" if self.scheme == "svix" else None, self.timestamp_header, self.header]
         return [*filter(None, names), *[_STANDARD_HEADER] * self.with_standard]
 
     def in_words(self) -> str:
-        """Describe it in one line."""
+        """Describe the signature format in one line."""
         if not self.header:
             return f"{self.scheme}, by its header templates"
         if not self.is_single:
@@ -124,10 +124,11 @@ class Signature:
     def sign(
         self, secrets: Sequence[str], *, message_id: str, timestamp: int, body: bytes
     ) -> list[Header]:
-        """Return the headers in ``names``. ``secrets`` are the valid ones, newest first.
+        """Return the headers in ``names``. ``secrets`` are the valid secrets, newest first.
 
-        All of them sign, so a receiver may hold any. Where only one can, that is the oldest: the
-        receiver has it for certain, and can add the new one at any time during the overlap.
+        Every secret signs, so a receiver may hold any of them. If only one signature fits, the
+        oldest secret signs: the receiver has it for certain, and can add the new one during the
+        overlap.
         """
         if not secrets:
             raise ValueError("a request needs at least one secret to be signed with")
@@ -155,7 +156,7 @@ class Signature:
         return headers
 
     def before_body(self, time: str) -> str:
-        """Return what a scheme with a secret of text signs in front of the body."""
+        """Return the text that is signed before the body, in schemes keyed by the secret's text."""
         text = self.content.removesuffix("body").replace("_ms", "").replace("\\n", "\n")
         return text.replace("timestamp", time)
 
@@ -176,7 +177,7 @@ _NAMED: Final = {
 
 
 def applies(name: str, scheme: str) -> bool:
-    """Return whether a scheme has this one of ``FIELDS``."""
+    """Return whether the option ``name``, one of ``FIELDS``, applies to a scheme."""
     if name == "signature_header":
         return scheme not in {*STANDARD_SCHEMES, "svix"}
     if name == "standard_signature":
@@ -200,7 +201,7 @@ def check_signature(
 ) -> Signature:
     """Like ``read_signature``, but raise InvalidInputError if the fields do not fit together.
 
-    ``taken`` are headers that it may not use. With a template that signs, ``custom`` needs none.
+    ``taken`` are header names already in use. ``custom`` needs no header if a template signs.
     """
     signature = read_signature(fields)
     scheme = signature.scheme
@@ -249,7 +250,7 @@ def for_receiver(secret: str, scheme: str) -> str:
 
 
 def as_written(secret: str, scheme: str) -> str:
-    """Return a stored secret as its scheme writes it. It may be the text of an earlier scheme."""
+    """Return a stored secret in the scheme's format, even if it was set for another scheme."""
     return as_standard(secret) if scheme in _KEYED_BY_BASE64 else secret
 
 
@@ -261,7 +262,7 @@ def as_standard(secret: str) -> str:
 def check_secret(secret: str, scheme: str = "standard") -> str:
     """Return a user's secret as it is stored. The InvalidInputError never includes it.
 
-    Libraries of Standard Webhooks take base64 without its prefix or padding, so these are added.
+    A missing prefix or padding is added, since Standard Webhooks libraries accept such secrets.
     """
     if scheme == "ed25519":
         if _private_key(secret) is None:
@@ -298,10 +299,10 @@ def has_unusual_length(secret: str, scheme: str) -> bool:
 
 def _standard(secrets: Sequence[str], message_id: str, timestamp: int, body: bytes) -> str:
     signed = f"{message_id}.{timestamp}.".encode() + body
-    return " ".join([_versioned(_standard_key(secret), signed) for secret in secrets])
+    return " ".join([_sign_with_version(_standard_key(secret), signed) for secret in secrets])
 
 
-def _versioned(key: bytes | Ed25519PrivateKey, signed: bytes) -> str:
+def _sign_with_version(key: bytes | Ed25519PrivateKey, signed: bytes) -> str:
     if isinstance(key, bytes):
         return f"v1,{_base64(digest(key, signed))}"
     return f"v1a,{_base64(key.sign(signed))}"
@@ -313,7 +314,7 @@ def _standard_key(secret: str) -> bytes | Ed25519PrivateKey:
 
 
 def _private_key(secret: str) -> Ed25519PrivateKey | None:
-    """Read a seed of 32 bytes, which some libraries follow with the public key."""
+    """Parse a ``whsk_`` key: a 32-byte seed, to which some libraries append the public key."""
     raw = _decode(secret, _PRIVATE_PREFIX)
     if len(raw) not in (32, 64):
         return None
@@ -322,7 +323,7 @@ def _private_key(secret: str) -> Ed25519PrivateKey | None:
 
 
 def _decode(secret: str, prefix: str) -> bytes:
-    """Return the bytes of the base64 after a prefix, or none."""
+    """Decode the base64 after a prefix, or return empty bytes if either is invalid."""
     try:
         data = base64.b64decode(secret.removeprefix(prefix), validate=True)
     except ValueError:

@@ -32,7 +32,7 @@ FIELDS: Final = ("name", "url", "tenant", "headers", *OPTIONS, "oauth2", "client
 """The writable fields, by their API names. A new subscription also accepts ``secret``."""
 
 MAX_CUSTOMER_DEADLINE: Final = 30
-"""What a tenant may set itself. A waiting request holds a slot, and delays a worker's restart."""
+"""The longest deadline that a tenant may set. A request holds a slot and delays worker restarts."""
 
 BACKOFF: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
 
@@ -92,7 +92,10 @@ def read_spec(
     oauth2 = read_oauth2(given.get("oauth2"), own_rules)
     certificate = read_certificate(given.get("client_certificate"))
     _check_credentials(
-        [*headers, *_made_headers(terms)], endpoint.origin, oauth2=oauth2, certificate=certificate
+        [*headers, *_generated_header_names(terms)],
+        endpoint.origin,
+        oauth2=oauth2,
+        certificate=certificate,
     )
     return SubscriptionSpec(
         terms=terms,
@@ -136,10 +139,12 @@ def read_change(
     if given.get("oauth2", current.oauth2) != current.oauth2:
         oauth2 = read_oauth2(given["oauth2"], rules.of(tenant), current.oauth2)
     certificate: ClientCertificate | EllipsisType | None = ...
-    if "client_certificate" in given and not _is_shown(given["client_certificate"], current):
+    if "client_certificate" in given and not _is_current_certificate(
+        given["client_certificate"], current
+    ):
         certificate = read_certificate(given["client_certificate"])
     _check_credentials(
-        [*(shown if headers is None else headers), *_made_headers(terms)],
+        [*(shown if headers is None else headers), *_generated_header_names(terms)],
         endpoint.origin if endpoint else current.endpoint_origin,
         oauth2=current.oauth2 if oauth2 is ... else oauth2,
         certificate=current.certificate_expires_at if certificate is ... else certificate,
@@ -153,8 +158,8 @@ def read_change(
     )
 
 
-def _is_shown(certificate: object, current: Subscription) -> bool:
-    """Return whether a value only repeats how the API shows the current certificate."""
+def _is_current_certificate(certificate: object, current: Subscription) -> bool:
+    """Return whether a value merely echoes the API's summary of the current certificate."""
     if current.certificate_expires_at is None:
         return certificate is None
     return isinstance(certificate, Mapping) and certificate.keys() == {"subject", "expires_at"}
@@ -191,7 +196,7 @@ def _name(value: object) -> str:
 
 
 def _terms(given: Mapping[str, Any], old: Terms, rules: EndpointRules) -> Terms:
-    """Check each option that is given, then the rules that concern several."""
+    """Validate each given option, then the rules that involve several options."""
     deadline = given.get("deadline_seconds")
     if rules.is_discreet and deadline not in (None, old.deadline_seconds):
         Number(MIN_DEADLINE, MAX_CUSTOMER_DEADLINE).check("deadline_seconds", deadline)
@@ -235,7 +240,7 @@ class _Checked(str):
 
 
 def check_expressions(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate the expressions among fields, which is slow, so that reading the result is quick."""
+    """Validate the expressions in advance, which is slow, and mark them to skip later checks."""
     checked = dict(fields)
     for purpose in ("filter", "transform"):
         if text := read_expression(purpose, fields.get(purpose)):
@@ -298,7 +303,11 @@ def _stored_signature(terms: Terms) -> dict[str, Any]:
 def _signature(
     given: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
-    """A scheme that it has had gets its settings back. Another keeps those that it has too."""
+    """Return the signature fields after a change.
+
+    Returning to an earlier scheme restores its settings. A new scheme keeps the current settings
+    that also apply to it.
+    """
     asked = {name: OPTIONS[name].read(given[name]) for name in signing.FIELDS if name in given}
     if given.get("signature_scheme") is None:
         asked.pop("signature_scheme", None)
@@ -310,7 +319,7 @@ def _signature(
         return stored | asked
     if former := (old.former_signatures or {}).get(scheme):
         return dict(former) | asked
-    is_free = scheme in {"stripe", "prefixed"}  # the others have a header of their own
+    is_free = scheme in {"stripe", "prefixed"}  # only these schemes keep the current header name
     kept = {
         name: stored[name]
         for name in ("standard_signature", *["signature_header"] * is_free)
@@ -319,13 +328,13 @@ def _signature(
     return conventions.inherit_signature(kept | asked)
 
 
-def _made_headers(terms: Terms) -> list[str]:
-    """Return the headers that its signature and its templates set."""
+def _generated_header_names(terms: Terms) -> list[str]:
+    """Return the names of the headers that the signature and the header templates set."""
     return [*terms.signature.names, *templates.names(terms.header_templates)]
 
 
 def _content_type(given: Mapping[str, Any], new: Terms) -> str | None:
-    """Return the type that the transformation names. It goes with the transformation."""
+    """Return ``transform_content_type``, or None if the transform is not an expression."""
     if new.transform and new.transform not in chat.TEMPLATES:
         return new.transform_content_type
     if given.get(name := "transform_content_type"):
@@ -344,7 +353,7 @@ def _headers(value: object, terms: Terms, stored: Iterable[str] = ()) -> Mapping
             why = f"{name} has no saved value to keep; give it one, or leave it out"
             raise InvalidInputError("headers", why)
     unmasked = {name: "" if text == MASK else text for name, text in value.items()}
-    check_headers(unmasked, ours=_made_headers(terms))
+    check_headers(unmasked, ours=_generated_header_names(terms))
     return dict(value)
 
 

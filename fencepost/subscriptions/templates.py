@@ -1,7 +1,7 @@
 """Header templates: values that are put together from fixed text and parts of a request.
 
 A template is one line, such as ``X-Signature: sha256={signature sha256 hex}``. It has no
-conditions and no functions, and no part can make it end early or continue on another line.
+conditions and no functions, and substituted values cannot inject line breaks.
 """
 
 from __future__ import annotations
@@ -40,18 +40,19 @@ PARTS: Final = {
     "signatures HASH ENCODING CONTENT": "the same for each valid secret, with commas between",
     "secret": "the secret itself",
 }
-"""What may stand between braces, with words for operators and customers alike."""
+"""The placeholders allowed between braces, with descriptions for operators and customers."""
 
 _REF: Final = "event.refs."
 _TOKENS: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
 _SIGNED_WORDS: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
-_BETWEEN: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
+_SIGNED_SEPARATOR: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
 _SAFE: Final = " " + string.punctuation.replace("%", "")
-_MAY_BE_TEMPLATES: Final = frozenset({"content-version"})  # Ghost's; it says nothing of the body
+# Allowed despite the reserved prefix content-, since Ghost's webhook format uses it.
+_ALLOWED_RESERVED_HEADERS: Final = frozenset({"content-version"})
 
 
 class Value(NamedTuple):
-    """A part that is known without the secret."""
+    """A placeholder whose value does not depend on the secret."""
 
     name: str
 
@@ -61,7 +62,7 @@ class Secret(NamedTuple):
 
 
 class Hmac(NamedTuple):
-    """A signature. ``content`` has fixed text at even places, and names of values between."""
+    """A signature placeholder. ``content`` alternates between fixed text and names of values."""
 
     algorithm: str
     encoding: str
@@ -77,7 +78,7 @@ class Template(NamedTuple):
 
 
 class Signer(NamedTuple):
-    """What the secret parts are made from. ``secrets`` are the valid ones, newest first."""
+    """The inputs for signature and secret placeholders. ``secrets`` are sorted newest first."""
 
     secrets: Sequence[str]
     body: bytes
@@ -89,7 +90,7 @@ def parse(line: str) -> Template:
     name, colon, text = (each.strip() for each in line.partition(":"))
     if not (colon and text and is_value(text)) or len(line) > MAX_LENGTH:
         raise _invalid(f"each is NAME: VALUE, in at most {MAX_LENGTH} printable ASCII characters")
-    if name.lower() not in _MAY_BE_TEMPLATES:
+    if name.lower() not in _ALLOWED_RESERVED_HEADERS:
         check_name(FIELD, name)
     return Template(name, tuple(_piece(name, token) for token in _TOKENS.finditer(text)))
 
@@ -107,7 +108,7 @@ def check(lines: object) -> tuple[str, ...]:
 
 
 def check_fit(lines: Sequence[str], *, scheme: str, taken: Iterable[str]) -> None:
-    """Raise InvalidInputError unless templates fit a scheme, which sets the headers ``taken``."""
+    """Raise InvalidInputError if templates conflict with a scheme or with the headers ``taken``."""
     if scheme == "ed25519" and use_secret(lines):
         raise _invalid("a signature or the secret needs a shared secret, which ed25519 lacks")
     used = {name.lower() for name in taken}
@@ -128,7 +129,7 @@ def names(lines: Iterable[str]) -> list[str]:
 
 
 def use_secret(lines: Iterable[str]) -> bool:
-    """Return whether any template proves who has sent the request."""
+    """Return whether any template contains a signature or the secret."""
     return any(isinstance(piece, Secret | Hmac) for piece in _pieces(lines))
 
 
@@ -146,7 +147,7 @@ def use_one_secret(lines: Iterable[str]) -> bool:
 
 
 def use_label(lines: Iterable[str]) -> bool:
-    """Return whether any template needs the catalogue."""
+    """Return whether any template uses the event type's label from the catalogue."""
     return "event.label" in _value_names(lines)
 
 
@@ -187,13 +188,13 @@ def values_of(
 def render(
     lines: Iterable[str], values: Mapping[str, str], *, timestamp: int, signer: Signer | str
 ) -> list[Header]:
-    """Return the headers, but none that comes out empty.
+    """Render the templates as headers, omitting those whose value is empty.
 
     Args:
         lines: the templates.
         values: from ``values_of``. A missing one is empty.
-        timestamp: the request's, in seconds.
-        signer: or the text that stands for each secret part, where the request is only shown.
+        timestamp: the time of the request, in Unix seconds.
+        signer: the secrets and body or, for display only, a text to show in place of secrets.
     """
     known = {**values, "timestamp": str(timestamp), "timestamp_ms": str(timestamp * 1000)}
 
@@ -214,7 +215,7 @@ def render(
 
 
 def _sign(part: Hmac, values: Mapping[str, str], signer: Signer) -> str:
-    """Where only one secret signs, that is the oldest, as in ``Signature.sign``."""
+    """Compute a signature placeholder. ``{signature}`` uses only the oldest valid secret."""
     signed = {
         "body": signer.body,
         "id": values["event.id"].encode(),
@@ -249,7 +250,7 @@ def _hmac(header: str, arguments: Sequence[str], *, of_each_secret: bool) -> Hma
             algorithm in ALGORITHMS and encoding in ENCODINGS and len(rest) <= 1
         ):
             content = _SIGNED_WORDS.split(rest[0] if rest else "body")
-            if "body" in content and all(map(_BETWEEN.fullmatch, content[::2])):
+            if "body" in content and all(map(_SIGNED_SEPARATOR.fullmatch, content[::2])):
                 words = tuple("" if word == "+" else word for word in content)
                 return Hmac(algorithm, encoding, words, of_each_secret)
     raise _invalid(

@@ -23,7 +23,8 @@ _NUMERIC_LABEL: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
 _MASK: Final = re.compile(r"[/?]\*\*\*")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
-# These are not looked up, whatever a hosts file says (RFC 6761). Servers listen on either address.
+# Loopback names are never resolved, whatever a hosts file says (RFC 6761). A local server may
+# listen on either address.
 _LOOPBACK: Final = ("127.0.0.1", "::1")
 _LOOPBACK_NAMES: Final = {
     "localhost": _LOOPBACK,
@@ -118,7 +119,7 @@ def read_own_url(text: str) -> Endpoint:
 
 
 def _endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
-    # Certificates and virtual hosts are named without the dot that ends an absolute name.
+    # Drop a trailing dot, because certificates and virtual hosts are named without it.
     shown = f"[{host}]" if ":" in host else host.removesuffix(".")
     origin = f"{scheme}://{shown}" + ("" if port == _DEFAULT_PORTS[scheme] else f":{port}")
     masked = origin + mask_path(parsed.path or "") + ("" if parsed.query is None else "?***")
@@ -164,7 +165,7 @@ def _parse_twice(text: str) -> tuple[SplitResult, Url]:
     try:
         split = urlsplit(text)
         parsed = parse_url(text)
-    except ValueError:  # urllib3's LocationParseError is one as well
+    except ValueError:  # includes urllib3's LocationParseError
         raise _invalid("this is not a URL such as https://example.com/webhooks") from None
     if not split.netloc:
         raise _invalid("it needs a scheme and a host: https://example.com/webhooks")

@@ -36,7 +36,7 @@ _DRAFT_7: Final = "http://json-schema.org/draft-07/schema#"
 _JSON_SCHEMA: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
 
 Found: TypeAlias = Iterator[tuple[Node, dict[str, Any]]]
-"""Where each type is described, and its unchecked fields."""
+"""For each event type, its node in the document and its unvalidated fields."""
 
 
 def read_file(
@@ -101,7 +101,7 @@ def _checked(given: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
 
 
 class _Names:
-    """Names types after the file's keys, or after a field of their payloads."""
+    """Chooses event type names, from the file's keys or from a field of the payload."""
 
     def __init__(self, field: str | None, warnings: list[str]) -> None:
         self._field = field
@@ -109,7 +109,7 @@ class _Names:
         self._notes: list[str] = []
 
     def choose(self, node: Node, candidates: Sequence[str], schema: object) -> str | None:
-        """Return the first candidate that can be a name, unless the node or the field overrules."""
+        """Return ``x-fencepost.name``, the name field's value, or the first valid candidate."""
         if own := node["x-fencepost"]["name"].text():
             return own
         if self._field and (fixed := fixed_value(schema, self._field)):
@@ -170,7 +170,7 @@ def _openapi(root: Node, names: _Names, warnings: list[str]) -> Found:
 
 
 def _callbacks(root: Node, warnings: list[str]) -> list[Node]:
-    """Return the callbacks of all operations. A path that cannot be read is no reason to stop."""
+    """Return the callbacks of all operations. An unreadable path only adds a warning."""
     found = []
     errors = []
     for path in root["paths"].children():
@@ -201,7 +201,7 @@ def _webhooks(link: Node, names: _Names, warnings: list[str]) -> Iterator[dict[s
             why = "is not JSON" if content and not media else "has no schema in a requestBody"
             warnings.append(f"{link}: {why}, so it gets no schema")
         keys = [link.name.strip("/"), operation["operationId"].text()]
-        if len(items) > 1:  # they share the callback's name
+        if len(items) > 1:  # the items share the callback's name, so prefer the operationId
             keys.reverse()
         if not (name := names.choose(operation, keys, schema)):
             raise link.error(f"{_NO_NAME}; give it an operationId or x-fencepost: {{name: ...}}")
@@ -259,7 +259,7 @@ def _asyncapi(root: Node, names: _Names, warnings: list[str]) -> Found:
 
 
 def _messages(operation: _Operation, names: _Names, warnings: list[str]) -> Found:
-    """Yield an operation's messages. Those without names become one type, named after it."""
+    """Yield an operation's messages. Unnamed ones become one type, named after the operation."""
     unnamed = []
     for link in operation.messages:
         message = _with_traits(link.followed())
@@ -295,7 +295,8 @@ def _embedded(schema: object, number: int) -> object:
 def _operations_2(root: Node) -> Iterator[_Operation]:
     for address in root["channels"].mapping():
         channel = root["channels"][address].followed()
-        for verb in ("subscribe", "publish"):  # what others do
+        # AsyncAPI 2 takes the client's view: "subscribe" means that the application sends.
+        for verb in ("subscribe", "publish"):
             if node := channel[verb]:
                 messages = node["message"].followed()["oneOf"].children() or [node["message"]]
                 own = address if len(messages) == 1 else ""
@@ -377,7 +378,7 @@ def _deprecation(node: Node) -> dict[str, object]:
 
 
 def _example(given: Node, schema: object) -> object:
-    """Return the file's example, or else one made of the properties' if that is valid."""
+    """Return the file's example, or else a valid one built from the properties' examples."""
     if (example := given_example(given.value, schema)) is not None:
         return example
     with suppress(InvalidInputError):  # a wrong schema is reported later

@@ -11,14 +11,14 @@ from typing import Any, Final
 from fencepost.catalogue.importing.parsing import decode, parse
 
 MAX_FILE_BYTES: Final = 16_000_000
-"""The bytes of a file, together with those that it refers to."""
+"""The size limit for the imported file and all files that it refers to, together."""
 
 _BUNDLE: Final = "make one file first, with `redocly bundle` or `asyncapi bundle`"
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A parsed file. ``name`` is its path from the imported one, whose own name is empty."""
+    """A parsed file. ``name`` is its path relative to the imported file, or empty for that file."""
 
     value: Any
     name: str
@@ -26,10 +26,10 @@ class Document:
 
 
 class Files:
-    """Reads each file once. Without the ``path`` of the imported one, no other can be read.
+    """Loads and caches the files that ``$ref``s name. This needs the imported file's ``path``.
 
-    Somebody else may have written it, and what it refers to may be published. So those files must
-    be in its folder or in the working directory.
+    The imported file may be untrusted, and what it refers to may be published. So referenced files
+    must be under its folder or the working directory.
     """
 
     def __init__(self, data: bytes, path: Path | None) -> None:
@@ -52,7 +52,7 @@ class Files:
             if (path := path.resolve()) not in self._known:
                 name = os.path.relpath(path, folder)
                 self._known[path] = Document(self._load(path, folder), name, self)
-        except (OSError, RuntimeError) as error:  # the second for a loop of links
+        except (OSError, RuntimeError) as error:  # RuntimeError means a symlink loop
             raise ValueError(f"cannot be read: {getattr(error, 'strerror', error)}") from None
         return self._known[path]
 

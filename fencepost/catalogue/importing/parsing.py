@@ -24,7 +24,7 @@ _WORDS: Final = {
     for word, value in {"": None, "~": None, "null": None, "true": True, "false": False}.items()
     for spelling in (word, word.title(), word.upper())
 }
-# A leading zero makes text, as in the postcode 01234.
+# A number with a leading zero, such as the postcode 01234, is read as text.
 _INTEGER: Final = re.compile(r"[-+]?(0|[1-9][0-9]{0,999})|0x[0-9a-fA-F]{1,99}|0o[0-7]{1,99}")
 _FLOAT: Final = re.compile(r"[-+]?((0|[1-9][0-9]*)(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?")
 _NOT_FINITE: Final = re.compile(r"[-+]?\.(inf|nan)", re.IGNORECASE)
@@ -52,7 +52,7 @@ class Scalar(str):
     is_plain: bool
 
     def __new__(cls, text: str, line: int, *, is_plain: bool) -> Self:
-        """Make one."""
+        """Create a scalar from its text and line number."""
         scalar = super().__new__(cls, text)
         scalar.line = line
         scalar.is_plain = is_plain
@@ -163,7 +163,8 @@ class _Yaml:
         tag = (event.tag or "").removeprefix(_CORE)
         if tag not in {"", "!", "str", "timestamp", "int", "float", "bool", "null", "seq", "map"}:
             raise _at(event.start_mark, f"the tag {tag[:60]!r} is not supported")
-        if tag == "!" and self._report:  # it would silently drop the "not" of an expression
+        # YAML would read an expression's leading ! as a tag, and drop it.
+        if tag == "!" and self._report:
             raise _at(event.start_mark, "put quotes around a value that begins with !")
         self._size += _NODE_SIZE
         value: object
@@ -223,7 +224,7 @@ class _Yaml:
                     raise _at(event.start_mark, "<< merges only mappings")
                 merged |= other
         for name in members.keys() & merged.keys() if self._report else ():
-            del merged[name]  # so that the key has the line of its value
+            del merged[name]  # keep the overriding key's line number, not the merged key's
         return merged | members
 
 

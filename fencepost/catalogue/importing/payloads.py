@@ -1,4 +1,4 @@
-"""What a self-contained schema tells about its payloads."""
+"""Extracts constant fields and example payloads from a self-contained schema."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def fixed_value(schema: object, field: str) -> str | None:
 
 
 def given_example(example: object, schema: object) -> object:
-    """Fall back on the schema's own example, and parse an object that was written as a string."""
+    """Return ``example`` or else the schema's example, parsing an object written as a string."""
     keywords = schema if isinstance(schema, dict) else {}
     if example is None:
         example = _own_example(keywords)

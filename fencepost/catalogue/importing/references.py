@@ -75,7 +75,7 @@ class Node:
         return next(iter(self.children()), self.child(0, None))
 
     def find(self, ref: str) -> Node | None:
-        """Return what a reference such as ``#/a/0`` names, counting from here."""
+        """Return what a reference such as ``#/a/0`` names, relative to this node."""
         start, *keys = unquote(ref).split("/")
         node = self
         for escaped in keys:
@@ -103,7 +103,7 @@ class Node:
 
     @property
     def name(self) -> str:
-        """Its key, or for a whole file the name without folder and extension."""
+        """The node's key or, for a whole file, the file name without folder and extension."""
         key = self.path[-1] if self.path else ""
         return PurePath(key).stem if self.path == (self.document.name,) else key
 
@@ -128,7 +128,10 @@ def bundle(schema: Node) -> object:
 
 
 class _Bundler:
-    """A reference counts from its scope, the schema that it is in, or else from the document."""
+    """Makes a schema self-contained, by copying the schemas that it refers to into ``$defs``.
+
+    A reference is resolved against its scope (the enclosing schema) first, then the document.
+    """
 
     def __init__(self, root: Node) -> None:
         self._root = root
@@ -157,21 +160,27 @@ class _Bundler:
             scope = node if schema.pop("$id", None) else scope
         for key, value in schema.items():
             if key == "$ref":
-                schema[key] = self._refer(node, scope)
+                schema[key] = self._rewrite_ref(node, scope)
             elif key in HOLD_SCHEMAS:
                 schema[key] = self._copy(node[key], scope)
             elif key in NAME_SCHEMAS and isinstance(value, dict):
                 schema[key] = {name: self._copy(node[key][name], scope) for name in value}
-        return schema if self._is_draft_4 else _standardize(self._discriminate(node, schema, scope))
+        return (
+            schema
+            if self._is_draft_4
+            else _standardize(self._apply_discriminator(node, schema, scope))
+        )
 
     def _note_ids(self, node: Node) -> None:
-        """Remember each ``$id``. It would change what "#" means, so references become pointers."""
+        """Record each ``$id``, so that references to it can be rewritten as JSON pointers."""
         for each in (node, *node["$defs"].children(), *node["definitions"].children()):
             if isinstance(each.value, dict) and each["$id"]:
                 self._ids[each["$id"].text().rstrip("#")] = each
 
-    def _discriminate(self, node: Node, schema: dict[str, Any], scope: Node) -> dict[str, Any]:
-        """Let OpenAPI's ``discriminator`` choose the alternative, since they often overlap."""
+    def _apply_discriminator(
+        self, node: Node, schema: dict[str, Any], scope: Node
+    ) -> dict[str, Any]:
+        """Turn OpenAPI's ``discriminator`` into if/then rules, since alternatives often overlap."""
         if not (rule := node["discriminator"]):
             return schema
         is_plain = isinstance(rule.value, str)  # as in AsyncAPI 2
@@ -231,17 +240,17 @@ class _Bundler:
         for link in links.children():
             is_ref = re.search(r"#|/|\.(json|ya?ml)$", link.text())
             ref = link.text() if is_ref else f"#/components/schemas/{link.text()}"
-            with suppress(InvalidInputError):  # other tools ignore one that leads nowhere
+            with suppress(InvalidInputError):  # skip a broken link, as other tools do
                 mapped[link.name] = self._copy(replace(link, value={"$ref": ref}), scope)
         return mapped
 
     def _is_pointer(self, node: Node, scope: Node) -> bool:
-        """Return whether a node has a ``$ref`` that counts from its document."""
+        """Return whether a node has a ``$ref`` that is resolved against its document."""
         ref = node["$ref"].text()
         is_inner = ref.partition("#")[0] in self._ids or re.match(r"#[^/]", ref) or scope.find(ref)
         return bool(ref) and (not is_inner or len(scope.path) <= bool(scope.document.name))
 
-    def _refer(self, node: Node, scope: Node) -> str:
+    def _rewrite_ref(self, node: Node, scope: Node) -> str:
         ref = node["$ref"].text()
         id_, _, fragment = ref.partition("#")
         if id_ and id_ in self._ids:
@@ -252,7 +261,7 @@ class _Bundler:
             return ref  # an anchor, or a pointer that stays valid
         if not target:
             target = scope = node.target()
-        # A schema that extends another inherits its rules, but not its choice among the others.
+        # A schema that extends a base through allOf inherits its rules, but not its discriminator.
         is_base = node.path[-2:-1] == ("allOf",) and _is_parent(target)
         if is_base:
             target = replace(

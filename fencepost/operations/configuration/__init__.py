@@ -1,1 +1,1 @@
-"""The file of ``apply`` and ``export``."""
+"""The configuration file that ``fencepost apply`` reads and ``fencepost export`` writes."""

@@ -39,18 +39,21 @@ _T = TypeVar("_T")
 ALERTS: Final = "fencepost.*"
 _NO_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
 NO_SETTINGS: Final[Mapping[str, object]] = {**_NO_LIMITS, "contacts": [], "features": []}
-"""Contacts and features stay unless an entry names them: applications set them through the API."""
+"""A tenant's default settings.
+
+Contacts and features are kept unless an entry lists them, as applications set them by API.
+"""
 _STATES: Final = {"paused": "paused", "turned_off": "off"}
-"""The states of a subscription, by the flags that ask for them."""
-_PRIVACY: Final = ("internal", "feature")
-"""An entry opens a type only by naming the one that keeps it private."""
-# They replace a missing or invalid value, so that an entry's other fields are checked too.
+"""The subscription state that each flag in the file selects."""
+_PRIVACY_FIELDS: Final = ("internal", "feature")
+"""The fields that make an event type private. Omitting them never makes a private type public."""
+# Stand-ins for a missing or invalid value, so that an entry's other fields are checked too.
 _PLACEHOLDERS: Final = {"name": "unnamed", "id": "unnamed", "url": "https://example.com/"}
 _OLD_SECRET_SIGNS: Final = (
     "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
 )
 _MAX_SHOWN_LENGTH: Final = 300
-_OPENS: Final = (
+_PRUNES_PRIVATE_TYPE: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
     " or open it first"
 )
@@ -72,7 +75,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class _Hidden:
-    """A secret that can be compared, with the text that a difference shows for it."""
+    """A secret that is compared by ``value``, but appears in the plan as ``shown``."""
 
     value: object = field(repr=False)
     shown: str = field(default=MASK, compare=False)
@@ -84,7 +87,7 @@ def section_of(patterns: Iterable[str]) -> str:
 
 
 def check_expressions_ahead(file: File) -> None:
-    """Do the slow part of planning, before the transaction. The plan reports what is invalid."""
+    """Check expressions, which is slow, before the transaction. ``Plan`` reports errors later."""
     for section in ("subscriptions", "alerts"):
         for entry in file.sections.get(section, ()):
             with suppress(InvalidInputError):
@@ -94,7 +97,7 @@ def check_expressions_ahead(file: File) -> None:
 class Plan:
     """The changes that a file asks for. Make and run it in one transaction.
 
-    With ``prune``, it also removes what the file's sections lack; with ``tenant``, only that
+    With ``prune``, it also removes objects that the file omits; with ``tenant``, only that
     tenant's subscriptions. Raises SettingsError with all of the file's problems.
     """
 
@@ -102,9 +105,9 @@ class Plan:
         self.changes: list[Change] = []
         self.unchanged = 0
         self.new_terms: list[Terms] = []  # of added and updated subscriptions
-        self.generated = 0  # signing secrets
+        self.generated = 0  # the number of signing secrets to generate
         self.twins: list[tuple[str, Subscription]] = []
-        """The name of an added subscription, and an unlisted one of its tenant with its URL."""
+        """Possible renames: a new entry's name, and an unlisted subscription with the same URL."""
         self._added: dict[tuple[str | None, str], str] = {}  # names, by tenant and URL
         self._ctx = ctx
         self._conn = ctx.conn
@@ -198,7 +201,9 @@ class Plan:
             self._claim(entry, "event type", new.name)
             old = stored.pop(new.name, None)
             if old and not new.is_private:
-                kept = {name: getattr(old, name) for name in _PRIVACY if name not in entry.fields}
+                kept = {
+                    name: getattr(old, name) for name in _PRIVACY_FIELDS if name not in entry.fields
+                }
                 new = replace(new, **kept)
             details = _differences(state(old or EventType(new.name)), state(new), is_new=not old)
             contents = Contents({new.name: state(new)}, [])
@@ -209,7 +214,7 @@ class Plan:
             if (name, None) in self._file.left_out:
                 continue
             if stored[name].is_private:
-                self._file.report(1, _OPENS.format(name=name))
+                self._file.report(1, _PRUNES_PRIVATE_TYPE.format(name=name))
             remove = partial(event_types.remove_event_type, conn, name, actor=who)
             self._add(Change("remove", "event type", name, None, [], 1, remove))
 
@@ -301,7 +306,7 @@ class Plan:
         self._find_renamed(unlisted)
 
     def _find_renamed(self, unlisted: list[Subscription]) -> None:
-        """Notice what may be an entry that somebody has renamed since the file was last applied."""
+        """Record unlisted subscriptions with a new entry's tenant and URL, as likely renames."""
         urls = subscriptions.open_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
         for sub in unlisted:
             if name := self._added.get((sub.tenant, urls.get(sub.id, ""))):
@@ -310,7 +315,7 @@ class Plan:
     def _take(self, entry: Entry, namesakes: list[Subscription]) -> Subscription | None:
         """Remove and return the stored subscription that an entry stands for, if there is one.
 
-        An entry with an ``id`` is for that one or, on another installation, for one with its URL.
+        An entry with an ``id`` matches by id, or else by URL, as ids differ between installations.
         """
         id_ = entry.fields.get("id")
         matches = namesakes
@@ -347,7 +352,7 @@ class Plan:
         state = _wanted_state(was, entry.fields)
         run: Callable[[], object]
         if old is None or secrets is None:
-            details = _differences(_blank_options(terms), new, is_new=True)
+            details = _differences(_default_options(terms), new, is_new=True)
             if has_namesake:
                 details.append(_NO_MATCH)
             run = partial(self._insert, spec, state)
@@ -397,7 +402,11 @@ class Plan:
         return replace(spec, client_certificate=kept or spec.client_certificate)
 
     def _conventions_for(self, old: Subscription | None, fields: Mapping[str, Any]) -> Conventions:
-        """Return the defaults for an entry. Those of the installation never change a receiver."""
+        """Return an entry's defaults.
+
+        The installation's defaults are left out where they would change an existing endpoint's
+        requests.
+        """
         ours = self._ctx.settings.conventions
         if old is not None:
             ours = replace(
@@ -452,7 +461,7 @@ class Plan:
 
 
 def _wanted_state(state: str, fields: Mapping[str, Any]) -> str:
-    """Return an entry's state. What it does not name stays, and off outranks a pause."""
+    """Return the state that an entry asks for. Omitted flags are kept, and off overrides paused."""
     is_in = {
         name: state == name if fields.get(flag) is None else fields[flag]
         for flag, name in _STATES.items()
@@ -532,8 +541,8 @@ def _take_masked_certificate(
     return kept
 
 
-def _blank_options(terms: Terms) -> dict[str, Any]:
-    """Return the options that a new subscription has anyway, so that the plan leaves them out."""
+def _default_options(terms: Terms) -> dict[str, Any]:
+    """Return a new subscription's default options, which the plan does not list."""
     blank = Terms(name=terms.name, tenant=terms.tenant, event_types=())
     if terms.retry_preset:
         blank = replace(blank, max_attempts=terms.max_attempts)
@@ -582,7 +591,7 @@ def _differences(
     def lines() -> Iterator[str]:
         for name in {**new, **old}:
             before, after = old.get(name), new.get(name)
-            if name in {"example", "schema"}:  # in Python, true equals 1
+            if name in {"example", "schema"}:  # compared as JSON, because True == 1 in Python
                 before, after = (None if v is None else json.dumps(v) for v in (before, after))
             if before == after:
                 continue

@@ -39,7 +39,7 @@ def read_sections(
             sections["tenants"].append(_without({"id": id_, **limits}, NO_SETTINGS))
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
-    del sections["sources"]  # an earlier release would refuse the section
+    del sections["sources"]  # omitted if empty, since earlier releases reject this section
     if stored := sources.list_sources(ctx.conn):
         sections["sources"] = [_source(ctx, source, recipient) for source in stored]
     blank = asdict(EventType(""))
@@ -95,7 +95,7 @@ def _subscription(
     terms = {name: getattr(sub, name) for name in OPTIONS} | {"retry_preset": None}
     first = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
     fields = _without(first | terms, defaults)
-    # A preset is implied unless one of these is given: see read_spec.
+    # read_spec applies the default retry preset unless one of these fields is given.
     has_own = fields.keys() & {
         "max_attempts",
         "backoff_base_seconds",
@@ -106,7 +106,7 @@ def _subscription(
         {None} if has_own else {USUAL.retry_preset, conventions.retry_preset}
     ):
         fields["retry_preset"] = sub.retry_preset
-    fields |= _against_defaults(sub, fields, conventions, is_moving=is_moving)
+    fields |= _overrides_of_defaults(sub, fields, conventions, is_moving=is_moving)
     if is_moving and sub.state == "paused":
         fields["turned_off" if sub.off_at else "paused"] = True
     if sub.header_names:
@@ -120,10 +120,10 @@ def _subscription(
     return fields
 
 
-def _against_defaults(
+def _overrides_of_defaults(
     sub: Subscription, fields: Mapping[str, Any], conventions: Conventions, *, is_moving: bool
 ) -> dict[str, Any]:
-    """Return the fields that keep a subscription from inheriting what it does not have."""
+    """Return the fields to write out so that ``apply`` does not use the installation's defaults."""
     more: dict[str, Any] = {}
     named = {name: fields[name] for name in signing.FIELDS if name in fields}
     if signing.read_signature(conventions.inherit_signature(named)) != sub.signature:

@@ -53,7 +53,7 @@ _FLAGS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": Fa
 _VARIABLE: Final = re.compile(r"\$\$\{|\$\{(?:(\w+)(?::-([^{}]*))?\})?", re.ASCII)
 _EXPRESSION: Final = re.compile(r"([ -]*)(filter|transform): +([^|>\s].*?)\s*$")
 _NEEDS_QUOTES: Final = re.compile(
-    r"""(?<!\S)\#.*|"[^"]*"|'[^']*'"""  # skipped
+    r"""(?<!\S)\#.*|"[^"]*"|'[^']*'"""  # comments and quoted text, which stay unchanged
     r"""|(?P<value>(?<![^\s\[,])(?:\*(?:\.[\w.*-]*)?(?![\w-])|[^\s\[\]{},"']*\$\{[^{}]*\}[^\s\]},]*))"""
 )
 _COMMON_MISTAKES: Final = {
@@ -65,7 +65,7 @@ _MAX_REPAIRS: Final = 20
 _MAX_SHOWN: Final = 100
 
 LEFT_OUT: Final = "x-left-out"
-"""Where an import lists what exists, but did not move. Pruning spares it."""
+"""The section where an import lists what it could not migrate. Pruning keeps those objects."""
 
 
 class _ReportedError(Exception):
@@ -122,7 +122,7 @@ class File:
         return _ReportedError()
 
     def _parse(self, data: bytes) -> object:
-        """Parse the file. A common slip is reported and repaired, to find the problems after it."""
+        """Parse the file, reporting and repairing common mistakes so as to find later errors."""
         if len(data) > MAX_BYTES:
             self._stop(1, "the file is larger than 64 MB; split it into several")
         try:
@@ -137,7 +137,7 @@ class File:
                 line = min(error.line, len(self._lines))
                 is_hopeless = line in repairs or len(repairs) == _MAX_REPAIRS
                 if is_hopeless or not (advice := self._repair(line)):
-                    repairs.pop(line, None)  # that was not the cause
+                    repairs.pop(line, None)  # repairing this line did not help
                     self._problems.update(repairs.items())
                     self._stop(*self._explain(line, error.problem))
                 repairs[line] = one_line(advice)
@@ -146,7 +146,7 @@ class File:
                 return document
 
     def _repair(self, line: int) -> str | None:
-        """Quote what YAML stumbles over on a line, and return the advice to do so."""
+        """Add the quotes that YAML needs on a line, and return advice for the user, or None."""
         text = self._lines[line - 1]
         if (found := _EXPRESSION.match(text)) and not re.fullmatch(r"'.*'( +#.*)?", found[3]):
             indent, name, expression = found.groups()
@@ -179,7 +179,7 @@ class File:
         for key, items in document.items():
             if key == LEFT_OUT and isinstance(items, list):
                 self.left_out = {_identity(item) for item in items if isinstance(item, dict)}
-            if key.startswith("x-"):  # a place for anchors
+            if key.startswith("x-"):  # x- sections are ignored, so they can hold YAML anchors
                 continue
             if key not in SECTIONS:
                 self.report(key.line, _unknown("section", key, SECTIONS))
@@ -292,7 +292,7 @@ class File:
 def _is_left_blank(key: str, value: object, kind: object) -> bool:
     """Return whether a value is missing, as when a template's variable was unset.
 
-    The default that it would select sends more: other tenants' events, all types, no filter.
+    Using the default instead would send too much: other tenants' events, all types, or unfiltered.
     """
     if not isinstance(value, Scalar) or value.strip() or key in _MAY_BE_BLANK:
         return False
@@ -300,7 +300,7 @@ def _is_left_blank(key: str, value: object, kind: object) -> bool:
 
 
 def read_text(path: Path) -> str:
-    """Read a secret or an expression, however it was saved. Raise ValueError if that fails."""
+    """Read a secret or an expression from a file in any supported encoding, or raise ValueError."""
     try:
         with path.open("rb") as file:
             data = read_at_most(file, MAX_FILE_BYTES)

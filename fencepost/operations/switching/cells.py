@@ -1,4 +1,4 @@
-"""Reads the cells that hold several values, as databases and their ORMs write them."""
+"""Parses table cells that hold lists or mappings, as databases and ORMs write them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _MAX_YAML_LENGTH: Final = 100_000
 
 
 class UnclearError(ValueError):
-    """A cell may not mean what it seems to. The message quotes no secret."""
+    """A cell is ambiguous. The message quotes no secret."""
 
 
 class _TextLoader(yaml.BaseLoader):
@@ -35,7 +35,7 @@ class _TextLoader(yaml.BaseLoader):
 
 
 def read_flag(text: str) -> bool | None:
-    """Return what a cell of true or false says, or None if it is neither."""
+    """Parse a boolean cell, or return None if it is neither true nor false."""
     return _FLAGS.get(text.lower())
 
 
@@ -45,7 +45,7 @@ def read_types(text: str) -> list[str]:
         return _split(text)
     match _parse(text):
         case list(items) if all(item is None for item in items):
-            return []  # what an outer join aggregates from no row
+            return []  # aggregating an outer join without a match gives [null]
         case list(items) if all(isinstance(item, str) for item in items):
             return [item.removeprefix(":") for item in items]
         case dict(switches) if None not in switches:
@@ -100,5 +100,5 @@ def _parse(text: str) -> object:
         return list(map(_read_item, re.findall(_ITEM, text[1:-1])))
     if text.startswith(("---", "{")) and len(text) <= _MAX_YAML_LENGTH:
         with suppress(yaml.YAMLError, RecursionError):
-            return yaml.load(text, _TextLoader)  # noqa: S506 - it makes only text
+            return yaml.load(text, _TextLoader)  # noqa: S506 - this loader builds no objects
     return text

@@ -1,4 +1,4 @@
-"""Collects what an import finds, and sets aside whatever would not behave as it did."""
+"""Builds the configuration file of an import, leaving out whatever would behave differently."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ _NOW_PAUSED: Final = (
     "disabled endpoints, now paused (a pause keeps events, and sends them on resuming; to keep"
     " none, pass --disabled-as-off)"
 )
-_AT_ONCE: Final = 200  # entries, since the YAML library keeps a tree of all that it writes
+_ENTRIES_PER_DUMP: Final = 200  # the YAML library holds a whole dump in memory
 
 Entry = dict[str, Any]
 
 
 class Draft:
-    """A configuration file in the making. Each entry is checked as ``apply`` will check it.
+    """A configuration file being built. Each entry is checked as ``apply`` will check it.
 
     Attributes:
         sections: the entries. Those under ``LEFT_OUT`` begin with ``from`` and ``why``.
-        notes: how many things each remark is about.
-        signatures: how many endpoints have each.
+        notes: remarks for the user, each with the number of items that it applies to.
+        signatures: the number of endpoints that use each signature format.
     """
 
     def __init__(self, settings: Settings, *, disabled_as_off: bool = False) -> None:
@@ -58,7 +58,7 @@ class Draft:
         self._names: Counter[tuple[str | None, str]] = Counter()
 
     def leave_out(self, source: str, why: str, fields: Mapping[str, Any]) -> None:
-        """List something that does not move."""
+        """List an item that cannot be imported, with the reason."""
         self.sections[LEFT_OUT].append({"from": source, "why": why, **fields})
 
     def add_event_type(self, source: str, fields: Entry) -> None:
@@ -122,15 +122,15 @@ class Draft:
         for name, entries in self.sections.items():
             if entries:  # with --prune, an empty section would remove all of its kind
                 yield f"\n{name}:\n".encode()
-            for at in range(0, len(entries), _AT_ONCE):
-                some = [_for_file(each, seal) for each in entries[at : at + _AT_ONCE]]
+            for at in range(0, len(entries), _ENTRIES_PER_DUMP):
+                some = [_for_file(each, seal) for each in entries[at : at + _ENTRIES_PER_DUMP]]
                 yield textwrap.indent(dump(some).decode(), "  ").encode()
 
 
 def _as_sent(fields: Entry) -> Entry:
-    """Rewrite what has another place here, so that requests stay the same."""
+    """Move a URL's credentials and reserved headers to the fields that Fencepost has for them."""
     headers = dict(fields.pop("headers", {}))
-    with suppress(ValueError):  # the check of the URL reports it
+    with suppress(ValueError):  # an invalid URL is reported later, by validation
         parts = urlsplit(url := fields.get("url", "").partition("#")[0])
         if parts.username is not None and "authorization" not in map(str.lower, headers):
             pair = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")

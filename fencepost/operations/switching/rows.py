@@ -45,12 +45,12 @@ def read_rows(
 
 
 def is_aligned(text: str) -> bool:
-    """Return whether it is the output of ``psql`` for people, with a rule under the headings."""
+    """Return whether the text is ``psql``'s aligned output, with dashes under the headings."""
     return bool(_RULE.search(text))
 
 
 def read_aligned(text: str) -> Iterator[tuple[int, list[str]]]:
-    """Yield rows like ``read_rows``. Such output has no quotes, and a + continues a cell below."""
+    """Yield the rows of ``psql``'s aligned output, where a + continues a cell on the next line."""
     lines = split_lines(text)
     rows: list[list[str]] = []
     for number, (line, following) in enumerate(zip(lines, [*lines[1:], ""], strict=True), 1):
@@ -75,23 +75,24 @@ def split_lines(text: str) -> list[str]:
 
 
 def clean(cell: str) -> str:
-    """Return a cell's value. That of NULL is empty."""
+    """Return a cell's value, or an empty string for NULL."""
     cell = cell.strip()
-    if cell.startswith('="') and cell.endswith('"'):  # how to keep a spreadsheet's zeros
+    # Spreadsheets write ="007" to keep leading zeros.
+    if cell.startswith('="') and cell.endswith('"'):
         return cell[2:-1]
     return "" if cell in _NULLS else cell
 
 
 def without_escapes(text: str, delimiter: str) -> str | None:
-    r"""Return as CSV what MariaDB has written with ``\"`` for a quote, or None if it is not that.
+    r"""Convert MariaDB's output, which escapes quotes as ``\"``, to CSV, or else return None.
 
-    Each cell must then be in quotes, a number or ``\N``.
+    The text counts as MariaDB's only if every cell is quoted, a number or ``\N``.
     """
     rest = _QUOTED.sub("", text)
     if not re.fullmatch(rf"(?:\\N|[-.\d\r\n{re.escape(delimiter)}])*", rest):
         return None
     if "\\N" not in rest and '\\"' not in text:
-        return None  # it may be CSV, in which a backslash is itself
+        return None  # possibly plain CSV, where a backslash is not an escape
 
     def as_csv(cell: re.Match[str]) -> str:
         return '"' + _ESCAPE.sub(r"\1", cell[1]).replace('"', '""') + '"'

@@ -16,12 +16,14 @@ from fencepost.subscriptions.credentials import MASK
 
 _Object = dict[str, Any]
 
-_LIKE_SVIX: Final = {
+_SVIX_COMPATIBLE_OPTIONS: Final = {
     "signature_scheme": "svix",
-    "standard_signature": True,  # some of Svix's plans send the same under these names
-    "retry_preset": "standard-webhooks",  # like Svix, it retries 4xx
+    "standard_signature": True,  # some Svix plans use the Standard Webhooks headers
+    "retry_preset": "standard-webhooks",  # this preset retries 4xx, as Svix does
 }
-_IN_CHANNELS: Final = 'event.refs.exists(ref, ref.startsWith("channel") && event.refs[ref] in {})'
+_CHANNEL_FILTER: Final = (
+    'event.refs.exists(ref, ref.startsWith("channel") && event.refs[ref] in {})'
+)
 _METADATA: Final = "applications and endpoints whose metadata has no place here"
 _NO_SUCH_ROUTE: Final = (
     HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED,
@@ -44,11 +46,11 @@ _SINKS: Final = {
 _HARMLESS: Final = frozenset(
     {"id", "uid", "metadata", "createdAt", "updatedAt", "throttleRate", "rateLimit"}
 )
-_OF_APPS: Final = _HARMLESS | {"name"}
-_OF_ENDPOINTS: Final = _HARMLESS | {
+_KNOWN_APP_FIELDS: Final = _HARMLESS | {"name"}
+_KNOWN_ENDPOINT_FIELDS: Final = _HARMLESS | {
     "url", "description", "disabled", "eventTypes", "filterTypes", "channels", "version",
 }  # fmt: skip
-"""The fields that are understood. A value in another leaves its endpoints out."""
+"""The known fields. An endpoint is left out if it or its application sets any other."""
 _CREDENTIALS: Final = {
     "oauth": "it has OAuth, whose secret Svix hides; give it oauth2",
     "mtls": "it has mTLS or its own authority; give it client_certificate or certificate_authority",
@@ -56,7 +58,7 @@ _CREDENTIALS: Final = {
 
 
 class Choices(NamedTuple):
-    """What the user has said.
+    """The user's options for the import.
 
     Attributes:
         ignored: fields of applications and endpoints that do not matter.
@@ -67,7 +69,7 @@ class Choices(NamedTuple):
 
 
 class _Endpoint(NamedTuple):
-    """An endpoint with all that takes a request of its own.
+    """A Svix endpoint, with the details that need separate API requests.
 
     Attributes:
         credentials: whether it has each of ``_CREDENTIALS``, or None if Svix does not say.
@@ -84,7 +86,7 @@ class _Endpoint(NamedTuple):
 def read_svix(
     svix: Svix, draft: Draft, choices: Choices, *, on_progress: Callable[[int], None]
 ) -> None:
-    """Add everything to the draft, or raise SvixError. ``on_progress`` gets endpoints so far."""
+    """Add everything to the draft, or raise SvixError. ``on_progress`` gets the count so far."""
     pool = ThreadPoolExecutor(CONNECTIONS)
     count = 0
     try:
@@ -118,7 +120,9 @@ def _read_endpoints(
     def details_of(pair: tuple[_Object, _Object]) -> _Endpoint | None:
         path = ("app", pair[0]["id"], "endpoint", pair[1]["id"])
         try:
-            has_code = _has_code(svix, path)  # first, since a deletion would look like "no"
+            # A deleted endpoint looks like one without a transformation, so ask for that first.
+            # The later requests then detect the deletion.
+            has_code = _has_transformation(svix, path)
             credentials = {kind: _has_credentials(svix, (*path, kind)) for kind in _CREDENTIALS}
             secret = svix.get(*path, "secret")["key"]
             headers = svix.get(*path, "headers")
@@ -131,7 +135,7 @@ def _read_endpoints(
 
 
 def _has_credentials(svix: Svix, path: tuple[str, ...]) -> bool | None:
-    """Return None if Svix does not say. These routes are not in its public documentation."""
+    """Return whether an endpoint has OAuth or mTLS, or None if unknown. The API is undocumented."""
     try:
         found = svix.get(*path)
     except SvixError as error:
@@ -140,12 +144,12 @@ def _has_credentials(svix: Svix, path: tuple[str, ...]) -> bool | None:
         if error.status in (*_NO_SUCH_ROUTE, *_NOT_ALLOWED):
             return None
         raise
-    # For mTLS it shows only the authority, so any answer means that something is set.
+    # For mTLS Svix shows only the CA, so any non-empty response means that something is set.
     return bool(found)
 
 
 def _read_sinks(svix: Svix, app: _Object) -> list[_Object] | None:
-    """Return an application's FIFO, polling and other destinations. None is for no answer."""
+    """Return an application's FIFO, polling and other destinations. None means unknown."""
     try:
         return list(chain.from_iterable(svix.pages("app", app["id"], "destination")))
     except SvixError as error:
@@ -164,13 +168,13 @@ def _list_sinks(draft: Draft, app: _Object, sinks: list[_Object] | None) -> None
 
 
 def _raise_unless_deleted(error: SvixError) -> None:
-    """Raise the error, unless Svix itself says that what it had listed is gone."""
+    """Raise the error, unless it says that the object was deleted after it was listed."""
     if (error.status, error.code) != (HTTPStatus.NOT_FOUND, "not_found"):
         raise error
 
 
-def _has_code(svix: Svix, path: tuple[str, ...]) -> bool:
-    """Return whether a transformation runs. The open source server has none."""
+def _has_transformation(svix: Svix, path: tuple[str, ...]) -> bool:
+    """Return whether an endpoint has an enabled transformation. Open source Svix has none."""
     try:
         found = svix.get(*path, "transformation")
     except SvixError as error:
@@ -216,7 +220,7 @@ def _rate_of(given: _Object) -> object:
 def _unknown_fields(one: _Endpoint, ignored: Collection[str]) -> list[str]:
     return [
         name
-        for given, known in ((one.app, _OF_APPS), (one.listed, _OF_ENDPOINTS))
+        for given, known in ((one.app, _KNOWN_APP_FIELDS), (one.listed, _KNOWN_ENDPOINT_FIELDS))
         for name, value in given.items()
         if name not in known and name not in ignored and value not in (None, "", [], {})
     ]
@@ -225,7 +229,7 @@ def _unknown_fields(one: _Endpoint, ignored: Collection[str]) -> list[str]:
 def _add_endpoint(draft: Draft, one: _Endpoint, choices: Choices) -> None:
     listed = one.listed
     hidden = one.headers["sensitive"]
-    types = listed.get("eventTypes", listed.get("filterTypes"))  # as in SDK 2.x, or 1.x
+    types = listed.get("eventTypes", listed.get("filterTypes"))  # the names in SDK 2.x and 1.x
     channels = listed.get("channels")
     fields = {
         "name": listed.get("description") or listed.get("uid"),
@@ -233,11 +237,13 @@ def _add_endpoint(draft: Draft, one: _Endpoint, choices: Choices) -> None:
         "url": listed["url"],
         "secret": one.secret,
         "event_types": types if types is None else sorted(types),
-        "filter": None if channels is None else _IN_CHANNELS.format(json.dumps(sorted(channels))),
+        "filter": None
+        if channels is None
+        else _CHANNEL_FILTER.format(json.dumps(sorted(channels))),
         "headers": one.headers["headers"] | dict.fromkeys(hidden, MASK),
         "rate_limit_per_second": _rate_of(listed) or _rate_of(one.app) or None,
         "paused": bool(listed.get("disabled")),
-        **_LIKE_SVIX,
+        **_SVIX_COMPATIBLE_OPTIONS,
     }
     obstacles = {
         "it has channels; publish them as references, and pass --channels-as-refs": (

@@ -35,18 +35,20 @@ COLUMNS: Final = {
     "headers": r"(custom|extra|additional|http|request)?headers",
     "http_method": r"(http|request)?method",
 }
-"""The fields, each with the headings that mean it, in lower case and without punctuation."""
+"""For each field, a pattern for its column headings, in lower case and without punctuation."""
 
 _HARMLESS: Final = re.compile(
     r"(uu)?id|name|description|lockversion|(created|inserted|updated|modified)(at|on|by|byid)?"
     r"|last[a-z]+(at|on)"
 )
 """Columns that cannot affect what an endpoint gets."""
-_OF_STATE: Final = re.compile(
+_STATE_COLUMNS: Final = re.compile(
     r"status|state|(is)?(deleted|removed|discarded|archived|revoked|disabled|paused|suspended)(at|on)?"
 )
-"""Columns that are ignored once the user has said which one has the state."""
-_TELLS_WHEN_BLANK: Final = re.compile(r"(verified|confirmed|activated|approved|enabled)(at|on)")
+"""Status columns, which are ignored if the user has named the active or disabled column."""
+_SIGNIFICANT_WHEN_BLANK: Final = re.compile(
+    r"(verified|confirmed|activated|approved|enabled)(at|on)"
+)
 
 _DELIMITERS: Final = ",;\t|"
 _MAX_TITLE_ROWS: Final = 20
@@ -63,11 +65,11 @@ _DAMAGED: Final = {
 
 
 class Choices(NamedTuple):
-    """What the file does not say.
+    """The user's options for the import.
 
     Attributes:
         columns: headings by field, where they are not the usual ones. An empty one means none.
-        fields: for every subscription, such as its signature. A ``secret`` is for rows without.
+        fields: settings for every subscription. ``secret`` applies to rows that have none.
         blank_means_all: a row without event types gets all of them.
         ignored: the headings of columns that do not matter.
     """
@@ -79,7 +81,7 @@ class Choices(NamedTuple):
 
 
 class _Escapes(NamedTuple):
-    """What a program that writes such a file may have put in place of other characters."""
+    """A pattern for escape sequences that the exporting program may have added, and a warning."""
 
     pattern: str
     why: str
@@ -92,7 +94,8 @@ class _Endpoint:
     line: int
     cells: dict[str, str]  # by field
     type_cells: list[str] = field(default_factory=list)
-    unread: dict[str, None] = field(default_factory=dict)  # the headings that may matter to it
+    # Headings of unknown columns that may affect the endpoint.
+    unread: dict[str, None] = field(default_factory=dict)
 
 
 def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
@@ -127,7 +130,8 @@ def _merge_rows(
         endpoint.unread |= {
             heading or f"number {place + 1}": None
             for place, heading in unknown.items()
-            if cells[place] not in {"", "{}", "[]"} or _TELLS_WHEN_BLANK.fullmatch(_plain(heading))
+            if cells[place] not in {"", "{}", "[]"}
+            or _SIGNIFICANT_WHEN_BLANK.fullmatch(_plain(heading))
         }
     return list(endpoints.values())
 
@@ -153,7 +157,7 @@ def _read_data(
         if line <= start or cells == headings or _NO_DATA.fullmatch("".join(cells)):
             continue
         if any(cells[len(headings) :]) or len(cells) <= max(places.values()):
-            raise _ragged(line, lines[line - 1], delimiter, len(cells), len(headings))
+            raise _cell_count_error(line, lines[line - 1], delimiter, len(cells), len(headings))
         at = places.get("secret", -1)
         has_secret = at >= 0 and cells[at]
         if has_secret and aligned:
@@ -165,7 +169,9 @@ def _read_data(
         yield line, cells + [""] * (len(headings) - len(cells))
 
 
-def _ragged(line: int, text: str, delimiter: str, values: int, headings: int) -> SettingsError:
+def _cell_count_error(
+    line: int, text: str, delimiter: str, values: int, headings: int
+) -> SettingsError:
     advice = f"put quotes around a value that contains {delimiter!r}"
     if "\\" in text:
         advice += "; for INTO OUTFILE, add FIELDS TERMINATED BY ',' ENCLOSED BY '\"'"
@@ -175,7 +181,7 @@ def _ragged(line: int, text: str, delimiter: str, values: int, headings: int) ->
 
 
 def _with_spaces(secret: str, written: Sequence[str], *, url: str) -> str:
-    """Return a secret with the spaces around it, unless the URL shows that all cells have some."""
+    """Return a secret with its surrounding spaces, unless the URL's cell is padded too."""
     exact = {each.strip(): each for each in written}
     return exact.get(secret, secret) if exact.get(url) == url else secret
 
@@ -216,7 +222,7 @@ def _find_headings(text: str, choices: Choices) -> tuple[str, int, list[str]]:
 
 
 def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
-    """Return each field's place. Nothing is guessed that decides who gets which events."""
+    """Return each field's column index. Raise if a column is ambiguous, or needed and missing."""
     places = {}
     for name in COLUMNS:
         found = _matching(name, headings, choices)
@@ -238,16 +244,16 @@ def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
 
 
 def _find_unknown(others: Mapping[int, str], choices: Choices) -> dict[int, str]:
-    """Return the columns that may matter, among those that hold no field."""
+    """Return the unrecognized columns that are neither harmless nor ignored by the user."""
     present = set(map(_plain, others.values()))
     for heading in choices.ignored:
         if _plain(heading) not in present:
             raise SettingsError(f"there is no column {heading!r} to ignore")
-    # Who names a field's column has said that its usual headings mean nothing.
+    # If the user has named a field's column, ignore other columns with that field's usual headings.
     ignored = [_HARMLESS.pattern, *(COLUMNS[name] for name in choices.columns)]
     ignored += [re.escape(_plain(heading)) for heading in choices.ignored]
     if {"active", "disabled"} & choices.columns.keys():
-        ignored.append(_OF_STATE.pattern)
+        ignored.append(_STATE_COLUMNS.pattern)
     return {
         place: heading
         for place, heading in others.items()
@@ -256,7 +262,7 @@ def _find_unknown(others: Mapping[int, str], choices: Choices) -> dict[int, str]
 
 
 def _with_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[str, Any]:
-    """Return the fields of all rows, for one that may name another scheme."""
+    """Return the settings shared by all rows, adapted to one row's signature scheme."""
     if scheme in {"", fields.get("signature_scheme")}:
         return fields
     kept = {k: v for k, v in fields.items() if k != "signature_header" and applies(k, scheme)}
@@ -291,7 +297,7 @@ def _add(draft: Draft, endpoint: _Endpoint, choices: Choices, *, escapes: _Escap
 
 
 def _read_types(cells: Sequence[str], choices: Choices) -> list[str] | None:
-    """Return None for all types."""
+    """Return the event types in these cells, or None for all types."""
     types = list(dict.fromkeys(name for cell in cells for name in structured.read_types(cell)))
     if not (types or choices.blank_means_all):
         raise structured.UnclearError(
@@ -301,7 +307,7 @@ def _read_types(cells: Sequence[str], choices: Choices) -> list[str] | None:
 
 
 def _read_is_off(row: Mapping[str, str]) -> bool | None:
-    """Return None if the table does not say."""
+    """Return whether a row's endpoint is disabled, or None if no column says."""
     flags = {
         name: structured.read_flag(row[name]) for name in ("active", "disabled") if name in row
     }
@@ -312,7 +318,7 @@ def _read_is_off(row: Mapping[str, str]) -> bool | None:
 
 
 def _doubts(endpoint: _Endpoint, escapes: _Escapes | None) -> Iterator[str]:
-    """Yield why a row's cells may not be what its sender uses."""
+    """Yield the reasons to doubt that a row matches what the old sender really uses."""
     for heading in endpoint.unread:
         yield (
             f"the column {heading[:60]!r} may affect what it gets; if it does not, pass"
