@@ -39,29 +39,30 @@ if TYPE_CHECKING:
     from fencepost.dashboard.runtime import Runtime
     from fencepost.settings import Settings
 
-THREADS: Final = 480  # started on demand; streams and pages leave 80 to publishing and probes
+# Threads start on demand. Live streams and pages leave 80 of them for publishing and probes.
+THREADS: Final = 480
 STREAMS: Final = 80  # per process, leaving the other threads free for requests
-GUNICORN_BELOW: Final = (27, 1)  # as in pyproject.toml
+GUNICORN_BELOW: Final = (27, 1)  # the upper version bound in pyproject.toml
 
 _CONNECTIONS: Final = range(900, 10_001)  # per process, as far as the limit on open files allows
-_OTHER_FILES: Final = 124  # database connections, pipes and the like
-_OPTIONS: Final[Mapping[str, object]] = {
+_RESERVED_FILE_DESCRIPTORS: Final = 124  # database connections, pipes and the like
+_GUNICORN_OPTIONS: Final[Mapping[str, object]] = {
     "threads": THREADS,
     "timeout": 30,
     "graceful_timeout": 10,
-    # Nothing is opened before the fork, and nothing shared after it.
+    # Each process loads the application after the fork, so processes share no connections.
     "preload_app": False,
     "limit_request_line": 4094,
     "forwarded_allow_ips": "",  # ProxyFix reads these headers, with an exact number of hops
     "proc_name": "fencepost dashboard",
     "control_socket_disable": True,
 }
-_ENDING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+_SHUTDOWN_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _SINGLE: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
 
 
 class Plan(NamedTuple):
-    """The few settings that the master reads, and all of them pickled for its workers."""
+    """The few settings that gunicorn's master reads, plus all settings pickled for its workers."""
 
     bind: str
     workers: int
@@ -73,7 +74,7 @@ class Plan(NamedTuple):
 
     @classmethod
     def of(cls, settings: Settings) -> Plan:
-        """Pack the settings."""
+        """Build a plan from the settings."""
         return cls(
             str(settings.bind),
             settings.dashboard_processes,
@@ -85,12 +86,12 @@ class Plan(NamedTuple):
         )
 
     def settings(self) -> Settings:
-        """Unpack the settings, which imports their modules."""
-        settings: Settings = pickle.loads(self.pickled)  # noqa: S301  # our own
+        """Unpickle the full settings, which imports the modules that define them."""
+        settings: Settings = pickle.loads(self.pickled)  # noqa: S301  # pickled by Plan.of
         return settings
 
     def __repr__(self) -> str:
-        return f"<Plan for {self.bind}>"  # the settings hold keys
+        return f"<Plan for {self.bind}>"  # omits the pickled settings, which contain secret keys
 
 
 class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
@@ -107,7 +108,7 @@ class ServerLog(Logger):  # type: ignore[misc]  # gunicorn has no types
 
 
 class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
-    """gunicorn's threaded worker, with a short path for publishing single events."""
+    """gunicorn's threaded worker, with a fast path for publishing single events."""
 
     _notified_at = 0.0
 
@@ -115,24 +116,27 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         """Serve until told to stop."""
         from fencepost.dashboard.server.fast_path import FastPath
 
-        # Idle and waiting connections must leave room to accept others, so each get half of those
-        # that threads cannot take.
+        # Of the connections beyond THREADS, keep-alive and the waiting room each get half, so that
+        # neither can keep the server from accepting new connections.
         self.max_keepalived = (self.worker_connections - THREADS) // 2
         self._fast_path = FastPath(self, waiting_places=self.max_keepalived)
         super().run()
 
     def notify(self) -> None:
-        """Touch the file that the master watches once a second, not in every turn of the loop."""
+        """Send gunicorn's master a heartbeat once a second, not on every event loop iteration."""
         if (now := time.monotonic()) >= self._notified_at + 1:
             self._notified_at = now
             super().notify()
 
     def enqueue_req(self, conn: TConn) -> None:
-        """Pass a request to the short path, which decides whether it needs a thread."""
+        """Pass a request to the fast path, which decides whether it needs a thread."""
         self._fast_path.begin(conn)
 
     def handle(self, conn: TConn) -> object:
-        """Wait for a client to hang up in this thread. gunicorn would block its loop for 2 s."""
+        """Handle a request and, if its connection ends, close that gracefully in this thread.
+
+        gunicorn would wait for the client to hang up in its event loop, blocking the loop for 2 s.
+        """
         result = super().handle(conn)
         if not result and hasattr(util, "close_graceful"):
             with suppress(OSError):
@@ -141,7 +145,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         return result
 
     def finish_request(self, conn: TConn, fs: object) -> None:
-        """Take a connection back after its response."""
+        """Free a finished request's waiting room slot, and return its connection to gunicorn."""
         self._fast_path.end(conn)
         super().finish_request(conn, fs)
 
@@ -154,9 +158,10 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
 
 def check_gunicorn(version: tuple[int, ...]) -> None:
-    """Refuse a gunicorn whose internals we do not know, as one installed despite our cap.
+    """Refuse a gunicorn version above our upper bound, because we override its internals.
 
-    Its own worker would run, but without the waiting room that keeps tenants from blocking others.
+    gunicorn's stock worker would run, but lacks the waiting room that keeps one tenant from
+    blocking the others.
     """
     if version[:2] >= GUNICORN_BELOW:
         cap = ".".join(map(str, GUNICORN_BELOW))
@@ -165,7 +170,7 @@ def check_gunicorn(version: tuple[int, ...]) -> None:
 
 def allow_connections() -> int:
     """Raise the limit on open files if possible, and return how many connections fit into it."""
-    wanted = _CONNECTIONS[-1] + _OTHER_FILES
+    wanted = _CONNECTIONS[-1] + _RESERVED_FILE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     files = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     if 0 <= soft < files:
@@ -173,13 +178,14 @@ def allow_connections() -> int:
             resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
         except (ValueError, OSError):
             files = soft
-    return max(_CONNECTIONS[0], files - _OTHER_FILES)
+    return max(_CONNECTIONS[0], files - _RESERVED_FILE_DESCRIPTORS)
 
 
 class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
     """Tells systemd that the dashboard is ready once its processes have loaded the application.
 
-    gunicorn would say so before it starts them, and systemd listens only to the main process.
+    gunicorn would report readiness before it starts the processes. The master has to send the
+    message, because systemd listens only to the main process.
     """
 
     def __init__(self, server: Server, plan: Plan) -> None:
@@ -195,7 +201,7 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
         self._service.show("Loading the application")
 
     def _on_loaded(self, worker: ThreadWorker) -> None:
-        """Report to the master, from a new process."""
+        """In a new worker process, install the signal handlers and tell the master it is ready."""
         end_streams_on_signals(worker)
         with suppress(OSError):
             self._reporter.send(b".")
@@ -216,7 +222,7 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
 
 
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
-    """Runs gunicorn in this process, so that no folder on its path can shadow the package."""
+    """Runs gunicorn in this process, so that no folder on sys.path can shadow this package."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
@@ -237,7 +243,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
             "keepalive": plan.keepalive_seconds,
             "worker_connections": allow_connections(),
         }
-        for name, value in {**_OPTIONS, **hooks, **chosen}.items():
+        for name, value in {**_GUNICORN_OPTIONS, **hooks, **chosen}.items():
             self.cfg.set(name, value)
 
     def run(self) -> None:
@@ -250,7 +256,8 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
         memory.tune()
         pools = app.extensions["fencepost_pools"]
         threading.Thread(target=pools.keep_small, name="pools", daemon=True).start()
-        # Learn the nodes now, in case the one in the settings is away by the first request.
+        # Read the fleet's node list now, in case the configured database is down by the first
+        # request.
         threading.Thread(target=pools.fleet, daemon=True).start()
         # Fetch keys from AWS KMS now, so that the first request does not wait for them.
         threading.Thread(target=has_keys, args=(app,), daemon=True).start()
@@ -271,14 +278,15 @@ def end_streams_on_signals(worker: ThreadWorker) -> None:
         inner: Any = signal.getsignal(number)
 
         def end(signum: int, frame: FrameType | None) -> None:
-            # Use another thread, because the interrupted one may hold the event's lock.
+            # Stop the hub from another thread: the interrupted thread may hold the lock that
+            # hub.stop needs.
             threading.Thread(target=runtime.hub.stop, daemon=True).start()
             if callable(inner):
                 inner(signum, frame)
 
         signal.signal(number, end)
 
-    for number in _ENDING:
+    for number in _SHUTDOWN_SIGNALS:
         wrap(number)
 
 
@@ -324,7 +332,7 @@ def read_plan() -> Plan:
     os.waitpid(child, 0)
     if not pickled:
         raise FencepostError("the process that reads the settings crashed")
-    found: Plan | SettingsError = pickle.loads(pickled)  # noqa: S301  # our own
+    found: Plan | SettingsError = pickle.loads(pickled)  # noqa: S301  # from our child process
     if isinstance(found, SettingsError):
         raise found
     return found

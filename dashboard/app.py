@@ -35,19 +35,19 @@ viewers barely wait, and any number of them cost the database no more than four 
 
 
 class Dashboard(Flask):
-    """Repeats a read on another node of the fleet if the request's own fails."""
+    """A Flask app that retries a GET or HEAD on another fleet node if the request's node fails."""
 
-    def dispatch_request(self, *args: Any) -> Any:  # noqa: ANN401 - Flask's
+    def dispatch_request(self, *args: Any) -> Any:  # noqa: ANN401 - Flask's signature
         """Run the view."""
         view = partial(super().dispatch_request, *args)
         if request.blueprint in {None, "assets"} or request.endpoint == "health.healthz":
-            return view()  # these need no database
+            return view()  # these routes need no database
         return fleet.failing_over(view, may_repeat=request.method in {"GET", "HEAD"})
 
 
 @dataclass(frozen=True, slots=True)
 class KeyStore:
-    """The wrapped keys of the owner, or of another node while that is away."""
+    """Stores KMS-wrapped keys on the fleet's owner, or on another node while the owner is down."""
 
     settings: Settings
     pools: Pools
@@ -66,7 +66,10 @@ class KeyStore:
 
 
 def _region_delay(hub: Hub) -> float:
-    """A tenant's request would wait in its own turn, which keeps others from joining it."""
+    """Return the seconds that a shared region waits for identical requests to join it.
+
+    Tenants do not wait: the request would hold one of the tenant's slots, which the others need.
+    """
     return 0 if g.actor.tenant else min(_MAX_DELAY, hub.viewers * _DELAY_PER_STREAM)
 
 

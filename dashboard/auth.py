@@ -59,7 +59,7 @@ _PORTAL_ATTRIBUTE: Final = "in_portal"
 PUBLIC: Final = "public"
 
 _SINGULAR: Final = {"deliveries": "delivery"}
-_LOGGED_AS: Final = {
+_AUDIT_ACTION_ALIASES: Final = {
     "incident.send_missing": "replay.start",
     "mail.add": "mail.test",
     "mail.tests": "mail.test",
@@ -75,12 +75,12 @@ _CREATE_VERBS: Final = {
     "tokens": "create",
     "tenants": "create",
 }
-_ONLY: Final = "only"
-_RETURN_SECONDS: Final = 2 * SESSION_SECONDS
+_PORTAL_ONLY: Final = "only"
+_RETURN_COOKIE_SECONDS: Final = 2 * SESSION_SECONDS
 _METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
 _PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
-_IN_HEX: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
-_INSTALLATION: Final = re.compile(
+_HEX_TENANT_ID: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
+_INSTALLATION_WIDE_ROUTE: Final = re.compile(
     r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|metrics|password|end-sessions|mail|practice)\b"
 )
 _GRANTS_A_USER: Final = frozenset(
@@ -106,9 +106,9 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """The authenticated user, token or guest, who came by a portal link.
+    """The authenticated user, token or guest. A guest is someone who logged in by a portal link.
 
-    ``scopes`` and ``tenant`` are None if it is unrestricted.
+    ``scopes`` and ``tenant`` are None if the actor is not limited by them.
     """
 
     id: UUID
@@ -123,12 +123,12 @@ class Actor:
 
     @property
     def is_customer(self) -> bool:
-        """Whether ``role`` applies only to what the portal offers."""
+        """Whether the actor is a customer, whose ``role`` covers only the portal's features."""
         return self.kind == "guest" or (self.token is not None and self.token.role == CUSTOMER)
 
     @property
     def caller(self) -> Caller:
-        """What the operations need to know of it."""
+        """The actor's name and restrictions, in the form that the operations layer takes."""
         return Caller(str(self), self.tenant, self.is_customer, self.scopes)
 
     def __str__(self) -> str:
@@ -139,13 +139,13 @@ class Actor:
 class TenantConverter(PathConverter):
     """Matches any text as a tenant's id, for ``authorize`` to check."""
 
-    # These endings are routes; such ids go in hex.
+    # These suffixes belong to routes. A tenant id that ends in one is hex-encoded in URLs.
     regex = r"[\s\S]+?(?<!/pause)(?<!/resume)(?<!/portal-link)(?<!/end-sessions)"
     part_isolating = False
 
     def to_python(self, value: str) -> str:
-        """Undo ``path_segment``."""
-        match = _IN_HEX.fullmatch(value)
+        """Decode a tenant id that ``path_segment`` has hex-encoded."""
+        match = _HEX_TENANT_ID.fullmatch(value)
         return bytes.fromhex(match[1]).decode(errors="surrogateescape") if match else value
 
     def to_url(self, value: str) -> str:
@@ -176,20 +176,20 @@ def public(view: View) -> View:
 
 
 def in_portal(view: View) -> View:
-    """Declare that the portal has this route too. All others answer 404 there."""
+    """Declare that a route is also served in the portal, where undeclared routes return 404."""
     setattr(view, _PORTAL_ATTRIBUTE, True)
     return view
 
 
 def portal_only(view: View) -> View:
     """Declare that only the portal has this route."""
-    setattr(view, _PORTAL_ATTRIBUTE, _ONLY)
+    setattr(view, _PORTAL_ATTRIBUTE, _PORTAL_ONLY)
     return view
 
 
 def is_only_in_portal(view: object) -> bool:
-    """Return whether a route answers 404 outside the portal."""
-    return getattr(view, _PORTAL_ATTRIBUTE, None) == _ONLY
+    """Return whether a route returns 404 outside the portal."""
+    return getattr(view, _PORTAL_ATTRIBUTE, None) == _PORTAL_ONLY
 
 
 def is_in_portal(view: object) -> bool:
@@ -207,19 +207,19 @@ def init_app(app: Flask) -> None:
     """Authorize every request before its view runs."""
     app.url_map.converters["tenant"] = TenantConverter
     app.before_request(_note_origin)
-    app.before_request(_keep_to_portal)
+    app.before_request(_enforce_portal_routes)
     app.before_request(authorize)
-    app.before_request(_lead_to_own_address)
+    app.before_request(_redirect_to_login_prefix)
 
 
-def _keep_to_portal() -> None:
+def _enforce_portal_routes() -> None:
     view = current_app.view_functions.get(request.endpoint or "")
     if not is_in_portal(view) if is_portal() else is_only_in_portal(view):
         raise NotFound("There is no such page.")
 
 
-def _lead_to_own_address() -> Response | None:
-    """Put the login into a browser's address bar, so that reloading the page keeps it."""
+def _redirect_to_login_prefix() -> Response | None:
+    """Redirect a portal URL without a login key to one with it, so a reload keeps the login."""
     is_visit = request.method == "GET" and "text/html" in request.headers.get("Accept", "")
     if not (
         tabs.is_keyless() and is_visit and "actor" in g and "HX-Request" not in request.headers
@@ -244,11 +244,12 @@ def authorize() -> None:
     Routes that declare no role are closed to everyone. Denied writes go to the audit log.
     """
     if request.endpoint is None:
-        return  # no such route: Flask answers 404 or 405 next
+        return  # no such route: Flask responds with 404 or 405 next
     needed = declared_role(current_app.view_functions[request.endpoint])
     if needed == PUBLIC:
         return
-    # Each step fails over by itself, because a bound request cannot repeat the earlier ones.
+    # Each step fails over to another node separately: once the request is bound to a tenant, the
+    # earlier steps cannot be run again.
     actor = fleet.failing_over(authenticate)
     if actor is None:
         admission.identify(None)
@@ -271,7 +272,7 @@ def authorize() -> None:
 
 
 def _admit(actor: Actor) -> None:
-    """Wait for the tenant's turn and for AWS KMS, then confine the request to the tenant."""
+    """Wait for a slot in the tenant's quota, fetch KMS keys, and bind the request to the tenant."""
     if actor.tenant is not None:
         may_publish = actor.role.may(Role.OPERATOR) and not actor.is_customer
         admission.identify(actor.tenant, may_publish=may_publish)
@@ -283,12 +284,12 @@ def _admit(actor: Actor) -> None:
 def _read_time() -> datetime:
     now = read_clock(connection())
     if request.method not in _READS:
-        db.session.close()  # a form may be slow to arrive, and to check
+        db.session.close()  # free the connection: receiving and validating a form may be slow
     return now
 
 
 def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
-    """Return why the actor may not use this route, whose path may name a tenant."""
+    """Return why the actor may not use this route, or None. ``named`` is the path's tenant."""
     if actor.is_customer and not is_portal() and request.endpoint not in customers.ROUTES:
         return customers.NOT_YOURS
     if not isinstance(needed, Role) or not actor.role.may(needed):
@@ -299,7 +300,7 @@ def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
         return f"This token is limited to {', '.join(actor.scopes)}."
     if actor.tenant is not None and (named not in {None, actor.tenant} or _is_for_operators()):
         return NOT_YOUR_TENANT
-    return _deny_stronger(actor.token) if actor.token and needed is Role.ADMIN else None
+    return _deny_privilege_escalation(actor.token) if actor.token and needed is Role.ADMIN else None
 
 
 def _sufficient_scopes() -> set[str]:
@@ -309,14 +310,14 @@ def _sufficient_scopes() -> set[str]:
     return {_required_scope()}
 
 
-def _deny_stronger(token: ApiToken) -> str | None:
-    """Return why this request would make a credential that cannot be held to the token's limits."""
+def _deny_privilege_escalation(token: ApiToken) -> str | None:
+    """Return a denial if the request would create a credential more powerful than its token."""
     if request.method != "POST":
         return None
     action = action_name(request.method, str(request.url_rule), request.view_args or {})
     if action in _GRANTS_A_USER and (token.scopes or token.expires_at):
         return "A user has neither scopes nor an expiry, so this needs a token without them."
-    # Products whose token is from version 0.3 must not lose their portal in an upgrade.
+    # Tokens without created_by are exempt, so that an upgrade does not break their portal links.
     if action == "tenant.portal_link" and token.scopes and token.created_by:
         missing = ", ".join(each for each in customers.SCOPES if each not in token.scopes)
         if missing and PORTAL_LINKS not in token.scopes:
@@ -340,7 +341,7 @@ def authenticate() -> Actor | None:
 
 
 def session_cookie() -> str | None:
-    """Return the cookie of this request's login. In the portal, its address says which."""
+    """Return this request's session cookie. In the portal, the key in the URL selects it."""
     return tabs.cookie() if is_portal() else request.cookies.get(cookie_name(_COOKIE))
 
 
@@ -375,9 +376,9 @@ def access_key() -> bytes | None:
 def begin_session(
     response: Response, token: str, tenant: str | None = None, role: str | None = None
 ) -> None:
-    """Set the new session cookie, and reset the CSRF token that pages of other logins have.
+    """Set the new session cookie, and invalidate the CSRF token in pages of other logins.
 
-    A user's previous session ends. A guest's go on at their own addresses.
+    A user's previous session ends. A portal guest's other sessions continue at their own URLs.
     """
     if tenant is None:
         end_session()
@@ -405,27 +406,27 @@ def forget_session(response: Response) -> None:
     if is_portal():
         response.delete_cookie(name, httponly=True, **options | {"path": request.script_root})
         if set(request.cookies.getlist(name)) != {session_cookie()}:
-            return  # the latest login is another
+            return  # the portal-wide cookie belongs to another login, so keep it
     session.clear()
     response.delete_cookie(name, httponly=True, **options)
 
 
 def remember_way_back(response: Response, token: str, return_url: str) -> None:
-    """Keep a link's ``return_url`` for the page that says that its session has ended."""
-    _set_cookie(response, "return", return_url, _RETURN_SECONDS, path=tabs.root_of(token))
+    """Store a portal link's ``return_url`` in a cookie, for the "session ended" page."""
+    _set_cookie(response, "return", return_url, _RETURN_COOKIE_SECONDS, path=tabs.root_of(token))
 
 
 def way_back() -> str | None:
-    """Return the application's page to which the portal leads back, if any."""
+    """Return the URL of the portal's link back to the host application, if any."""
     guest = g.actor.guest if "actor" in g else None
     url = guest.return_url if guest else request.cookies.get(cookie_name("return"))
     return url if url and is_on(url, ctx.settings.portal_origins) else None
 
 
 def set_probe(response: Response) -> None:
-    """Set a cookie for this link alone, which shows whether a frame can store new cookies.
+    """Set a test cookie on this login link's path, to detect whether a frame can store cookies.
 
-    WebKit sends the cookies of earlier tabs from a frame on another site, but stores none there.
+    In a cross-site frame, WebKit sends cookies that earlier tabs set, but stores no new ones.
     """
     _set_cookie(response, _PROBE_COOKIE, "1", _PROBE_SECONDS, path=_page_path())
 
@@ -459,13 +460,13 @@ def _required_scope() -> str:
 
 
 def _is_for_operators() -> bool:
-    """Return whether the route concerns the whole installation, or changes a tenant's terms."""
+    """Return whether the route concerns the whole installation, or changes a tenant's settings."""
     if _required_scope() == "event-types":
         return request.method not in _READS or not _is_api()
     changes_tenant = _required_scope() == "tenants" and (
         request.method not in _READS or "/confirm/" in str(request.url_rule)
     )
-    return changes_tenant or _INSTALLATION.match(str(request.url_rule)) is not None
+    return changes_tenant or _INSTALLATION_WIDE_ROUTE.match(str(request.url_rule)) is not None
 
 
 def _note_origin() -> None:
@@ -514,14 +515,14 @@ def action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
     if not rest and method == "POST":
         verb = _CREATE_VERBS.get(subject, verb)
     name = f"{noun}.{verb}".replace("-", "_")
-    return _LOGGED_AS.get(name, name)
+    return _AUDIT_ACTION_ALIASES.get(name, name)
 
 
 # Single sign-on. A signed cookie holds the logins that this browser has begun, one for each tab.
 
 
 def pending_logins() -> dict[str, list[str]]:
-    """Return what was kept for each ``state``, oldest first."""
+    """Return this browser's unfinished single sign-on logins by OAuth ``state``, oldest first."""
     cookie = request.cookies.get(cookie_name(_SSO_COOKIE), "")
     try:
         return dict(_sso_signer().loads(cookie, max_age=_SSO_SECONDS))

@@ -1,4 +1,4 @@
-"""The current request, as the context of the operations."""
+"""Adapts the current Flask request to the ``Context`` that the operations layer takes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class RequestContext(Context):
-    """Holds nothing itself. Its connections are the request's session, which confines a tenant."""
+    """A stateless context that uses the request's database session, and so its tenant binding."""
 
     @property
     def caller(self) -> Caller:
@@ -126,7 +126,8 @@ class RequestContext(Context):
             flash(
                 f"Your change is saved, but not in force{where} yet. Until it is, webhooks may be"
                 " sent as before.",
-                category=f"for {g.actor.tenant or ''}",  # a browser's portal tabs share the cookie
+                # Tag the message with its tenant, because a browser's portal tabs share the cookie.
+                category=f"for {g.actor.tenant or ''}",
             )
 
 

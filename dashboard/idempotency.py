@@ -1,8 +1,8 @@
 """Makes a request that is sent twice take effect once.
 
-A call with an ``Idempotency-Key`` gets its first answer again. A form with the field ``once`` is
-refused the second time. Either key is claimed in the transaction that does the work, so a request
-that fails or dies before its commit leaves the key free.
+An API call that reuses an ``Idempotency-Key`` gets the stored response of the first call. A form
+with the field ``once`` is refused the second time. Either key is claimed in the transaction that
+does the work, so a request that fails or dies before its commit leaves the key free.
 """
 
 from __future__ import annotations
@@ -58,12 +58,15 @@ CREATING: Final = frozenset(
         "api.test_subscription",
     }
 )
-"""The routes that make or send something new each time. Events have keys of their own."""
+"""The routes that take an idempotency key, because each call creates or sends something.
+
+Publishing is not listed, since an event stores its own idempotency key.
+"""
 
 _CLAIM: Final = "fencepost.claim"
 _WAIT_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.05
-_LOST_AFTER: Final = timedelta(minutes=1)
+_RESPONSE_LOST_AFTER: Final = timedelta(minutes=1)
 
 
 class _Claim(NamedTuple):
@@ -72,11 +75,11 @@ class _Claim(NamedTuple):
 
 
 class KeyUsedError(Exception):
-    """Ends a call whose key has been used. ``first_response`` makes its response."""
+    """Aborts a call whose idempotency key was already used. ``first_response`` builds the reply."""
 
 
 class ResponseLostError(ConflictError):
-    """The first call with a key took effect, but its answer is not available."""
+    """The first call with an idempotency key took effect, but its response is not available."""
 
 
 def read_key() -> str | None:
@@ -90,7 +93,7 @@ def read_key() -> str | None:
     return key
 
 
-def _read_creating_key() -> str | None:
+def _read_key_and_check_param() -> str | None:
     key = read_key()
     promise = request.args.get("idempotent")
     if promise not in {None, "true"}:
@@ -101,15 +104,19 @@ def _read_creating_key() -> str | None:
 
 
 def claim(conn: Connection[Any]) -> None:
-    """Take the request's key, if it has one. Raise RepeatError, or for a form ConflictError."""
-    if request.endpoint in CREATING and (text := _read_creating_key()):
-        # A customer must not use up the keys of the backend that acts for the same tenant.
+    """Claim the request's idempotency key, if it has one, in the current transaction.
+
+    If the key was already used, raise KeyUsedError, or for a form ConflictError.
+    """
+    if request.endpoint in CREATING and (text := _read_key_and_check_param()):
+        # Prefix a customer's keys, so that they cannot collide with those that the application's
+        # backend uses for the same tenant.
         key = idempotency.Key(g.actor.tenant, f"customer {text}" if g.actor.is_customer else text)
         request.environ[_CLAIM] = _Claim(key, current_node())
         if not idempotency.claim(conn, key):
             raise KeyUsedError
     elif request.blueprint != "api" and "once" in request.form:
-        # With a space, it is no key that a call can have.
+        # API idempotency keys cannot contain a space, so a form's key never collides with one.
         key = idempotency.Key(g.actor.tenant, f"{request.path} {request.form['once']}")
         if not idempotency.claim(conn, key):
             raise ConflictError("This form was already sent, so nothing was done a second time.")
@@ -131,13 +138,13 @@ def store_response(response: Response) -> Response:
             idempotency.save(
                 conn, runtime().endpoint_keyring, claimed.key, json.dumps(answer).encode()
             )
-    except FAILURES as error:  # the caller still gets it this time
+    except FAILURES as error:  # the caller still gets the response; only a retry cannot
         log.warning("api.answer_not_kept error=%r", " ".join(str(error).split()))
     return response
 
 
 def first_response() -> Response:
-    """Return the answer to the first call with this request's key, once that has finished."""
+    """Return the stored response for this request's key, waiting for the first call to finish."""
     answer = json.loads(_wait_for_response(request.environ.pop(_CLAIM)))
     if answer["request"] != _fingerprint():
         raise IdempotencyConflictError("This idempotency key was used before, for another request.")
@@ -156,11 +163,11 @@ def _wait_for_response(claimed: _Claim) -> bytes:
                 answer, age = idempotency.read(conn, runtime().endpoint_keyring, claimed.key)
             if answer is not None:
                 return answer
-            if age > _LOST_AFTER:
+            if age > _RESPONSE_LOST_AFTER:
                 break
             if time.monotonic() > until:
                 raise OverloadedError("The first request with this key has not finished yet.")
-            db.session.close()  # the first call needs a connection to store its answer
+            db.session.close()  # the first call needs a connection to store its response
             threading.Event().wait(_POLL_SECONDS)
     raise ResponseLostError(
         "The first request with this idempotency key took effect, but its answer was lost."
@@ -169,7 +176,8 @@ def _wait_for_response(claimed: _Claim) -> bytes:
 
 
 def _fingerprint() -> str:
-    # What a new token or link may do depends on its creator, so no other credential may get it.
+    # A new token or portal link depends on its creator's permissions, so only the same creator may
+    # get the stored response.
     is_credential = request.endpoint in {"api.create_token", "api.create_portal_link"}
     creator = str(g.actor.id) if is_credential else None
     parts = [request.endpoint, request.view_args, g.fields_sent, creator]

@@ -1,9 +1,7 @@
 """Live updates: one thread per process polls for changes and wakes the affected streams.
 
-Streams carry signals, never content. The page then refetches the region, which checks permissions
-and is cheap with ETags. Duplicate signals are harmless, and ``resync`` covers lost ones.
-A fleet has no common position to resume from, so its streams always begin with ``resync``. So do
-a tenant's, which is not told the position.
+A fleet has no common position to resume from, so its streams always begin with ``resync``. A
+tenant's streams do too, because tenants are not sent the position.
 """
 
 from __future__ import annotations
@@ -34,11 +32,11 @@ from fencepost.store.history.changes import Changes
 
 log = logging.getLogger(__name__)
 
-_AFTER_FAILURE: Final = 5.0
-_GRACE_SECONDS: Final = 0.2  # a node that takes longer is heard by a later poll
+_FAILURE_BACKOFF_SECONDS: Final = 5.0
+_NODE_POLL_WAIT_SECONDS: Final = 0.2  # a later poll collects the result of a node that takes longer
 DELIVERY: Final = "delivery:"
 REPLAY: Final = "replay:"
-_FENCED: Final = (
+_FENCED_COUNT: Final = (
     select(func.count())
     .where(FencedWrite.delivery_id == Delivery.id)
     .correlate(Delivery)
@@ -57,7 +55,7 @@ class Viewer:
     """One open stream: the topics it watches and the signals it has yet to send."""
 
     topics: frozenset[str]
-    mark: int | None = None  # everything before this has been signalled
+    mark: int | None = None  # the trail position up to which changes have been signalled
     session: bytes | None = None
     pending: dict[str, Mapping[str, Any]] = field(default_factory=dict)
     is_new: bool = True  # not yet included in a poll
@@ -88,9 +86,9 @@ class Trail:
 
     moved: bool = False
     died: int = 0  # deliveries that entered the DLQ
-    queue_changed: bool = False  # whether any entered or left it
+    queue_changed: bool = False  # whether any delivery entered or left the DLQ
     tenants: Mapping[str, Sequence[int]] = field(default_factory=dict)
-    is_full: bool = field(default=False, compare=False)  # too many rows to tell whose they are
+    is_full: bool = field(default=False, compare=False)  # too many new rows to count them by tenant
 
     def of(self, tenant: str | None) -> Trail:
         """Return the part that concerns a tenant."""
@@ -120,10 +118,11 @@ class Trail:
 class Poll:
     """The result of one poll."""
 
-    now: datetime | None  # by the database's clock; None if no node has just told it
-    mark: int | None  # None in a fleet
+    now: datetime | None  # by the database's clock; None if no node responded in time
+    mark: int | None  # the trail position to resume from; None in a fleet
     trail: Trail = field(default_factory=Trail)  # since the previous poll
-    resumed: Trail | None = None  # since Wanted.since; None if not requested or too much
+    # The changes since Wanted.since; None if not requested, or if too many rows changed.
+    resumed: Trail | None = None
     watched: Mapping[UUID, Mapping[str, Any]] = field(default_factory=dict)
     changed: frozenset[UUID] = frozenset()
     over: frozenset[bytes] = frozenset()  # sessions that have ended
@@ -232,7 +231,7 @@ class Hub:
                     continue
                 watched = True
                 viewers = tuple(self._viewers)
-            self._stopping.wait(self._interval if self._poll(viewers) else _AFTER_FAILURE)
+            self._stopping.wait(self._interval if self._poll(viewers) else _FAILURE_BACKOFF_SECONDS)
         with self._changed:
             self._changed.notify_all()
 
@@ -297,7 +296,7 @@ class DatabaseSource:
         )
 
 
-class _Follower:
+class _NodePoller:
     """Polls one node in a thread, one poll at a time."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
@@ -309,7 +308,7 @@ class _Follower:
         self.has_baseline = False
 
     def begin(self, wanted: Wanted) -> Future[Poll] | None:
-        """Begin a poll unless the last one is still to be collected."""
+        """Start a poll, unless the previous poll's result has not been collected yet."""
         if self._poll is not None:
             return None
         poll: Future[Poll] = Future()
@@ -341,17 +340,17 @@ class _Follower:
             log.warning(
                 "live.look_failed node=%s reason=%s", self._node.name, error, exc_info=error
             )
-            self.rests_until = time.monotonic() + _AFTER_FAILURE
+            self.rests_until = time.monotonic() + _FAILURE_BACKOFF_SECONDS
         return None
 
 
 class FleetSource:
-    """Polls a fleet's nodes so that none delays another, or else the single database."""
+    """Polls all nodes of a fleet concurrently, or the single database if there is no fleet."""
 
     def __init__(self, entry: Engine, pools: Pools) -> None:
         self._single = DatabaseSource(entry)
         self._pools = pools
-        self._followers: dict[Node, _Follower] = {}
+        self._followers: dict[Node, _NodePoller] = {}
 
     def forget(self) -> None:
         """Drop the baselines, so that the next poll reports no changes."""
@@ -360,7 +359,7 @@ class FleetSource:
 
     @property
     def followed(self) -> dict[str, bool]:
-        """The nodes that are not away, and whether their changes are being seen."""
+        """For each reachable node's name, whether its last poll succeeded."""
         return {node.name: one.has_baseline for node, one in self._followers.items()}
 
     def look(self, wanted: Wanted) -> Poll:
@@ -368,7 +367,7 @@ class FleetSource:
         before = self.followed
         fleet = self._pools.fleet()
         self._followers = {
-            node: self._followers.get(node) or _Follower(node, self._pools)
+            node: self._followers.get(node) or _NodePoller(node, self._pools)
             for node in fleet
             if not self._pools.is_away(node)
         }
@@ -392,13 +391,14 @@ class FleetSource:
         for follower in self._followers.values():
             if follower.rests_until < time.monotonic():
                 begun += filter(None, [follower.begin(wanted)])
-                wanted = replace(wanted, sessions=frozenset())  # the first node checks them
-        wait(begun, timeout=_GRACE_SECONDS)
+                # Only the first node checks for ended sessions.
+                wanted = replace(wanted, sessions=frozenset())
+        wait(begun, timeout=_NODE_POLL_WAIT_SECONDS)
         return [one.result() for one in begun if one.done() and not one.exception()]
 
 
 def _merge_watched(same: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Add up the parts of a replay, or pick the newer copy of a delivery that is being moved."""
+    """Sum a replay's counts over nodes, or pick the newer row of a delivery that is on two."""
     if "seq" in same[0]:
         return max(same, key=lambda data: data["seq"])
     sums = {name: sum(data[name] for data in same) for name in ("requeued", "total")}
@@ -409,7 +409,7 @@ def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _Watched:
     if not ids:
         return {}
     rows = conn.execute(
-        select(Delivery.id, Delivery.seq, Delivery.current_state, _FENCED.label("fenced"))
+        select(Delivery.id, Delivery.seq, Delivery.current_state, _FENCED_COUNT.label("fenced"))
         .where(Delivery.id.in_(ids))
     )  # fmt: skip
     return {
@@ -481,7 +481,7 @@ def signals(poll: Poll, viewer: Viewer) -> dict[str, Mapping[str, Any]]:
         events["dlq"] = {"delta": trail.died}
     for name, prefix in (("delivery", DELIVERY), ("replay", REPLAY)):
         watched = viewer.ids(prefix) & poll.watched.keys()
-        # Any move may be a failure that a replay's page lists.
+        # Any trail change may be a failure that a replay's page lists, so refresh that page.
         is_stale = viewer.is_new or (prefix == REPLAY and trail.moved)
         for id_ in sorted(watched if is_stale else watched & poll.changed):
             events[name] = poll.watched[id_]

@@ -21,7 +21,8 @@ from fencepost.publish import Producer
 from fencepost.settings import Settings
 
 PORTAL: Final = "/portal"
-IN_PORTAL: Final = "fencepost.portal"  # in the WSGI environment, with the portal's path
+# A key of the WSGI environment; its value is the portal's path.
+IN_PORTAL: Final = "fencepost.portal"
 _CROSS_SITE_ATTRIBUTES: Final = frozenset({"Secure", "SameSite=None", "Partitioned"})
 _LOOPBACK: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
 _WORDS: Final = {
@@ -80,7 +81,7 @@ def request_id() -> str:
 
 
 def base_url() -> str:
-    """Return where customers reach this server."""
+    """Return this server's public base URL."""
     return runtime().settings.public_url or request.url_root.rstrip("/")
 
 
@@ -100,7 +101,7 @@ def site_root() -> str:
 
 
 def is_framed() -> bool:
-    """Return whether this page of the portal is for a frame, which only listed origins can show."""
+    """Return whether this portal page is loaded in a frame, which only allowed origins can do."""
     return is_portal() and request.headers.get("Sec-Fetch-Dest") in {"iframe", "frame"}
 
 
@@ -118,17 +119,17 @@ def word(noun: str) -> str:
 
 
 def type_name(event_type: str) -> str:
-    """Return an event's type as the reader knows it."""
+    """Return an event type's display name. The portal uses the name that customers are sent."""
     return runtime().settings.conventions.for_customer(event_type) if is_portal() else event_type
 
 
 def reword(message: str) -> str:
-    """Apply ``word`` to a message, except to what it quotes."""
+    """Replace our nouns in a message with the customer's words, except inside quotes."""
     return _NOUNS.sub(lambda found: word(found[0]), message)
 
 
 def cookie_prefix() -> str:
-    """Return how cookie names begin. The portal has its own, so one browser can use both."""
+    """Return the cookie name prefix. The portal's differs, so one browser can log in to both."""
     return runtime().settings.conventions.portal_cookie_prefix if is_portal() else "fencepost_"
 
 
@@ -142,10 +143,10 @@ def cookie_name(purpose: str) -> str:
 
 
 def cookie_options() -> dict[str, Any]:
-    """Return the attributes of login cookies, which other applications on the host do not get.
+    """Return the attributes of login cookies, whose path hides them from other apps on the host.
 
-    A frame on another site keeps only partitioned cookies. Those must be ``Secure``, which over
-    plain HTTP is accepted from this machine alone, and not by WebKit: see ``add_plain_cookies``.
+    A cross-site frame keeps only partitioned cookies, which must be ``Secure``. Over plain HTTP,
+    browsers accept that only from localhost, and WebKit never does: see ``add_plain_cookies``.
     """
     is_partitioned = is_portal() and (request.is_secure or _is_framed_locally())
     return {
@@ -159,7 +160,8 @@ def cookie_options() -> dict[str, Any]:
 def add_plain_cookies(_app: Flask, response: Response) -> None:
     """Over plain HTTP, repeat each partitioned cookie as an ordinary one, which WebKit accepts.
 
-    A request does not show which kind its browser takes. One that takes both gets one value twice.
+    A request does not show which kind its browser accepts. A browser that accepts both just stores
+    the same value twice.
     """
     if request.is_secure:
         return

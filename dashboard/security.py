@@ -38,7 +38,7 @@ from fencepost.dashboard.ui.htmx import is_htmx
 csrf = CSRFProtect()
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_OWN: Final = frozenset({"same-origin", "none"})
+_ALLOWED_FETCH_SITES: Final = frozenset({"same-origin", "none"})
 _PREFIX: Final = re.compile(r"(/(?!\.\.?(/|$))[\w.~:@+=-]+)+", re.ASCII)
 """A path that needs no quoting in a link or a cookie, and cannot name another site."""
 CONTENT_SECURITY_POLICY: Final = (
@@ -68,7 +68,7 @@ class FormCookie(SecureCookieSessionInterface):
         return bool(cookie_options()["partitioned"])
 
     def get_cookie_path(self, app: Flask) -> str:  # noqa: ARG002
-        """Limit it to the dashboard's path."""
+        """Set ``Path`` like the login cookie."""
         return str(cookie_options()["path"])
 
 
@@ -98,13 +98,13 @@ def refuse_foreign_origins() -> None:
         return  # the API takes tokens and ignores cookies: there is nothing to abuse
     site = request.headers.get("Sec-Fetch-Site")
     origin = request.headers.get("Origin")
-    if site is not None and site not in _OWN:
+    if site is not None and site not in _ALLOWED_FETCH_SITES:
         raise Forbidden("This came from another site.")
-    if origin is not None and not _is_ours(origin):
+    if origin is not None and not _is_same_origin(origin):
         raise Forbidden("This came from another site.")
 
 
-def _is_ours(origin: str) -> bool:
+def _is_same_origin(origin: str) -> bool:
     theirs = urlsplit(origin)
     ours = urlsplit(request.host_url)
     return (theirs.scheme, theirs.netloc) == (ours.scheme, ours.netloc)
@@ -113,19 +113,22 @@ def _is_ours(origin: str) -> bool:
 def _form_token() -> str:
     if is_portal():
         return tabs.form_token() or str(generate_csrf())
-    if "csrf_token" in g:  # Flask-WTF keeps it there, and a page may have a hundred forms
+    # Reuse the token that Flask-WTF cached in g: a page may have a hundred forms.
+    if "csrf_token" in g:
         return str(g.csrf_token)
-    if cookie := auth.session_cookie():  # tabs that a browser restores at once must agree on it
+    # Derive the token from the login, so that tabs restored at the same time get the same one.
+    if cookie := auth.session_cookie():
         session.setdefault("csrf_token", hashlib.sha256(f"form {cookie}".encode()).hexdigest())
     return str(generate_csrf())
 
 
 def _check_token() -> None:
-    """Refuse writes without the login's token, and reads by htmx for a page of another login."""
+    """Refuse writes without a valid CSRF token, and htmx reads from a page of another login."""
     if request.endpoint is None or request.blueprint == "api":
         return
     if _uses_portal_link():
-        # The link is the secret. Frames that load at once overwrite each other's tokens.
+        # A portal link is itself secret, so only check that cookies work. A CSRF token would fail
+        # when several frames load at once and overwrite each other's.
         if not session or auth.has_lost_probe():
             raise CSRFError
         return
@@ -147,7 +150,7 @@ def _uses_portal_link() -> bool:
 
 
 def refuse_token(_error: CSRFError) -> Response:
-    """Answer a request whose CSRF token is missing, or belongs to another login."""
+    """Respond to a request whose CSRF token is missing, or belongs to another login."""
     if _uses_portal_link():
         return entrance("blocked", 403, link=auth.page_url())
     if is_portal() or request.method in _SAFE_METHODS:
@@ -157,8 +160,9 @@ def refuse_token(_error: CSRFError) -> Response:
 
 def add_headers(app: Flask) -> None:
     """Add security headers to every response, including errors."""
-    app.after_request(_protect)
-    request_finished.connect(add_plain_cookies, app)  # Flask has set the form cookie by then
+    app.after_request(_add_security_headers)
+    # This signal fires after Flask sets the form cookie.
+    request_finished.connect(add_plain_cookies, app)
 
 
 def _policy() -> str:
@@ -171,7 +175,7 @@ def _policy() -> str:
     return policy
 
 
-def _protect(response: Response) -> Response:
+def _add_security_headers(response: Response) -> Response:
     response.headers["Content-Security-Policy"] = _policy()
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers["Referrer-Policy"] = "same-origin"
@@ -224,13 +228,15 @@ def trust_proxies(app: Flask, hops: int) -> None:
     inner = ProxyFix(app.wsgi_app, x_for=hops, x_proto=hops, x_host=hops)
 
     def with_prefix(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        # Of several proxies, usually only one sets it.
+        # Usually only one of several proxies sets the prefix, so the header may have fewer values
+        # than there are hops.
         trusted = environ.get("HTTP_X_FORWARDED_PREFIX", "").split(",")[-hops:]
         prefix = trusted[0].strip().rstrip("/")
         if _PREFIX.fullmatch(prefix):
             environ["SCRIPT_NAME"] = prefix
             path = environ.get("PATH_INFO", "")
-            # Some proxies leave the prefix in the path. No header may lead out of the portal.
+            # Strip the prefix if the proxy left it in the path. Never strip it from a portal path,
+            # or a forged header could reach routes outside the portal.
             if (
                 is_below(path, prefix)
                 and not is_below(path, PORTAL)

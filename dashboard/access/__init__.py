@@ -1,1 +1,1 @@
-"""What customers and bound tokens may reach and be told."""
+"""Access rules for customers and tenant-bound tokens: routes, cursors and error details."""

@@ -1,4 +1,4 @@
-"""Encrypts tenants' cursors that hold a counter, which would tell how busy the installation is."""
+"""Encrypts tenants' pagination cursors, whose sequence numbers would reveal total traffic."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from fencepost.deliveries.filters import Cursors, Position
 
 
 class TenantCursors(Cursors):
-    """Cursors that their tenant cannot read."""
+    """Pagination cursors that hide installation-wide sequence numbers from a tenant."""
 
     def __init__(self, secret: bytes, tenant: str) -> None:
         super().__init__(secret, tenant)
         self._secret: Final = secret
 
     def write(self, position: Position | None, *, scope: str) -> str | None:
-        """Encode a cursor, and encrypt it unless it is the id of one of the tenant's rows."""
+        """Encode a cursor, and encrypt it if its position is not a UUID, such as a counter."""
         text = super().write(position, scope=scope)
         is_counter = position is not None and not isinstance(position.id, UUID)
         return hide(self._secret, text) if text and is_counter else text
@@ -39,7 +39,7 @@ def hide(secret: bytes, text: str) -> str:
 
 
 def show(secret: bytes, text: str) -> str:
-    """Reverse ``hide``. Any other text is returned as it is, for its signature to decide."""
+    """Decrypt a cursor made by ``hide``. Return other text unchanged, for the signature check."""
     with suppress(InvalidTag, ValueError):
         return _cipher(secret).decrypt(base64.urlsafe_b64decode(f"{text}=="), None).decode()
     return text

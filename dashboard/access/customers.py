@@ -1,4 +1,4 @@
-"""The portal's powers, as they apply to a token with the role ``customer``.
+"""What an API token with the role ``customer`` may do: the same as a portal user.
 
 Whatever is not listed here is closed to customers, so a new route starts out closed.
 """
@@ -47,9 +47,9 @@ ROUTES: Final[Mapping[str, str]] = {
     "api.read_event_type": "docs.index",
     "openapi.read_document": "docs.index",
 }
-"""The routes that a customer's token may use, each with the portal's that does the same."""
+"""The API routes that a customer's token may use, each mapped to the equivalent portal route."""
 
 SCOPES: Final = ("deliveries", "replays", "subscriptions")
-"""The parts of the API whose powers a portal link passes on."""
+"""The token scopes that a portal link effectively grants to its user."""
 
 NOT_YOURS: Final = "A customer's access does not include this."

@@ -1,7 +1,7 @@
 """How much a caller is told about why the service is unavailable.
 
-The driver's and the key service's messages name hosts, logins and files. Operators who are logged
-in get them. Everyone else gets a fixed reason, and the message goes to the log.
+Error messages from the database driver and AWS KMS name hosts, logins and files. Logged-in
+operators see them. Everyone else gets a generic reason, and the message goes to the log.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ UNTRUSTED_HOST: Final = (
     "This server does not answer to that host name. It is not among its trusted hosts."
 )
 _AWAY: Final = "The database cannot be reached right now."
-_FIXED: Final[dict[type[Exception], str]] = {
+_GENERIC_MESSAGES: Final[dict[type[Exception], str]] = {
     DatabaseUnavailableError: _AWAY,
     OutageError: _AWAY,
     SchemaError: "The database's schema does not fit this version.",
     KeyUnavailableError: "An encryption key is missing right now.",
     SettingsError: "The server is not set up correctly. Its log says why.",
 }
-"""By exact type: other subclasses are worded for their readers where they are raised."""
+"""Generic messages by exact error type. Other subclasses already have messages safe to show."""
 
 
 def reason(error: Exception) -> str:
-    """Return what the current caller may read of an error."""
-    fixed = _FIXED.get(type(error))
+    """Return the error message that the current caller is allowed to see."""
+    fixed = _GENERIC_MESSAGES.get(type(error))
     if fixed is None or sees_nodes():
         return str(error)
     _log_once(str(error), int(time.monotonic() / 60))

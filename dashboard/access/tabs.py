@@ -1,8 +1,8 @@
-"""The address of each portal login, so that the page decides who acts, not the latest login.
+"""Gives each portal login its own URL prefix, so that browser tabs can hold different logins.
 
 A login's pages are below ``/portal/s/<key>``, and its cookie is limited to that path. The key is a
-hash of the cookie, so an address takes no other login. A second cookie, for all of ``/portal``,
-repeats the latest login, to which addresses without a key belong.
+hash of the cookie, so the URL works with no other login. A second cookie, for all of ``/portal``,
+holds the latest login, which serves URLs without a key.
 """
 
 from __future__ import annotations
@@ -17,21 +17,22 @@ from werkzeug.http import parse_cookie
 
 from fencepost.dashboard.runtime import IN_PORTAL, PORTAL, portal_root
 
-_COOKIE: Final = "fencepost.portal_cookie"  # in the WSGI environment
+_COOKIE: Final = "fencepost.portal_cookie"  # a key of the WSGI environment
 _IS_KEYLESS: Final = "fencepost.portal_keyless"
 _KEY_LENGTH: Final = 16
 _KEY: Final = re.compile(rf"/s/[0-9a-f]{{{_KEY_LENGTH}}}(?=[/?#]|\Z)")
-_LINKS: Final = re.compile("/login/.")  # they lead to a new login, so they belong to none
+# Login links start a new login, so their URLs get no key.
+_LOGIN_LINK_PATH: Final = re.compile("/login/.")
 
 
 def mount(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvironment:
-    """Return the environment of a request for the portal, in which ``url_for`` keeps the login."""
+    """Return a portal request's WSGI environment, with the login's prefix in ``SCRIPT_NAME``."""
     root = environ.get("SCRIPT_NAME", "") + PORTAL
     key, path = _split(environ["PATH_INFO"].removeprefix(PORTAL))
     prefix = "__Secure-" if environ["wsgi.url_scheme"] == "https" else ""
     cookies = parse_cookie(environ).getlist(f"{prefix}{cookie_prefix}session")
     cookie = next((each for each in cookies if each and key in {"", _key(each)}), None)
-    is_keyless = not key and cookie is not None and not _LINKS.match(path)
+    is_keyless = not key and cookie is not None and not _LOGIN_LINK_PATH.match(path)
     return environ | {
         IN_PORTAL: root,
         _COOKIE: cookie,
@@ -42,28 +43,28 @@ def mount(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvironment:
 
 
 def cookie() -> str | None:
-    """Return the session cookie that belongs to this request's address."""
+    """Return the session cookie that matches the key in this request's URL."""
     found: str | None = request.environ[_COOKIE]
     return found
 
 
 def is_keyless() -> bool:
-    """Return whether the address names no login, and the latest one was taken."""
+    """Return whether the URL has no login key, so that the browser's latest login is used."""
     return bool(request.environ.get(_IS_KEYLESS))
 
 
 def root_of(session_cookie: str) -> str:
-    """Return the path below which a login's pages are."""
+    """Return the URL prefix of a login's pages."""
     return portal_root() + _key(session_cookie)
 
 
 def move(url: str, session_cookie: str) -> str:
-    """Return the address of a page of the portal, with any login or none, for this login."""
+    """Rewrite a portal URL, with or without a login key, to use this session's key."""
     return root_of(session_cookie) + _split(url.removeprefix(portal_root()))[1]
 
 
 def form_token() -> str | None:
-    """Return the CSRF token of this request's login, which other logins leave valid."""
+    """Return the CSRF token of this request's login. Logins in other tabs do not invalidate it."""
     found = cookie()
     return form_token_of(found) if found and request.script_root != portal_root() else None
 

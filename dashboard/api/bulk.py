@@ -45,7 +45,7 @@ def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
         rate=body.get("rate_per_second"),
         newest_first=bool(_is_newest_first(body)),
     )
-    return _drafted(draft)
+    return _draft_response(draft)
 
 
 @blueprint.post("/replays/<replay_id>/redraft")
@@ -54,10 +54,10 @@ def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
 def redraft_replay(replay_id: str, body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
     """Draft the deliveries that a cancelled or failed replay did not reach, on the same terms."""
     del body
-    return _drafted(ops.bulk.redraft(ctx, read_id(replay_id, "replay")))
+    return _draft_response(ops.bulk.redraft(ctx, read_id(replay_id, "replay")))
 
 
-def _drafted(draft: Replay) -> Created[shapes.DetailedReplay]:
+def _draft_response(draft: Replay) -> Created[shapes.DetailedReplay]:
     shown = convert.detailed_replay_json(draft, ops.bulk.list_parts(ctx, draft))
     return shown, 201, location(f"/api/v1/replays/{draft.id}")
 
@@ -80,7 +80,7 @@ def draft_backfill(subscription_id: str, body: dict[str, Any]) -> Created[shapes
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
     )
-    return _drafted(draft)
+    return _draft_response(draft)
 
 
 @blueprint.get("/replays/<replay_id>")

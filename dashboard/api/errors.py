@@ -40,7 +40,7 @@ _MAX_FIELD: Final = 100
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]+")
 _RETRY_AFTER_SECONDS: Final = 5
 
-# Python 3.11 still has the names of RFC 7231.
+# Reason phrases from RFC 9110, for which Python 3.11 still has the older ones of RFC 7231.
 _TITLES: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
 CODES: Final = {
     400: "bad_request",
@@ -171,7 +171,7 @@ def describe(error: Exception) -> Problem:
         return Problem(400, "invalid_json", str(error), line=error.line)
     if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError):
         return _from_database(error)
-    return _from_ours(error)
+    return _from_fencepost_error(error)
 
 
 def _from_batch(error: ops.batches.RefusedLineError | ops.batches.PartlyPublishedError) -> Problem:
@@ -180,12 +180,12 @@ def _from_batch(error: ops.batches.RefusedLineError | ops.batches.PartlyPublishe
         return replace(problem, detail=error.at_line(problem.detail), line=error.line)
     code = "partly_published"
     detail = error.describe("The lines listed in `lines`")
-    # Clients repeat a request after a 503, so that is the status only if keys make it safe.
+    # Clients retry after a 503, so use that status only if idempotency keys make a retry safe.
     problem = _unavailable(code, detail) if error.may_repeat else Problem(409, code, detail)
     return replace(problem, lines=error.lines)
 
 
-def _from_ours(error: Exception) -> Problem:
+def _from_fencepost_error(error: Exception) -> Problem:
     for kind, status, code in _STATUS_BY_ERROR:
         if isinstance(error, kind):
             wait = _RETRY_AFTER_SECONDS if status == HTTPStatus.SERVICE_UNAVAILABLE else None
@@ -203,7 +203,7 @@ def _from_ours(error: Exception) -> Problem:
 
 def _from_database(error: Exception) -> Problem:
     if (ours := as_ours(error)) is not None:
-        return _from_ours(ours)
+        return _from_fencepost_error(ours)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
         return _unavailable("database_unavailable", "The database is currently read-only.")

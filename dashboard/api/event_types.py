@@ -115,4 +115,5 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
 def _read_entry(name: str) -> Entry:
     if g.actor.tenant is None:
         return event_types.get_entry(connection(), name, ops.statistics.on_nodes(ctx))
-    return event_types.get_entry(connection(), name)  # nothing counts as published for it
+    # A bound token gets no counts of published events.
+    return event_types.get_entry(connection(), name)

@@ -163,9 +163,9 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
 
 
 def check_type_in_path(event_type: str) -> None:
-    """Raise InvalidInputError unless the rest of a path is an event type."""
+    """Raise InvalidInputError unless the path segment after ``/events/`` is a valid event type."""
     payloads.check_event_type(event_type)
-    if _ID.match(event_type):  # a mistyped action on an event must not publish one
+    if _ID.match(event_type):  # or a typo in /events/<id>/erase would publish an event
         raise InvalidInputError("event_type", "this is an event's id, not an event type")
 
 
@@ -180,11 +180,15 @@ def _address_in_query() -> Address:
 
 
 def address_in(query: bytes, args: MultiDict[str, str], actor: Actor) -> Address:
-    """Read the address from a query string, which ``args`` holds in parsed form."""
+    """Read an event's tenant, references and subscription from a query string.
+
+    ``args`` is the same query string, parsed.
+    """
     for pair in query.split(b"&"):
         try:
             unquote_to_bytes(pair).decode()
-        except UnicodeDecodeError:  # Werkzeug would keep the escape, and so name another tenant
+        # Werkzeug keeps an invalid %-escape as text, which could match another tenant's id.
+        except UnicodeDecodeError:
             name = pair.partition(b"=")[0].decode(errors="replace")
             raise InvalidInputError(name, f"{name} must be percent-encoded UTF-8") from None
     refs = payloads.parse_refs(args.getlist("ref"))
@@ -229,6 +233,6 @@ def refuse_own_deliveries() -> None:
         return False
 
     if not any(fleet.each(has_it)):
-        return  # another installation is allowed to publish here
+        return  # a delivery from another installation may be published here
     message = "This delivery came from this installation. Publishing it would loop forever."
     raise ProblemError(403, message, code="loop", field=header)

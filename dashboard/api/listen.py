@@ -1,4 +1,4 @@
-"""New events as requests, for ``fencepost listen`` to sign and forward.
+"""Returns new events as webhook requests, for ``fencepost listen`` to sign and forward.
 
 Listeners poll, and a poll never waits, so they hold neither threads nor connections. All state is
 in the cursor: any process can answer the next poll.
@@ -53,15 +53,16 @@ from fencepost.subscriptions.spec import read_tenant
 
 AUDIT_SECONDS: Final = 3600
 _FIRST: Final = ""
-_MAX_BYTES: Final = 4_000_000  # of payloads in a response, beyond which no more are added
-_MAX_SECONDS: Final = 1.0  # spent on expressions, beyond which no more events are added
+_MAX_BYTES: Final = 4_000_000  # a response takes no more events once its payloads exceed this
+# A response takes no more events once filters and transformations took this long.
+_MAX_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """Positions, and the last entry in the audit log: who listens to what, and its time.
+    """A listener's position on each node, and the subject and time of its last audit log entry.
 
-    ``position`` is that of a single database or a fleet's owner. ``others`` are by node id.
+    ``position`` is for a single database or a fleet's owner. ``others`` has the rest, by node id.
     """
 
     position: listen.Position | None = None
@@ -71,7 +72,7 @@ class Cursor:
 
 
 class Found(NamedTuple):
-    """An event with its payload, or why that is lost. ``source`` is the key of its position."""
+    """An event with its payload, or the reason it has none. ``source`` identifies its node."""
 
     event: listen.NewEvent
     payload: bytes | str
@@ -108,7 +109,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
             with_refs |= templates.use_refs(_templates_of(sub))
             return source, poll, _read_contents(conn, poll, source, with_refs=with_refs)
 
-    # On all nodes, since a tenant may move to any of them.
+    # Poll all nodes, because a tenant may move to any of them.
     polls = fleet.each(read, fleet.fleet().nodes)
     merged = heapq.merge(*(some for *_, some in polls), key=lambda one: one.event.created_at)
     found = list(islice(merged, listen.PAGE))
@@ -130,11 +131,11 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
         "cursor": _write_cursor(cursor),
         "tenant": tenant,
         "subscription": convert.subscription_json(sub) if sub else None,
-        "signature": {} if sub else _usual_signature(),
+        "signature": {} if sub else _default_signature(),
     }
 
 
-def _usual_signature() -> dict[str, Any]:
+def _default_signature() -> dict[str, Any]:
     """Return the signature's fields, header templates and method that a new subscription gets."""
     conventions = runtime().settings.conventions
     fields = conventions.inherit_signature({})
@@ -170,7 +171,7 @@ def _read_cursor(text: str) -> Cursor:
 def _read_contents(
     conn: Connection[Any], poll: listen.Poll, source: str, *, with_refs: bool
 ) -> list[Found]:
-    """Return the first events, each with its payload or why that is lost."""
+    """Load the polled events' payloads, up to the size limit. An unreadable one gets a reason."""
     found: list[Found] = []
     size = 0
     keyring = runtime().keyring
@@ -186,7 +187,7 @@ def _read_contents(
             payload = "its payload cannot be decrypted"
         except KeyUnavailableError as error:
             if found:
-                break  # the next poll reports it
+                break  # return the events so far; the next poll reports the missing key
             why = "" if g.actor.tenant else f": {error}"
             raise KeyUnavailableError(f"The key of event {event.id} is missing{why}") from error
         found.append(Found(event, payload, source, refs))
@@ -199,7 +200,7 @@ def _read_contents(
 def _prepare(
     found: Sequence[Found], sub: Subscription | None, tenant: str | None
 ) -> list[shapes.HeardEvent]:
-    """Filter and transform the first events. The others are left to the next poll."""
+    """Filter and transform events until the time limit. The rest are left to the next poll."""
     heard: list[shapes.HeardEvent] = []
     deadline = time.monotonic() + _MAX_SECONDS
     for event, payload, _, refs in found:
@@ -260,7 +261,7 @@ def _header_parts(
 def _headers(
     event: listen.NewEvent, body: Body, sub: Subscription | None, tenant: str | None
 ) -> dict[str, str]:
-    """Return the headers of a first attempt, for a delivery that does not exist."""
+    """Return the headers that a first attempt would have, with a made-up delivery id."""
     headers = request_headers(
         sub or Sending(),
         runtime().settings.conventions,

@@ -1,4 +1,4 @@
-"""Test messages, which try the workers' mail server."""
+"""Test emails, which check that the workers can send through their mail server."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ def read_steps() -> shapes.TimeSeries:
 
 
 def _nodes(conn: Connection[Any], tenant: str | None) -> Each:
-    """Return the nodes to read from with the longer timeout, or on a single database ``conn``."""
+    """Return a runner that reads from each node with the longer timeout, or just from ``conn``."""
     return (
         ops.statistics.on_nodes(ctx, tenant, timeout=PREVIEW_TIMEOUT)
         if fleet.fleet()

@@ -165,7 +165,7 @@ def _query(view: View) -> Iterator[Document]:
         schema = deepcopy(dict(parameter.schema))
         described = {"description": description_of(shape, parameter.name, schema)}
         schema.pop("description", None)
-        if parameter.is_repeatable:  # one value is a list of one
+        if parameter.is_repeatable:  # document only the array form, which covers a single value
             (schema,) = (each for each in schema["anyOf"] if each["type"] == "array")
         required = {"required": True} if parameter.is_required else {}
         yield {
@@ -227,8 +227,8 @@ def _problems(
     """Describe a route's error responses by status."""
     role = declared_role(view)
     if not rule.endpoint.startswith("api."):
-        # These routes redirect browsers to the login page and send other clients plain text.
-        # The document itself is public, but clients generated from released ones name its errors.
+        # /openapi.json is public, but still lists 401 and 503, because clients generated from
+        # released versions refer to those responses.
         refusals = () if role == PUBLIC and view is not read_document else (401, 503)
         return {status: _response(status, None, schemas) for status in refusals}
     statuses = [400, 422, 503] if role == PUBLIC else [400, 401, 403, 422, 429, 503]
@@ -245,7 +245,8 @@ def _problems(
 def read_document() -> Response:
     """Get this OpenAPI document."""
     document = {**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]}
-    if runtime().settings.conventions.has_own_name:  # customers read it too
+    # Customers read the document, so omit Fencepost's name and operator details.
+    if runtime().settings.conventions.has_own_name:
         introduction = _INTRODUCTION.replace(_FOR_OPERATORS, "").partition("\n**In a fleet")[0]
         document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}
     return jsonify(document)

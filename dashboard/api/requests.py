@@ -31,7 +31,7 @@ View = TypeVar("View", bound=Callable[..., Any])
 
 _MAX_DOCUMENTS_BYTES: Final = 2_000_000
 _CHUNK_BYTES: Final = 65_536
-_PLAIN: Final = frozenset({"", "identity"})
+_UNCOMPRESSED_ENCODINGS: Final = frozenset({"", "identity"})
 _MAX_DIGITS: Final = 20  # of a bigint, with its sign
 _JSON: Final = "application/json"
 _NAMES: Final = re.compile(r"\.(\w+)")  # in a path such as `$.filter.state[0]`
@@ -56,7 +56,7 @@ def read_body(limit: int) -> bytes:
     Fails with 413 if it is too large, 415 if compressed, 408 if too slow and 400 if truncated.
     """
     encoding = request.headers.get("Content-Encoding", "").strip().lower()
-    if encoding not in _PLAIN:
+    if encoding not in _UNCOMPRESSED_ENCODINGS:
         message = "Send the body as it is: Content-Encoding is not accepted."
         raise ProblemError(415, message, field="Content-Encoding")
     announced = request.content_length
@@ -69,7 +69,7 @@ def read_body(limit: int) -> bytes:
     except TimeoutError:
         raise ProblemError(408, "The body did not arrive in time.") from None
     if announced is not None and len(body) < announced:
-        raise _broken()
+        raise _broken_body_error()
     return body
 
 
@@ -101,18 +101,18 @@ def _next(stream: IO[bytes], size: int) -> bytes:
     except ClientDisconnected as error:  # Werkzeug wraps every OSError in this
         if isinstance(error.__context__, TimeoutError):
             raise error.__context__ from None
-        raise _broken() from None
+        raise _broken_body_error() from None
     except HTTPException:
         raise
     except Exception:  # noqa: BLE001  # the server could not parse the chunks
-        raise _broken() from None
+        raise _broken_body_error() from None
 
 
 def _too_large(limit: int) -> ProblemError:
     return ProblemError(413, f"The body is larger than the {limit} bytes that are accepted.")
 
 
-def _broken() -> ProblemError:
+def _broken_body_error() -> ProblemError:
     message = "The body ended early, or its chunks cannot be read."
     return ProblemError(400, message, code="broken_body")
 
@@ -135,7 +135,8 @@ def accepts(shape: type[Any] = Nothing, *, validate: bool = True) -> Callable[[V
         @wraps(view)
         def reading(**arguments: object) -> object:
             body = read_fields(shape) if validate else read_object(is_optional=not required)
-            g.fields_sent = dict(body)  # identifies a repeated request; the view may change body
+            # Keep a copy for the idempotency fingerprint, because the view may change the body.
+            g.fields_sent = dict(body)
             return view(body=body, **arguments)
 
         reading.body_shape = shape  # type: ignore[attr-defined]  # read by openapi
@@ -179,7 +180,8 @@ def read_object(*, is_optional: bool = False, has_documents: bool = False) -> di
 def parse_object(data: bytes, *, has_documents: bool = False) -> dict[str, Any]:
     """Parse a UTF-8 JSON object, rejecting duplicate keys and text that cannot be stored.
 
-    With ``has_documents``, such as schemas, numbers keep their type and the caller checks text.
+    ``has_documents`` is for bodies that embed JSON documents such as schemas: numbers keep their
+    type, and the caller must check that the strings can be stored.
     """
     try:
         members = json.loads(
@@ -240,7 +242,8 @@ def _number(digits: str) -> float:
     number = float(digits)
     if not math.isfinite(number):
         raise _unparsable("The body holds a number that is too large.")
-    is_exact = abs(number) < 2**53  # a rounded id could be another tenant's
+    # Floats from 2**53 on are rounded, so a numeric tenant id could turn into another tenant's.
+    is_exact = abs(number) < 2**53
     return int(number) if number.is_integer() and is_exact else number
 
 

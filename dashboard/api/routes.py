@@ -37,8 +37,8 @@ blueprint.after_request(idempotency.store_response)
 
 
 @blueprint.after_request
-def _rename_own_types(response: Response) -> Response:
-    """Show customers tests and notices under the types that they are sent as."""
+def _rename_builtin_event_types(response: Response) -> Response:
+    """Show customers the types of test events and notices under the names they are sent with."""
     conventions = runtime().settings.conventions
     if conventions.has_own_name and "actor" in g and g.actor.is_customer and response.is_json:
         text = _EVENT_TYPE.sub(
@@ -54,7 +54,8 @@ def _replay_response(_error: Exception) -> Response:
         first = idempotency.first_response()
     except idempotency.ResponseLostError as error:
         return error_response(ProblemError(409, str(error), code="answer_lost"))
-    except Exception as error:  # noqa: BLE001  # Flask calls no second handler
+    except Exception as error:  # noqa: BLE001  # no other Flask handler would catch it
         return error_response(error)
-    ctx.report_lag(ctx.put_in_force())  # a node may still lack the first call's edit
+    # A node may still lack the edit that the original request made.
+    ctx.report_lag(ctx.put_in_force())
     return first

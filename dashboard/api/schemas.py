@@ -16,7 +16,7 @@ Document = dict[str, Any]
 
 _FOLDER: Final = "#/components/schemas/"
 _INT32: Final = 2**31
-_READABLE: Final = {
+_PUBLIC_NAMES: Final = {
     "Answer": "StoredResponse",
     "Action": "AuditEntry",
     "Body": "TransformedBody",
@@ -34,8 +34,8 @@ _READABLE: Final = {
     "Start": "DiscardStart",
     "Step": "StatsStep",
 }
-"""Names that make sense among a generated client's other classes."""
-_EXTENDS: Final = {
+"""Public names for the shapes whose own names would be unclear in a generated client."""
+_BASE_SHAPES: Final = {
     "DeliveryFilter": ("DeliveryTraits", "DeadTraits"),
     "DeliveryQuery": ("DeliveryTraits", "DeadTraits"),
     "DeadQuery": ("DeadTraits",),
@@ -45,7 +45,7 @@ _EXTENDS: Final = {
     "ReplayDraft": ("Draft",),
     "TenantChange": ("Tenant",),
 }
-"""Whose exceptions in ``descriptions`` a shape shares. A TypedDict forgets its bases."""
+"""The bases from which a shape inherits field descriptions. A TypedDict does not record them."""
 _JSON_SCHEMA: Final = {
     "description": "A JSON Schema, with any of its keywords.",
     "type": "object",
@@ -68,7 +68,8 @@ class Schemas:
             each["title"] = _readable(name)
             for field, value in each["properties"].items():
                 value["description"] = description_of(name, field, value)
-            each["additionalProperties"] = not is_closed  # some would fail on a later release's
+            # Responses allow extra fields, or some clients would fail on fields added later.
+            each["additionalProperties"] = not is_closed
             if is_closed:
                 _send_only_what_is_set(each)
             self.components[_readable(name)] = for_generators(each, is_request=is_closed)
@@ -78,21 +79,21 @@ class Schemas:
 def _readable(name: str) -> str:
     if listed := re.fullmatch(r"Listing_(\w+)_", name):
         return f"{_readable(listed[1])}Page"
-    return _READABLE.get(name, name)
+    return _PUBLIC_NAMES.get(name, name)
 
 
 def description_of(shape: str, name: str, schema: Document) -> str:
-    """Return a field's own description, or else that of its name."""
+    """Return a field's own description, or else the shared description for that field name."""
     own = (each.get("description") for each in (schema, *schema.get("anyOf", ())))
     found = next((text for text in own if text not in (None, shapes.MOMENT)), None)
-    return found or describe([shape, *_EXTENDS.get(shape, ())], name)
+    return found or describe([shape, *_BASE_SHAPES.get(shape, ())], name)
 
 
 def _send_only_what_is_set(body: Document) -> None:
     """Keep generated clients from sending a field that their caller did not set.
 
-    Some send null for it, unless it has ``x-omitempty``, and some send its ``default``. In a PATCH
-    either would reset the field.
+    Some clients send null for such a field unless it has ``x-omitempty``, and some send its
+    ``default``. In a PATCH, either would reset the field.
     """
     for name, field in body["properties"].items():
         if name in body["required"]:
@@ -104,16 +105,17 @@ def _send_only_what_is_set(body: Document) -> None:
 
 
 def for_generators(root: Document, *, is_request: bool = False) -> Document:
-    """Say outright what JSON Schema implies, since generators do not infer it."""
-    for schema in _within(root):
-        _name_choices(schema)
+    """Make explicit what JSON Schema only implies, because code generators do not infer it."""
+    for schema in _walk_schemas(root):
+        _simplify_unions(schema)
         if "$ref" in schema:
             schema["$ref"] = _FOLDER + _readable(schema["$ref"].removeprefix(_FOLDER))
         if schema.get("type") == "integer" and schema.get("maximum", _INT32) >= _INT32:
             schema["format"] = "int64"
         is_untyped = "enum" in schema and "type" not in schema
         if is_request and (is_untyped or schema.get("format") == "time-or-ago"):
-            # 0.3.0 gave these no type. In allOf, a comparison of the documents finds none added.
+            # Put the type inside allOf, so that a comparison with released documents, where these
+            # fields have no type, does not report a change.
             inner = {
                 name: schema.pop(name) for name in ("enum", "format", "type") if name in schema
             }
@@ -122,26 +124,28 @@ def for_generators(root: Document, *, is_request: bool = False) -> Document:
             schema.setdefault("type", "string")
         if schema.get("type") == "object" and "properties" not in schema:
             schema.setdefault("additionalProperties", True)
-        if "prefixItems" in schema:  # pairs of text
+        if "prefixItems" in schema:  # a tuple of two strings, documented as an array of strings
             schema["items"] = schema.pop("prefixItems")[0]
     return root
 
 
-def _name_choices(schema: Document) -> None:
+def _simplify_unions(schema: Document) -> None:
     kinds = {each.get("type"): each for each in schema.get("anyOf", ())}
-    if kinds.keys() >= {"object", "boolean"}:  # Java needs a name for each choice
+    # Java generators need a named type for each anyOf option.
+    if kinds.keys() >= {"object", "boolean"}:
         kinds["object"].clear()
         kinds["object"]["$ref"] = f"{_FOLDER}JsonSchema"
     if "array" in kinds and "null" not in kinds:
-        # The API also takes one value for a list. Java cannot send such a choice, so omit it.
+        # The API also accepts a single value instead of a list. Java clients cannot send such a
+        # union, so document only the list.
         del schema["anyOf"]
         schema["allOf"] = [kinds["array"]]
 
 
-def _within(schema: object) -> Iterator[Document]:
+def _walk_schemas(schema: object) -> Iterator[Document]:
     if isinstance(schema, dict):
         yield schema
         parts = [schema.get("items"), schema.get("additionalProperties"), *schema.get("anyOf", ())]
         parts += (each.get("items") for each in schema.get("allOf", ()))
         for each in (*parts, *schema.get("properties", {}).values()):
-            yield from _within(each)
+            yield from _walk_schemas(each)

@@ -1,4 +1,4 @@
-"""Sources and their refused rows. Only commands add a source or set its URL."""
+"""Sources and their refused rows. Only the CLI can add a source or set its URL."""
 
 from __future__ import annotations
 

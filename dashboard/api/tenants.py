@@ -46,7 +46,7 @@ def list_tenants() -> Listed[shapes.Tenant]:
                 conn, limit=window.limit, after=window.after, before=window.before
             )
     if not own and (known := fleet.fleet()) and current_node() != known.owner:
-        fleet.note_missing(known.owner)  # it alone knows the tenants that have nothing but events
+        fleet.note_missing(known.owner)  # only the owner knows the tenants that have only events
     healths = ops.health.of_tenants(ctx, page.rows)
     return as_page(page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants")
 

@@ -12,8 +12,8 @@ from fencepost.dashboard.ui import presentation
 
 Interval = tuple[int, int]
 
-_BREAK_WIDTH: Final = 5.0  # percent of the axis per cut, whatever its duration
-_BREAKS_TOGETHER: Final = 45.0
+_CUT_WIDTH: Final = 5.0  # percent of the axis per cut, whatever its duration
+_MAX_TOTAL_CUT_WIDTH: Final = 45.0
 _TICKS: Final = 5
 _TICK_GAP: Final = 9.0  # minimum percent between labels, to avoid overlap
 _STEPS: Final = tuple(
@@ -50,7 +50,7 @@ class Axis:
         self._cuts = [
             (max(a, start), min(b, self.end)) for a, b in cuts if a < self.end and b > start
         ]
-        width = min(_BREAK_WIDTH, _BREAKS_TOGETHER / len(self._cuts)) if self._cuts else 0.0
+        width = min(_CUT_WIDTH, _MAX_TOTAL_CUT_WIDTH / len(self._cuts)) if self._cuts else 0.0
         scaled = self.end - self.start - sum(b - a for a, b in self._cuts)
         if not scaled:
             width = 100.0 / len(self._cuts)
@@ -98,14 +98,14 @@ class Axis:
         scaled = 100.0 / self._per_ms if self._per_ms else 0.0
         step = next((each for each in _STEPS if each * _TICKS >= scaled), _STEPS[-1])
         last = -_TICK_GAP
-        for time in self._round_moments(step):
+        for time in self._tick_candidates(step):
             x = self.x(time)
             is_clear = all(abs(x - cut.x - cut.width / 2) >= _TICK_GAP / 2 for cut in self.cuts)
             if x - last >= _TICK_GAP and x <= 100 - _TICK_GAP / 2 and is_clear:
                 yield Tick(x, presentation.offset(time))
                 last = x
 
-    def _round_moments(self, step: int) -> Iterator[int]:
+    def _tick_candidates(self, step: int) -> Iterator[int]:
         """Yield the start of each uncut interval and the multiples of ``step`` in it."""
         ends = [self.start, *(each for cut in self._cuts for each in cut), self.end]
         for a, b in list(pairwise(ends))[::2]:

@@ -14,7 +14,7 @@ _SHIFTS: Final = {"day": DAY, "week": WEEK}
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The comparison of a period: with the previous one, unless the URL names another."""
+    """The period that a chart is compared with: the previous one, unless the URL picks another."""
 
     period: Period
 
@@ -39,12 +39,12 @@ class Comparison:
 
     @property
     def step(self) -> timedelta:
-        """The step of the earlier series, which is longer if only hours are kept of it."""
+        """The step of the earlier series. It is longer if only hourly rollups remain from then."""
         return max(self.period.step, resolution(self.period.drawn.since - self.shift))
 
     @property
     def drawn(self) -> Window:
-        """The whole steps of the earlier series."""
+        """The time window of the earlier series, extended to whole steps."""
         drawn = self.period.drawn
         step = self.step
         since = floor(drawn.since - self.shift, resolution(drawn.since - self.shift))

@@ -10,15 +10,16 @@ from itertools import groupby
 from typing import Final
 
 _DAY: Final = timedelta(days=1)
-_LEAST: Final = 1.2  # minimum height in percent, so that small values stay visible
-_MIN_SIDE: Final = 0.08  # of a two-sided scale
+_MIN_BAR_HEIGHT: Final = 1.2  # minimum height in percent, so that small values stay visible
+# Minimum size of each side of a two-sided scale, as a fraction of the data's range.
+_MIN_SIDE: Final = 0.08
 _MAX_TICKS: Final = 6
 _TICK_STEPS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
     *(timedelta(hours=hours) for hours in (1, 2, 3, 6, 12)),
     *(timedelta(days=days) for days in (1, 2, 5, 10, 30, 90, 365)),
 )
-_EDGE: Final = 5.0  # percent; a label closer to the edge would be clipped
+_LABEL_MARGIN: Final = 5.0  # percent; a label closer to the edge would be clipped
 
 Format = Callable[[float], str]
 
@@ -200,7 +201,7 @@ def _stack_around_zero(
     """Place the first value above the zero line and the others below, each high enough to see."""
     first, *others = keys
     zero = top = scale.y(0)
-    peak = min(scale.y(numbers[first]), zero - _LEAST) if numbers[first] else zero
+    peak = min(scale.y(numbers[first]), zero - _MIN_BAR_HEIGHT) if numbers[first] else zero
     yield Part(first, numbers[first], round(peak, 2), round(zero - peak, 2))
     depth = 0
     to_come = sum(numbers[key] > 0 for key in others)
@@ -209,7 +210,9 @@ def _stack_around_zero(
         bottom = top
         if numbers[key]:
             to_come -= 1
-            bottom = round(min(max(scale.y(-depth), top + _LEAST), 100 - to_come * _LEAST), 2)
+            bottom = round(
+                min(max(scale.y(-depth), top + _MIN_BAR_HEIGHT), 100 - to_come * _MIN_BAR_HEIGHT), 2
+            )
         yield Part(key, numbers[key], top, round(bottom - top, 2))
         top = bottom
 
@@ -336,9 +339,9 @@ def name_moments(begins: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
     # Adding to a local time moves the wall clock, so ticks stay round when the clocks change.
     local = first.astimezone(zone).replace(hour=0, minute=0, second=0, microsecond=0)
     local += gap * ((first.astimezone(zone) - local) // gap)
-    while (x := 100 * ((local.astimezone(UTC) - first) / whole)) <= 100 - _EDGE:
+    while (x := 100 * ((local.astimezone(UTC) - first) / whole)) <= 100 - _LABEL_MARGIN:
         exists = local.astimezone(UTC).astimezone(zone) == local
-        if x >= _EDGE and exists:
+        if x >= _LABEL_MARGIN and exists:
             time = f"{local:%H:%M}{_suffix(local)}"
             yield Tick(round(x, 3), f"{local:%d %b}" if gap >= _DAY else time)
         local += gap

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from flask import g, url_for
-from werkzeug.utils import cached_property  # Python 3.11's has one lock for all requests
+from werkzeug.utils import cached_property  # functools' has a shared lock in Python 3.11
 
 from fencepost import operations as ops
 from fencepost.dashboard.charts import lines_and_bars
@@ -51,7 +51,7 @@ from fencepost.store.statistics.trends import read_trend
 
 ENOUGH: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 
-_MAX_MARKS: Final = 8
+_MAX_INCIDENT_MARKS: Final = 8
 
 OUTCOMES: Final = {name: presentation.FIGURES[name] for name in ("delivered", "failed", "dead")}
 PERCENTILES: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
@@ -110,7 +110,7 @@ CHART_CONTEXT: Final[dict[str, Any]] = {
 
 
 class Mark(NamedTuple):
-    """Where an incident began, in percent of the chart's width. Only one has room for its label."""
+    """An incident's marker, with ``x`` in percent of the chart's width. Only one gets a label."""
 
     x: float
     incident: Incident
@@ -154,7 +154,7 @@ class Charts:
 
     @property
     def fenced(self) -> Sequence[float]:
-        """The middle of each bar in whose time writes were fenced."""
+        """The x position of each bar whose time step had fenced writes."""
         steps = zip(self.outcomes.bars, self.course.steps, strict=True)
         return [round(bar.x + bar.width / 2, 3) for bar, (_, each) in steps if each.fenced]
 
@@ -166,13 +166,13 @@ class Charts:
     @cached_property
     def backlog(self) -> Lines:
         """The backlog at the end of each step."""
-        sizes = self._sizes(self.course, self._period.window.until)
+        sizes = self._backlog_sizes(self.course, self._period.window.until)
         step = self._period.step
         active = (at for at, each in self.course.steps if each != Figures())
         began = min(first_added() or g.now, next(active, g.now))
         earlier = None
         if (series := self._earlier_series) is not None:
-            before = self._sizes(series, self.comparison.drawn.until)
+            before = self._backlog_sizes(series, self.comparison.drawn.until)
             earlier = self._align("backlog", before, whole_number)
         return lines_and_bars.trace(
             [
@@ -259,7 +259,8 @@ class Charts:
         """For each outcome, the URL of each step's deliveries."""
         period = self._period
         counted = self._period.counted
-        url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)  # slow, so once
+        # url_for is slow, so call it only once.
+        url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)
         url += "&" if "?" in url else "?"
         steps = []
         for at, _ in self.course.steps:
@@ -276,16 +277,16 @@ class Charts:
         scope = IncidentFilter(
             sub=period.sub, tenant=period.whose, since=window.since, until=window.until
         )
-        return ops.incidents.list_page(ctx, scope, limit=_MAX_MARKS).rows
+        return ops.incidents.list_page(ctx, scope, limit=_MAX_INCIDENT_MARKS).rows
 
     @property
     def incident_ids(self) -> Sequence[tuple[UUID, bool]]:
-        """What the marks depend on: each incident, and whether it is open."""
+        """Each incident's id and whether it is open, to detect when the markers need redrawing."""
         return [(incident.id, incident.is_open) for incident in self.incidents]
 
     @property
     def marks(self) -> Sequence[Mark]:
-        """The incidents on the chart of outcomes. The label is the newest open one's."""
+        """The incident markers on the outcomes chart. The newest open incident gets the label."""
         found = self.incidents
         ids = {incident.subscription_id for incident in found}
         names = names_of(ids, with_tenants=not self._period.whose)
@@ -308,7 +309,7 @@ class Charts:
             of=(*MEASURES[period.seg], Measure.PARKED), tenant=period.whose,
         )()  # fmt: skip
 
-    def _sizes(self, series: TimeSeries, until: datetime) -> list[int]:
+    def _backlog_sizes(self, series: TimeSeries, until: datetime) -> list[int]:
         """Return the backlog after each step of a series that ends at ``until``."""
         period = self._period
         size = self.trend.size

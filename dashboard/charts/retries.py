@@ -1,4 +1,4 @@
-"""Which subscriptions make the retry rate."""
+"""Which subscriptions contribute most to the retry rate."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from fencepost.stats.figures import Figures
 from fencepost.store.statistics.figures import COUNTERS, read_figures, read_figures_of_each
 
 _SHOWN: Final = 3
-_EXAMINED: Final = 50  # of the unhealthy subscriptions, and as many of the oldest
+# How many of the unhealthy subscriptions are examined, and how many of the oldest.
+_EXAMINED: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,7 @@ class Retries:
 
 
 def read_retries(period: Period, unhealthy: Sequence[UUID], whole: Figures | None) -> Retries:
-    """Find who retried the most in a period. ``unhealthy`` begins with the worst.
+    """Find the subscriptions that retried most in a period. ``unhealthy`` is sorted worst first.
 
     Pass the period's figures as ``whole`` if they are already loaded.
     """

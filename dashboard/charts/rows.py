@@ -36,7 +36,7 @@ _ENDS: Final[Mapping[str, str]] = {
 class Scale:
     """Maps the time since a delivery was received to a position in percent."""
 
-    end: int  # a key of TICKS
+    end: int  # seconds at which the scale ends; a key of TICKS
 
     @classmethod
     def fitting(cls, rows: Iterable[Delivery], now: datetime) -> Scale:
@@ -52,13 +52,13 @@ class Scale:
         return [(self.x(seconds), text) for seconds, text in TICKS[self.end].items()]
 
     def x(self, seconds: float) -> float:
-        """Return a position. What is beyond the scale is drawn at its end."""
+        """Return the position of a time in percent. Times beyond the scale are drawn at its end."""
         inside = min(max(seconds, 0), self.end)
         return round(100 * math.log1p(inside / UNIT) / math.log1p(self.end / UNIT), 2)
 
 
 class Request(NamedTuple):
-    """The time that one request took."""
+    """Where one HTTP request starts and stops on the timeline."""
 
     start: float
     stop: float
@@ -69,11 +69,12 @@ class Request(NamedTuple):
 class Line:
     """One delivery's timeline."""
 
-    stop: float  # its outcome, or now
-    is_open: bool  # it grows with time
+    stop: float  # position of the outcome, or of the current time
+    is_open: bool  # the delivery is unfinished, so the line keeps growing
     requests: Sequence[Request]
     sending: float | None  # the start of a request that is in flight
-    points: Sequence[tuple[float, str]]  # with the name of a shape in ``deliveries/_rows.html``
+    # Each position, and the name of its shape in ``deliveries/_rows.html``.
+    points: Sequence[tuple[float, str]]
     due: float | None  # the next attempt, if that is still ahead
 
 

@@ -64,7 +64,7 @@ def draw(timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False) -> 
     origins = [each.origin for each in timelines.values() if each.origin is not None]
     origin = min(origins, default=None)
     placed = {
-        id_: [(_after(timeline, origin), segment) for segment in timeline.segments]
+        id_: [(_offset_ms(timeline, origin), segment) for segment in timeline.segments]
         for id_, timeline in timelines.items()
     }
     shown = [
@@ -92,17 +92,17 @@ def _gaps(
     alive = [(start, stop) for start, stop, _ in shown]
     active = [(start, stop) for start, stop, segment in shown if segment.kind not in _IDLE]
     parked = list(without([(0, end)], alive)) if alive else []
-    idle = list(_long(without([(0, end)], active), end)) if active else []
+    idle = list(_long_gaps(without([(0, end)], active), end)) if active else []
     return parked, idle
 
 
-def _after(timeline: Timeline, origin: datetime | None) -> int:
+def _offset_ms(timeline: Timeline, origin: datetime | None) -> int:
     if timeline.origin is None or origin is None:
         return 0
     return (timeline.origin - origin) // timedelta(milliseconds=1)
 
 
-def _long(gaps: Iterator[Interval], end: int) -> Iterator[Interval]:
+def _long_gaps(gaps: Iterator[Interval], end: int) -> Iterator[Interval]:
     """Return the gaps that are long enough to dwarf everything else."""
     candidates = list(gaps)
     busy = max(1, end - sum(stop - start for start, stop in candidates))

@@ -19,7 +19,7 @@ STEPS: Final = 48
 
 
 class Bar(NamedTuple):
-    """A half hour in which attempts ended."""
+    """The attempts that ended in one half hour."""
 
     place: int
     begins_at: datetime
@@ -41,7 +41,7 @@ class Success:
 
 
 def read_success(ids: Sequence[UUID]) -> Mapping[UUID, Success]:
-    """Read the bars of these endpoints of the caller."""
+    """Read the last day's bars for the given endpoints, which must be the caller's."""
     until = floor(g.now, HALF_HOUR) + HALF_HOUR
     day = Window(until - STEPS * HALF_HOUR, until)
     sums = ops.statistics.read(ctx, read_steps_of_each, day, HALF_HOUR, ids, tenant=g.actor.tenant)

@@ -23,12 +23,12 @@ _IDLE: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
 )
 _LONG: Final = 3  # cut an idle period that is this many times longer than all activity
-_SLIVER: Final = 0.4  # percent (about three pixels); a narrower bar is hard to see
+_MIN_VISIBLE_WIDTH: Final = 0.4  # percent (about three pixels); a narrower bar is hard to see
 _HEADROOM: Final = 0.06
 _MIN_HEADROOM_MS: Final = 4_000
 _WAITS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _LEASED_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
-_OF_WORKERS: Final = _LEASED_KINDS | {SegmentKind.FENCED}
+_WORKER_SEGMENT_KINDS: Final = _LEASED_KINDS | {SegmentKind.FENCED}
 _LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
 _OPERATOR_FACTS: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
 _MAX_STAGES: Final = 40
@@ -59,7 +59,7 @@ class Bar:
 
 
 def closed_tone(look: Look, outcome: Look | None) -> str:
-    """Return the colour of a segment that has ended: work takes that of its outcome."""
+    """Return a finished segment's colour. Preparing and in-flight segments take their outcome's."""
     if look.tone != "busy":
         return look.tone
     return outcome.tone if outcome else "quiet"
@@ -78,7 +78,7 @@ class Group:
     @property
     def has_head(self) -> bool:
         """Whether the title gets its own row."""
-        return len(self.bars) != 1 or self.bars[0].segment.kind in _OF_WORKERS
+        return len(self.bars) != 1 or self.bars[0].segment.kind in _WORKER_SEGMENT_KINDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,16 +125,16 @@ def draw(
         rows=tuple(_rows(timeline, shown if is_whole else list(fold(shown)), axis)),
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.cuts),
-        can_compress=is_compressed or _would_gain_by_cuts(segments, axis),
+        can_compress=is_compressed or _is_worth_compressing(segments, axis),
         now_x=axis.x(growing[0]) if growing else None,
         room_ms=axis.end - growing[0] if growing else None,
         attempts=tuple(attempts),
     )
 
 
-def _would_gain_by_cuts(segments: Sequence[Segment], axis: Axis) -> bool:
+def _is_worth_compressing(segments: Sequence[Segment], axis: Axis) -> bool:
     """Return whether an active bar is too narrow to read, and an idle period could be cut."""
-    narrowest = _SLIVER * (axis.end - axis.start)
+    narrowest = _MIN_VISIBLE_WIDTH * (axis.end - axis.start)
     active = (each for each in segments if each.kind not in _IDLE)
     has_sliver = any(100 * each.duration_ms < narrowest for each in active)
     return has_sliver and bool(_cuts(segments, is_compressed=True))
@@ -286,7 +286,7 @@ def _stage_after(
         return _operator_stage(timeline, ending)
     lease = (ending.worker_id or "", ending.fencing_token or 0)
     if ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in late:
-        return _lost_worker(segment)
+        return _lost_worker_stage(segment)
     return None
 
 
@@ -312,7 +312,7 @@ def _open(timeline: Timeline, segment: Segment) -> Stage:
             stage.note = f"by {segment.worker_id}" if segment.worker_id else ""
         case SegmentKind.SLEEPING:
             stage.title = "Waiting to retry"
-            stage.note = _why_asleep(timeline, segment)
+            stage.note = _retry_wait_note(timeline, segment)
         case SegmentKind.PARKED:
             states = {row.seq: row.state for row in timeline.rows}
             seq = segment.seq or 0
@@ -334,7 +334,7 @@ def _open(timeline: Timeline, segment: Segment) -> Stage:
     return stage
 
 
-def _why_asleep(timeline: Timeline, segment: Segment) -> str:
+def _retry_wait_note(timeline: Timeline, segment: Segment) -> str:
     first = timeline.rows[0].seq
     place = (segment.seq or first) - first
     row = timeline.rows[place]
@@ -396,7 +396,7 @@ def _operator_stage(timeline: Timeline, row: TrailRow) -> Stage:
     return Stage(title, presentation.STATES[row.state], note=describe(row), act_ms=at)
 
 
-def _lost_worker(segment: Segment) -> Stage:
+def _lost_worker_stage(segment: Segment) -> Stage:
     return Stage(
         f"{segment.worker_id} without its lease",
         presentation.STATES[FENCED_OUT],
@@ -466,7 +466,7 @@ def shares(timeline: Timeline) -> Sequence[Share]:
         return []
     result = []
     x = 0.0
-    widths = {kind: max(_SLIVER, 100 * spent / whole) for kind, spent in totals.items()}
+    widths = {kind: max(_MIN_VISIBLE_WIDTH, 100 * spent / whole) for kind, spent in totals.items()}
     scale = 100 / sum(widths.values())
     for kind, spent in totals.items():
         width = widths[kind] * scale

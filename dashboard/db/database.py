@@ -44,15 +44,16 @@ log = logging.getLogger(__name__)
 REPLICA: Final = "replica"  # bind name of the standby's pool
 _TENANT: Final = "fencepost.tenant"
 TENANT_NODES: Final = "fencepost.tenant_nodes"
-POOL_SIZE: Final = 16  # each is opened when first needed
-_PAGE_LIMIT: Final = timedelta(seconds=2)  # fail rather than tie up a connection workers may need
-_UNDEFINED: Final = (
+POOL_SIZE: Final = 16  # connections are opened on first use
+# A slow query fails, rather than tie up a connection that workers may need.
+_PAGE_STATEMENT_TIMEOUT: Final = timedelta(seconds=2)
+_UNDEFINED_OBJECT_ERRORS: Final = (
     psycopg.errors.UndefinedTable,
     psycopg.errors.UndefinedColumn,
     psycopg.errors.UndefinedFunction,
     psycopg.errors.UndefinedObject,
 )
-PAGE_TIMEOUT: Final = f"{_PAGE_LIMIT.seconds} s"
+PAGE_TIMEOUT: Final = f"{_PAGE_STATEMENT_TIMEOUT.seconds} s"
 PREVIEW_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
 _CATCH_UP_SECONDS: Final = 0.5
 _POLL_SECONDS: Final = 0.01
@@ -64,13 +65,13 @@ class TooSlowError(DatabaseUnavailableError):
 
 
 def node_away(*names: str) -> NodeAwayError:
-    """Return the error for an answer that needs these nodes. Only operators are told which."""
+    """Return the error for a request that needs unreachable nodes. Only operators see the names."""
     nodes = f"{'Nodes' if names[1:] else 'Node'} {' and '.join(names)}"
     return NodeAwayError(f"{nodes if sees_nodes() else 'Some data'} cannot be reached right now.")
 
 
 class OwnerAwayError(NodeAwayError):
-    """An edit or a login needs the owner."""
+    """The fleet's owner node is unreachable, and a configuration edit or a login needs it."""
 
     FOR_CUSTOMERS: Final = "Changes and new logins are not possible right now. Try again shortly."
 
@@ -127,14 +128,15 @@ def bind(tenant: str) -> None:
     if current_fleet():
         request.environ[TENANT_NODES] = read_tenant_nodes(tenant)
     db.session.close()
-    request.environ[_TENANT] = tenant  # unlike g, this lasts through a streamed response
+    # Unlike g, the WSGI environment lasts through a streamed response.
+    request.environ[_TENANT] = tenant
 
 
 def read_tenant_nodes(tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
     try:
         return nodes_of(connection(), current_fleet(), tenant)
-    except NotFoundError:  # the node has just joined
+    except NotFoundError:  # the tenant's node is not in the cached list, as it just joined
         return nodes_of(connection(), refresh_fleet(), tenant)
 
 
@@ -145,7 +147,7 @@ def connect(url: str, settings: Settings) -> Connection[Any]:
         role="dashboard",
         schema=settings.schema,
         name="fencepost web",
-        statement_limit=_PAGE_LIMIT,
+        statement_limit=_PAGE_STATEMENT_TIMEOUT,
     )
 
 
@@ -200,7 +202,8 @@ def transaction(
             if timeout is not None:
                 conn.execute("SELECT set_config('statement_timeout', %s, true)", (timeout,))
             yield conn
-            if conn.closed:  # its node failed in fleet.each(), which went on without it
+            # The connection's node failed inside fleet.each(), which suppressed the error.
+            if conn.closed:
                 raise OutageError  # noqa: TRY301
             db.session.commit()
         except BaseException:
@@ -223,7 +226,7 @@ def errors_as_ours(timeout: str = PAGE_TIMEOUT) -> Iterator[None]:
 def explained(error: Exception) -> Exception:
     """Replace an "undefined object" error with a schema error if migrations are missing."""
     cause = error.orig if isinstance(error, DBAPIError) else error
-    if isinstance(cause, _UNDEFINED):
+    if isinstance(cause, _UNDEFINED_OBJECT_ERRORS):
         db.session.rollback()
         try:
             check_revision(connection())
@@ -245,7 +248,8 @@ def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> FencepostError | N
         )
     if isinstance(cause, psycopg.Error) and connections.is_outage(cause):
         return OutageError()
-    if elsewhere := wrong_node(error):  # only a copy refuses; publishing raises WrongNodeError
+    # An edit reached a node other than the owner; publishing raises WrongNodeError itself.
+    if elsewhere := wrong_node(error):
         return OwnerAwayError(elsewhere.node)
     return unstorable(cause)
 
@@ -269,7 +273,7 @@ class Replica:
                 position = checks.read_position(connection())
                 engine = db.engines[REPLICA]
                 standby = driver(db.session.connection(bind_arguments={"bind": engine}))
-                if _catches_up(standby, position):
+                if _wait_for_replica(standby, position):
                     return standby
             reason = "it is behind or is not a standby"
         except (FencepostError, DBAPIError, psycopg.Error) as error:
@@ -280,7 +284,7 @@ class Replica:
         return connection()
 
 
-def _catches_up(conn: Connection[Any], position: str) -> bool:
+def _wait_for_replica(conn: Connection[Any], position: str) -> bool:
     until = time.monotonic() + _CATCH_UP_SECONDS
     while not checks.has_reached(conn, position):
         if time.monotonic() > until:

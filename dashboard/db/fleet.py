@@ -1,8 +1,9 @@
 """Running a request's queries on the nodes of a fleet.
 
-A request's own node is the owner, which has the configuration and takes edits, or any other while
-that is away. Inside ``each`` and ``on``, ``connection()``, ``transaction()`` and ``db.session`` use
-another node. On a single database, all of this just runs the given code.
+A request's own node is the owner, which has the configuration and takes edits. While the owner is
+unreachable ("away"), it is any other node. Inside ``each`` and ``on``, ``connection()``,
+``transaction()`` and ``db.session`` use the given node. On a single database, these functions just
+run the given code.
 """
 
 from __future__ import annotations
@@ -46,14 +47,14 @@ from fencepost.subscriptions.conventions import Conventions
 T = TypeVar("T")
 
 _AWAY: Final = "fencepost.away"
-_CHOSEN: Final = "fencepost.node_is_chosen"
+_NODE_IS_CHOSEN_KEY: Final = "fencepost.node_is_chosen"
 _NOT_IN_FORCE: Final = "fencepost.not_in_force"
-_SEAT: Final = "fencepost.seat"
-_SLOT_SECONDS: Final = 5.0
+_NODE_SLOT_KEY: Final = "fencepost.seat"
+_SLOT_TIMEOUT_SECONDS: Final = 5.0
 
 
 def fleet() -> Fleet:
-    """Return all nodes. It is false on a single database."""
+    """Return the fleet's nodes. The result is empty, and so falsy, on a single database."""
     return current_fleet()
 
 
@@ -67,10 +68,10 @@ def nodes(tenant: str | None = None) -> Sequence[Node]:
 
 
 def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
-    """Return what ``work`` returns on each of ``nodes()`` that answers, in their order.
+    """Run ``work`` on each reachable node of ``among`` or ``nodes()``, and list the results.
 
-    It runs on them at the same time, so it must not change what it shares. What it writes needs its
-    own ``transaction()``. Raises NodeAwayError if no node answers.
+    The calls run concurrently, so ``work`` must not change shared state, and needs its own
+    ``transaction()`` to write. Raises NodeAwayError if no node responds.
     """
     among = nodes() if among is None else among
     if not among:
@@ -84,7 +85,7 @@ def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
 
 
 def _run_on_reachable(work: Callable[[], T], among: Sequence[Node]) -> dict[Node, T]:
-    """Run ``work`` on the request's own node in this thread, and on the others in theirs."""
+    """Run ``work`` on the request's own node in this thread, and on each other in a new thread."""
     own = current_node()
     reachable = [node for node in among if node == own or not pools().is_away(node)]
     started = {node: _start(node, work) for node in reachable if node != own}
@@ -111,7 +112,7 @@ def on(node: Node | None) -> Iterator[None]:
 
 
 def use(node: Node | None) -> None:
-    """Make a node the request's own, for the rest of the request."""
+    """Send the rest of this request's queries to ``node``."""
     if node is None:
         return
     if node != current_node():
@@ -120,26 +121,30 @@ def use(node: Node | None) -> None:
         db.session.close()
         if not node.is_owner:
             _take_node_slot(node)
-    request.environ.update({MAIN: node, _CHOSEN: True})
+    request.environ.update({MAIN: node, _NODE_IS_CHOSEN_KEY: True})
 
 
 def _take_node_slot(node: Node) -> None:
-    """Leave half of a copy's pool to requests that hold the owner, which this one may wait for."""
+    """Take one of a non-owner node's slots, which cover only half of its connection pool.
+
+    The other half is left to requests that hold an owner connection, since this request may have to
+    wait for them.
+    """
     release_node_slot()
     seats = pools().of(node).seats
-    if not seats.acquire(timeout=_SLOT_SECONDS):
+    if not seats.acquire(timeout=_SLOT_TIMEOUT_SECONDS):
         raise DatabaseUnavailableError("Timed out waiting for a database connection.")
-    request.environ[_SEAT] = seats
+    request.environ[_NODE_SLOT_KEY] = seats
 
 
 def release_node_slot(_error: BaseException | None = None) -> None:
-    """Release this request's place on the node that it chose with ``use``."""
-    if seats := request.environ.pop(_SEAT, None):
+    """Release the slot that this request took on a node through ``use``."""
+    if seats := request.environ.pop(_NODE_SLOT_KEY, None):
         seats.release()
 
 
 def failing_over(work: Callable[[], T], *, may_repeat: bool = True) -> T:
-    """Run ``work``, and again on another node if the request's own fails. Raises NodeAwayError."""
+    """Run ``work``, and retry on another node if the request's node fails. Raises NodeAwayError."""
     for _ in fleet().nodes[1:] if may_repeat else ():
         node = current_node()
         try:
@@ -152,31 +157,31 @@ def failing_over(work: Callable[[], T], *, may_repeat: bool = True) -> T:
         return work()
 
 
-# Nodes that are away
+# Unreachable nodes
 
 
 def missing() -> set[str]:
-    """Return the set that collects the names of the nodes that this request's answer lacks."""
+    """Return the mutable set of names of the nodes whose data is missing from the response."""
     return cast("set[str]", request.environ.setdefault(_AWAY, set()))
 
 
 def note_missing(*absent: Node) -> None:
-    """Record that this request's answer lacks what these nodes have."""
+    """Record that these nodes' data is missing from the response."""
     missing().update(node.name for node in absent)
 
 
 def away() -> list[str]:
-    """Return the names of the nodes that this request's answer lacks."""
+    """Return the sorted names of the nodes whose data is missing from the response."""
     return sorted(request.environ.get(_AWAY, ()))
 
 
 def unreachable() -> list[str]:
-    """Return ``away()``, and any other of ``nodes()`` that is known to be away."""
+    """Return ``away()``, plus the names of this request's other nodes that are known to be down."""
     return sorted({*away(), *(node.name for node in nodes() if pools().is_away(node))})
 
 
 def disclose(conventions: Conventions, response: Response) -> Response:
-    """Mark a response that lacks a node's data, or whose edit is not in force on one."""
+    """Add headers that report nodes whose data is missing, or which have not applied the edit."""
 
     def mark(header: str, names: Sequence[str]) -> None:
         if sees_nodes():
@@ -197,7 +202,7 @@ def disclose(conventions: Conventions, response: Response) -> Response:
 
 
 def use_owner() -> None:
-    """Make the owner the request's own node, or raise OwnerAwayError."""
+    """Send the rest of this request's queries to the owner, or raise OwnerAwayError."""
     if known := fleet():
         if pools().is_away(known.owner):
             raise OwnerAwayError(known.owner.name)
@@ -205,12 +210,12 @@ def use_owner() -> None:
 
 
 def note_not_in_force(names: Sequence[str]) -> None:
-    """Record that this request's edit is not in force on these nodes."""
+    """Record that this request's edit has not yet taken effect on these nodes."""
     request.environ[_NOT_IN_FORCE] = names
 
 
 def require_current(id_: UUID, tenant: str | None) -> None:
-    """Raise OwnerAwayError if the actor was looked up in a copy that lacks an edit of it."""
+    """Raise OwnerAwayError if the actor was authenticated on a node that lacks an edit to it."""
     node = current_node()
     if node and not node.is_owner and edits.is_access_held(connection(), str(id_), tenant or ""):
         raise OwnerAwayError(fleet().owner.name)
@@ -248,17 +253,21 @@ def _visit(node: Node) -> Iterator[None]:
 
 @contextmanager
 def _watching(node: Node) -> Iterator[None]:
-    """Turn an outage into NodeAwayError. A slow query or a full pool is not the node's fault."""
+    """Mark the node as away on an outage, and raise NodeAwayError.
+
+    A slow query or an exhausted pool does not count as an outage.
+    """
     is_own = VISIT.get() is None and node == current_node()
     try:
         with errors_as_ours():
             yield
     except OutageError as error:
-        if is_own and _CHOSEN in request.environ:  # perhaps within the block
+        # use() may have switched the node inside the block.
+        if is_own and _NODE_IS_CHOSEN_KEY in request.environ:
             node = request.environ[MAIN]
         pools().note_away(node, error)
         if is_own:
             db.session().invalidate()
-            if _CHOSEN not in request.environ:
+            if _NODE_IS_CHOSEN_KEY not in request.environ:
                 request.environ.pop(MAIN, None)
         raise node_away(node.name) from error

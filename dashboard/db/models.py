@@ -51,7 +51,7 @@ db = SQLAlchemy(
 
 
 def is_among(column: SQLColumnExpression[UUID], ids: Iterable[UUID]) -> ColumnElement[bool]:
-    """Like ``in_``, which takes ten times as long for its parameter for each id."""
+    """Build ``column = ANY(ids)``. ``in_`` binds a parameter per id, and is ten times slower."""
     return column == any_(cast(literal(uuids(ids)), ARRAY(Uuid)))
 
 

@@ -32,16 +32,17 @@ from fencepost.store.fleet import Fleet, Node, read_fleet
 log = logging.getLogger(__name__)
 log.getChild("ReservingPool").setLevel(logging.WARNING)  # as for SQLAlchemy's own pools
 
-MAIN: Final = "fencepost.node"  # in the WSGI environment, which lasts through a streamed response
+# A key of the WSGI environment, which lasts through a streamed response.
+MAIN: Final = "fencepost.node"
 FLEET: Final = "fencepost.fleet"
 IS_PAGE: Final = "fencepost.is_page"
 FAILURES: Final = (FencepostError, psycopg.Error, SQLAlchemyError)
 SILENCE_SECONDS: Final = 4.0
-"""A node that leaves a check unanswered for this long is away."""
+"""A node that does not respond to a health check for this long counts as away (unreachable)."""
 _CHECK_SECONDS: Final = 0.5
-_ALONE_SECONDS: Final = 5.0  # between checks whether a single database has become a node
-_SPARE_SECONDS: Final = 10.0  # how long connections stay open while one would do
-_MAX_HOMES: Final = 100_000
+_FLEET_RECHECK_SECONDS: Final = 5.0  # between checks whether a single database has joined a fleet
+_SPARE_SECONDS: Final = 10.0  # spare connections are closed after this long without concurrent use
+_MAX_CACHED_TENANT_NODES: Final = 100_000
 
 Open = Callable[[], Connection[Any]]
 
@@ -55,7 +56,7 @@ class OutageError(DatabaseUnavailableError):
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Visit:
-    """Work on another node than the request's own, in a session of its own."""
+    """Marks work on a node other than the request's own. Each visit gets its own session."""
 
     node: Node
 
@@ -64,7 +65,7 @@ VISIT: Final[ContextVar[Visit | None]] = ContextVar("visit", default=None)
 
 
 class ReservingPool(QueuePool):
-    """Keeps a quarter of its connections from pages, for publishing and probes."""
+    """A pool that reserves a quarter of its connections for publishing and health probes."""
 
     def __init__(self, creator: Any, pool_size: int = 5, **options: Any) -> None:  # noqa: ANN401
         super().__init__(creator, pool_size, **options)
@@ -79,7 +80,7 @@ class ReservingPool(QueuePool):
                 self._dec_overflow()
 
     def connect(self) -> PoolProxiedConnection:
-        """Return a connection. A page first waits until pages have less than their part."""
+        """Return a connection. A page request waits while pages hold three quarters of the pool."""
         if self.checkedout():
             self._crowded_at = time.monotonic()
         if not (has_request_context() and IS_PAGE in request.environ):
@@ -96,16 +97,16 @@ class ReservingPool(QueuePool):
 
 
 @event.listens_for(ReservingPool, "checkin")  # codespell:ignore
-def _end_of_page(_conn: object, entry: ConnectionPoolEntry) -> None:
+def _release_page_slot(_conn: object, entry: ConnectionPoolEntry) -> None:
     if for_pages := (entry.record_info or {}).pop(IS_PAGE, None):
         for_pages.release()
 
 
 class NodePool:
-    """A node's connections, and a thread that checks on the node so that no request has to.
+    """A node's connection pool, and a thread that checks its health so that requests need not.
 
-    No timeout ends a statement on a frozen server. So when a check gets no answer, all connections
-    are cut, which frees the threads that wait on them.
+    A frozen server enforces no statement timeout. So when a check gets no response, all sockets are
+    shut down, which frees the threads that wait on them.
     """
 
     def __init__(self, node: Node, pools: Pools, urls: list[str]) -> None:
@@ -120,7 +121,7 @@ class NodePool:
         self._conns: Final[WeakSet[Connection[Any]]] = WeakSet()
         self._wake: Final = threading.Event()
         self._is_closed = False
-        event.listen(self.engine, "checkin", self._take_back)  # codespell:ignore
+        event.listen(self.engine, "checkin", self._close_if_pool_closed)  # codespell:ignore
         threading.Thread(target=self._watch, name=f"node {node.name}", daemon=True).start()
 
     def connect(self) -> Connection[Any]:
@@ -134,7 +135,7 @@ class NodePool:
             raise OutageError(str(error)) from error
 
     def note_away(self, error: object) -> None:
-        """Leave the node alone until a check succeeds."""
+        """Mark the node as away, so that requests skip it until a health check succeeds."""
         if not self.is_away:
             self.is_away = True
             log.warning("node.away node=%s error=%r", self.node.name, " ".join(str(error).split()))
@@ -146,7 +147,7 @@ class NodePool:
         self._wake.set()
         self.engine.dispose()
 
-    def _take_back(self, _conn: object, entry: ConnectionPoolEntry) -> None:
+    def _close_if_pool_closed(self, _conn: object, entry: ConnectionPoolEntry) -> None:
         if self._is_closed:
             entry.close()
 
@@ -156,7 +157,7 @@ class NodePool:
             with self._lock:
                 self._conns.add(conn)
             try:
-                if self._is_own(read_fleet(conn)):
+                if self._is_expected_node(read_fleet(conn)):
                     self.url = url
                     return conn
             except BaseException:
@@ -165,8 +166,11 @@ class NodePool:
             conn.close()
         raise DatabaseUnavailableError("The database is not a node of this fleet.")
 
-    def _is_own(self, found: Fleet) -> bool:
-        """The owner stays itself when its fleet ends. Any other node has then left."""
+    def _is_expected_node(self, found: Fleet) -> bool:
+        """Return whether the database that reported ``found`` is still this pool's node.
+
+        A database without a fleet still counts as the owner. Any other node has then left.
+        """
         return found.here.id == self.node.id if found else self.node.is_owner
 
     def _watch(self) -> None:
@@ -179,7 +183,7 @@ class NodePool:
             try:
                 conn = conn or self._open()
                 self._check(conn)
-            except Exception as error:  # noqa: BLE001  # this thread must go on
+            except Exception as error:  # noqa: BLE001  # the health check thread must survive
                 self.note_away(error)
                 conn = conn and conn.close()  # type: ignore[func-returns-value]
             finally:
@@ -190,9 +194,10 @@ class NodePool:
 
     def _check(self, conn: Connection[Any]) -> None:
         asked_at = time.monotonic()
-        with suppress(psycopg.errors.QueryCanceled):  # behind a migration's lock, but it answered
+        # A timeout, as behind a migration's lock, still shows that the node is up.
+        with suppress(psycopg.errors.QueryCanceled):
             found = read_fleet(conn)
-            if not self._is_own(found):
+            if not self._is_expected_node(found):
                 raise DatabaseUnavailableError("it has left the fleet")
             if self.node.is_owner:
                 self._pools.adopt(found, asked_at)
@@ -210,11 +215,11 @@ class NodePool:
 
 
 class Pools:
-    """The fleet as this process last saw it. A single database has only ``entry``, and no thread.
+    """This process's view of the fleet, with a pool per node. A single database uses ``entry``.
 
     Attributes:
-        known: the nodes, without a query.
-        homes: the node that last took each tenant's events. It may be out of date.
+        known: the cached list of nodes.
+        homes: the node that last accepted each tenant's events. It may be out of date.
     """
 
     def __init__(
@@ -237,15 +242,16 @@ class Pools:
         self._is_closed = False
 
     def fleet(self) -> Fleet:
-        """Return the nodes. A single database is asked again every few seconds."""
-        if not self.known and time.monotonic() - self._read_at > _ALONE_SECONDS:
-            if self._read_at > -math.inf:  # others need not ask too, unless nothing is known yet
+        """Return the nodes. Check every few seconds whether a single database joined a fleet."""
+        if not self.known and time.monotonic() - self._read_at > _FLEET_RECHECK_SECONDS:
+            # Keep other threads from querying too, except before the first read.
+            if self._read_at > -math.inf:
                 self._read_at = time.monotonic()
             self.reread()
         return self.known
 
     def reread(self) -> None:
-        """Read the nodes now. If that fails, the last list holds."""
+        """Read the node list from the database now. If that fails, keep the previous list."""
         node = self.first_reachable()
         asked_at = time.monotonic()
         with suppress(*FAILURES):
@@ -255,7 +261,7 @@ class Pools:
                 self.adopt(found, asked_at, is_from_entry=node is None)
 
     def adopt(self, found: Fleet, asked_at: float, *, is_from_entry: bool = False) -> None:
-        """Open and close pools to match a list of nodes, unless a newer one is known."""
+        """Open and close pools to match a list of nodes, unless a more recent list is known."""
         with self._lock:
             if self._is_closed or (asked_at < self._read_at and (self.known or not found)):
                 return
@@ -278,13 +284,13 @@ class Pools:
         log.info("fleet.changed nodes=%s", ",".join(node.name for node in found) or "-")
 
     def of(self, node: Node) -> NodePool:
-        """Return a node's pool, or raise OutageError if it has just left."""
+        """Return a node's pool, or raise OutageError if the node has just left the fleet."""
         if (pool := self._pools.get(node)) is None:
             raise OutageError
         return pool
 
     def engine(self, node: Node | None) -> Engine:
-        """Return the engine of a node or, for None or an owner whose fleet has ended, the entry."""
+        """Return a node's engine, or ``entry`` for None or for the owner of a dissolved fleet."""
         if node is None or (node.is_owner and not self.known):
             return self._entry
         return self.of(node).engine
@@ -312,23 +318,23 @@ class Pools:
         return self._url if node is None else self.of(node).url
 
     def is_away(self, node: Node) -> bool:
-        """Return whether a node failed its last check, or a request since."""
+        """Return whether a node failed its last health check, or has failed a request since."""
         pool = self._pools.get(node)
         return pool.is_away if pool else not node.is_owner
 
     def note_away(self, node: Node, error: BaseException) -> None:
-        """Leave a node alone until it answers again."""
+        """Mark a node as away, so that requests skip it until it responds again."""
         if pool := self._pools.get(node):
             pool.note_away(error)
 
     def note_home(self, tenant: str, node: Node) -> None:
-        """Remember which node took a tenant's events."""
-        if len(self.homes) >= _MAX_HOMES:
+        """Remember which node accepted a tenant's events, for the fast path to route by."""
+        if len(self.homes) >= _MAX_CACHED_TENANT_NODES:
             self.homes.clear()
         self.homes[tenant] = node
 
     def keep_small(self) -> None:
-        """Close spare connections until ``dispose``. It needs a thread of its own."""
+        """Close spare connections every second until ``dispose``. Run this in its own thread."""
         while not self._is_closed:
             threading.Event().wait(1)
             for engine in (self._entry, *(pool.engine for pool in self._pools.values())):
@@ -357,7 +363,7 @@ def current_fleet() -> Fleet:
 
 
 def refresh_fleet() -> Fleet:
-    """Reread the nodes for this request, which has met the name of a new one."""
+    """Reread the node list for this request, after it came across an unknown node."""
     pools().reread()
     request.environ[FLEET] = pools().known
     if request.environ.get(MAIN) is None:
@@ -377,20 +383,20 @@ def current_node() -> Node | None:
 
 
 def session_scope() -> object:
-    """Return what identifies a session: one for the request, and one for each visit."""
+    """Return the session's scope key: one per request, and one per visit to another node."""
     return VISIT.get() or id(g._get_current_object())  # noqa: SLF001
 
 
 class NodeSession(Session):
     """Sends statements to the current node."""
 
-    def get_bind(self, *args: Any, **options: Any) -> Any:  # noqa: ANN401 - SQLAlchemy's
+    def get_bind(self, *args: Any, **options: Any) -> Any:  # noqa: ANN401 - as in SQLAlchemy
         """Return the node's pool, unless the caller names another."""
         if options.get("bind") is None and (node := current_node()) is not None:
             return pools().engine(node)
         return super().get_bind(*args, **options)
 
     def close(self) -> None:
-        """Release the connections. One that has broken has nothing left to roll back."""
+        """Release the connections, ignoring errors: a broken one has nothing to roll back."""
         with suppress(SQLAlchemyError):
             super().close()

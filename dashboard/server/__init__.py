@@ -1,1 +1,1 @@
-"""What happens to a request before Flask has it, or instead: admission and the short path."""
+"""Request handling ahead of the Flask views: admission control and the publishing fast path."""

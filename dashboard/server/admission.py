@@ -22,27 +22,28 @@ from fencepost.errors import OverloadedError
 
 PUBLISHING: Final = frozenset({"api.publish_event", "api.publish_batch"})
 PROBES: Final = frozenset({"health.healthz", "health.readyz", "health.metrics"})
-"""Every other route counts as a page, also in the API."""
+"""Every route outside PUBLISHING and PROBES counts as a page here, even an API route."""
 
 PAGE_THREADS: Final = 320
 FOR_PAGES: Final = Limits(running=3, admitted=16, part=0.25, delayed=200)
 FOR_PUBLISHING: Final = Limits(running=8, admitted=64, delayed=40)
 IN_PROGRESS: Final = {False: FOR_PAGES.admitted + 24, True: FOR_PUBLISHING.admitted + 4}
-"""How many of a tenant's requests pass the waiting room, by whether they publish.
+"""How many requests of one tenant may be past the waiting room, keyed by "is publishing".
 
-Up to 20 of the pages are live streams. Those beyond the share are refused, so the line moves.
+Up to 20 page requests may be live streams. The limits slightly exceed the tenant's quota, so that
+excess requests are refused and the queue keeps moving.
 """
 
-_MAX_KNOWN: Final = 10_000
-_HELD: Final = "fencepost.held"  # in the WSGI environment
-_HAS_TURN: Final = "fencepost.has_turn"
+_MAX_CACHED_CREDENTIALS: Final = 10_000
+_HELD_SLOTS_KEY: Final = "fencepost.held"  # a key of the WSGI environment
+_HAS_SLOT_KEY: Final = "fencepost.has_turn"
 _TOKEN: Final = re.compile(rb"\r\n(?i:authorization):([^\r]*)")
 _COOKIE: Final = re.compile(rb"_portal_session=([^;\r]*)")
-_PUBLISHES: Final = re.compile(rb"POST [^ ?]*/api/v1/events[/? ]")
+_PUBLISH_REQUEST_LINE: Final = re.compile(rb"POST [^ ?]*/api/v1/events[/? ]")
 
 
 class Party(NamedTuple):
-    """A tenant's publishing, or its pages."""
+    """A class of requests with its own limit: one tenant's publishing, or its other requests."""
 
     tenant: str
     is_publishing: bool
@@ -50,7 +51,7 @@ class Party(NamedTuple):
 
 @dataclass(slots=True)
 class Admission:
-    """The shares of one process.
+    """The admission state of one process: tenants' quotas, and the threads left for pages.
 
     ``known`` has the tenant of each recent credential, and whether it may publish, so that a
     request can wait or be refused before it costs a query.
@@ -64,7 +65,7 @@ class Admission:
     known: dict[bytes, tuple[str, bool]] = field(default_factory=dict)
 
     def party_of(self, data: bytes) -> Party | None:
-        """Return whose request begins with these bytes, if it has a known credential."""
+        """Identify a raw request's tenant from its first bytes, if its credential is cached."""
         if not self.known:
             return None
         head = data.partition(b"\r\n\r\n")[0]
@@ -72,7 +73,9 @@ class Admission:
             for text in pattern.findall(head):
                 key = credential(text.strip().decode("latin-1"), in_portal=pattern is _COOKIE)
                 if found := self.known.get(key):
-                    return Party(found[0], found[1] and _PUBLISHES.match(head) is not None)
+                    return Party(
+                        found[0], found[1] and _PUBLISH_REQUEST_LINE.match(head) is not None
+                    )
         return None
 
 
@@ -82,13 +85,13 @@ def credential(text: str | None, *, in_portal: bool) -> bytes:
 
 
 def refusal() -> TooManyRequests:
-    """Return the error for a request beyond its tenant's share."""
+    """Return the 429 error for a request that exceeds its tenant's quota."""
     message = "You are sending too many requests at once. Wait a moment, then try again."
     return TooManyRequests(message, retry_after=1)
 
 
 def init_app(app: Flask) -> None:
-    """Admit every request before it is authenticated."""
+    """Run admission control on every request before it is authenticated."""
     app.extensions["fencepost_admission"] = Admission()
     app.before_request(_admit)
     app.after_request(_hold_for_download)
@@ -96,15 +99,15 @@ def init_app(app: Flask) -> None:
 
 
 def identify(tenant: str | None, *, may_publish: bool = False) -> None:
-    """Note whose this request turned out to be, and wait for its turn unless it has had it."""
+    """Cache the authenticated credential's tenant, and wait for a quota slot if none is held."""
     known = _state().known
     if tenant is None:
-        known.pop(_credential(), None)  # if revoked, it must not use up its tenant's share
+        known.pop(_credential(), None)  # a revoked credential must not use up its tenant's quota
         return
-    if len(known) >= _MAX_KNOWN:
+    if len(known) >= _MAX_CACHED_CREDENTIALS:
         known.clear()
     known[_credential()] = tenant, may_publish
-    if _HAS_TURN not in request.environ:
+    if _HAS_SLOT_KEY not in request.environ:
         db.session.close()
         _take_turn(tenant, may_publish=may_publish)
 
@@ -119,7 +122,7 @@ def _credential() -> bytes:
 
 
 def _held() -> ExitStack:
-    return cast("ExitStack", request.environ.setdefault(_HELD, ExitStack()))
+    return cast("ExitStack", request.environ.setdefault(_HELD_SLOTS_KEY, ExitStack()))
 
 
 def _admit() -> None:
@@ -142,19 +145,19 @@ def _take_turn(tenant: str, *, may_publish: bool) -> None:
         _held().enter_context(shares.turn(tenant))
     except ShareUsedError:
         raise refusal() from None
-    request.environ[_HAS_TURN] = True
+    request.environ[_HAS_SLOT_KEY] = True
 
 
 def _hold_for_download(response: Response) -> Response:
-    """Keep the turn until an export is written. Live streams have their own limit."""
+    """Hold the quota slot until a CSV export is fully sent. Live streams have their own limit."""
     if response.mimetype == "text/csv" and response.is_streamed:
         held = _held().pop_all()
-        response.response = _then_release(response.response, held)
-        response.call_on_close(held.close)  # if it is never read
+        response.response = _stream_then_release(response.response, held)
+        response.call_on_close(held.close)  # in case the body is never read
     return response
 
 
-def _then_release(parts: Iterable[str | bytes], held: ExitStack) -> Iterator[bytes]:
+def _stream_then_release(parts: Iterable[str | bytes], held: ExitStack) -> Iterator[bytes]:
     with held:
         yield from cast("Iterable[bytes]", parts)
 

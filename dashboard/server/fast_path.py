@@ -1,11 +1,12 @@
-"""Publishes single events from gunicorn's loop, without Flask or a thread for each call.
+"""The fast path: publishes single events from gunicorn's event loop, bypassing Flask.
 
-The short path refuses nothing. It takes a call only if the ordinary view has recently accepted one
-with the same token, host and content type, and then copies that response's headers. Whatever it
-does not turn into a new event goes to gunicorn's parser and the view, byte for byte.
+The fast path never rejects a request. It takes a request only if the Flask view recently accepted
+one with the same token, host and content type (the "precedent"), and it copies that response's
+headers. Any request that does not become a new event goes unchanged to gunicorn and the view.
 
-gunicorn's loop reads the calls. One thread commits all that are waiting, and answers them. In a
-fleet each node has such a thread, and the view has shown before which node takes a tenant's events.
+gunicorn's event loop reads the requests. One thread commits all that are waiting, and sends their
+responses. A fleet has one such thread per node, and routes a tenant's events to the node that the
+view last used for them.
 
 Every request of a tenant passes the waiting room first, whichever path it then takes.
 """
@@ -62,7 +63,7 @@ COMPARED: Final = (
     "authorization", "content-encoding", "content-type", "host", "x-forwarded-host",
     "x-forwarded-prefix", "x-forwarded-proto", "x-forwarded-protocol", "x-forwarded-ssl",
 )  # fmt: skip
-"""Headers that must equal the precedent's, because they can change the view's response."""
+"""Headers that must match a request that the view accepted, as they can change its response."""
 UNUSUAL: Final = frozenset({"expect", "fencepost-delivery", "transfer-encoding"})
 
 _ROUTE: Final = "/api/v1/events/"
@@ -73,18 +74,19 @@ _HEAD: Final = re.compile(
     re.ASCII,
 )
 """Stricter than gunicorn's parser, so that the two never disagree about a request."""
-_IS_JSON: Final = f"Content-Type: {events.JSON}\r\n"
+_JSON_CONTENT_TYPE_LINE: Final = f"Content-Type: {events.JSON}\r\n"
 _MAX_HEAD_BYTES: Final = 4000  # below all of gunicorn's limits
 _MAX_REQUEST_BYTES: Final = 65_536
 _MAX_BATCH_SIZE: Final = 200
 _MAX_CALLERS: Final = 10_000
-_CALLER_SECONDS: Final = 60  # the view then records the token's last use again
-_STALL_SECONDS: Final = 1  # no calls queue behind a slower commit
+# Once a cached caller expires, its request goes to the view, which records the token's last use.
+_CALLER_CACHE_SECONDS: Final = 60
+_STALL_SECONDS: Final = 1  # while a commit takes longer than this, new requests go to the view
 _PATIENCE_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
 
 
 class Head(NamedTuple):
-    """The request line and headers of a call that may take the short path."""
+    """The request line and headers of a request that is eligible for the fast path."""
 
     event_type: str
     query: str
@@ -117,7 +119,7 @@ def read_head(data: bytes) -> Head | None:
     ):
         return None
     compared = "\n".join([prefix, version, *[headers.get(name, "\0") for name in COMPARED]])
-    key = hashlib.blake2s(compared.encode()).digest()  # so that no token is kept
+    key = hashlib.blake2s(compared.encode()).digest()  # hashed, so that the cache holds no token
     return Head(
         unquote(event_type), query, version, headers, connection != "close", start, end, key
     )
@@ -152,7 +154,7 @@ def _check_route(app: Flask, event_type: str) -> None:
 
 
 class _AcceptedCaller(NamedTuple):
-    """Whose call the view accepted, and the headers it added to the response."""
+    """A caller whose request the view accepted, and the headers of the view's response."""
 
     actor: Actor
     headers: str
@@ -172,7 +174,7 @@ class _Request:
 
 @dataclass(slots=True)
 class _Queue:
-    """The requests for one database. None ends its thread."""
+    """The requests waiting to be committed to one database. A queued None stops its thread."""
 
     waiting: SimpleQueue[_Request | None] = field(default_factory=SimpleQueue)
     stalled_at: float = math.inf
@@ -187,8 +189,10 @@ class FastPath:
         conventions = self._app.extensions["fencepost"].settings.conventions
         self._delivery_header: Final[str] = conventions.headers.delivery.lower()
         self._accepted: Final[dict[bytes, _AcceptedCaller]] = {}
-        self._candidates: Final[dict[socket.socket | None, Head]] = {}  # the view has them now
-        self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}  # with a deadline
+        # Requests now in the view, whose callers are cached if it accepts them.
+        self._candidates: Final[dict[socket.socket | None, Head]] = {}
+        # Partly received requests: the bytes so far, and a deadline.
+        self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}
         self._pools: Final[Pools] = self._app.extensions["fencepost_pools"]
         self._fleet = self._pools.known
         self._queues: Final[dict[Node | None, _Queue]] = {}
@@ -206,24 +210,25 @@ class FastPath:
         ).encode() + refusal.get_data()
         request_finished.connect(self._remember_caller, self._app)
 
-    # In gunicorn's loop, where nothing may block
+    # These methods run in gunicorn's event loop, and must not block
 
     def begin(self, conn: TConn) -> None:
         """Take a connection that is new or has something to read."""
         if conn.parser is not None and (pipelined := conn.parser.unreader.buf.getvalue()):
-            self._enter(conn, pipelined, partial(self._to_view, conn, b""))
+            self._enter(conn, pipelined, partial(self._pass_to_view, conn, b""))
         else:
             self._read(conn, b"", time.monotonic() + _PATIENCE_SECONDS)
 
     def end(self, conn: TConn) -> None:
-        """Forget a connection's request, which may not have reached the view."""
+        """Clean up after a connection's request, whether or not it reached the view."""
         self._candidates.pop(conn.sock, None)
         self.room.leave(conn)
 
     def pass_on_slow_clients(self) -> None:
-        """Move connections whose requests are overdue to the thread pool.
+        """Hand requests that are arriving too slowly to the thread pool.
 
-        One that has sent nothing counts as idle, or its request would skip the waiting room.
+        A connection that has sent nothing is treated as idle instead. In the thread pool, its
+        request would bypass the waiting room.
         """
         while self._incomplete:
             conn, (data, until) = next(iter(self._incomplete.items()))
@@ -231,7 +236,7 @@ class FastPath:
                 break
             self._stop_waiting(conn)
             if data:
-                self._to_view(conn, data)
+                self._pass_to_view(conn, data)
             else:
                 self._release([(conn, self._may_keep_alive())])
 
@@ -248,7 +253,7 @@ class FastPath:
         elif more:
             self._route(conn, data + more, until)
         elif data:
-            self._to_view(conn, data)
+            self._pass_to_view(conn, data)
         else:
             self._close(conn)
 
@@ -266,18 +271,19 @@ class FastPath:
     def _route(self, conn: TConn, data: bytes, until: float) -> None:
         try:
             is_taken = self._take(conn, data, until)
-        except Exception:  # or one request would end the process
+        except Exception:  # an uncaught error in the event loop would end the process
             log.exception("api.defect")
             is_taken = False
         if not is_taken:
-            self._to_view(conn, data)
+            self._pass_to_view(conn, data)
 
     def _take(self, conn: TConn, data: bytes, until: float) -> bool:
         head = read_head(data)
         now = time.monotonic()
         if head is None or len(data) > head.body_end or now > until:
             return False
-        if self._delivery_header in head.headers:  # the view refuses a loop
+        # The view checks whether this is our own delivery looping back.
+        if self._delivery_header in head.headers:
             return False
         accepted = self._accepted.get(head.precedent_key)
         if accepted is None or now > accepted.until:
@@ -293,7 +299,7 @@ class FastPath:
         return True
 
     def _queue_for(self, call: Call) -> _Queue | None:
-        """Return the queue of the call's database, unless that is unknown or away."""
+        """Return the queue for the event's database, or None if its node is unknown or down."""
         if self._fleet is not self._pools.known:
             self._fleet = self._pools.known
             while self._queues:
@@ -307,7 +313,7 @@ class FastPath:
         if (queue := self._queues.get(node)) is None:
             queue = self._queues[node] = _Queue()
             threading.Thread(
-                target=self._commit_all, args=(queue, node), name="publish", daemon=True
+                target=self._run_commit_loop, args=(queue, node), name="publish", daemon=True
             ).start()
         return queue
 
@@ -321,7 +327,7 @@ class FastPath:
         self._worker.poller.unregister(conn.sock)
         return self._incomplete.pop(conn)
 
-    def _to_view(self, conn: TConn, data: bytes) -> None:
+    def _pass_to_view(self, conn: TConn, data: bytes) -> None:
         if data:
             conn.init()
             conn.parser.unreader.unread(data)
@@ -344,15 +350,16 @@ class FastPath:
             else:
                 self._close(conn)
 
-    # In other threads
+    # These methods run outside the event loop
 
-    def _commit_all(self, queue: _Queue, node: Node | None) -> None:
+    def _run_commit_loop(self, queue: _Queue, node: Node | None) -> None:
         connect = (lambda: self._pools.of(node).connect()) if node else None
         with closing(Committer(self._app.extensions["fencepost"], connect)) as committer:
             while True:
                 try:
-                    batch = [queue.waiting.get(timeout=_CALLER_SECONDS)]
-                except Empty:  # the next call goes to the view anyway
+                    batch = [queue.waiting.get(timeout=_CALLER_CACHE_SECONDS)]
+                # Idle: close the connection, as the next request goes to the view anyway.
+                except Empty:
                     committer.close()
                     continue
                 while len(batch) < _MAX_BATCH_SIZE and not queue.waiting.empty():
@@ -368,23 +375,25 @@ class FastPath:
         in_loop = self._worker.method_queue.defer
         try:
             ids = committer.publish([each.call for each in batch])
-        except Exception as error:  # noqa: BLE001  # it becomes the response
+        except Exception as error:  # noqa: BLE001  # sent as each request's response
             in_loop(self._release, [(each.conn, self._send_error(each, error)) for each in batch])
             return
         answered = []
         for each, id_ in zip(batch, ids, strict=True):
             if id_ is None:
-                in_loop(self._to_view, each.conn, each.data)
+                in_loop(self._pass_to_view, each.conn, each.data)
             else:
                 body = f'{{"id":"{id_}","duplicate":false}}\n'
-                answered.append((each.conn, self._send(each, "202 ACCEPTED", _IS_JSON, body)))
+                answered.append(
+                    (each.conn, self._send(each, "202 ACCEPTED", _JSON_CONTENT_TYPE_LINE, body))
+                )
         in_loop(self._release, answered)
 
     def _send_error(self, to: _Request, error: Exception) -> bool:
         try:
             with self._app.app_context():
                 response = errors.error_response(error)
-        except Exception:  # this thread must go on
+        except Exception:  # the commit thread must survive
             log.exception("api.defect")
             return False
         headers = _format_headers(response, without={"Content-Length", "Cache-Control"})
@@ -411,7 +420,7 @@ class FastPath:
         if len(self._accepted) >= _MAX_CALLERS:
             self._accepted.clear()
         headers = _format_headers(response, without={"Content-Length", "Content-Type"})
-        until = time.monotonic() + _CALLER_SECONDS
+        until = time.monotonic() + _CALLER_CACHE_SECONDS
         self._accepted[head.precedent_key] = _AcceptedCaller(g.actor, headers, until)
 
 

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class Committer:
-    """Has a connection of its own, opened when first needed. For use by one thread."""
+    """Publishes batches of events over its own connection, opened on first use. Not thread-safe."""
 
     def __init__(self, runtime: Runtime, connect: Open | None = None) -> None:
         settings = runtime.settings
@@ -32,7 +32,8 @@ class Committer:
         self._connect = connect or partial(database.connect, str(settings.database_url), settings)
         self._conn: Connection[Any] | None = None
         self._producer = runtime.producer()
-        self._stamp = b""  # of the keys and schemas that the producer has cached
+        # Identifies the version of the keys and schemas that the producer has cached.
+        self._stamp = b""
 
     def publish(self, calls: Sequence[Call], *, may_retry: bool = True) -> list[UUID | None]:
         """Return each new event's id, or None where it is certain that nothing was published.
@@ -44,7 +45,7 @@ class Committer:
             conn = self._open()
             run = connections.join(conn, in_transaction=False)
             sealed = seal_each(run, [call.event for call in calls], producer=self._producer)
-        except Exception:  # noqa: BLE001  # the view reports it, to the calls that it concerns
+        except Exception:  # noqa: BLE001  # the calls go to the view, which reports the error
             return ids
         valid = [(index, each) for index, each in enumerate(sealed) if each]
         batch = [(calls[index], each) for index, each in valid]
@@ -79,7 +80,10 @@ class Committer:
 
 
 def _has_ended(conn: Connection[Any]) -> bool:
-    """Detect a restart without a round trip: a server writes to an idle connection to end it."""
+    """Return whether the server has closed an idle connection, without a round trip.
+
+    The server sends a message before it closes one, so a readable socket is taken as closed.
+    """
     if conn.closed:
         return True
     poll = select.poll()

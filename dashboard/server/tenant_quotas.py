@@ -11,26 +11,27 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-_CREDIT_SECONDS: Final = 2.0  # of rest that a burst may skip
-_MAX_REST_SECONDS: Final = 2.0
+_BURST_CREDIT_SECONDS: Final = 2.0  # seconds of throttling that a burst may skip
+_MAX_THROTTLE_SECONDS: Final = 2.0
 _REFUSALS_PER_SECOND: Final = 25
 
 
 class ShareUsedError(Exception):
-    """A tenant has more requests than its share."""
+    """A tenant's request exceeded its quota, or timed out waiting for a slot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What one tenant gets.
+    """The limits on one tenant's requests in one process.
 
     Attributes:
-        running: requests at a time, each of which may use a connection.
-        admitted: running and waiting requests.
-        part: of the time, how much requests that overlap may run. They share one interpreter with
-            everybody's, so even a few of them would slow all others down.
-        wait_seconds: how long a request waits for its turn.
-        delayed: how many refusals of all tenants may wait to be answered, each in a thread.
+        running: how many requests may run at once, each of which may use a connection.
+        admitted: how many requests may be running or waiting.
+        part: the fraction of time in which a tenant's overlapping requests may run. All tenants
+            share one interpreter, so even a few busy requests would slow down everyone else.
+        wait_seconds: how long a request waits for a slot.
+        delayed: how many 429 responses, over all tenants, may be delayed at once. Each holds a
+            thread.
     """
 
     running: int
@@ -41,7 +42,7 @@ class Limits:
 
 
 @dataclass(slots=True)
-class _Share:
+class _TenantState:
     changed: threading.Condition
     waiting: deque[object] = field(default_factory=deque)
     running: int = 0
@@ -57,13 +58,14 @@ class TenantQuotas:
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
-        self._last_refusal = -math.inf  # when it will be answered
+        self._last_refusal = -math.inf  # when the last delayed 429 will be sent
         self._lock: Final = threading.Lock()
-        self._shares: Final[dict[str, _Share]] = {}  # of the tenants that have requests
+        # Only tenants with running or waiting requests have an entry.
+        self._shares: Final[dict[str, _TenantState]] = {}
 
     @contextmanager
     def turn(self, tenant: str) -> Iterator[None]:
-        """Run a block in the tenant's turn, or raise ShareUsedError."""
+        """Run a block once the tenant has a free slot, or raise ShareUsedError."""
         if (share := self._enter(tenant)) is None:
             self._delay_refusal()
             raise ShareUsedError
@@ -72,7 +74,7 @@ class TenantQuotas:
             yield
         finally:
             with self._lock:
-                self._charge(share, began)
+                self._throttle(share, began)
                 share.running -= 1
                 self._note_change(tenant, share)
 
@@ -81,10 +83,10 @@ class TenantQuotas:
         share = self._shares.get(tenant)
         return share.size if share else 0
 
-    def _enter(self, tenant: str) -> _Share | None:
+    def _enter(self, tenant: str) -> _TenantState | None:
         ticket = object()
         with self._lock:
-            share = self._shares.setdefault(tenant, _Share(threading.Condition(self._lock)))
+            share = self._shares.setdefault(tenant, _TenantState(threading.Condition(self._lock)))
             if share.size >= self.limits.admitted:
                 return None
             share.waiting.append(ticket)
@@ -96,7 +98,7 @@ class TenantQuotas:
                 self._note_change(tenant, share)
         return share
 
-    def _wait(self, share: _Share, ticket: object) -> None:
+    def _wait(self, share: _TenantState, ticket: object) -> None:
         until = time.monotonic() + self.limits.wait_seconds
         while (now := time.monotonic()) < until:
             is_next = share.waiting[0] is ticket and share.running < self.limits.running
@@ -106,7 +108,7 @@ class TenantQuotas:
         raise ShareUsedError
 
     def _delay_refusal(self) -> None:
-        """Space refusals out, or a client that asks again at once would keep the process busy."""
+        """Delay a 429, or a client that retries immediately would keep the process busy."""
         with self._lock:
             now = time.monotonic()
             at = max(now, self._last_refusal + 1 / _REFUSALS_PER_SECOND)
@@ -115,15 +117,15 @@ class TenantQuotas:
             self._last_refusal = at
         threading.Event().wait(at - now)
 
-    def _charge(self, share: _Share, began: float) -> None:
+    def _throttle(self, share: _TenantState, began: float) -> None:
         """Make the tenant's next requests wait in proportion to the time that this one took."""
         if share.size > 1 and self.limits.part < 1:
             now = time.monotonic()
             cost = (now - began) / share.running / self.limits.part
-            since = max(share.rests_until, began - _CREDIT_SECONDS)
-            share.rests_until = min(since + cost, now + _MAX_REST_SECONDS)
+            since = max(share.rests_until, began - _BURST_CREDIT_SECONDS)
+            share.rests_until = min(since + cost, now + _MAX_THROTTLE_SECONDS)
 
-    def _note_change(self, tenant: str, share: _Share) -> None:
+    def _note_change(self, tenant: str, share: _TenantState) -> None:
         share.changed.notify_all()
         if not share.size:
             del self._shares[tenant]

@@ -1,7 +1,7 @@
 """Limits the threads and connections that one tenant can take, in gunicorn's loop.
 
-A request that waits for its tenant's turn or for its refusal has a thread. Only a few of a tenant's
-requests get that far. The rest wait here in the order of their arrival, and cost only a socket.
+A request holds a thread while it waits for a quota slot or a delayed 429. Only a few of a tenant's
+requests get that far. The rest queue here in order of arrival, and cost only a socket.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from gunicorn.workers.gthread import TConn
 
 from fencepost.dashboard.server.admission import Party
 
-_PLACE_BYTES: Final = 4096  # a request takes one place for each of these, which bounds the memory
+# A waiting request takes one place per this many bytes, which bounds memory use.
+_PLACE_BYTES: Final = 4096
 
 
 class _Waiting(NamedTuple):
@@ -24,9 +25,9 @@ class _Waiting(NamedTuple):
 
 
 class WaitingRoom:
-    """Lets a party have ``most[party.is_publishing]`` requests in progress. Not thread-safe.
+    """Lets a party have ``maximum[party.is_publishing]`` requests in progress. Not thread-safe.
 
-    When its ``places`` are taken, the oldest request of the longest line goes to ``turn_away``.
+    When all ``places`` are taken, the oldest request of the longest queue goes to ``turn_away``.
     """
 
     def __init__(
@@ -42,7 +43,7 @@ class WaitingRoom:
     def enter(
         self, conn: TConn, party: Party | None, size: int, proceed: Callable[[], None]
     ) -> None:
-        """Call ``proceed`` now, or when it is this request's turn. It has sent ``size`` bytes."""
+        """Call ``proceed`` once the party has a free slot. ``size`` is the bytes read so far."""
         if party is None:
             proceed()
         elif self._counts[party] < self._most[party.is_publishing]:
@@ -71,7 +72,7 @@ class WaitingRoom:
             del self._counts[party]
 
     def clear(self) -> None:
-        """Turn away all requests that wait."""
+        """Reject all waiting requests."""
         while self._lines:
             self._turn_away(self._take_next(next(iter(self._lines))).conn)
 

@@ -83,7 +83,7 @@ OF_SUBSCRIPTIONS: Final = (
     ),
 )  # fmt: skip
 
-_OF_KEY_PAIRS: Final = (
+_KEY_PAIR_ACTIONS: Final = (
     Action(
         "reveal-secret", "Show public key", "It only verifies requests, so anyone may have it.",
         Role.ADMIN, "lock",
@@ -99,9 +99,9 @@ _OF_KEY_PAIRS: Final = (
         "public key or secret will reject deliveries.", Role.ADMIN, "lock", "danger",
     ),
 )  # fmt: skip
-"""These replace their namesakes for the scheme ``ed25519``."""
+"""For the scheme ``ed25519``, these replace the subscription actions with the same names."""
 
-_ONE_SIGNATURE: Final = (
+_SINGLE_SIGNATURE_ROTATION_TEXT: Final = (
     "A new signing secret is created. The header holds one signature, so the old secret signs "
     "until it stops, and the new one from then on. Let the receiver accept both meanwhile."
 )
@@ -117,7 +117,7 @@ OF_TENANTS: Final = (
 
 
 def of_tenant(tenant: Tenant, actor: Actor) -> list[Action]:
-    """Return the actions that ``actor`` may take on a tenant. No tenant changes its own terms."""
+    """Return the actions that ``actor`` may take on a tenant. A tenant-bound actor gets none."""
     if tenant.removed_at is not None or actor.tenant is not None:
         return []
     hidden = "pause" if tenant.state == "paused" else "resume"
@@ -153,7 +153,7 @@ def worded_for(subscription: Subscription, action: Action) -> Action:
     if subscription.off_at and action.name == "resume":
         return replace(action, label="Turn on")
     if subscription.signs_with_one_secret and action.name == "rotate-secret":
-        return replace(action, effect=_ONE_SIGNATURE)
+        return replace(action, effect=_SINGLE_SIGNATURE_ROTATION_TEXT)
     if subscription.signature_scheme != "ed25519":
         return action
-    return next((each for each in _OF_KEY_PAIRS if each.name == action.name), action)
+    return next((each for each in _KEY_PAIR_ACTIONS if each.name == action.name), action)

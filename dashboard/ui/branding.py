@@ -11,8 +11,8 @@ from fencepost.settings import Settings
 _BLACK = "#000000"
 _WHITE = "#ffffff"
 _LIGHT_PANEL, _DARK_PANEL = "#f4f5f7", "#1b2029"  # app.css's backgrounds with the least contrast
-_TINT: Final = 0.12  # the most accent that it mixes into them
-_AA: Final = 4.6  # WCAG's 4.5, and room for rounding
+_TINT: Final = 0.12  # the largest share of the accent colour that app.css mixes into a background
+_MIN_CONTRAST: Final = 4.6  # WCAG AA's contrast ratio of 4.5, plus a margin for rounding
 
 
 def files(settings: Settings) -> dict[str, bytes]:
@@ -43,8 +43,10 @@ def contrast(one: str, other: str) -> float:
 
 
 def _stylesheet(brand: str) -> str:
-    """Buttons get the colour itself, and text its nearest shade that can be read."""
-    label = _WHITE if contrast(brand, _WHITE) >= min(_AA, contrast(brand, _BLACK)) else _BLACK
+    """Return CSS that gives buttons the brand colour, and text its nearest readable shade."""
+    label = (
+        _WHITE if contrast(brand, _WHITE) >= min(_MIN_CONTRAST, contrast(brand, _BLACK)) else _BLACK
+    )
     light = _readable(brand, _LIGHT_PANEL, _BLACK)
     dark = _readable(brand, _DARK_PANEL, _WHITE)
     return f":root{{--brand:{brand};--on-brand:{label};--accent:light-dark({light},{dark})}}\n"
@@ -52,7 +54,9 @@ def _stylesheet(brand: str) -> str:
 
 def _readable(colour: str, background: str, towards: str) -> str:
     shades = (_mix(colour, towards, percent / 100) for percent in range(101))
-    return next(each for each in shades if contrast(each, _mix(background, each, _TINT)) >= _AA)
+    return next(
+        each for each in shades if contrast(each, _mix(background, each, _TINT)) >= _MIN_CONTRAST
+    )
 
 
 def _mix(base: str, added: str, share: float) -> str:

@@ -81,11 +81,11 @@ def ask(
         url=_url(action),
         is_backfill=bulk.MISSED_SINCE in action.filter,
         is_redraft=bulk.is_redraft(action),
-        back=_back(action),
+        back=_back_url(action),
         scope_in_words=scope_in_words(action),
         is_expired=action.expires_at <= g.now,
         faults=faults,
-        given=request.form or _drafted_terms(action),
+        given=request.form or _draft_form_values(action),
         confirm_from=CONFIRM_FROM,
         **more,
     )
@@ -121,7 +121,7 @@ def start(
             action.eligible and action.expires_at > read_clock(connection())
         ):
             raise
-        return show(action, status=409)  # expired, or nothing is eligible
+        return show(action, status=409)  # the draft has expired, or no delivery is eligible
     return go(_url(action))
 
 
@@ -135,10 +135,10 @@ def move(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
     """Pause, resume or cancel a bulk action."""
     action = ops.bulk.move(ctx, kind, read_id(id_, kind.thing), verb)
     # A cancelled draft has no progress to show.
-    return go(_back(action) if action.started_at is None else _url(action))
+    return go(_back_url(action) if action.started_at is None else _url(action))
 
 
-def _drafted_terms(action: BulkAction) -> Mapping[str, object]:
+def _draft_form_values(action: BulkAction) -> Mapping[str, object]:
     """Return the values that a draft's form starts with."""
     rate = action.terms.get("rate_per_second")
     return {
@@ -148,7 +148,7 @@ def _drafted_terms(action: BulkAction) -> Mapping[str, object]:
     }
 
 
-def _back(action: BulkAction) -> str:
+def _back_url(action: BulkAction) -> str:
     if bulk.MISSED_SINCE in action.filter:
         return url_for("subscriptions.show", subscription_id=action.filter["sub"][0])
     return url_for("replays.index" if is_portal() else "dlq.index")

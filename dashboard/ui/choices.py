@@ -25,7 +25,7 @@ MAX_SHOWN: Final = 12
 
 @dataclass(frozen=True, slots=True)
 class Picker:
-    """The value of the parameter ``name``, and the others that match what was typed."""
+    """A picker's state: the chosen value of the parameter ``name``, and the search matches."""
 
     name: str
     label: str
@@ -37,7 +37,7 @@ class Picker:
 
     @property
     def is_cut(self) -> bool:
-        """Whether more match than are shown."""
+        """Whether there are more matches than the picker shows."""
         return len(self.matches) > MAX_SHOWN
 
 
@@ -68,13 +68,13 @@ def _text(name: str) -> str:
 
 
 def _tenants(part: str) -> dict[str, str]:
-    """Return the tenants whose id contains ``part``, after the one that has exactly that id."""
+    """Return the tenants whose id contains ``part``, with an exact match first."""
     found = find_tenants(connection(), part, first=[part], limit=MAX_SHOWN + 1)
     return {each.id: each.id for each in found}
 
 
 def _subscriptions(part: str) -> dict[str, str]:
-    """Return those with ``part`` in ``tenant/name``. A chosen tenant narrows them."""
+    """Return the subscriptions with ``part`` in ``tenant/name``, within any chosen tenant."""
     tenant = g.actor.tenant or _text("tenant") or None
     name = (
         Subscription.name if tenant else func.concat_ws("/", Subscription.tenant, Subscription.name)

@@ -31,7 +31,7 @@ class ShownGroup:
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """An error class and status. Without ``cause``, nothing is known across subscriptions."""
+    """The dead letters of one error class and status. ``cause`` sums them over subscriptions."""
 
     error: str
     status: int
@@ -40,17 +40,17 @@ class Section:
 
     @property
     def mark(self) -> str:
-        """A short hash of its key."""
+        """A short hash of the section's error class and status."""
         return _mark(self.error, self.status)
 
     @property
     def marks(self) -> str:
-        """Its mark and those of its groups, for ``read_shown``."""
+        """The hashes of the section and its groups, joined in the format ``read_shown`` parses."""
         return self.mark + "".join(row.mark for row in self.groups)
 
 
 def read_shown() -> list[str]:
-    """Return the marks of what the browser shows, in its order."""
+    """Return the hashes of the sections and groups that the browser shows, in display order."""
     marks = request.args.get("shown", "")
     return [marks[at : at + _MARK_LENGTH] for at in range(0, len(marks), _MARK_LENGTH)]
 
@@ -62,7 +62,7 @@ def to_sections(
     *,
     before: Sequence[str] = (),
 ) -> list[Section]:
-    """Put groups under their causes. What is visible (``before``) keeps its place."""
+    """Arrange groups in sections by cause. Those already shown (``before``) keep their order."""
     places = {mark: place for place, mark in enumerate(before)}
 
     def place(each: Section | ShownGroup) -> int:
@@ -95,7 +95,7 @@ class Outlook:
 
     @classmethod
     def of(cls, grouped: DeadGroups, healths: Mapping[UUID, Diagnosis]) -> Self:
-        """Add up the groups."""
+        """Count the groups' replayable dead letters by their subscription's health."""
         counts = Counter[Health]()
         names = {}
         for group in grouped.rows:

@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 _PLAIN_TEXT: Final = {"Content-Type": "text/plain; charset=utf-8"}
 
-_HIDDEN: Final = re.compile(r"[\x00-\x20\x7f]")
+_SPACE_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f]")
 _TITLES: Final = {
     400: "Bad request",
     401: "Log in first",
@@ -59,8 +59,8 @@ _FOR_CUSTOMERS: Final = {
     404: "There is nothing at this address. It may have been removed.",
     503: "Try again in a moment. If you were searching, pick an endpoint or a shorter time.",
 }
-"""These replace messages that may describe the installation."""
-_MISSING: Final = "Some data cannot be reached right now. Try again shortly."
+"""Generic messages for the portal, because the original ones may reveal internal details."""
+_NODE_AWAY_MESSAGE: Final = "Some data cannot be reached right now. Try again shortly."
 _STATUS_OF: Final[tuple[tuple[type[FencepostError], int], ...]] = (
     (ForbiddenError, 403),
     (NotFoundError, 404),
@@ -78,9 +78,9 @@ def init_app(app: Flask) -> None:
     """Register the error handlers."""
     app.register_error_handler(HTTPException, _http)
     app.register_error_handler(FencepostError, _ours)
-    app.register_error_handler(psycopg.Error, _driver)
-    app.register_error_handler(SQLAlchemyError, _driver)
-    app.register_error_handler(Exception, _defect)
+    app.register_error_handler(psycopg.Error, _handle_database_error)
+    app.register_error_handler(SQLAlchemyError, _handle_database_error)
+    app.register_error_handler(Exception, _handle_unexpected_error)
 
 
 def status_of(error: FencepostError) -> int:
@@ -95,7 +95,7 @@ def error_page(
     if status == 401:  # noqa: PLR2004
         if is_portal() and not is_htmx():
             return entrance("out", 401)
-        return _to_login() if is_portal() or _wants_page() else _no_login()
+        return _redirect_to_login() if is_portal() or _wants_page() else _unauthorized_response()
     if is_portal():
         message = for_customers or _FOR_CUSTOMERS.get(status) or reword(message)
     if is_htmx():
@@ -110,7 +110,7 @@ def error_page(
             nav=_navigation(status),
             # Without the database, a session cookie is the only sign of a login.
             is_known=status == 503 and bool(auth.session_cookie()),  # noqa: PLR2004
-            kept=_beside_window(field),
+            kept=_params_except_time_range(field),
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004
         )
         response = make_response(page, status)
@@ -121,7 +121,10 @@ def error_page(
 
 
 def _navigation(status: int) -> dict[str, bool]:
-    """Identify a user whose request failed before that, unless that adds to the fault."""
+    """Return an error page's navigation data, looking up the user if that has not happened yet.
+
+    A 429 or 503 skips the lookup, which would add to the load.
+    """
     has_tenants = False
     if status not in {429, 503}:
         with suppress(FencepostError, psycopg.Error, SQLAlchemyError):
@@ -131,8 +134,8 @@ def _navigation(status: int) -> dict[str, bool]:
     return {"has_tenants": has_tenants}
 
 
-def _beside_window(field: str | None) -> list[tuple[str, str]] | None:
-    """Return the other parameters if From or To was refused, so that they can be corrected."""
+def _params_except_time_range(field: str | None) -> list[tuple[str, str]] | None:
+    """Return the other query parameters if From or To is invalid, for a form that corrects them."""
     if field not in {"from", "to"} or request.method != "GET":
         return None
     dropped = {*window.FIELDS, "after", "before"}
@@ -145,17 +148,17 @@ def entrance(state: str, status: int = 200, **context: object) -> Response:
 
 
 def _wants_page() -> bool:
-    """Distinguish a page request from a scraper or an event stream."""
+    """Return whether a browser wants a page, as opposed to a metrics scraper or event stream."""
     wants_page = "text/html" in request.headers.get("Accept", "text/html")
     return wants_page and "Authorization" not in request.headers
 
 
-def _no_login() -> Response:
+def _unauthorized_response() -> Response:
     headers = {**_PLAIN_TEXT, "WWW-Authenticate": "Bearer"}
     return make_response("Log in, or send a valid token.\n", 401, headers)
 
 
-def _to_login() -> Response:
+def _redirect_to_login() -> Response:
     response = make_response("", 401 if is_htmx() else 302)
     response.headers["HX-Redirect" if is_htmx() else "Location"] = login_url()
     response.headers["Vary"] = VARY
@@ -178,10 +181,14 @@ def _http(error: HTTPException) -> Response:
 def _ours(error: FencepostError) -> Response:
     status = status_of(error)
     if status == 500:  # noqa: PLR2004
-        return _defect(error)
+        return _handle_unexpected_error(error)
     message = disclosure.reason(error)
     if isinstance(error, NodeAwayError):
-        plain = OwnerAwayError.FOR_CUSTOMERS if isinstance(error, OwnerAwayError) else _MISSING
+        plain = (
+            OwnerAwayError.FOR_CUSTOMERS
+            if isinstance(error, OwnerAwayError)
+            else _NODE_AWAY_MESSAGE
+        )
         return error_page(status, message, for_customers=plain)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, TooSlowError):
         db.session().invalidate()  # SQLAlchemy may not know that the connection is dead
@@ -193,7 +200,7 @@ def _ours(error: FencepostError) -> Response:
     return response
 
 
-def _driver(error: Exception) -> Response:
+def _handle_database_error(error: Exception) -> Response:
     ours = as_ours(error) or explained(error)
     if isinstance(ours, FencepostError):
         return _ours(ours)
@@ -202,10 +209,10 @@ def _driver(error: Exception) -> Response:
         return error_page(503, "The database is read-only right now.")
     if isinstance(cause, psycopg.OperationalError):  # lock timeout or deadlock; a retry may work
         return error_page(503, "The database is busy with the same rows; try again.")
-    return _defect(error)
+    return _handle_unexpected_error(error)
 
 
-def _defect(error: Exception) -> Response:
+def _handle_unexpected_error(error: Exception) -> Response:
     """Log the traceback under an incident id, and show the user only that id."""
     incident = secrets.token_hex(4)
     log.error("web.defect incident=%s path=%s", incident, request.path, exc_info=error)
@@ -226,7 +233,7 @@ def safe_next(wanted: str | None, root: str = "") -> str:
     home = root + home_path()
     if wanted is None or not wanted.startswith("/") or wanted[1:2] in {"/", "\\"}:
         return home
-    if "\\" in wanted or _HIDDEN.search(wanted):
+    if "\\" in wanted or _SPACE_OR_CONTROL.search(wanted):
         return home
     try:
         parts = urlsplit(wanted)

@@ -44,7 +44,10 @@ class EventRow:
 
 
 def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
-    """Parse a query string. Also return the scope of its cursors. Raises InvalidInputError."""
+    """Parse the event list's filter, and return it with its cursor scope.
+
+    Raises InvalidInputError.
+    """
     given = {name: args.getlist(name) for name in _PARAMETERS}
     for name, values in given.items():
         if values[1:]:

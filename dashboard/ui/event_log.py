@@ -27,7 +27,7 @@ from fencepost.store.history.events import Label
 
 SHOWS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
 ROWS: Final = 25
-SHORT: Final = 8  # below the endpoints
+SHORT: Final = 8  # rows in the short log below the portal's list of endpoints
 _SCOPES: Final = {
     "retrying": DeliveryFilter(state=(State.RETRIED,), min_attempts=1),
     "failed": dead_letters(DeliveryFilter()),
@@ -36,7 +36,7 @@ _SCOPES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """An event on its way to one endpoint, or to none."""
+    """A line of the log: an event and one endpoint, or an event that went to no endpoint."""
 
     event_id: UUID
     event_type: str

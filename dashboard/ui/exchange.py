@@ -47,22 +47,22 @@ _MARKS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 _CHARSET: Final = re.compile(r"charset\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE)
-_DECLARED: Final = re.compile(
+_CHARSET_IN_BODY: Final = re.compile(
     rb"(?:charset|encoding)\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
 )
-_DECLARED_WITHIN: Final = 1024
+_CHARSET_SEARCH_BYTES: Final = 1024
 _TEXTUAL: Final = re.compile(r"\A\s*(?:\Z|text/)|json|xml|javascript|urlencoded", re.IGNORECASE)
 _SUPERSETS: Final = {
     "ascii": "cp1252", "iso8859-1": "cp1252", "shift_jis": "cp932", "gb2312": "gb18030",
     "gbk": "gb18030", "euc_kr": "cp949",
 }  # fmt: skip
 """The supersets that browsers use for these charsets (encoding.spec.whatwg.org)."""
-_NOT_OF_THE_WEB: Final = frozenset(
+_NON_WEB_CODECS: Final = frozenset(
     {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
 )
 _MAX_CHARACTER_BYTES: Final = 4
 _CONTROLS: Final = re.compile("[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
-_MAX_CONTROLS: Final = 0.1
+_MAX_CONTROL_CHAR_RATIO: Final = 0.1
 _MAX_HEX: Final = 4096
 _LINE: Final = 16
 _PRINTABLE: Final = range(0x20, 0x7F)
@@ -174,7 +174,8 @@ def _headers(
         attempt=number,
         token=MASK if sent.fencing_token is None else sent.fencing_token,
         signed=(at, [(name, MASK if name in secret else value) for name, value in shown]),
-        tenant=None if delivery.tenant else event.tenant,  # one to "*" has no tenant of its own
+        # A delivery to a "*" subscription has no tenant of its own.
+        tenant=None if delivery.tenant else event.tenant,
         traceparent=event.traceparent,
         custom=[
             *_masked(subscription, MASK),
@@ -198,7 +199,7 @@ def headers_to_copy(
 ) -> list[tuple[str, str]]:
     """Return the unsigned headers for sending the next attempt manually, with secrets masked.
 
-    ``tenant`` is the event's.
+    ``tenant`` is the event's tenant.
     """
     now = int(time.time())
     headers = request_headers(
@@ -268,7 +269,7 @@ def _read(data: bytes, content_type: str, *, is_cut: bool) -> tuple[str, str] | 
     for charset in _charsets(data, content_type):
         text = _try(data, charset, is_cut=is_cut)
         if text is not None:
-            is_text = len(_CONTROLS.findall(text)) <= _MAX_CONTROLS * len(text)
+            is_text = len(_CONTROLS.findall(text)) <= _MAX_CONTROL_CHAR_RATIO * len(text)
             return (text, charset) if is_text else (None, None)
     if _TEXTUAL.search(content_type):
         text = _try(data, "cp1252", is_cut=False)
@@ -283,14 +284,14 @@ def _charsets(data: bytes, content_type: str) -> Iterator[str]:
     if header := _CHARSET.search(content_type):
         yield header[1]
     yield "utf-8"
-    if declared := _DECLARED.search(data[:_DECLARED_WITHIN]):  # in HTML or XML
+    if declared := _CHARSET_IN_BODY.search(data[:_CHARSET_SEARCH_BYTES]):  # in HTML or XML
         yield declared[1].decode("ascii", "replace")
 
 
 def _try(data: bytes, charset: str, *, is_cut: bool) -> str | None:
     try:
         name = codecs.lookup(charset).name
-        if name in _NOT_OF_THE_WEB:
+        if name in _NON_WEB_CODECS:
             return None
         return data.decode(_SUPERSETS.get(name, name))
     except UnicodeDecodeError as error:
@@ -323,7 +324,7 @@ class Content:
 
     @property
     def fits_a_command(self) -> bool:
-        """Whether it survives copying from a page to a shell. HTML normalizes carriage returns."""
+        """Whether the text can be copied to a shell unchanged. HTML normalizes carriage returns."""
         return self.is_exact and "\r" not in (self.text or "")
 
 

@@ -24,7 +24,7 @@ from fencepost.deliveries.states import UNFINISHED, State
 from fencepost.errors import InvalidInputError
 from fencepost.store.lists import pin
 
-_IN_BAR: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
+_FILTER_BAR_PARAMS: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
 _LABELS: Final = {name: each.label for name, each in PARAMETERS.items()} | {"status": "status"}
 _STATUSES: Final[Mapping[str, set[str]]] = {
     "delivered": {"delivered"},
@@ -32,7 +32,7 @@ _STATUSES: Final[Mapping[str, set[str]]] = {
     "failed": {"dlq"},
 }
 """The portal's ``status`` parameter, and the states that it stands for."""
-_IN_PORTAL: Final = [name for name, each in PARAMETERS.items() if each.is_in_portal]
+_PORTAL_PARAMS: Final = [name for name, each in PARAMETERS.items() if each.is_in_portal]
 CONFIRM_FROM: Final = 100  # for this many deliveries or more, the user must type the count
 
 
@@ -66,7 +66,7 @@ class FilterForm:
 
 
 def tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, Any], bool]]:
-    """Return each status of a delivery, the filter for it, and whether that is the chosen one."""
+    """Return the status tabs: each one's label, its filter, and whether it is selected."""
     groups: dict[str, list[str]] = {"All": []}
     for state, look in presentation.STATUSES.items():
         groups.setdefault(look.label + "s" * (state is State.DLQ), []).append(state.lower())
@@ -84,7 +84,7 @@ class Chip:
     label: str
     value: str
     without_url: str
-    is_in_bar: bool  # a button or a tab shows it already
+    is_in_bar: bool  # the filter bar already shows this filter as a button or tab
 
 
 def chips(
@@ -100,7 +100,7 @@ def chips(
         for value in values:
             others = [other for other in values if other != value]
             rest: dict[str, Any] = {**params, **kept, name: others}
-            is_in_bar = is_tab if name == "state" else name in _IN_BAR and not others
+            is_in_bar = is_tab if name == "state" else name in _FILTER_BAR_PARAMS and not others
             shown = _shown(name, value, names)
             url = url_for(endpoint, **rest)
             result.append(Chip(word(_LABELS[name]), shown, url, is_in_bar))
@@ -141,7 +141,7 @@ def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     """Parse a filter from ``source`` or the query string. Raises InvalidInputError."""
     given = (request.args if source is None else source).to_dict(flat=False)
     if is_portal():
-        given = {name: given[name] for name in _IN_PORTAL if name in given}
+        given = {name: given[name] for name in _PORTAL_PARAMS if name in given}
         if status := names.one_of("status", ("", *_STATUSES)):
             given |= {"state": list(_STATUSES[status]), "discarded": ["0"]}
     return ops.deliveries.for_caller(ctx, DeliveryFilter.from_params(given, known_only=True))
@@ -171,7 +171,7 @@ def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     given = form if written is None else MultiDict(parse_qsl(written))
     scope = read_filter(given)
     if form.get("all"):
-        # An expired draft kept only the hashes of its reference.
+        # An expired draft resubmits ref_hash, because it stored only the hashes of its reference.
         return replace(scope, ref_hash=scope.ref_hash or ids("ref_hash", given.getlist("ref_hash")))
     picked = ids("pick", form.getlist("pick"))
     if not picked:

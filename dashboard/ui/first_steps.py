@@ -1,4 +1,4 @@
-"""The first steps of an installation: an event that arrives, and the practice receiver."""
+"""Onboarding hints for a new installation: publishing a first event, and the practice receiver."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from fencepost.models import Subscription
 from fencepost.store.configuration.event_types import list_event_types
 from fencepost.store.configuration.subscriptions import get_subscription
 
-_USUAL_TYPE: Final = "invoice.paid"
+_EXAMPLE_EVENT_TYPE: Final = "invoice.paid"
 
 
 class FirstEvent(NamedTuple):
-    """Where to publish an event that a subscription gets."""
+    """The API URL and form URL for publishing an event that a subscription will receive."""
 
     api_url: str
     form_url: str
 
 
 def first_event(subscription_id: UUID | None) -> FirstEvent:
-    """Choose a type and a tenant that suit a subscription, if there is one."""
-    event_type = _USUAL_TYPE
+    """Return publishing URLs with an event type and tenant that match the subscription, if any."""
+    event_type = _EXAMPLE_EVENT_TYPE
     tenant = None
     if subscription_id:
         subscription = get_subscription(connection(), subscription_id)
@@ -44,14 +44,14 @@ def first_event(subscription_id: UUID | None) -> FirstEvent:
 
 def _type_for(subscription: Subscription) -> str:
     patterns = subscription.event_types
-    for name in (_USUAL_TYPE, *(each.name for each in list_event_types(connection()))):
+    for name in (_EXAMPLE_EVENT_TYPE, *(each.name for each in list_event_types(connection()))):
         if any(fnmatchcase(name, pattern) for pattern in patterns):
             return name
     return patterns[0].replace("*", "example")
 
 
 def has_practice() -> bool:
-    """Return whether this reader is offered the practice receiver."""
+    """Return whether the current user is offered the practice receiver."""
     return bool(runtime().settings.practice_port) and not is_portal() and not g.actor.tenant
 
 
@@ -62,5 +62,5 @@ def is_practice(subscription: Subscription) -> bool:
 
 
 def practice_status() -> int | None:
-    """Return what the practice receiver answers, or None if it is not running."""
+    """Return the HTTP status that the practice receiver returns, or None if it is not running."""
     return practice.read_status(runtime().settings.practice_port)

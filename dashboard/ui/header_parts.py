@@ -1,4 +1,4 @@
-"""The values of header templates' parts, for requests that are shown or forwarded."""
+"""Fills in the placeholders of header templates, for requests that are shown or forwarded."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def read_values(
     refs: Mapping[str, str],
     delivery_id: UUID,
 ) -> dict[str, str]:
-    """Return ``templates.values_of``, with the label that the catalogue has now."""
+    """Return the values of the templates' placeholders, using the event type's current label."""
     labels = read_type_labels(connection(), [sent_type]) if templates.use_label(lines) else {}
     return templates.values_of(
         lines,
@@ -41,7 +41,7 @@ def read_values(
 def masked_headers(
     subscription: Subscription, delivery: Delivery, *, tenant: str | None, timestamp: int, mask: str
 ) -> list[Header]:
-    """Return a delivery's headers from templates, with ``mask`` for all that needs the secret."""
+    """Render a delivery's header templates, with ``mask`` for each part that needs the secret."""
     lines = subscription.header_templates
     refs = {}
     if templates.use_refs(lines):

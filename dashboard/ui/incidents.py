@@ -1,4 +1,4 @@
-"""What the pages of incidents decide: their filter, the next step, and how a line looks."""
+"""View logic for incident pages: the list filter, the suggested next step and the timeline."""
 
 from __future__ import annotations
 
@@ -56,11 +56,14 @@ _MARKS: Final[Mapping[str, tuple[str, str]]] = {
     StepKind.RELAPSED: ("bad", "loop"),
     StepKind.REMOVED: ("quiet", "square"),
 }
-"""The tone and the icon of each kind of line."""
+"""The colour tone and icon of each kind of timeline entry."""
 
 
 def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str]:
-    """Parse a query string. Also return the scope of its cursors. Raises InvalidInputError."""
+    """Parse the incident list's filter, and return it with its cursor scope.
+
+    Raises InvalidInputError.
+    """
     given = {name: args.getlist(name) for name in ("tenant", "sub", "from", "to", "unsettled")}
     for name, values in given.items():
         if values[1:]:
@@ -102,7 +105,7 @@ def lasted(incident: Incident) -> str:
 
 
 class Count(NamedTuple):
-    """A figure of an incident's account, and the list of exactly those deliveries."""
+    """A count of an incident's deliveries with one outcome, and the URL that lists them."""
 
     name: str
     label: str
@@ -111,7 +114,7 @@ class Count(NamedTuple):
 
 
 def counts(story: Story) -> list[Count]:
-    """Return the figures of an incident's account."""
+    """Return the counts of the deliveries that an incident affected, in total and by outcome."""
     account = story.account
     id_ = story.incident.id
     labels = {"arrived": "Arrived since", "waiting": "Waiting", "dead": word("Dead letters")}
@@ -134,7 +137,7 @@ def _list_url(scope: DeliveryFilter) -> str:
 
 @dataclass(frozen=True, slots=True)
 class NextStep:
-    """What to do about an incident. ``button`` labels the one that sends what is missing."""
+    """Advice on an incident. ``button`` labels the button that sends the missing events."""
 
     advice: str
     tone: str
@@ -156,10 +159,10 @@ def next_step(story: Story) -> NextStep | None:
         then = " Then send what is missing." if account.missing else ""
         button = None if story.is_replaying else send
         return NextStep(f"{_repair(story)}{then}".strip(), "bad", button)
-    return _after_the_repair(story, send)
+    return _next_step_after_recovery(story, send)
 
 
-def _after_the_repair(story: Story, send: str | None) -> NextStep:
+def _next_step_after_recovery(story: Story, send: str | None) -> NextStep:
     account = story.account
     if account.dead and not story.is_replaying:
         return NextStep("What has failed is not sent again until you ask for it.", "warn", send)
@@ -190,7 +193,7 @@ class Line:
 
 
 def lines(story: Story) -> Sequence[Line]:
-    """Return the timeline for this reader."""
+    """Return the incident's timeline, worded for an operator or, in the portal, a customer."""
     return [_line(entry) for entry in timeline(story, for_customer=is_portal())]
 
 

@@ -21,7 +21,8 @@ class CollapseWhitespace(Extension):
 
     def filter_stream(self, stream: TokenStream) -> Iterator[Token]:
         """Yield the template's tokens, with its text collapsed."""
-        if not (stream.name or "").endswith(".html"):  # code samples are text
+        # Other templates are code samples, whose whitespace matters.
+        if not (stream.name or "").endswith(".html"):
             yield from stream
             return
         is_preformatted = False

@@ -25,7 +25,7 @@ from flask import (
     send_file,
     url_for,
 )
-from werkzeug.utils import cached_property  # Python 3.11's has one lock for all requests
+from werkzeug.utils import cached_property  # functools' has a shared lock in Python 3.11
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
@@ -66,8 +66,9 @@ from fencepost.store.installation.environment import Environment
 from fencepost.text import keep_lines
 
 YEAR_SECONDS: Final = 365 * 86400
-_FONT: Final = ".woff2"  # a stylesheet names it, so its name has a version instead of a hash
-_SERVED: Final = frozenset({".css", ".js", ".svg", _FONT})
+# CSS refers to fonts by name, so their names have a version instead of a content hash.
+_FONT: Final = ".woff2"
+_SERVED_SUFFIXES: Final = frozenset({".css", ".js", ".svg", _FONT})
 _TYPES: Final = {**IMAGE_TYPES, _FONT: "font/woff2"}  # not every Python knows WebP and WOFF2
 _MACROS: Final = {
     "ui": "_ui.html",
@@ -75,11 +76,11 @@ _MACROS: Final = {
     "filters": "_filters.html",
     "list_of": "deliveries/_rows.html",
 }
-"""They are globals, so that a block that is rendered on its own can use them too."""
+"""Macro files, registered as Jinja globals so that a block rendered on its own can use them."""
 _MAX_RUNNING: Final = 3
-_BELONGS_TO: Final = {"discards": "dlq", "docs": "event_types"}
+_NAV_SECTIONS: Final = {"discards": "dlq", "docs": "event_types"}
 """The navigation section for pages that have no link of their own."""
-_IN_PORTAL_BELONGS_TO: Final = {"deliveries": "events"}
+_PORTAL_NAV_SECTIONS: Final = {"deliveries": "events"}
 
 
 class Navigation:
@@ -94,7 +95,7 @@ class Navigation:
 
     @cached_property
     def environment(self) -> Environment | None:
-        """The database's environment, if workers hold back because theirs is another."""
+        """The database's environment, if a mismatch with the configured one stops the workers."""
         name = runtime().settings.environment
         with suppress(NodeAwayError):
             found = ctx.each(lambda conn: environment.read(conn, name))
@@ -139,7 +140,8 @@ def init_app(app: Flask) -> None:
     app.jinja_env.globals["query_string"] = partial(
         urlencode, doseq=True, safe="/", quote_via=quote
     )
-    for name, template in _MACROS.items():  # last, because each sees only the globals before it
+    # Load macros last: each file sees only the globals defined before it.
+    for name, template in _MACROS.items():
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module
     app.register_blueprint(choices.blueprint)
     app.context_processor(_context)
@@ -162,7 +164,10 @@ def _logo() -> str:
 
 
 def _is_for_operators(actor: Actor | None) -> bool:
-    """A token that was refused, and so is no actor, may be a tenant's."""
+    """Return whether a page may show details that are meant only for operators.
+
+    A request with a rejected token has no actor, but may come from a tenant.
+    """
     if actor is None:
         return not is_portal() and "Authorization" not in request.headers
     return actor.tenant is None
@@ -171,7 +176,7 @@ def _is_for_operators(actor: Actor | None) -> bool:
 def _context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
-    belongs_to = _IN_PORTAL_BELONGS_TO if is_portal() else _BELONGS_TO
+    belongs_to = _PORTAL_NAV_SECTIONS if is_portal() else _NAV_SECTIONS
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
@@ -182,7 +187,8 @@ def _context() -> dict[str, Any]:
         "cookie_prefix": cookie_prefix(),
         "is_partitioned": cookie_options()["partitioned"],
         "nav": Navigation(),
-        "nodes_missed": fleet.away(),  # by the view, before the navigation asks them
+        # The nodes that the view missed, before the navigation runs its own queries.
+        "nodes_missed": fleet.away(),
         "now": g.get("now"),
         "section": f"{belongs_to.get(name, name)}.index",  # the navigation link to highlight
         "prefs": chosen(),
@@ -240,7 +246,7 @@ PREFERENCES: Final[Mapping[str, Preference]] = {
 def chosen() -> Mapping[str, str]:
     """Return this browser's preferences, with defaults for missing or invalid values."""
     cookies = {name: request.cookies.get(cookie(name), "") for name in PREFERENCES}
-    if is_portal():  # a product asks for the theme of the page around the frame
+    if is_portal():  # the embedding application may pass its own page's theme in the URL
         cookies["theme"] = request.args.get("theme", cookies["theme"])
     return {
         name: cookies[name] if cookies[name] in one.values else one.default
@@ -286,7 +292,7 @@ class Assets:
     def __init__(self, folder: Path, added: Mapping[str, bytes] | None = None) -> None:
         self.names: dict[str, str] = {}  # plain name to hashed name
         self._files: dict[str, bytes] = {}
-        paths = (path for path in sorted(folder.rglob("*")) if path.suffix in _SERVED)
+        paths = (path for path in sorted(folder.rglob("*")) if path.suffix in _SERVED_SUFFIXES)
         found = {str(path.relative_to(folder)): path.read_bytes() for path in paths}
         for name, content in {**found, **(added or {})}.items():
             stem, _, suffix = name.rpartition(".")
@@ -333,7 +339,7 @@ def file(name: str) -> Response:
 @public
 @portal_only
 def embed_script() -> Response:
-    """Serve the script that applications include, under a name that stays the same."""
+    """Serve the portal's embed script at a stable URL, without a content hash."""
     response = file(_assets().names["embed.js"])
     response.headers["Cache-Control"] = "public, max-age=600"
     del response.headers["Expires"], response.headers["Content-Disposition"]

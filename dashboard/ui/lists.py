@@ -47,13 +47,13 @@ from fencepost.text import format_moment, keep_lines
 LIMITS: Final = sorted(map(int, PREFERENCES["rows"].values))
 MAX_NEW: Final = 100
 END: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
-_DIGITS: Final = 3  # significant digits of an estimate
+_SIGNIFICANT_DIGITS: Final = 3  # significant digits of an estimate
 
 MAX_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
 BATCH: Final = 1_000  # rows per export query, about 10 ms
 _COUNT_TIMEOUT: Final = "500 ms"  # after this, the file name omits the total
 _EVERYTHING: Final = 2**62
-_FORMULA: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001  # Excel accepts full-width too
+_FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001  # Excel accepts full-width too
 _BYTE_ORDER_MARK: Final = "\ufeff"  # without it, Excel assumes the locale's encoding
 _HEAD: Final = (
     "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
@@ -111,7 +111,7 @@ def read_listing(
     ``usual`` is the time window if there is no filter at all; ``from=`` means all time. ``kept``
     holds parameters other than filters that every link preserves.
     """
-    wanted = _read_filter_or_usual(usual)
+    wanted = _read_filter_or_default(usual)
     scope = dead_letters(wanted) if is_dlq else wanted
     chosen = replace(wanted, state=(), discarded=None) if is_dlq else wanted
     limit = _limit()
@@ -122,7 +122,7 @@ def read_listing(
     to_share = pinned_url(conn, endpoint, chosen, kept)
     page = _read_page(scope, limit, after=after, before=before)
     is_usual = usual is not None and chosen == DeliveryFilter(since=usual)
-    query = {**({} if is_usual else _explicit(params, usual)), **kept}
+    query = {**({} if is_usual else _params_or_all_time(params, usual)), **kept}
     if limit != rows_per_page():
         query["limit"] = limit
 
@@ -156,7 +156,7 @@ def read_listing(
     )
 
 
-def _read_filter_or_usual(usual: timedelta | None) -> DeliveryFilter:
+def _read_filter_or_default(usual: timedelta | None) -> DeliveryFilter:
     wanted = read_filter()
     if usual is not None and wanted == DeliveryFilter() and "from" not in request.args:
         return replace(wanted, since=usual)
@@ -186,8 +186,10 @@ def _read_page(
     )
 
 
-def _explicit(params: Mapping[str, list[str]], usual: timedelta | None) -> Mapping[str, Any]:
-    """Return a filter's parameters. An empty one says ``from=``, or it would mean ``usual``."""
+def _params_or_all_time(
+    params: Mapping[str, list[str]], usual: timedelta | None
+) -> Mapping[str, Any]:
+    """Return a filter's parameters, or ``from=`` if it has none, to bypass the default window."""
     return {"from": [""]} if usual and not params else params
 
 
@@ -289,14 +291,14 @@ def _received(scope: DeliveryFilter) -> int | None:
         )
 
     count = sum(fleet.each(read, ops.deliveries.nodes_for(ctx, scope)))
-    return round(count, _DIGITS - len(str(count))) if count > COUNT_CAP else None
+    return round(count, _SIGNIFICANT_DIGITS - len(str(count))) if count > COUNT_CAP else None
 
 
 # CSV export
 
 
 def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
-    """Stream the matching deliveries as CSV. The file name says what it lacks."""
+    """Stream the matching deliveries as CSV. The file name says if the export is incomplete."""
     scope = pin(connection(), scope)
     total = _count(scope)
     if total is None or total > MAX_ROWS:
@@ -325,7 +327,7 @@ def csv_lines(rows: Iterable[Iterable[object]]) -> str:
 def cell(value: object) -> str:
     """Escape a cell against spreadsheet formulas and terminal control sequences."""
     text = "" if value is None else keep_lines(str(value))
-    return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA) else text
+    return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA_PREFIXES) else text
 
 
 def _count(scope: DeliveryFilter) -> int | None:
@@ -356,7 +358,8 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
     while True:
         names = names_of({row.subscription_id for row in page.rows})
         references = ops.deliveries.read_references(ctx, scope, page.rows)
-        if fleet.away() != away:  # fail the download, because its name promises more
+        # A node went down: abort, as the file name does not say its rows are missing.
+        if fleet.away() != away:
             raise ctx.node_away(*fleet.away())
         db.session.remove()  # release the connection while the client downloads
         yield csv_lines(

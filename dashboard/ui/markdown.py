@@ -1,4 +1,4 @@
-"""Descriptions in Markdown. HTML in them stays text, and they load nothing."""
+"""Renders Markdown descriptions safely: raw HTML is escaped, and images are disabled."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ def as_html(text: object) -> Markup:
     parser = _parser()
     tokens = parser.parse(keep_lines(str(text)))
     for token in tokens:
-        token.attrs.pop("style", None)  # a column's alignment, which the page's policy forbids
+        token.attrs.pop("style", None)  # a table column's alignment; the CSP forbids inline styles
         if token.type in {"heading_open", "heading_close"}:
             token.tag = "p"
             token.attrs = {"class": "heading"} if token.nesting > 0 else {}
         for link in (each for each in token.children or () if each.type == "link_open"):
             link.attrs |= {"target": "_blank", "rel": "noopener noreferrer"}
-    return Markup(parser.renderer.render(tokens, parser.options, {}))  # noqa: S704 - escaped by it
+    return Markup(parser.renderer.render(tokens, parser.options, {}))  # noqa: S704 - HTML is escaped
 
 
 def as_plain(text: str) -> str:
-    """Return a description's words, for a list or a menu."""
+    """Return a description as plain text, for a list or a menu."""
     if not any(mark in text for mark in "*_`[#&\\>"):
         return text
     spans = (span for block in _parser().parse(text) for span in (*(block.children or ()), None))

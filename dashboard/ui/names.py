@@ -19,13 +19,17 @@ from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.diagnosis import full_name
 
-MAX_CHOICES: Final = 500  # in a form; other subscriptions link to it from their own page
+# The most subscriptions that a form's menu lists. The rest link to the form from their own page.
+MAX_CHOICES: Final = 500
 _MAX_PACKED_IDS: Final = 100
 _WIDTH: Final = 22  # 16 bytes in base64 without padding
 
 
 def names_of(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UUID, str]:
-    """Return subscription names by id, omitting unknown ids. A bound user gets no tenants."""
+    """Return subscription names by id, omitting unknown ids.
+
+    ``with_tenants`` prefixes each name with its tenant, except for a tenant-bound user.
+    """
     if not ids:
         return {}
     query = select(Subscription.id, Subscription.name, Subscription.tenant)
@@ -74,7 +78,7 @@ def read_id(text: str, thing: str) -> UUID:
 
 
 def opened() -> UUID | None:
-    """Return the delivery that the address asks to show beside its list, if any."""
+    """Return the id of the delivery that ``?open=`` asks to show beside the list, if any."""
     return parse_id(request.args.get("open", ""))
 
 
@@ -113,12 +117,12 @@ def unpack_ids(text: str) -> list[UUID]:
 
 
 def locate_delivery(text: str) -> UUID:
-    """Parse a delivery's id, and make its node the request's own. Raises NodeAwayError."""
+    """Parse a delivery's id, and switch the request to its node. Raises NodeAwayError."""
     return ops.deliveries.locate(ctx, read_id(text, "delivery"))
 
 
 def locate_event(text: str) -> UUID:
-    """Parse an event's id, and make its node the request's own. Raises NodeAwayError."""
+    """Parse an event's id, and switch the request to its node. Raises NodeAwayError."""
     return ops.deliveries.locate_event(ctx, read_id(text, "event"))
 
 

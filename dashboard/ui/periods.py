@@ -30,8 +30,8 @@ COMPARISONS: Final = {
     "day": "yesterday",
     "week": "last week",
 }
-_SHORTEST: Final = timedelta(minutes=15)
-_LONGER: Final = (timedelta(hours=6), *(timedelta(days=days) for days in (1, 7, 30)))
+_SHORTEST_PERIOD: Final = timedelta(minutes=15)
+_LONGER_PERIODS: Final = (timedelta(hours=6), *(timedelta(days=days) for days in (1, 7, 30)))
 _MAX_STEPS: Final = 60
 _STEPS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
@@ -52,7 +52,7 @@ class Period:
     seg: str  # the segment whose percentiles are charted
     tenant: str | None = None  # as given in the URL
     vs: str = ""  # one of COMPARISONS
-    is_default: bool = False  # it starts at DEFAULT, which is what fits the data
+    is_default: bool = False  # the period is DEFAULT and needs no ``from`` in URLs
 
     @property
     def whose(self) -> str | None:
@@ -70,7 +70,7 @@ class Period:
         return Window(first_step(self.window, self.step), self.window.until)
 
     def minutes_of(self, created_at: datetime | None) -> float:
-        """Return the minutes of data: from a whole minute, but not before ``created_at``."""
+        """Return the period's minutes, from a whole minute but not before ``created_at``."""
         since = self.window.since.replace(second=0, microsecond=0)
         since = max(since, created_at or since)
         return max(1.0, (self.window.until - since) / timedelta(minutes=1))
@@ -106,7 +106,7 @@ class Period:
 
     @property
     def counted(self) -> Window:
-        """The whole rollups that make up the period's figures."""
+        """The period widened to whole rollups, which is what its figures actually cover."""
         since, until = self.window.since, self.window.until
         return Window(floor(since, resolution(since)), ceil(until, resolution(until)))
 
@@ -132,7 +132,7 @@ class Period:
 
 
 def resolution(at: datetime) -> timedelta:
-    """Return the length of the rollups that hold a time."""
+    """Return the size of the rollups that cover a time: a minute, or an hour for older data."""
     return HOUR if at < floor(g.now - MINUTES_KEPT, HOUR) else MINUTE
 
 
@@ -148,7 +148,8 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     until = read.moment("to", request.args.get("to") or None)
     seg = one_of("seg", (TOTAL, *(kind for kind in MEASURES if kind != TOTAL)))
     now = cast("datetime", g.now)
-    default = None if asked else DEFAULT  # a live region's page names every other range
+    # Live regions (/_f/) need no default fitted to the data: their page passes any other range.
+    default = None if asked else DEFAULT
     if not request.path.startswith("/_f/") and asked in {None, DEFAULT}:
         default = _fit(sub, tenant, now) if until is None else DEFAULT
     since = asked or default or DEFAULT
@@ -168,20 +169,22 @@ def _read_tenant(*, allow_every: bool) -> str | None:
 
 
 def _fit(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
-    """Return ``DEFAULT``, or less if all deliveries are newer, or more if all are older."""
+    """Choose a default period: shorter if all deliveries are recent, longer if all are old."""
     whose = tenant or g.actor.tenant
     times = [
-        time_of(id_) for ids in fleet.each(partial(_first_and_last, sub, whose)) for id_ in ids
+        time_of(id_)
+        for ids in fleet.each(partial(_first_and_last_delivery_ids, sub, whose))
+        for id_ in ids
     ]
     if not times:
         return DEFAULT
-    if now - min(times) < _SHORTEST:
-        return _SHORTEST
+    if now - min(times) < _SHORTEST_PERIOD:
+        return _SHORTEST_PERIOD
     age = now - max(times)
-    return next((length for length in (DEFAULT, *_LONGER) if age < length), DEFAULT)
+    return next((length for length in (DEFAULT, *_LONGER_PERIODS) if age < length), DEFAULT)
 
 
-def _first_and_last(sub: UUID | None, tenant: str | None) -> list[UUID]:
+def _first_and_last_delivery_ids(sub: UUID | None, tenant: str | None) -> list[UUID]:
     ids = select(Delivery.id).limit(1)
     if sub is not None:
         ids = ids.where(Delivery.subscription_id == sub)

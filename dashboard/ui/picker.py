@@ -36,24 +36,26 @@ class Group:
 def event_groups() -> list[Group]:
     """Group the described types, by their first word if they name no group."""
     types = described_types()
-    sizes = Counter(_family(each) for each in types)
+    sizes = Counter(_prefix_pattern(each) for each in types)
     members = defaultdict(list)
     for each in types:
-        members[each.group or (each.name.split(".")[0] if _family(each) else "Other")].append(each)
+        members[
+            each.group or (each.name.split(".")[0] if _prefix_pattern(each) else "Other")
+        ].append(each)
     groups = []
     for name in sorted(members, key=str.casefold):
-        family, *others = {_family(each) for each in members[name]}
+        family, *others = {_prefix_pattern(each) for each in members[name]}
         is_whole = not others and sizes[family] == len(members[name]) > 1
         groups.append(Group(name, members[name], family if is_whole else None))
     return groups
 
 
 def described_types() -> list[EventType]:
-    """Load the described types. A tenant gets its own, and a stranger no private one."""
+    """Load the described event types that the caller may see. Private types need a login."""
     return [each for each in list_event_types(connection()) if "actor" in g or not each.is_private]
 
 
-def _family(event_type: EventType) -> str | None:
+def _prefix_pattern(event_type: EventType) -> str | None:
     first, dot, _ = event_type.name.partition(".")
     return f"{first}.*" if dot else None
 
@@ -65,7 +67,7 @@ class Form:
     groups: Sequence[Group]
     chosen: Collection[str]
     typed: Sequence[str]  # chosen patterns that have no checkbox
-    warned: str  # unknown patterns that the next save keeps
+    warned: str  # unknown patterns that the user was warned about, so the next save accepts them
     is_short: bool
 
     def is_open(self, group: Group) -> bool:
@@ -90,7 +92,8 @@ def picker_form(saved: str) -> Form:
 def read_patterns(saved: str = "") -> str:
     """Return the submitted patterns, separated by spaces; ``saved`` if only the order differs.
 
-    Raises InvalidInputError if all saved ones were taken away, which would send every event.
+    Raises InvalidInputError if all saved patterns were removed, since an empty list would match
+    every event.
     """
     picked = request.form.getlist("picked")
     typed = request.form.get("event_types", "").replace(",", " ").split()

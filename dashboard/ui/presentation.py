@@ -80,7 +80,7 @@ def in_zone(sentence: str) -> str:
     def move(found: re.Match[str]) -> str:
         try:
             return exact(datetime.fromisoformat(found[0]))
-        except ValueError:  # a reason that somebody typed
+        except ValueError:  # not a real date, as in a reason that a user typed
             return found[0]
 
     return _UTC_TIME.sub(move, sentence)
@@ -229,7 +229,7 @@ STATES: Final[Mapping[str, Look]] = {
     Fact.DISCARDED: Look("discarded", "quiet", "bin"),
     FENCED_OUT: Look("fenced out", "fenced", "noentry"),
 }
-"""The rows of a trail."""
+"""How each kind of trail row is displayed."""
 
 FILTERED: Final = Look("filtered out", "quiet", "square")
 NOT_SENT: Final = Look("Not sent", "quiet", "square")
@@ -243,7 +243,7 @@ TRIALS: Final[Mapping[str, Look]] = {
     "transform_failed": Look("transformation fails", "bad", "cross"),
     "not_tried": Look("not tried", "warn", "clock"),
 }
-"""The outcomes of trying expressions on a past event."""
+"""How each result of trying a filter or transformation on a past event is displayed."""
 
 TRANSFORMS: Final = {"slack": "Slack", "teams": "Microsoft Teams", "discord": "Discord"}
 
@@ -254,7 +254,7 @@ STATUSES: Final[Mapping[State, Look]] = {
     State.DELIVERED: Look("Delivered", "quiet", "check"),
     State.DLQ: Look("Dead letter", "bad", "dead"),
 }
-"""The current state of a delivery."""
+"""How a delivery's current state is displayed."""
 
 CAUSES: Final[Mapping[str, str]] = {
     ErrorClass.HTTP_5XX: "The endpoint answered with an error",
@@ -303,7 +303,7 @@ FIGURES: Final[Mapping[str, str]] = {
 }
 """What each value of the filter ``counted`` is called, in charts too."""
 
-_PLAIN_STATUSES: Final[Mapping[str, Look]] = {
+_PORTAL_STATUSES: Final[Mapping[str, Look]] = {
     **dict.fromkeys(State, Look("Pending", "quiet", "clock")),
     **dict.fromkeys(HELD, Look("Sending", "busy", "arrow")),
     State.DELIVERED: Look("Delivered", "quiet", "check"),
@@ -311,7 +311,7 @@ _PLAIN_STATUSES: Final[Mapping[str, Look]] = {
     Fact.FAILED: Look("Retrying", "warn", "loop"),
     Fact.DISCARDED: Look("Cancelled", "quiet", "square"),
 }
-_PLAIN_SEGMENTS: Final = {
+_PORTAL_SEGMENTS: Final = {
     SegmentKind.INGEST: "event created",
     SegmentKind.WAITING: "in our queue",
     SegmentKind.SLEEPING: "retry scheduled",
@@ -320,7 +320,7 @@ _PLAIN_SEGMENTS: Final = {
     SegmentKind.IN_FLIGHT: "waiting for your server",
     SegmentKind.PARKED: "no further attempts",
 }
-_PLAIN_WAITS: Final[Mapping[str | None, str]] = {
+_PORTAL_WAITS: Final[Mapping[str | None, str]] = {
     "slot": "waiting for other requests to finish",
     "rate": "waiting for the rate limit",
     "order": "waiting for an earlier delivery",
@@ -374,7 +374,7 @@ OUTCOMES: Final[Mapping[str, Look]] = {
     "denied": Look("Denied", "bad", "noentry"),
     "refused": Look("Refused", "warn", "cross"),
 }
-"""The entries of the audit log."""
+"""How the outcome of an audit log entry is displayed."""
 
 
 def status(delivery: Delivery) -> Look:
@@ -385,8 +385,8 @@ def status(delivery: Delivery) -> Look:
     if not is_portal():
         return _DISCARDED if delivery.discarded_at else STATUSES[state]
     if state is State.RETRIED and delivery.last_error:
-        return _PLAIN_STATUSES[Fact.FAILED]
-    return _PLAIN_STATUSES[Fact.DISCARDED if delivery.discarded_at else state]
+        return _PORTAL_STATUSES[Fact.FAILED]
+    return _PORTAL_STATUSES[Fact.DISCARDED if delivery.discarded_at else state]
 
 
 def result(delivery: Delivery) -> str:
@@ -406,7 +406,7 @@ def certificate(expires_at: datetime | None, now: datetime) -> Look | None:
 
 
 def cause(error: str | None) -> str:
-    """Name a class of failure, also one that only a later version knows."""
+    """Return an error class's label, deriving one for a class that this version does not know."""
     return CAUSES.get(error or "", (error or "unknown").replace("_", " ").capitalize())
 
 
@@ -423,8 +423,8 @@ def plural(number: int, one: str, many: str | None = None) -> str:
 
 
 def segment_look(kind: SegmentKind) -> Look:
-    """Return how a kind of segment is shown to this reader."""
-    return replace(SEGMENTS[kind], label=_PLAIN_SEGMENTS[kind]) if is_portal() else SEGMENTS[kind]
+    """Return how a kind of segment is displayed, with simpler labels in the portal."""
+    return replace(SEGMENTS[kind], label=_PORTAL_SEGMENTS[kind]) if is_portal() else SEGMENTS[kind]
 
 
 def row_look(row: TrailRow) -> Look:
@@ -438,7 +438,7 @@ def row_look(row: TrailRow) -> Look:
 def segment_label(segment: Segment) -> str:
     """Return a segment's label, including the reason for a wait."""
     if is_portal():
-        return _PLAIN_WAITS.get(segment.waited_for, _PLAIN_SEGMENTS[segment.kind])
+        return _PORTAL_WAITS.get(segment.waited_for, _PORTAL_SEGMENTS[segment.kind])
     if segment.is_tenant_wait:
         return f"waiting for {wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
     if segment.kind is SegmentKind.WAITING and (

@@ -89,7 +89,7 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
     attempt, said = _read_message(found.delivery_id, found.attempt)
     hint = _hint(found.delivery_id, found.attempt, found.status, found.error, said)
     if is_portal():
-        said = _plainly(found.status, found.error, said)
+        said = _outcome_for_customer(found.status, found.error, said)
     return LastFailure(
         found.delivery_id,
         attempt,
@@ -103,7 +103,7 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
 def read_outcome(delivery: Delivery) -> str:
     """Return how a delivery's last attempt ended, in plain words."""
     _, said = _read_message(delivery.id, delivery.attempt_count)
-    return _plainly(delivery.last_status, delivery.last_error, said)
+    return _outcome_for_customer(delivery.last_status, delivery.last_error, said)
 
 
 def read_hint(delivery: Delivery) -> str:
@@ -115,7 +115,7 @@ def read_hint(delivery: Delivery) -> str:
 
 
 def _hint(id_: UUID, attempt: int, status: int | None, error: str | None, said: str | None) -> str:
-    """A redirect's target comes from the answer, so it reaches only those who may read that."""
+    """Return advice on a failure. It names a redirect's target only if the user may see that."""
     answer = read_visible_response(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
     targets = (v for name, v in (answer.headers if answer else ()) if name.lower() == "location")
     return customer_wording.hint(status, error, said, next(map(mask_url, targets), None))
@@ -130,7 +130,7 @@ def _read_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | No
     return attempt, next((row.error_message for row in rows if row.state == Fact.FAILED), None)
 
 
-def _plainly(status: int | None, error: str | None, said: str | None) -> str:
+def _outcome_for_customer(status: int | None, error: str | None, said: str | None) -> str:
     answer = f": {said}" if said and error == ErrorClass.TOKEN_UNAVAILABLE else ""
     return customer_wording.outcome(status, error) + answer
 

@@ -28,12 +28,12 @@ class Row(NamedTuple):
     label: events.Label
     line: lines.Line
     outcome: str
-    fenced: int  # writes
+    fenced: int  # the number of fenced writes
 
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """Deliveries, and the nodes that have them. Iterating reads the rest, in two statements."""
+    """A list's deliveries and their nodes. Iterating loads labels and trails in two queries."""
 
     deliveries: Sequence[Delivery]
     nodes: Sequence[Node] | None
@@ -46,7 +46,7 @@ class Rows:
 
     @classmethod
     def refreshed(cls, deliveries: Sequence[Delivery], nodes: Sequence[Node]) -> Rows:
-        """Return rows on the scale that their list's heading shows. Raises InvalidInputError."""
+        """Return rows on the time scale that the page already shows. Raises InvalidInputError."""
         return cls(deliveries, nodes, lines.Scale(int(one_of("end", [*map(str, lines.TICKS)]))))
 
     def count_fenced(self) -> int:
@@ -55,7 +55,7 @@ class Rows:
         return sum(ctx.each(lambda conn: count_fenced(conn, ids), self.nodes))
 
     def __iter__(self) -> Iterator[Row]:
-        """Read the references and the trails."""
+        """Load the events' labels and the trails, and yield a row for each delivery."""
         labels, marks = self._read()
         for row in self.deliveries:
             # The trail may have grown since the delivery was read.

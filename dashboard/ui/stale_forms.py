@@ -1,7 +1,7 @@
 """Refuses an edit form whose saved values have changed since it was opened.
 
-A form sends every field back, so saving it would undo the other edit. The two edits are not merged
-unseen either: one may set a new URL, and the other a credential that is meant for the old one.
+A form submits every field, so saving it would undo the other edit. Nor are the two edits merged
+without review: one may set a new URL, and the other a credential that is meant for the old URL.
 """
 
 from __future__ import annotations
@@ -18,22 +18,23 @@ from fencepost.errors import InvalidInputError
 
 _FIELD: Final = "was"
 UNSEEN: Final = "*"
-"""Ends the name of a value that belongs to a field, but is not shown in it."""
+"""The suffix for the name of a saved value that its field does not show, such as a secret."""
 _LISTS: Final = {"event_types": " ", "headers": "\n"}
 """The fields that are merged item by item, and what separates their items."""
 _MAX_QUOTE_LENGTH: Final = 100
 
 
 def stamp(saved: Mapping[str, str]) -> str:
-    """Return the value for a form's hidden field. A form that is shown again keeps its own."""
+    """Return hashes of the saved values for a hidden field. A resubmitted form keeps its hashes."""
     return request.form.get(_FIELD) or _stamp(saved)
 
 
 def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
-    """Raise InvalidInputError if the submitted form was opened with other values than these.
+    """Raise InvalidInputError if the saved values have changed since the form was opened.
 
-    ``request.form`` then has the newer values wherever the user left the old ones, so that the
-    form can be shown and saved again. ``typed`` overrides inputs, to join several in one.
+    ``request.form`` is then updated with the new values in the fields that the user did not edit,
+    so that it can be shown and saved again. ``typed`` overrides form fields, for values that are
+    made up of several inputs.
     """
     was = dict(parse_qsl(stamp(saved)))
     form = request.form.to_dict() | typed

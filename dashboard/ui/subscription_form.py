@@ -23,10 +23,16 @@ from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.options import OPTIONS, Option
 from fencepost.subscriptions.spec import BACKOFF
 
-_IN_FORM: Final = {name: option for name, option in OPTIONS.items() if option.form}
-_OF_OPERATORS: Final = tuple(name for name, option in _IN_FORM.items() if not option.by_customers)
+_FORM_OPTIONS: Final = {name: option for name, option in OPTIONS.items() if option.form}
+_OPERATOR_FIELDS: Final = tuple(
+    name for name, option in _FORM_OPTIONS.items() if not option.by_customers
+)
 """The fields that the portal neither shows nor reads."""
-_OF_EVERYONE: Final = ("url", "headers", *(name for name in _IN_FORM if name not in _OF_OPERATORS))
+_COMMON_FIELDS: Final = (
+    "url",
+    "headers",
+    *(name for name in _FORM_OPTIONS if name not in _OPERATOR_FIELDS),
+)
 _OAUTH2: Final = (
     "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
 )  # fmt: skip
@@ -50,22 +56,22 @@ _LABELS: Final = {
     "set retry_preset to null": 'choose "no preset"',
 }
 """What the form calls the API's fields."""
-_API_WORDS: Final = re.compile(
+_API_FIELD_NAMES: Final = re.compile(
     "|".join(rf"(?<!\S){name}\b" for name in _LABELS if "_" in name or name == "oauth2")
 )
 
 
 def list_inputs() -> tuple[str, ...]:
-    """Return the inputs that show their own errors."""
-    own = () if is_portal() else ("tenant", *_OF_OPERATORS)
-    return ("name", *_OF_EVERYONE, *_OAUTH2, "certificate", "key", *own)
+    """Return the names of the inputs whose errors are shown next to them."""
+    own = () if is_portal() else ("tenant", *_OPERATOR_FIELDS)
+    return ("name", *_COMMON_FIELDS, *_OAUTH2, "certificate", "key", *own)
 
 
 def list_options(group: str) -> list[Option]:
     """Return the options that the form shows in a group."""
     return [
         option
-        for option in _IN_FORM.values()
+        for option in _FORM_OPTIONS.values()
         if option.form and option.form.group == group and (option.by_customers or not is_portal())
     ]
 
@@ -73,7 +79,7 @@ def list_options(group: str) -> list[Option]:
 def show_values(found: Subscription) -> dict[str, str]:
     """Return a subscription's form values. Secrets are masked, as is the URL outside the portal."""
     url = (is_portal() and whole_url(found.id)) or found.endpoint_masked
-    values = {name: getattr(found, name, None) for name in (*_OF_EVERYONE, *_OF_OPERATORS)}
+    values = {name: getattr(found, name, None) for name in (*_COMMON_FIELDS, *_OPERATOR_FIELDS)}
     values |= found.oauth2 or {}
     values |= {
         "name": "" if is_portal() and _is_default_name(found.name, url) else found.name,
@@ -112,12 +118,12 @@ def _as_text(value: object) -> str:
 
 
 def watched(found: Subscription, shown: Mapping[str, str]) -> dict[str, str]:
-    """Return the values whose change makes an open form stale, also those that it masks."""
+    """Return the values, including masked secrets, whose change makes an open form stale."""
     defaults = dict.fromkeys(_OAUTH2, "") | {"client_auth": "basic", "transform_kind": ""}
     values = defaults | dict(shown) | {"event_types": " ".join(sorted(found.event_types))}
     marks = read_secret_marks(connection(), found.id)
     values |= {name + stale_forms.UNSEEN: mark for name, mark in marks.items()}
-    hidden = _OF_OPERATORS if is_portal() else ()
+    hidden = _OPERATOR_FIELDS if is_portal() else ()
     return {name: text for name, text in values.items() if name not in hidden}
 
 
@@ -137,7 +143,7 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
         "signature_prefix", shown.get("signature_prefix", "")
     ).lstrip()
     given["event_types"] = picker.read_patterns(shown.get("event_types", ""))
-    for name, option in _IN_FORM.items():
+    for name, option in _FORM_OPTIONS.items():
         if option.kind.written_as == "flag":  # browsers leave out a box that is not checked
             given[name] = request.form.get(name, "")
     given["transform"] = choose_transform(given)
@@ -145,11 +151,12 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
     fields: dict[str, Any] = {"name": given.get("name", "")}
     if is_portal() and not fields["name"]:
         fields["name"] = _choose_name(given.get("url", ""), current)
-    for name in (*_OF_EVERYONE, *(() if is_portal() else _OF_OPERATORS)):
+    for name in (*_COMMON_FIELDS, *(() if is_portal() else _OPERATOR_FIELDS)):
         if given.get(name, "") != shown.get(name, ""):
             fields[name] = form_value(name, given[name])
     if "signature_scheme" in fields and not given["standard_signature"]:
-        fields["standard_signature"] = False  # or the installation's default would overrule the box
+        # Otherwise the installation's default would override the unchecked box.
+        fields["standard_signature"] = False
     _check_preset(fields)
     if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
         fields["tenant"] = tenant
@@ -157,7 +164,7 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
 
 
 def _check_preset(fields: Mapping[str, Any]) -> None:
-    """Refuse a change that would drop the preset, as it does in the API, while that is selected."""
+    """Refuse a backoff change while a retry preset is selected, as it would clear the preset."""
     preset = request.form.get("retry_preset")
     for name in BACKOFF if preset and "retry_preset" not in fields else ():
         if fields.get(name) is not None:
@@ -243,11 +250,12 @@ def _read_headers(text: str) -> dict[str, str]:
 
 
 def locate(fault: InvalidInputError) -> dict[str, str]:
-    """Return an error by the input that it is about. Credentials have several inputs."""
+    """Return an error's message, keyed by the form input at which to show it."""
     field = fault.field
     message = str(fault).removeprefix(f"{fault.field}: ")
-    if field not in {"filter", "transform"}:  # these quote the expression
-        message = _API_WORDS.sub(_reword, message)
+    # Errors in these fields quote the user's expression, so keep them as is.
+    if field not in {"filter", "transform"}:
+        message = _API_FIELD_NAMES.sub(_reword, message)
     if is_portal():
         message = reword(message)
     return {fault.part or _FIRST_INPUTS.get(field, field): message}

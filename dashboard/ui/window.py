@@ -47,12 +47,13 @@ class Controls:
     to_at: str
     zone: str
     shown: str
-    """Both bounds and both inputs as rendered. An input that is sent back unchanged keeps its exact
-    instant, and an edited one wins over the quick choice, also without JavaScript."""
+    """The bounds and inputs as rendered, to detect edits without JavaScript. An unchanged input
+    keeps its exact instant, and an edited input overrides the preset range.
+    """
 
     @property
     def in_words(self) -> str:
-        """The range, for its button."""
+        """The time range as text, for the label of its button."""
         first, last = (text.replace("T", " ") for text in (self.from_at, self.to_at))
         if self.chosen != CUSTOM:
             return self.choices[self.chosen] + f" to {last}" * bool(last)
@@ -143,12 +144,12 @@ def _pin(bound: datetime | timedelta) -> datetime:
 
 
 def _zone_of(form: Mapping[str, str]) -> tzinfo:
-    """Return the zone that the form named, which another tab may have changed since."""
+    """Return the time zone that the form was shown in. Another tab may have changed the setting."""
     return zones.named(form["tz"]) if form.get("tz") in zones.known() else zones.zone()
 
 
 def _instant(name: str, text: str, zone: tzinfo) -> str:
-    """Convert a typed time. One that occurs twice is read so that the window has both."""
+    """Convert a typed local time to UTC. If DST makes it ambiguous, choose the wider window."""
     try:
         typed: datetime | None = datetime.fromisoformat(text)
     except ValueError:

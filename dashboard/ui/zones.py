@@ -32,7 +32,7 @@ def zone() -> tzinfo:
     """Return the zone for this request."""
     if not has_request_context():
         return UTC
-    environ = request.environ  # a page asks hundreds of times
+    environ = request.environ  # cached per request, as one page needs the zone hundreds of times
     if _KEPT not in environ:
         environ[_KEPT] = _read_zone()
     return cast("tzinfo", environ[_KEPT])

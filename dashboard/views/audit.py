@@ -78,8 +78,8 @@ class Entry:
 
     row: Action
     node: str | None
-    url: str | None  # of the target's page
-    name: str | None  # of the target
+    url: str | None  # the URL of the target's page
+    name: str | None  # the target's name
     reason: str | None
     params: str
 
@@ -89,7 +89,8 @@ def _entry(logged: ops.audit.Logged, names: Mapping[UUID, str]) -> Entry:
     given = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason = given.pop("reason", None)
     kind = _target_kind(row)
-    if row.tenant != g.actor.tenant:  # tenants name their own tokens, so the actor is ambiguous
+    # Tenants choose their token names, so the actor's name alone is ambiguous.
+    if row.tenant != g.actor.tenant:
         given["by_tenant"] = row.tenant
     id_ = parse_id(row.target)
     values: dict[str, Any] = {f"{kind}_id": id_}

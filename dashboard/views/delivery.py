@@ -66,12 +66,15 @@ PANEL_TABS: Final = {"timeline": "Timeline", "exchange": "Request and response",
 _SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}
 
 MAX_INLINE: Final = 8_192  # bytes; a command reads a larger body from a file
-_STANDARD_KEY: Final = (
+_BASE64_KEY_COMMAND: Final = (
     'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
     " | od -An -v -tx1 | tr -d ' \\n')"
 )  # fmt: skip
-_TEXT_KEY: Final = 'KEY="key:$WEBHOOK_SECRET"'
-_ENCODED: Final = {"hex": '-r | cut -d" " -f1', "base64": "-binary | openssl base64 -A"}
+_TEXT_KEY_COMMAND: Final = 'KEY="key:$WEBHOOK_SECRET"'
+_DIGEST_OUTPUT_OPTIONS: Final = {
+    "hex": '-r | cut -d" " -f1',
+    "base64": "-binary | openssl base64 -A",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,7 @@ class ViewOptions:
 
     tab: str = "timeline"
     scale: str = "linear"
-    attempt: int | None = None  # show only this attempt; in the portal, its request and answer
+    attempt: int | None = None  # show only this attempt; in the portal, its request and response
     before: int | None = None  # show the rows below this ``seq`` instead of the newest
     all: bool = False  # do not collapse a long timeline
     until: int | None = None  # when the open bars reach the end of the axis, in epoch milliseconds
@@ -184,8 +187,8 @@ def timeline_region(delivery_id: str) -> Response:
 @requires("viewer")
 @portal_only
 def answer_part(delivery_id: str) -> Response:
-    """Show a delivery's last answer and its payload inside the event log."""
-    id_ = locate_delivery(delivery_id)  # which may change the connection
+    """Show a delivery's last response and its payload inside the event log."""
+    id_ = locate_delivery(delivery_id)  # call this first: it may switch the request's node
     story = read_detailed(connection(), id_, limit=ROWS_AT_ONCE)
     delivery = story.delivery
     context = _read_attempt(story, delivery.attempt_count) if delivery.attempt_count else {}
@@ -199,7 +202,7 @@ def answer_part(delivery_id: str) -> Response:
 
 
 def _read_causes(story: DetailedDelivery) -> Sequence[str]:
-    """Return the hints for a customer. Only the answer knows a redirect's target."""
+    """Return troubleshooting hints for a customer, with a redirect's target if it is known."""
     delivery = story.delivery
     causes = story.explanation.causes
     if delivery.last_error != ErrorClass.REDIRECT:
@@ -340,7 +343,7 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
 
 
 def _read_timeline_tab(story: DetailedDelivery, view: ViewOptions) -> dict[str, Any]:
-    """Draw the waterfall. The portal shows one attempt's exchange below the whole of it."""
+    """Draw the waterfall. The portal draws all attempts, with one attempt's details below."""
     timeline = story.timeline
     drawn = waterfall.draw(
         timeline,
@@ -405,7 +408,7 @@ def send_by_hand(
         f"BODY={quote(body or '' if is_inline else file_name)}",
         f"ID={quote(message_id)}; TS=$(date +%s)",
     ]
-    commands, signed = _sign_by_hand(signature, body_out)
+    commands, signed = _signing_commands(signature, body_out)
     lines += commands
     lines.append(f'{body_out} | curl -sS -i -X {method} "$URL" \\')
     lines += [f"  -H {quote(f'{name}: {value}')} \\" for name, value in headers]
@@ -418,11 +421,15 @@ def send_by_hand(
     return "\n".join(lines)
 
 
-def _sign_by_hand(signature: signing.Signature, body_out: str) -> tuple[list[str], dict[str, str]]:
+def _signing_commands(
+    signature: signing.Signature, body_out: str
+) -> tuple[list[str], dict[str, str]]:
     """Return the commands that sign, and the headers with values for the shell to expand."""
 
     def mac(before: str, encoding: str, algorithm: str = "sha256") -> str:
-        digest = f'openssl dgst -{algorithm} -mac HMAC -macopt "$KEY" {_ENCODED[encoding]}'
+        digest = (
+            f'openssl dgst -{algorithm} -mac HMAC -macopt "$KEY" {_DIGEST_OUTPUT_OPTIONS[encoding]}'
+        )
         return f'$({{ printf %s "{before}"; {body_out}; }} | {digest})'
 
     standard = f"v1,{mac('$ID.$TS.', 'base64')}"
@@ -434,14 +441,14 @@ def _sign_by_hand(signature: signing.Signature, body_out: str) -> tuple[list[str
         return [], {}
     if signature.has_key_in_base64:
         headers |= {"webhook-signature": "$SIGNATURE"} if signature.with_standard else {}
-        return [_STANDARD_KEY, f'SIGNATURE="{standard}"'], headers
+        return [_BASE64_KEY_COMMAND, f'SIGNATURE="{standard}"'], headers
     before = re.sub(r'["$]', r"\\\g<0>", signature.before_body("\0")).replace("\0", time)
     value = mac(before, signature.encoding, signature.algorithm)
     prefix = quote(signature.prefix) if signature.is_single else '"t=$TS,v1="'
-    lines = [_TEXT_KEY, f'SIGNATURE={prefix}"{value}"']
+    lines = [_TEXT_KEY_COMMAND, f'SIGNATURE={prefix}"{value}"']
     if signature.with_standard:
         lines += [
-            f"case $WEBHOOK_SECRET in whsec_*) {_STANDARD_KEY};; esac",
+            f"case $WEBHOOK_SECRET in whsec_*) {_BASE64_KEY_COMMAND};; esac",
             f'STANDARD="{standard}"',
         ]
         headers["webhook-signature"] = "$STANDARD"
@@ -486,7 +493,7 @@ def act(delivery_id: str, name: str) -> BaseResponse:
             raise
         if explanation.why_not_sendable(read_detailed(connection(), id_, limit=1).about):
             return _confirmation(id_, name, status=409)
-        # It is on its way already, as after a double click, and its page says so.
+        # The delivery is already being sent, as after a double click. Its page shows that.
     return go(url_for("deliveries.show", delivery_id=id_))
 
 

@@ -36,7 +36,7 @@ from fencepost.store.statistics.figures import COUNTERS, read_figures
 
 blueprint = Blueprint("dlq", __name__)
 
-_ONE_BY_ONE: Final = {"group": "none"}
+_FLAT_LIST_PARAMS: Final = {"group": "none"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
 _MAX_RUNNING: Final = 20
 HOUR: Final = timedelta(hours=1)
@@ -56,7 +56,7 @@ def index() -> Response:
 
 
 def _list() -> Response:
-    listing = read_listing(connection(), "dlq.index", is_dlq=True, kept=_ONE_BY_ONE)
+    listing = read_listing(connection(), "dlq.index", is_dlq=True, kept=_FLAT_LIST_PARAMS)
     return render_list(
         "dlq/list.html",
         url=listing.url,
@@ -65,7 +65,7 @@ def _list() -> Response:
         drawn=Rows.of(listing.rows, ops.deliveries.nodes_for(ctx, listing.scope)),
         past=None if listing.rows else read_past(),
         params=listing.params,
-        kept=_ONE_BY_ONE,
+        kept=_FLAT_LIST_PARAMS,
         **_frame(listing.params),
         pinned_url=listing.pinned_url,
     )
@@ -153,7 +153,7 @@ def groups() -> Response:
 def new_rows() -> Response:
     """Count the dead letters added since the list was loaded."""
     news = count_new_rows(dead_letters(_chosen()))
-    params = {**_chosen().to_params(), **_ONE_BY_ONE}
+    params = {**_chosen().to_params(), **_FLAT_LIST_PARAMS}
     return render_region("dlq/list.html", "new_rows", version=news, news=news, params=params)
 
 
@@ -168,7 +168,7 @@ class Totals:
 
     count: int  # exact up to COUNT_CAP
     as_of: datetime | None  # set if the count is from an earlier time
-    latest: int  # entries in the last hour
+    latest: int  # dead letters added in the last hour
 
     @property
     def in_words(self) -> str:
@@ -189,17 +189,17 @@ def read_totals() -> Totals:
 class Past:
     """Recent history, shown when the DLQ is empty."""
 
-    last_at: datetime | None  # the last known entry
+    last_at: datetime | None  # when a delivery last entered the DLQ, if known
     replayed: int  # in the last seven days
 
 
 def read_past() -> Past:
     """Load the DLQ's recent history from the statistics."""
-    pasts = fleet.each(_read_past)
+    pasts = fleet.each(_read_node_history)
     return Past(latest(each.last_at for each in pasts), sum(each.replayed for each in pasts))
 
 
-def _read_past() -> Past:
+def _read_node_history() -> Past:
     conn = connection()
     now = read_clock(conn)
     week = read_figures(conn, Window(now - WEEK, now), of=COUNTERS, tenant=g.actor.tenant)

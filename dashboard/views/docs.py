@@ -40,8 +40,9 @@ blueprint = Blueprint("docs", __name__)
 T = TypeVar("T")
 _LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
 _PLACEHOLDER: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
-_MAX_INLINE: Final = 25  # a larger catalogue links to its types
-_MAX_SCHEMAS: Final = 400  # visited for one table of fields
+# A larger catalogue links to a page per type, instead of showing them inline.
+_MAX_INLINE: Final = 25
+_MAX_SCHEMAS: Final = 400  # the most subschemas visited to build one table of fields
 _NOTICES: Final = {
     "failing": "Another of your endpoints has kept failing for ten minutes.",
     "paused": "Another of your endpoints was paused. Its events wait until you resume it.",
@@ -86,9 +87,9 @@ def index() -> Response:
 
 
 def _in_use() -> tuple[list[signing.Signature], set[str | None], Sequence[str]]:
-    """Return the signatures and presets that a customer has or can get, and its usual templates.
+    """Return the signature formats, retry presets and header templates to document for the user.
 
-    The most used signature is first.
+    These are what the customer uses or can choose. The most used signature format is first.
     """
     conventions = runtime().settings.conventions
     lines: Sequence[str] = conventions.header_templates
@@ -139,7 +140,7 @@ def _pretty(document: object) -> str:
 
 
 @blueprint.record_once
-def _share_with_other_pages(state: BlueprintSetupState) -> None:
+def _register_template_globals(state: BlueprintSetupState) -> None:
     jinja = state.app.jinja_env
     jinja.globals.update(
         event_groups=event_groups,
@@ -155,7 +156,7 @@ def _share_with_other_pages(state: BlueprintSetupState) -> None:
 @lru_cache(maxsize=64)
 def _snippets(signature: signing.Signature) -> Mapping[str, str]:
     """Return code that verifies a signature, by language. Some schemes have none."""
-    if not signature.header:  # only header templates sign
+    if not signature.header:  # the signature is sent only through header templates
         return {}
     if signature.is_single:
         return {
@@ -196,7 +197,7 @@ class Field:
 
     @property
     def kind(self) -> str:
-        """Its types in words: ``string or null``."""
+        """The field's JSON types in words: ``string or null``."""
         variants = [
             self.schema,
             *_part(self.schema, "anyOf", list),
@@ -211,7 +212,7 @@ class Field:
 
     @property
     def choices(self) -> list[Any]:
-        """The values it can have, if the schema lists them."""
+        """The field's allowed values, if the schema lists them."""
         return (
             [self.schema["const"]] if "const" in self.schema else _part(self.schema, "enum", list)
         )
@@ -248,7 +249,8 @@ def _children(parent: Field) -> Iterator[Field]:
         yield _field(f"{path}[]", schema["items"])
     for each in _part(schema, "anyOf", list) + _part(schema, "oneOf", list):
         if isinstance(each, dict):
-            yield _field(path, each | {"required": required})  # another variant may lack its fields
+            # A variant's fields count as required only if the parent requires them.
+            yield _field(path, each | {"required": required})
 
 
 def _field(path: str, schema: object, *, is_required: bool = False) -> Field:
@@ -256,6 +258,6 @@ def _field(path: str, schema: object, *, is_required: bool = False) -> Field:
 
 
 def _part(schema: object, keyword: str, kind: type[T]) -> T:
-    """Return a keyword's value, or an empty one. Drafts differ, and a schema may be a boolean."""
+    """Return a schema keyword's value, or an empty ``kind`` if it is missing or of another type."""
     value = schema.get(keyword) if isinstance(schema, dict) else None
     return value if isinstance(value, kind) else kind()

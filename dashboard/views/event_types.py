@@ -1,4 +1,4 @@
-"""``/event-types``: the operators' catalogue. Forms' paths have a ``~``, which no type can have."""
+"""``/event-types``: the catalogue. Form URLs contain ``~``, so they cannot collide with a type."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ blueprint = Blueprint("event_types", __name__)
 
 _ROWS: Final = 100
 _MAX_READ: Final = importing.MAX_BYTES + 4_000_000
-"""Browsers may show no answer to an upload that was cut off, so more is read than is accepted."""
+"""Larger than the accepted size, because browsers may show no response to an aborted upload."""
 
 
 @blueprint.url_value_preprocessor
@@ -45,7 +45,7 @@ def _too_large(_error: Exception) -> Response:
 @blueprint.get("/event-types")
 @requires("viewer")
 def index() -> Response:
-    """List the types by group, after those that still need a description."""
+    """List the event types by group, with the undescribed ones first."""
     wanted = request.args.get("find", "").strip()
     entries = [
         each
@@ -69,7 +69,7 @@ def index() -> Response:
 @blueprint.get("/event-types/<path:event_type>")
 @requires("viewer")
 def show(event_type: str) -> Response:
-    """Show one type, with the events that last broke its schema."""
+    """Show one event type, with the latest events that did not match its schema."""
     entry = event_types.get_entry(connection(), event_type, ops.statistics.on_nodes(ctx))
     return render(
         "event_types/show.html",

@@ -50,7 +50,7 @@ _REDRAWN_EVERY: Final = 2  # seconds, while a delivery is in progress
 @requires("viewer")
 @in_portal
 def index() -> Response:
-    """List events, also those that went nowhere. A customer gets a line for each delivery."""
+    """List events, including those without deliveries. The portal shows a line per delivery."""
     if is_portal():
         return render("events/log.html", **read_log())
     return render_list("events/list.html", **read_list())
@@ -119,7 +119,7 @@ def show(event_id: str) -> Response:
 @requires("viewer")
 @portal_only
 def payload_part(event_id: str) -> Response:
-    """Show an event's payload inside another page. ``line`` tells its copies there apart."""
+    """Show an event's payload inside another page. ``line`` keeps the element ids unique."""
     line = zlib.crc32(request.args.get("line", "").encode())
     return render("events/_payload.html", line=line, **_payload(locate_event(event_id)))
 

@@ -49,7 +49,7 @@ def index() -> Response:
 @blueprint.get("/incidents/latest")
 @requires("viewer")
 def latest() -> BaseResponse:
-    """Go to the newest incident, also of a ``sub`` or ``tenant``. It is an address for runbooks."""
+    """Redirect to the newest incident, optionally of a ``sub`` or ``tenant``. Made for runbooks."""
     scope, _ = incidents.read_incident_filter(request.args)
     for incident in ops.incidents.list_page(ctx, scope, limit=1).rows:
         return redirect(url_for(".show", incident_id=incident.id), 303)
@@ -79,7 +79,7 @@ def region(incident_id: str) -> Response:
 @requires("operator")
 @in_portal
 def send_missing(incident_id: str) -> BaseResponse:
-    """Send all that is missing, and go back to the page, which follows it."""
+    """Send the incident's missing events, and redirect to its page, which shows the progress."""
     id_ = read_id(incident_id, "incident")
     ops.incidents.send_missing(ctx, id_)
     return go(url_for(".show", incident_id=id_))

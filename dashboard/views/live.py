@@ -28,11 +28,11 @@ _UUID: Final = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 _TOPIC: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUID}")
 _MARK: Final = re.compile("[0-9]{1,18}")
 _MAX_TOPICS: Final = 16
-_BEAT_SECONDS: Final = 3.0  # costs no query; live.js gives up after three are missed
-_LIFE_SECONDS: Final = 13 * 60
-_LIFE_SPREAD_SECONDS: Final = 4 * 60
+_HEARTBEAT_SECONDS: Final = 3.0  # heartbeats need no query; live.js gives up after missing three
+_STREAM_LIFETIME_SECONDS: Final = 13 * 60
+_LIFETIME_JITTER_SECONDS: Final = 4 * 60
 _POLL_SECONDS: Final = 1.0
-_UNANSWERED_MS: Final = 15_000
+_ACK_TIMEOUT_MS: Final = 15_000
 
 
 @blueprint.get("/live")
@@ -63,7 +63,7 @@ def stream() -> Response:
 
 
 def _is_visible(topic: str) -> bool:
-    """Look a topic's row up with this request's rights, since the hub reads every tenant's."""
+    """Return whether the caller may see a topic's row. The hub itself reads all tenants' rows."""
     kind, _, id_ = topic.partition(":")
     model = Delivery if kind == "delivery" else Replay
     return not id_ or any(fleet.each(lambda: db.session.get(model, UUID(id_)) is not None))
@@ -83,13 +83,14 @@ def _events(hub: Hub, viewer: Viewer, build: str, client: socket.socket | None) 
     """
     if client is not None:
         _set_ack_timeout(client)
-    ends = time.monotonic() + _LIFE_SECONDS + secrets.randbelow(_LIFE_SPREAD_SECONDS)
+    ends = time.monotonic() + _STREAM_LIFETIME_SECONDS + secrets.randbelow(_LIFETIME_JITTER_SECONDS)
     beat_due = time.monotonic() + 1  # by then the hub has read the database clock
     yield "retry: 2000\n\n"
     while time.monotonic() < ends:
         rest = max(0.0, beat_due - time.monotonic())
         update = hub.wait(viewer, seconds=min(rest, _POLL_SECONDS))
-        mark = None if viewer.tenant else update.mark  # it counts everybody's transactions
+        # Tenants get no mark, since it reveals the total transaction count.
+        mark = None if viewer.tenant else update.mark
         for name, data in update.signals.items():
             yield _event(name, data, mark)
         if update.is_over:
@@ -98,7 +99,7 @@ def _events(hub: Hub, viewer: Viewer, build: str, client: socket.socket | None) 
             now = hub.now()
             beat = {"now": now.isoformat() if now else None, "build": build}
             yield _event("hb", beat, mark)
-            beat_due = time.monotonic() + _BEAT_SECONDS
+            beat_due = time.monotonic() + _HEARTBEAT_SECONDS
         if client is not None and _is_disconnected(client):
             return
     yield _event("bye", {}, None)
@@ -115,7 +116,7 @@ def _event(name: str, data: Mapping[str, Any], mark: int | None) -> str:
 def _set_ack_timeout(client: socket.socket) -> None:
     """Drop the connection if the client stops acknowledging heartbeats."""
     if hasattr(socket, "TCP_USER_TIMEOUT") and client.family != socket.AF_UNIX:
-        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _ACK_TIMEOUT_MS)
 
 
 def _disable_keep_alive(client: socket.socket) -> None:

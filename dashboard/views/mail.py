@@ -1,4 +1,4 @@
-"""``/settings/mail``: sending a test message, and what has become of it."""
+"""``/settings/mail``: sending a test email, and showing its result."""
 
 from __future__ import annotations
 
@@ -44,13 +44,14 @@ def send_test() -> BaseResponse:
 @blueprint.get("/settings/mail/<mail_id>")
 @requires("admin")
 def show_test(mail_id: str) -> Response:
-    """Show what has become of a test message. The page asks again until a worker has tried it."""
+    """Show a test email's status. The page polls until a worker has tried to send it."""
     message = ops.mail.read_test(ctx, read_id(mail_id, "test message"))
     state: str = message.state
     if state == "waiting" and g.now - message.created_at > _LATE_AFTER:
         state = "late"
     if is_htmx() and request.args.get("shown") == state:
-        return Response(status=204)  # or screen readers would repeat it
+        # Unchanged: replacing the text would make screen readers repeat it.
+        return Response(status=204)
     return render(
         "settings/mail.html",
         recipient=message.recipient,

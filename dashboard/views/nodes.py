@@ -1,4 +1,4 @@
-"""``/nodes``: the databases of a fleet, and the banner that names those that are away."""
+"""``/nodes``: the databases of a fleet, and the banner that lists unreachable nodes."""
 
 from __future__ import annotations
 

@@ -58,12 +58,13 @@ blueprint = Blueprint("overview", __name__)
 _ROWS: Final = 10
 _OVERDUE_ROWS: Final = 50
 _MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
-_MOMENT: Final = timedelta(seconds=10)  # deliveries fall due without any write
+# Tables refresh at this interval, because deliveries become due without any write.
+_TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
 _RECENT: Final = timedelta(minutes=5)  # a success this recent counts as "Delivering"
 _LONG_WAIT: Final = timedelta(minutes=1)
 _NAMED: Final = 3  # failing subscriptions listed by name
-_TENANTS_NAMED: Final = 10
-_FORGOTTEN_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
+_MAX_LISTED_TENANTS: Final = 10
+_HIDE_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
 
 
 @blueprint.get("/")
@@ -137,7 +138,13 @@ def charts() -> Response:
         read_pulse, period.drawn, period.sub, tenant=period.whose
     )()
     charts = Charts(period)
-    version = (period.params(), pulse, _ticks(_MINUTE), frame["is_empty"], charts.incident_ids)
+    version = (
+        period.params(),
+        pulse,
+        _time_bucket(_MINUTE),
+        frame["is_empty"],
+        charts.incident_ids,
+    )
     return render_region("overview/index.html", "charts", version=version, charts=charts, **frame)
 
 
@@ -150,7 +157,7 @@ def tables() -> Response:
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
     pulse = ops.statistics.read(ctx, read_pulse, period.window, period.sub, tenant=period.whose)
-    version = (period.params(), pulse, rows, _ticks(_MOMENT))
+    version = (period.params(), pulse, rows, _time_bucket(_TABLE_REFRESH_INTERVAL))
     return render_region(
         "overview/index.html", "tables", version=version, **_frame(period), **context
     )
@@ -177,7 +184,7 @@ def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, 
     return {
         "overview": read_overview(period, g.now, figures),
         "newest": db.session.scalar(newest.order_by(Subscription.id.desc()).limit(1)),
-        "max_named": _TENANTS_NAMED,
+        "max_named": _MAX_LISTED_TENANTS,
         "fenced_out": FENCED_OUT,
         "unfinished": [state.lower() for state in UNFINISHED],
     }
@@ -207,7 +214,7 @@ def _tables_context(period: Period, told: Overview | None = None) -> dict[str, A
     }
 
 
-def _ticks(length: timedelta) -> int:
+def _time_bucket(length: timedelta) -> int:
     """Return a counter that increases once per ``length``."""
     return int(cast("datetime", g.now).timestamp() // length.total_seconds())
 
@@ -221,7 +228,7 @@ class Workers:
 
     rows: Sequence[tuple[Worker, str]]
     last_beat: datetime | None  # the most recent heartbeat of any worker
-    unserved: Sequence[str] = ()  # the nodes of a fleet where none is running
+    unserved: Sequence[str] = ()  # the nodes of a fleet that have no running worker
 
     @property
     def working(self) -> int:
@@ -259,12 +266,13 @@ class SubscriptionCounts:
 
     total: int
     paused: int
-    since: datetime | None  # when the first was added, even if it has been removed
+    since: datetime | None  # when the first subscription was added, even if it has been removed
     ids_failing: Sequence[UUID]  # worst first
-    worst: Mapping[UUID, str]  # names of the first few
+    worst: Mapping[UUID, str]  # names of the worst few failing subscriptions
     affected: Sequence[str]  # the tenants of the failing subscriptions, worst first
-    paused_tenants: Sequence[str]  # one more than the page names, at most
-    estimated: int = 0  # further failing ones, among those that were not examined
+    # Paused tenants: up to one more than the page lists, to detect that there are more.
+    paused_tenants: Sequence[str]
+    estimated: int = 0  # estimated number of failing subscriptions among those not examined
     degraded: int = 0
     attention: Sequence[tuple[UUID, Diagnosis]] = ()  # the worst few unhealthy ones
 
@@ -290,9 +298,10 @@ class Overview:
     keyless: Sequence[Keyless]
     refused: Sequence[Refused]
     alerts: Sequence[AlertNote]
-    unsettled: Sequence[tuple[str, Incident]] = ()  # by name, those that health does not show
+    # Unsettled incidents that ``census.attention`` omits, with their subscription's name.
+    unsettled: Sequence[tuple[str, Incident]] = ()
     is_bound: bool = False  # seen by a tenant, who is told nothing about workers, keys and alerts
-    is_partial: bool = False  # a node is away
+    is_partial: bool = False  # a node is unreachable, so some data is missing
     survey: Survey = field(default_factory=Survey)
 
     @property
@@ -360,7 +369,7 @@ class Overview:
 
     @property
     def exception(self) -> str:
-        """Who is failing while all others are delivered to. Empty if that is not the situation."""
+        """The name or number of the failing subscriptions if all the others work, or else ""."""
         census = self.census
         is_working = self.recent and (self.workers.able or self.is_bound)
         is_known = not (self.period.sub or self.is_partial or census.estimated or census.paused)
@@ -372,7 +381,7 @@ class Overview:
 
     @property
     def whose(self) -> Whose | None:
-        """Whose side the failures are on, if that is clear without comparing their causes."""
+        """Which side is at fault for the failures, if that is clear without comparing causes."""
         failing = [each for _, each in self.census.attention if each.health is Health.FAILING]
         sides = {problem.reason.whose for each in failing for problem in each.problems[:1]}
         if self.is_bound or self.census.failing >= _NAMED or len(sides) != 1:
@@ -399,7 +408,8 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     is_bound = g.actor.tenant is not None
     reads = ops.statistics.Reads(ctx, tenant)
     everywhere = ops.statistics.Reads(ctx) if tenant else reads
-    is_filtered = bool(sub or tenant)  # its own health says if keys or refused rows concern it
+    # A filtered view shows missing keys and refused rows through its subscriptions' health.
+    is_filtered = bool(sub or tenant)
     keyless = tuple if is_filtered else reads.add(read_keyless)
     refused = tuple if is_filtered else reads.add(read_refused)
     alerts = tuple if is_bound else everywhere.add(read_open)
@@ -427,7 +437,7 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         census=census,
         keyless=keyless(),
         refused=refused(),
-        alerts=to_notes(each for each in alerts() if _adds_to(each, period, census)),
+        alerts=to_notes(each for each in alerts() if _should_show_alert(each, period, census)),
         unsettled=_read_unsettled(period, unhealthy),
         is_bound=is_bound,
         is_partial=bool(fleet.away()),
@@ -436,7 +446,7 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
 
 
 def _read_unsettled(period: Period, unhealthy: Survey) -> Sequence[tuple[str, Incident]]:
-    """Return the newest incidents that are paused, or over but for their missing events."""
+    """Return the newest incidents that are paused, or have recovered but still miss events."""
     scope = IncidentFilter(sub=period.sub, tenant=period.whose, only="stalled")
     found = ops.incidents.list_page(ctx, scope, limit=2 * _NAMED).rows
     shown = {unhealthy.found[id_].incident_id for id_ in unhealthy.worst(_NAMED)}
@@ -463,13 +473,13 @@ def read_workers(now: datetime) -> Workers:
     rows = [(each.row, each.health) for each in found.rows]
     beats = [row.beat_at for row, _ in rows if row.beat_at is not None]
     unserved = [name for name in found.unserved if name]
-    return Workers(list(_expected(rows, now)), max(beats, default=None), unserved)
+    return Workers(list(_expected_workers(rows, now)), max(beats, default=None), unserved)
 
 
 def count_subscriptions(
     tenant: str | None, unhealthy: Survey, sub: UUID | None = None
 ) -> SubscriptionCounts:
-    """Count all subscriptions, or those that the filters leave."""
+    """Count subscriptions by state, limited to ``tenant`` or ``sub`` if given."""
     present = names.subscriptions_of(tenant)
     first = select(func.min(Subscription.created_at)).where(Subscription.tenant == tenant)
     paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
@@ -482,7 +492,7 @@ def count_subscriptions(
     failing = unhealthy.having(Health.FAILING)
     ranked = unhealthy.ranked()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_NAMED]}
-    # Two conditions, since each has an index and their OR has none.
+    # Use a UNION, because each condition has an index, but an OR of both could use none.
     held = present.where(Subscription.state == "paused", Subscription.off_at.is_(None)).union(
         present.where(Subscription.tenant.in_(paused))
     )
@@ -494,7 +504,7 @@ def count_subscriptions(
         worst={id_: each.name if tenant else each.full_name for id_, each in worst.items()},
         affected=list_affected(connection(), failing) if tenant is None else (),
         paused_tenants=db.session.scalars(
-            paused.order_by(Tenant.id).limit(_TENANTS_NAMED + 1)
+            paused.order_by(Tenant.id).limit(_MAX_LISTED_TENANTS + 1)
         ).all(),
         estimated=unhealthy.estimates[Health.FAILING],
         degraded=unhealthy.count()[Health.DEGRADED],
@@ -502,9 +512,11 @@ def count_subscriptions(
     )
 
 
-def _expected(rows: Sequence[tuple[Worker, str]], now: datetime) -> Iterator[tuple[Worker, str]]:
+def _expected_workers(
+    rows: Sequence[tuple[Worker, str]], now: datetime
+) -> Iterator[tuple[Worker, str]]:
     for row, health in rows:
-        is_gone = row.beat_at is None or now - row.beat_at > _FORGOTTEN_AFTER
+        is_gone = row.beat_at is None or now - row.beat_at > _HIDE_WORKER_AFTER
         if health != "stopped" and (row.leases or not is_gone):
             yield row, health
 
@@ -558,8 +570,8 @@ _ABOUT_ALL_TRAFFIC: Final = frozenset(
 )
 
 
-def _adds_to(alert: Alert, period: Period, census: SubscriptionCounts) -> bool:
-    """Return False for the failures of a subscription that is listed anyway, or filtered out."""
+def _should_show_alert(alert: Alert, period: Period, census: SubscriptionCounts) -> bool:
+    """Return whether to show an alert: not if it is filtered out or its subscription is listed."""
     if alert.kind in _ABOUT_ALL_TRAFFIC:
         return not (period.sub or period.whose)
     if alert.kind is not AlertKind.SUBSCRIPTION_FAILING:
@@ -571,7 +583,7 @@ def _adds_to(alert: Alert, period: Period, census: SubscriptionCounts) -> bool:
 def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
     """Merge alerts by kind, since one network outage can fail a thousand subscriptions.
 
-    Those that are about to close are left out beside others of their kind that go on.
+    Alerts that are about to close are left out if others of their kind are still active.
     """
     by_kind: dict[AlertKind, list[Alert]] = {}
     for alert in sorted(alerts, key=lambda alert: alert.is_quiet):

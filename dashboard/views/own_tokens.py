@@ -24,7 +24,12 @@ from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 blueprint = Blueprint("own_tokens", __name__, url_prefix="/tokens")
 
 MAX_TOKENS: Final = 20
-_LIVES: Final = {"30": "in 30 days", "90": "in 90 days", "365": "in a year", "never": "never"}
+_LIFETIME_CHOICES: Final = {
+    "30": "in 30 days",
+    "90": "in 90 days",
+    "365": "in a year",
+    "never": "never",
+}
 
 
 @blueprint.get("")
@@ -42,12 +47,12 @@ def create() -> Response:
     """Create a token and show it once."""
     name = request.form.get("name", "")
     days = request.form.get("days", "90")
-    if days not in _LIVES:
+    if days not in _LIFETIME_CHOICES:
         return _list({"days": "Choose when it expires."})
     life = timedelta(days=int(days)) if days.isdecimal() else None
     try:
         with ctx.acting("token.create") as (conn, actor):
-            _check_room(conn)
+            _check_token_limit(conn)
             made, text = accounts.create_token(
                 conn, name, role=CUSTOMER, life=life, tenant=g.actor.tenant, actor=actor
             )
@@ -61,22 +66,22 @@ def create() -> Response:
 @requires("admin")
 @portal_only
 def revoke(token_id: str) -> BaseResponse:
-    """Revoke one of them immediately."""
+    """Revoke one of the customer's tokens immediately."""
     wanted = read_id(token_id, "token")
     with ctx.acting("token.revoke", wanted) as (conn, actor):
-        if all(token.id != wanted for token in _valid(conn)):
+        if all(token.id != wanted for token in _valid_tokens(conn)):
             raise NotFoundError(f"There is no token {wanted} to revoke.")
         accounts.revoke_token(conn, wanted, actor=actor)
     return go(url_for(".index"))
 
 
-def _check_room(conn: Connection[Any]) -> None:
-    if len(_valid(conn)) >= MAX_TOKENS:
+def _check_token_limit(conn: Connection[Any]) -> None:
+    if len(_valid_tokens(conn)) >= MAX_TOKENS:
         raise InvalidInputError("name", f"You can have {MAX_TOKENS} tokens. Revoke one first.")
 
 
-def _valid(conn: Connection[Any]) -> list[ApiToken]:
-    """The operator's other tokens for this tenant are not the customer's to see."""
+def _valid_tokens(conn: Connection[Any]) -> list[ApiToken]:
+    """Return the tenant's valid customer tokens. Its tokens with other roles stay hidden."""
     return [
         token
         for token in accounts.list_tokens(conn, tenant=g.actor.tenant)
@@ -89,8 +94,8 @@ def _list(faults: Mapping[str, str] | None = None) -> Response:
     return render(
         "settings/own_tokens.html",
         status=422 if faults else 200,
-        tokens=_valid(connection()),
-        lives=_LIVES,
+        tokens=_valid_tokens(connection()),
+        lives=_LIFETIME_CHOICES,
         given=request.form,
         faults=faults or {},
     )

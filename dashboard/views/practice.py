@@ -20,7 +20,7 @@ blueprint = Blueprint("practice", __name__)
 _SUBSCRIPTION: Final = {
     "name": "practice",
     "event_types": [f"{practice.TYPE_PREFIX}*"],
-    # Short enough to watch.
+    # Retries are quick, so that a new user can watch them happen.
     "max_attempts": 5,
     "backoff_base_seconds": 2,
     "backoff_cap_seconds": 8,
@@ -30,7 +30,7 @@ _SUBSCRIPTION: Final = {
 @blueprint.post("/practice/subscription")
 @requires("admin")
 def subscribe() -> BaseResponse:
-    """Subscribe it unless that was done before, and go on to publishing."""
+    """Subscribe the practice receiver if necessary, and redirect to the publishing form."""
     fields = _SUBSCRIPTION | {"url": practice.url_of(_port())}
     ops.subscriptions.add(ctx, fields, if_exists="keep")
     return _go_to_form()
@@ -39,7 +39,7 @@ def subscribe() -> BaseResponse:
 @blueprint.post("/practice/status")
 @requires("operator")
 def set_status() -> BaseResponse:
-    """Tell it what to answer from now on."""
+    """Set the HTTP status that the practice receiver returns from now on."""
     port = _port()
     statuses = {str(status): status for status in practice.STATUSES}
     status = statuses.get(request.form.get("status", ""))

@@ -42,7 +42,8 @@ from fencepost.store.statistics.figures import read_as_of, read_figures, read_to
 blueprint = Blueprint("health", __name__)
 
 LATELY: Final = timedelta(minutes=5)  # the window of the percentiles
-NODE: Final = "fleet_node"  # Kubernetes setups give every target a label "node" of their own
+# Not "node", because Kubernetes setups already put that label on every target.
+NODE: Final = "fleet_node"
 
 COUNTERS: Final = {
     "received": "Deliveries created.",
@@ -124,9 +125,9 @@ class Numbers(Collector):
     def collect(self) -> Iterable[Metric]:
         """Yield all metrics. This takes tens of milliseconds of database time."""
         scrapes = fleet.each(_scrape)
-        *others, age = map(_joined, zip(*(each.metrics for each in scrapes), strict=True))
+        *others, age = map(_merge_samples, zip(*(each.metrics for each in scrapes), strict=True))
         yield from (*others, _certificates(), age)
-        yield from _healths(
+        yield from _health_gauges(
             ops.health.current(ctx, diagnoses.merge_surveys([each.survey for each in scrapes]))
         )
         yield _percentiles(Figures.added_up(each.lately for each in scrapes))
@@ -148,7 +149,7 @@ class _Scrape:
 
 
 def _scrape() -> _Scrape:
-    """Read the current node. Its series stay apart, so that no counter falls while one is away."""
+    """Read the current node's metrics, labelled by node so that no counter drops in an outage."""
     conn = connection()
     node = current_node()
     totals = read_totals(conn)
@@ -156,7 +157,7 @@ def _scrape() -> _Scrape:
         CounterMetricFamily(f"fencepost_{name}", description, value=getattr(totals, name))
         for name, description in COUNTERS.items()
     ]
-    own += _standing()
+    own += _backlog_and_worker_gauges()
     own += _sources()
     lately = read_figures(conn, Window(g.now - LATELY, g.now))
     survey = diagnoses.read_survey(conn)
@@ -170,7 +171,7 @@ def _scrape() -> _Scrape:
     return _Scrape(node, own, lately, nodes.read_status(conn), slots, survey)
 
 
-def _joined(same: Sequence[Metric]) -> Metric:
+def _merge_samples(same: Sequence[Metric]) -> Metric:
     same[0].samples = [sample for metric in same for sample in metric.samples]
     return same[0]
 
@@ -215,7 +216,7 @@ def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
     return GaugeMetricFamily(f"fencepost_{name}", description, value=max(0.0, value))
 
 
-def _standing() -> Iterator[Metric]:
+def _backlog_and_worker_gauges() -> Iterator[Metric]:
     conn = connection()
     now = g.now
     counts = backlog.measure_backlog(conn)
@@ -256,8 +257,8 @@ def _standing() -> Iterator[Metric]:
     yield _gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())
 
 
-def _healths(survey: rules.Survey) -> Iterator[Metric]:
-    """Count the subscriptions of all nodes together, since one may have deliveries on each."""
+def _health_gauges(survey: rules.Survey) -> Iterator[Metric]:
+    """Count subscriptions by health across all nodes, since one can have deliveries on several."""
     totals = diagnoses.count_subscriptions(connection())
     counts = survey.count()
     healths = {health: counts.pop(health, 0) for health in incidents.Health}
@@ -301,7 +302,7 @@ def _count_dead() -> int:
 
 
 def _percentiles(lately: Figures) -> Metric:
-    """Return the percentiles of all nodes together, which a query could not derive from theirs."""
+    """Return percentiles across all nodes, which PromQL could not derive from per-node values."""
     family = GaugeMetricFamily(
         "fencepost_segment_seconds",
         "How long deliveries spent in each segment, over the last five minutes.",

@@ -86,7 +86,8 @@ def new() -> BaseResponse:
     scope = DeliveryFilter(sub=given.sub[:1], tenant=given.tenant)
     chosen = [get_subscription(connection(), each) for each in scope.sub]
     return _draft_since(
-        # Retries go on after an outage, so its end limits the time of receipt, not of failure.
+        # ``until`` limits when a delivery was received, not when it failed, because retries
+        # continue after an outage ends.
         lambda since, until: ops.bulk.draft_replay(
             ctx, replace(scope, until=until), failed_since=since, may_leave_out=True
         ),
@@ -127,7 +128,7 @@ def _draft_since(
 
 
 def _read_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
-    """Read From and To, or the plain fields that an expired draft sends."""
+    """Read the From and To controls, or the plain fields that an expired draft's form submits."""
     form = request.form
     if "shown" in form:
         sub = next(iter(scope.sub), None)
@@ -217,7 +218,7 @@ def move(replay_id: str, verb: bulk.Move) -> BaseResponse:
 @in_portal
 @requires("operator")
 def redraft(replay_id: str) -> BaseResponse:
-    """Draft what a stopped replay did not reach, or a draft again without its delivered rows."""
+    """Draft a stopped replay's remaining deliveries, or redo a draft without delivered ones."""
     replay = ops.bulk.redraft(
         ctx,
         names.read_id(replay_id, "replay"),

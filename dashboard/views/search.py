@@ -43,7 +43,7 @@ _PAGES: Final[Mapping[str, Callable[[Found], str]]] = {
 @blueprint.get("/search")
 @requires("viewer")
 def index() -> BaseResponse:
-    """List the results, or redirect to the only one if everything was searched."""
+    """List the results. If a complete search has exactly one result, redirect to it."""
     text = request.args.get("q", "").strip()[:_MAX_QUERY_LENGTH]
     start = read_id(request.args["start"], "event") if request.args.get("start") else None
     keyring = runtime().keyring

@@ -45,13 +45,13 @@ log = logging.getLogger(__name__)
 
 blueprint = Blueprint("session", __name__)
 
-_WRONG: Final = "The name or the password is wrong."
-_NOT_ENDED: Final = (
+_WRONG_LOGIN_MESSAGE: Final = "The name or the password is wrong."
+_LOGOUT_FAILED_MESSAGE: Final = (
     "This browser has forgotten your login, but the session could not be ended on the server."
     " It stays valid until it expires."
 )
 _MAX_NEXT_BYTES: Final = 1500  # bytes; it must fit into a cookie
-_VALUES_LOGGED: Final = 20
+_MAX_CLAIM_VALUES_LOGGED: Final = 20
 
 
 @blueprint.get("/login")
@@ -79,13 +79,13 @@ def log_in() -> BaseResponse:
         response.headers["Retry-After"] = str(result.wait_seconds)
         return response
     if result.user is None or result.session is None:
-        return _form(_WRONG, 422)
+        return _form(_WRONG_LOGIN_MESSAGE, 422)
     return _enter(result.user, result.session)
 
 
 @blueprint.errorhandler(CSRFError)
 def renew_form(error: CSRFError) -> BaseResponse:
-    """Answer a login form that was opened before a login or logout in another tab."""
+    """Handle a login form whose CSRF token is stale after a login or logout in another tab."""
     if request.endpoint != "session.log_in" or is_portal():
         return refuse_token(error)
     actor = auth.by_session()
@@ -97,7 +97,7 @@ def renew_form(error: CSRFError) -> BaseResponse:
 @blueprint.get("/login/sso")
 @public
 def start_sso() -> BaseResponse:
-    """Redirect to the OpenID provider. A link leads here, as a form may not leave this site."""
+    """Redirect to the OpenID provider. This is a GET, as the CSP keeps forms on this site."""
     settings = _sso_settings()
     wanted = _next_page()
     if auth.by_session() is not None:
@@ -126,10 +126,10 @@ def finish_sso() -> BaseResponse:
     state = request.args.get("state", "")
     if state in pending:
         fleet.use_owner()
-        response = _redeem(settings, state, *pending.pop(state))
+        response = _redeem_sso_code(settings, state, *pending.pop(state))
         auth.keep_pending_logins(response, pending)
         return response
-    if auth.by_session() is not None:  # by the Back button
+    if auth.by_session() is not None:  # already logged in, as after pressing the Back button
         return redirect(safe_next(None, request.script_root), 303)
     fault = "This login was cancelled, has expired, or began in another browser. Try again."
     return _form(status=400, sso_fault=fault)
@@ -139,11 +139,14 @@ def finish_sso() -> BaseResponse:
 @public
 @in_portal
 def link(token: str) -> BaseResponse:
-    """Ask before using a one-time link, so that previews do not. In a frame, a script answers."""
+    """Show a one-time link's confirmation page, so that link previews do not use it up.
+
+    In a frame, a script confirms automatically.
+    """
     if not is_portal():
         return make_response(render_template("session/link.html"))
     if not logins.is_portal_link(connection(), token):
-        return _gone(token)
+        return _unusable_link_response(token)
     response = entrance("ready")
     if is_framed():
         auth.set_probe(response)
@@ -180,7 +183,9 @@ def logout() -> BaseResponse:
         with fleet.on(current_node()):
             auth.end_session()
     except NodeAwayError as error:
-        response = error_page(503, f"{_NOT_ENDED} {error}", for_customers=_NOT_ENDED)
+        response = error_page(
+            503, f"{_LOGOUT_FAILED_MESSAGE} {error}", for_customers=_LOGOUT_FAILED_MESSAGE
+        )
     else:
         ctx.put_in_force()
     auth.forget_session(response)
@@ -225,7 +230,9 @@ def _sso_settings() -> Settings:
     return runtime().settings
 
 
-def _redeem(settings: Settings, state: str, nonce: str, verifier: str, wanted: str) -> Response:
+def _redeem_sso_code(
+    settings: Settings, state: str, nonce: str, verifier: str, wanted: str
+) -> Response:
     from fencepost.access import oidc  # noqa: PLC0415  # only if it is configured
 
     if not (code := request.args.get("code")):
@@ -267,7 +274,9 @@ def _admit(identity: Identity, wanted: str) -> Response:
         f"{name} {reason}",
         subject=identity.subject,
         claim=runtime().settings.oidc_role_claim,
-        values=[clean_text(value, limit=200) for value in identity.values[:_VALUES_LOGGED]],
+        values=[
+            clean_text(value, limit=200) for value in identity.values[:_MAX_CLAIM_VALUES_LOGGED]
+        ],
     )
     fault = f"{name} {reason} in Fencepost. Ask an admin for access."
     return _form(status=403, sso_fault=fault, wanted=wanted)
@@ -291,10 +300,11 @@ def _enter_portal(token: str) -> BaseResponse:
     with transaction() as conn:
         result = logins.use_portal_link(conn, token)
     if result.session is None:
-        return _gone(token)
+        return _unusable_link_response(token)
     url = _next_page(result.session)
     response = make_response(redirect(url, 303))
-    if request.accept_mimetypes.best == "application/json":  # a script, which keeps the history
+    # A script is logging in, and handles the navigation itself.
+    if request.accept_mimetypes.best == "application/json":
         root = tabs.root_of(result.session)
         form_token = tabs.form_token_of(result.session)
         response = jsonify(url=url, root=root, token=form_token, tenant=result.tenant)
@@ -306,8 +316,8 @@ def _enter_portal(token: str) -> BaseResponse:
     return response
 
 
-def _gone(token: str) -> BaseResponse:
-    """Answer a link that cannot be used. If this browser has used it, lead to its session."""
+def _unusable_link_response(token: str) -> BaseResponse:
+    """Respond to an unusable portal link. If this browser has used it, redirect to its session."""
     actor = auth.by_session()
     if actor and actor.guest and actor.guest.link_hash == logins.session_key(token):
         return redirect(_next_page(auth.session_cookie()), 303)

@@ -73,7 +73,7 @@ def set_paused(name: str, verb: str) -> BaseResponse:
 @blueprint.get("/sources/<name>/discard")
 @requires("operator")
 def confirm_discard(name: str) -> Response:
-    """Ask before discarding one refused row, or all that there are now."""
+    """Ask for confirmation before discarding one refused row, or all current ones."""
     source = ops.sources.get(ctx, name)
     row = request.args.get("row")
     return render(

@@ -34,8 +34,8 @@ from fencepost.subscriptions import signing
 from fencepost.subscriptions.options import Terms
 
 _OVERLAPS: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
-_SAMPLED: Final = 25
-_USUAL_OVERLAP: Final = f"{signing.OVERLAP.total_seconds():.0f}"
+_MAX_EVENTS_SAMPLED: Final = 25
+_DEFAULT_OVERLAP: Final = f"{signing.OVERLAP.total_seconds():.0f}"
 
 
 @blueprint.get("/subscriptions/<subscription_id>/confirm/<name>")
@@ -103,7 +103,7 @@ def reveal(subscription_id: str) -> Response:
 def rotate(subscription_id: str) -> Response:
     """Create a new signing secret and show it."""
     id_ = read_id(subscription_id, "subscription")
-    seconds = request.form.get("overlap_seconds", _USUAL_OVERLAP)
+    seconds = request.form.get("overlap_seconds", _DEFAULT_OVERLAP)
     if seconds not in _OVERLAPS:
         fault = InvalidInputError("overlap_seconds", "Choose when the old secret stops.")
         return _confirmation(id_, "rotate-secret", fault=fault)
@@ -159,7 +159,7 @@ def _confirmation(id_: UUID, name: str, *, fault: InvalidInputError | None = Non
         waiting=waiting,
         faults={fault.field: str(fault)} if fault else {},
         overlaps=_OVERLAPS,
-        usual_overlap=_USUAL_OVERLAP,
+        usual_overlap=_DEFAULT_OVERLAP,
         reason=request.form.get("reason", ""),
     )
 
@@ -225,7 +225,7 @@ def _confirm_types(terms: Terms, old: Subscription | None) -> None:
 
 
 def _try(current: Subscription | None) -> Response:
-    """Show the form again, with what its expressions make of past events. Nothing is saved."""
+    """Show the form again with its filter and transformation tried on past events, unsaved."""
     typed = form.read_typed()
     fields = {
         "event_types": picker.read_patterns().split(),
@@ -281,7 +281,7 @@ def _find_sample(patterns: Sequence[str]) -> Event | None:
     if not is_portal():
         return None
     chosen = request.form.getlist("picked") + list(patterns) or ["*"]
-    for logged in ops.event_log.list_page(ctx, EventFilter(), limit=_SAMPLED).rows:
+    for logged in ops.event_log.list_page(ctx, EventFilter(), limit=_MAX_EVENTS_SAMPLED).rows:
         event = logged.event
         is_real = event.only_subscription_id is None and not event.erased_at
         if is_real and any(fnmatchcase(event.event_type, each) for each in chosen):

@@ -63,19 +63,20 @@ from fencepost.store.statistics.trends import read_trend
 blueprint = Blueprint("subscriptions", __name__)
 
 _SCOPE: Final = "subscriptions"
-_SHOW: Final = "subscriptions/show.html"
+_SHOW_TEMPLATE: Final = "subscriptions/show.html"
 TABS: Final = ("activity", "deliveries", "settings")
 _ROWS: Final = 100  # shown when sorting by a metric, worst first
 SORTS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
 STATES: Final = ("failing", "recovering", "degraded", "paused")
 NEWEST: Final = "newest"  # the only order that supports pagination
-# Sorting by a metric considers this many by name, and the worst failing or waiting.
+# Sorting by a metric considers only the first this many subscriptions by name, plus the worst
+# failing or waiting ones.
 _MAX_SORTED: Final = 1_000
 _RECENT_DELIVERIES: Final = 20
 _RECENT_INCIDENTS: Final = 5
 _ATTEMPTS_SHOWN: Final = 12
-_BEHIND_AFTER: Final = timedelta(seconds=5)
-_TEST_IS_LATE: Final = timedelta(minutes=1)
+_LATE_DELIVERY_AGE: Final = timedelta(seconds=5)
+_TEST_LATE_AFTER: Final = timedelta(minutes=1)
 
 
 @blueprint.get("/subscriptions")
@@ -107,7 +108,7 @@ def show(subscription_id: str) -> Response:
     id_ = frame["id"]
     period = frame["period"]
     context = frame | read_state(id_) | read_lists(id_, period, frame["tab"])
-    return render_list(_SHOW, url=frame["link"](), charts=Charts(period), **context)
+    return render_list(_SHOW_TEMPLATE, url=frame["link"](), charts=Charts(period), **context)
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/state")
@@ -119,7 +120,7 @@ def state_region(subscription_id: str) -> Response:
     frame = _frame(subscription_id)
     context = read_state(frame["id"])
     version = (context, frame["params"], str(g.actor.role))
-    return render_region(_SHOW, "state", version=version, **frame | context)
+    return render_region(_SHOW_TEMPLATE, "state", version=version, **frame | context)
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/charts")
@@ -137,7 +138,7 @@ def charts_region(subscription_id: str) -> Response:
     charts = Charts(period)
     version = (pulse, minute(g.now), period.params(), charts.incident_ids)
     return render_region(
-        _SHOW, "charts", version=version, subscription=subscription, charts=charts, **frame
+        _SHOW_TEMPLATE, "charts", version=version, subscription=subscription, charts=charts, **frame
     )
 
 
@@ -152,7 +153,7 @@ def lists_region(subscription_id: str) -> Response:
     newest = [(row.id, row.seq) for row in context.get("rows", ())]
     stages = [(each.id, each.stage, each.cause) for each in context.get("incidents", ())]
     version = (context.get("answers"), context.get("groups"), newest, stages, frame["params"])
-    return render_region(_SHOW, "lists", version=version, **frame | context)
+    return render_region(_SHOW_TEMPLATE, "lists", version=version, **frame | context)
 
 
 def _frame(subscription_id: str) -> dict[str, Any]:
@@ -178,7 +179,7 @@ def _list() -> dict[str, Any]:
     sort = one_of("sort", (*SORTS, NEWEST))
     state = one_of("state", ("", *STATES)) or None
     name = filters.text("q", request.args.get("q", "").strip() or None)
-    if sort == NEWEST and (name or state):  # the pages by age take no filter
+    if sort == NEWEST and (name or state):  # the "newest" order cannot filter by name or state
         sort = "name"
 
     def link(**other: str | None) -> str:
@@ -206,7 +207,7 @@ def _list_endpoints() -> dict[str, Any]:
     """Load the portal's list."""
     page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    answers = _completed(ops.statistics.read(ctx, backlog.read_health, ids), ids)
+    answers = _add_unreplicated(ops.statistics.read(ctx, backlog.read_health, ids), ids)
     healths = ops.health.of_subscriptions(ctx, ids)
     success = read_success(ids)
     standing = ops.statistics.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
@@ -222,10 +223,10 @@ def _list_endpoints() -> dict[str, Any]:
     }
 
 
-def _completed(
+def _add_unreplicated(
     healths: Mapping[UUID, backlog.LastKnown], ids: Sequence[UUID]
 ) -> Mapping[UUID, backlog.LastKnown]:
-    """Add the subscriptions whose copy has not reached their tenant's node yet."""
+    """Add the status of subscriptions that have not yet been replicated to their tenant's node."""
     missing = [id_ for id_ in ids if id_ not in healths]
     return {**healths, **backlog.read_health(connection(), missing)} if missing else healths
 
@@ -270,7 +271,7 @@ class Row:
     standing: backlog.StandingOfOne
     failure: backlog.Failure | None  # the most recent one
     streak: backlog.Streak
-    away: str | None  # the node of its tenant, if that did not answer
+    away: str | None  # the name of its tenant's node, if that node is unreachable
     diagnosis: Diagnosis | None = None
 
 
@@ -298,7 +299,10 @@ def read_table(
     survey: Survey | None = None,
     then: Sequence[UUID] = (),
 ) -> Table:
-    """Load the table. Pass the ``survey`` if it is known. ``then`` follow the unhealthy ones."""
+    """Load the table of subscriptions.
+
+    Pass ``survey`` if it is already loaded. The ids in ``then`` rank after the unhealthy ones.
+    """
     if survey is None:
         survey = ops.health.survey(ctx, period.whose, period.sub)
     worst = list(dict.fromkeys([*survey.ranked(), *then]))
@@ -312,7 +316,8 @@ def read_table(
             each.id
             for each in ops.statistics.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
         ]
-    if sort == "failing" and not name and state != Health.PAUSED:  # all of the worst match
+    # No filter drops any of the worst, so the first ``limit`` are enough.
+    if sort == "failing" and not name and state != Health.PAUSED:
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
         wanted, total = _find(query, limit, worst[:_MAX_SORTED])
@@ -344,7 +349,7 @@ def _is_paused() -> ColumnElement[bool]:
 
 
 def _find(query: Select[Any], maximum: int, worst: Sequence[UUID]) -> tuple[Sequence[UUID], int]:
-    """Return the first matches by name, then those among ``worst``, and the number of all."""
+    """Return the first matching ids by name plus those among ``worst``, and the total count."""
     named = query.order_by(SubscriptionRow.name, SubscriptionRow.id)
     ids = list(db.session.scalars(named.limit(maximum)))
     if len(ids) < maximum:
@@ -451,7 +456,7 @@ def read_state(id_: UUID) -> dict[str, Any]:
     standing = reads.add(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal()
     )()
-    health = _completed(healths(), [id_])[id_]
+    health = _add_unreplicated(healths(), [id_])[id_]
     slowdown = slowdowns().get(id_)
     diagnosis = ops.health.of_subscriptions(ctx, [id_]).get(id_)
     is_limited = _is_held_up_by_limits(subscription, owner, standing.oldest_due_at)
@@ -493,7 +498,7 @@ def _is_held_up_by_limits(
     subscription: Subscription, owner: models.Tenant | None, oldest_due_at: datetime | None
 ) -> bool:
     """Return whether deliveries are late although workers run, and a limit can explain that."""
-    if oldest_due_at is None or g.now - oldest_due_at <= _BEHIND_AFTER:
+    if oldest_due_at is None or g.now - oldest_due_at <= _LATE_DELIVERY_AGE:
         return False
     has_limits = subscription.ordered or any(
         each.rate_limit_per_second or each.max_in_flight
@@ -503,7 +508,7 @@ def _is_held_up_by_limits(
 
 
 def _read_recent_release(subscription: Subscription) -> Release | None:
-    """Return why a recent delivery waits for a token or an expression, if one does."""
+    """Return why a recent delivery is waiting for an OAuth2 token or an expression, if one is."""
     if not (subscription.oauth2 or subscription.filter or subscription.transform):
         return None
     own = DeliveryFilter(sub=(subscription.id,))
@@ -540,12 +545,12 @@ class Release:
     """Why a delivery waits without having failed."""
 
     delivery_id: UUID
-    reason: str  # a key of ``plain.WAITS``
+    reason: str  # a key of ``customer_wording.WAITS``
     message: str | None
 
 
 def _find_release(rows: Sequence[Delivery]) -> Release | None:
-    """Return why the first retried delivery waits, if that is for a token or an expression."""
+    """Return why the first retrying delivery waits, if for an OAuth2 token or an expression."""
     waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
     if waiting is None:
         return None
@@ -559,7 +564,7 @@ def _find_release(rows: Sequence[Delivery]) -> Release | None:
 
 
 def _who_paused(health: backlog.LastKnown) -> str | None:
-    """Look up the current pause in the audit log, where a tenant finds only its own."""
+    """Return who paused the subscription, from the audit log. A tenant sees only its own pauses."""
     pauses = ActionFilter(
         action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
     )
@@ -614,7 +619,7 @@ def draw_strip(subscription: Subscription) -> Strip:
 @requires("viewer")
 @in_portal
 def test_result(subscription_id: str, event_id: str) -> Response:
-    """Show the answer to a test event. The page asks again until there is one."""
+    """Show the response to a test event. The page polls until there is one."""
     sub = subscriptions.get_subscription(connection(), read_id(subscription_id, "subscription"))
     id_ = locate_event(event_id)
     conn = connection()
@@ -635,7 +640,8 @@ def test_result(subscription_id: str, event_id: str) -> Response:
         release = _find_release([delivery] if delivery else [])
         delay = _find_delay(sub, event.created_at, release.reason if release else "")
         if is_htmx() and request.args.get("shown") == delay:
-            return Response(status=204)  # or screen readers would repeat it
+            # Unchanged: replacing the text would make screen readers repeat it.
+            return Response(status=204)
         context |= {"outcome": "held" if delay else "pending", "delay": delay}
     return render("subscriptions/test.html", **context)
 
@@ -652,11 +658,11 @@ def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
 
 
 def _find_delay(sub: Subscription, published_at: datetime, postponed: str) -> str:
-    """Return what holds up a test, or an empty string if its answer is expected any moment."""
+    """Return why a test is delayed, or an empty string if its response is expected any moment."""
     if backlog.read_health(connection(), [sub.id])[sub.id].tenant_paused_at:
         return "tenant"
     if sub.state == "paused":
         return "paused"
     if not backlog.has_workers(connection()):
         return "stopped"
-    return postponed or ("late" if g.now - published_at > _TEST_IS_LATE else "")
+    return postponed or ("late" if g.now - published_at > _TEST_LATE_AFTER else "")

@@ -51,7 +51,7 @@ _LIMITS: Final = {"rate_limit_per_second": "Requests per second", "max_in_flight
 @blueprint.get("/tenants")
 @requires("viewer")
 def index() -> Response:
-    """Page through the tenants by id, or list the first that match a name or wait the most."""
+    """Page through tenants by id, or list those that match a search or have the most waiting."""
     cursors = runtime().cursors()
     limit = rows_per_page()
     wanted = filters.text("tenant", request.args.get("tenant", "").strip() or None)
@@ -92,7 +92,7 @@ def index() -> Response:
 
 
 def _find(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant]:
-    """Return the tenants whose id contains ``part``, after the one that has exactly that id."""
+    """Return the tenants whose id contains ``part``, with an exact match first."""
     found = tenants.find_tenants(connection(), part or "", first=first, limit=limit)
     with suppress(NotFoundError, InvalidInputError):
         exact = ops.tenants.read(ctx, part or "")
@@ -128,7 +128,7 @@ def show(tenant: str) -> Response:
 @blueprint.get("/_f/tenants/<tenant:tenant>")
 @requires("viewer")
 def region(tenant: str) -> Response:
-    """Refresh a tenant's page. It holds forms, so it is not shared."""
+    """Refresh a tenant's page. It contains forms, so it is rendered separately for each user."""
     context = _read_page(tenant)
     version = ({**context, "period": None}, str(g.actor.role))
     return render_region("tenants/show.html", "state", version=version, **context, **CHART_CONTEXT)
@@ -137,9 +137,8 @@ def region(tenant: str) -> Response:
 def _read_page(id_: str) -> dict[str, Any]:
     tenant = ops.tenants.read(ctx, id_)
     period = replace(read_period(), tenant=id_, sub=None)
-    reads = ops.statistics.Reads(
-        ctx
-    )  # of all nodes, so that it can be paused while its own is away
+    # Read from all nodes, so that the tenant can still be paused here while its own node is down.
+    reads = ops.statistics.Reads(ctx)
     standing = reads.add(backlog.read_backlog, tenant=id_)()
     dead = dead_letters(DeliveryFilter(tenant=(id_,)))
     try:
@@ -150,7 +149,8 @@ def _read_page(id_: str) -> dict[str, Any]:
     return {
         "tenant": tenant,
         "period": period,
-        "activity": reads.add(tenants.read_activity, tenant, standing)(),  # only its times count
+        # The page uses only the activity's timestamps.
+        "activity": reads.add(tenants.read_activity, tenant, standing)(),
         "diagnosis": ops.health.of_tenants(ctx, [tenant]).get(id_),
         "standing": standing,
         "table": table,
@@ -160,7 +160,8 @@ def _read_page(id_: str) -> dict[str, Any]:
         "sections": to_sections(grouped, (), dead, before=read_shown()),
         "actions": actions.of_tenant(tenant, g.actor),
         "is_away": tenant.node in fleet.away(),
-        "moves": list_moves(connection(), id_) if tenant.node else (),  # a bound actor has no node
+        # tenant.node is hidden from a tenant-bound actor.
+        "moves": list_moves(connection(), id_) if tenant.node else (),
     }
 
 

@@ -22,7 +22,7 @@ from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 
 blueprint = Blueprint("tokens", __name__, url_prefix="/settings/tokens")
 
-_MAX_BOUND: Final = 200
+_MAX_TENANT_TOKENS_LISTED: Final = 200
 
 
 @blueprint.get("")
@@ -44,7 +44,7 @@ def create() -> Response:
                 form.get("name", ""),
                 role=form.get("role", ""),
                 scopes=form.getlist("scopes") or None,
-                life=_life(form.get("days", "")),
+                life=_parse_lifetime(form.get("days", "")),
                 tenant=own_tenant(form.get("tenant") or None),
                 actor=actor,
                 parent=g.actor.token,
@@ -58,7 +58,7 @@ def create() -> Response:
 @blueprint.post("/<token_id>/revoke")
 @requires("admin")
 def revoke(token_id: str) -> BaseResponse:
-    """Revoke a token immediately, and name the tokens that it has made."""
+    """Revoke a token immediately, and list the tokens that were created with it."""
     wanted = read_id(token_id, "token")
     with ctx.acting("token.revoke", wanted) as (conn, actor):
         accounts.revoke_token(conn, wanted, actor=actor)
@@ -66,7 +66,7 @@ def revoke(token_id: str) -> BaseResponse:
     return _list(children=children) if children else go(url_for(".index"))
 
 
-def _life(days: str) -> timedelta | None:
+def _parse_lifetime(days: str) -> timedelta | None:
     if not days:
         return None
     if not (days.isascii() and days.isdecimal() and len(days) <= 4):  # noqa: PLR2004 - 3650 at most
@@ -78,7 +78,7 @@ def _list(
     *, faults: Mapping[str, str] | None = None, status: int = 200, children: Sequence[ApiToken] = ()
 ) -> Response:
     tenant = g.actor.tenant or request.args.get("tenant") or None
-    maximum = None if tenant else _MAX_BOUND
+    maximum = None if tenant else _MAX_TENANT_TOKENS_LISTED
     return render(
         "settings/tokens.html",
         status=status,

@@ -84,7 +84,8 @@ def change(user_id: str, name: str) -> BaseResponse:
         else:
             logins.end_sessions(conn, id_, actor=actor)
     if id_ == g.actor.id:
-        return go(url_for("overview.home"))  # they may have lost access to this page
+        # An admin who changed their own account may have lost access to this page.
+        return go(url_for("overview.home"))
     return go(url_for(".show", user_id=id_))
 
 
