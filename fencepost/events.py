@@ -41,7 +41,7 @@ REF_NAME: Final = r"^[A-Za-z0-9_.-]{1,64}$"
 MAX_REF_VALUE: Final = 128
 TEST_EVENT_TYPE: Final = "fencepost.test"
 TEST_PREFIX: Final = f"{TEST_EVENT_TYPE}."
-"""A test of another type is stored with this prefix, which keeps it out of figures and alerts."""
+"""Prefix of the stored type of a test event, which keeps it out of statistics and alerts."""
 
 _EVENT_TYPE: Final = re.compile(EVENT_TYPE)
 _KEY: Final = re.compile(KEY)
@@ -67,7 +67,7 @@ _TRACEPARENT: Final = re.compile(
     # Version 00 ends after the flags. Fields that later versions append are ignored.
     r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|\Z)"
 )
-_LOWER_HALF: Final = 2**64 - 1
+_LOW_64_BITS: Final = 2**64 - 1
 
 
 class InvalidJsonError(InvalidInputError):
@@ -144,7 +144,7 @@ def _is_lazy_text(value: object) -> bool:
 
 
 def as_text(id_: object) -> object:
-    """Like ``plain``, but also write a whole number or a UUID as PostgreSQL would."""
+    """Like ``plain``, but also convert an integer or a UUID to the text that PostgreSQL would."""
     match value := plain(id_):
         case str() | bool():
             return value
@@ -170,7 +170,10 @@ def with_ids_as_text(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_tenant(tenant: object) -> str:
-    """Return a valid tenant id as text. Trimming or folding it could merge two customers."""
+    """Return a valid tenant id as text.
+
+    The id is never trimmed or case-folded, because that could merge two customers.
+    """
     tenant = as_text(tenant)
     if not isinstance(tenant, str):
         raise InvalidInputError(
@@ -186,7 +189,7 @@ def check_tenant(tenant: object) -> str:
 
 
 def check_refs(refs: object) -> dict[str, str]:
-    """Return valid references as text. Errors never quote them, because they end up in logs."""
+    """Return valid references as text. Errors are logged, so they never quote a reference."""
     if not isinstance(refs, Mapping) or len(refs) > MAX_REFS:
         raise InvalidInputError("refs", f"refs must map at most {MAX_REFS} names to values")
     checked = {}
@@ -283,7 +286,7 @@ def encode(payload: object, content_type: str) -> bytes:
     if not claims_json(content_type):
         advice = "; call .encode() on the text" if isinstance(payload, str) else ""
         raise InvalidInputError("payload", f"a payload must be bytes, unless it is {JSON}{advice}")
-    if isinstance(payload, str) and _is_serialized(payload):
+    if isinstance(payload, str) and _is_serialized_json(payload):
         warnings.warn(
             "This payload is a str that holds JSON, so receivers get one quoted string."
             " Pass the object itself, or the text's .encode().",
@@ -305,7 +308,7 @@ def encode(payload: object, content_type: str) -> bytes:
     return text.encode("utf-8", "backslashreplace")
 
 
-def _is_serialized(text: str) -> bool:
+def _is_serialized_json(text: str) -> bool:
     if text.lstrip().startswith(("{", "[")):
         with suppress(ValueError, RecursionError):
             return json.loads(text) is not None
@@ -325,7 +328,7 @@ def _json_value(value: object) -> object:
     return _json_object(value)
 
 
-def _json_object(value: Any) -> object:  # noqa: ANN401 - may come from a library that we do not import
+def _json_object(value: Any) -> object:  # noqa: ANN401 - the value may be of any library's class
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
     if isinstance(value, Mapping):
@@ -366,10 +369,10 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
             "payload", "JSON must not begin with a byte order mark: save it as UTF-8 without one"
         )
     # Check the depth first, because the parser is recursive.
-    if _depth(payload) > MAX_DEPTH:
+    if _nesting_depth(payload) > MAX_DEPTH:
         raise InvalidJsonError("payload", _TOO_DEEP)
     if not exact:
-        with suppress(ValueError):  # which includes an integer of more than 4,300 digits
+        with suppress(ValueError):  # also raised for an integer of more than 4,300 digits
             return _DECODER.decode(text)
     try:
         return _EXACT_DECODER.decode(text)
@@ -379,7 +382,7 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
         ) from None
 
 
-def _depth(payload: bytes) -> int:
+def _nesting_depth(payload: bytes) -> int:
     """Return the nesting depth, or a cheap upper bound if that is within the limit."""
     opened = payload.count(b"[") + payload.count(b"{")
     if opened <= MAX_DEPTH:
@@ -389,11 +392,11 @@ def _depth(payload: bytes) -> int:
 
 
 def _refuse_constant(_name: str) -> NoReturn:
-    # Python accepts these constants, but RFC 8259 does not.
+    # Python's parser accepts NaN and Infinity, but RFC 8259 does not.
     raise InvalidJsonError("payload", "NaN and Infinity are not JSON")
 
 
-# Numbers of any size are valid. Those beyond these bounds are rounded, which keeps checks fast.
+# JSON allows numbers of any size. Numbers beyond these bounds are rounded, to keep validation fast.
 _decimal: Final = Context(
     prec=1000, Emin=-9999, Emax=9999, rounding=ROUND_05UP, traps=[]
 ).create_decimal
@@ -480,6 +483,6 @@ def child_traceparent(traceparent: str, delivery_id: UUID, attempt: int) -> str:
     The parent-id is the last 16 digits of the delivery id (random, with the top bit set) plus the
     attempt number, so a span can be traced back to its delivery.
     """
-    parent_id = (delivery_id.int & _LOWER_HALF) + attempt
+    parent_id = (delivery_id.int & _LOW_64_BITS) + attempt
     is_sampled = int(traceparent[_TRACEPARENT_LENGTH - 1], 16) & 1  # the only flag in version 00
     return f"00-{trace_id(traceparent)}-{parent_id:016x}-0{is_sampled}"

@@ -13,9 +13,9 @@ from uuid import UUID
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
 from fencepost.subscriptions.options import Terms
 
-MAX_BODY_KEPT: Final = 4 * 1024  # bytes of a response
+MAX_BODY_KEPT: Final = 4 * 1024  # bytes of a response body that are stored
 COUNT_CAP: Final = 10_000
-"""Counting stops here, to keep pages fast. A higher count means "more than this"."""
+"""Queries stop counting rows here, to keep pages fast. A higher count means "more than this"."""
 
 SILENT_AFTER: Final = timedelta(seconds=30)
 """A worker whose last heartbeat is older counts as gone."""
@@ -27,7 +27,7 @@ MAX_CONTACTS: Final = 10
 MAX_FEATURES: Final = 100
 
 MAX_REPLAY_RATE: Final = 1_000_000.0
-"""Deliveries per second per subscription. Higher than any database can requeue."""
+"""The highest replay rate, per subscription and second. No database can requeue this fast."""
 
 CLOSED_EARLY: Final = "closed_early"
 """The ``detail.reason`` of a success whose receiver hung up before it had the whole request."""
@@ -61,15 +61,20 @@ class ErrorClass(StrEnum):
 
     @property
     def stored(self) -> ErrorClass:
-        """Its form in ``last_error``, as 0.4.0 searches for it. ``webhook_error`` inverts it."""
+        """The value that is stored in ``last_error``.
+
+        TOKEN_UNAVAILABLE is stored as HTTP_5XX, which is what release 0.4.0 searches for. The SQL
+        function ``webhook_error`` reverses this mapping.
+        """
         return ErrorClass.HTTP_5XX if self is ErrorClass.TOKEN_UNAVAILABLE else self
 
 
 class FailureCode(StrEnum):
-    """Which failure of its class it was, where that decides what a tenant may read of it.
+    """A finer category than ``ErrorClass``, which decides how much of a failure a tenant sees.
 
-    A trail row has it as ``detail.code``, or else its class. Tenants' views show the message of a
-    failure with one of these codes, and of any other only ``detail.summary``.
+    A trail row stores the code in ``detail.code``; without a code, its error class applies. Tenants
+    see the full message of a failure that has one of these codes, and otherwise only
+    ``detail.summary``.
     """
 
     STATUS = "status"  # the message is the status and its standard phrase
@@ -77,8 +82,9 @@ class FailureCode(StrEnum):
     CLIENT_CERTIFICATE = "client_certificate"
     NOT_HTTP = "not_http"
     DEADLINE = "deadline"
-    TOKEN_REFUSED = "token_refused"  # noqa: S105 - the token server answered
-    ABORTED = "aborted"  # by the worker; tenants see only that it was the sender's fault
+    TOKEN_REFUSED = "token_refused"  # noqa: S105 - the token server's response had no token
+    # The worker aborted the request; tenants see only that the sender was at fault.
+    ABORTED = "aborted"
 
 
 class Routing(StrEnum):
@@ -94,7 +100,7 @@ class Routing(StrEnum):
 
     @property
     def why(self) -> str | None:
-        """Why there is no delivery, in words that suit a customer."""
+        """Why the event has no delivery, worded for customers."""
         return {
             Routing.PENDING: "It is about to be sent",
             Routing.FILTERED: "The filter of each endpoint for this type left it out",
@@ -122,7 +128,7 @@ class Slowdown:
     share: int  # requests at a time, per worker
     error: str  # the ErrorClass of the latest failure
     status: int | None
-    has_retry_after: bool  # whether that response asked to wait
+    has_retry_after: bool  # whether the latest failed response had Retry-After
 
 
 @dataclass(slots=True)  # built for every request, and frozen dataclasses are slow to build
@@ -130,15 +136,18 @@ class Outgoing:
     """An HTTP request that is ready to send because its ATTEMPTED row is committed."""
 
     lease: Lease
-    url: str  # the transport's address guard checks it again
+    url: str  # the transport checks again that the address is allowed
     headers: tuple[tuple[str, str], ...]  # all except Host, Content-Length and Connection
     body: bytes = field(repr=False)
     is_to_tenant: bool = False
-    deadline: float | None = None  # seconds; None uses the transport's
-    certificate: tuple[str, str] | None = field(default=None, repr=False)  # and its key, as PEM
-    tenant: str | None = None  # whose share of name lookups it uses
-    authority: str | None = None  # as PEM; trusted in place of the transport's
-    success_statuses: Collection[int] = ()  # after these, as after a 2xx, it is sent to its end
+    deadline: float | None = None  # seconds; None for the transport's default
+    # The client certificate and its private key, as PEM.
+    certificate: tuple[str, str] | None = field(default=None, repr=False)
+    tenant: str | None = None  # whose quota of concurrent DNS lookups the request uses
+    authority: str | None = None  # a CA certificate as PEM, trusted instead of the default CAs
+    # Statuses that count as success besides 2xx. If one arrives early, the rest of the request is
+    # still sent.
+    success_statuses: Collection[int] = ()
     method: str = "POST"
 
 
@@ -151,7 +160,8 @@ class Reply:
 
     status: int | None  # 100 to 999, or None if no status line arrived
     error: ErrorClass | None = None  # why there is no status
-    message: str | None = None  # human-readable; with a status, a faulty body or an early close
+    # Human-readable. If there is a status, the message describes a faulty body or an early close.
+    message: str | None = None
     headers: tuple[tuple[str, str], ...] = ()
     body: bytes = field(default=b"", repr=False)  # at most 4 KiB, never decoded
     body_truncated: bool = False
@@ -172,21 +182,22 @@ class Subscription(Terms):
     paused_reason: str | None
     created_at: datetime
     removed_at: datetime | None
-    oauth2: Mapping[str, Any] | None = field(default=None, hash=False)  # masked
+    # The OAuth2 settings, with secrets masked.
+    oauth2: Mapping[str, Any] | None = field(default=None, hash=False)
     certificate_subject: str | None = None
     certificate_expires_at: datetime | None = None
     former_signatures: Mapping[str, Mapping[str, Any]] | None = field(default=None, hash=False)
-    """The signature's fields under each scheme that it has left."""
-    off_at: datetime | None = None  # its state is then paused
+    """The signature settings last used with each earlier scheme, restored on switching back."""
+    off_at: datetime | None = None  # when it was turned off; ``state`` is then "paused"
 
     @property
     def shown_state(self) -> str:
-        """Whether it is active, paused or off."""
+        """The state that users see: ``state``, or ``off`` if the subscription is turned off."""
         return "off" if self.off_at else self.state
 
     @property
     def terms(self) -> Terms:
-        """Its name, tenant and options."""
+        """The subscription's name, tenant and options."""
         return Terms(**{each.name: getattr(self, each.name) for each in fields(Terms)})
 
 
@@ -198,12 +209,15 @@ class Tenant:
     max_in_flight: int | None
     rate_limit_per_second: float | None
     paused_reason: str | None
-    created_at: datetime | None  # None if it has only events
+    created_at: datetime | None  # None if the tenant is known only from its events
     removed_at: datetime | None
     erased_at: datetime | None
-    node: str | None = None  # None on a single database, and for the tenant itself
+    # The tenant's node in a fleet; None on a single database, or when the tenant reads its own
+    # record.
+    node: str | None = None
     contacts: Sequence[str] = field(default=(), hash=False)  # e-mail addresses
-    features: Sequence[str] = field(default=(), hash=False)  # which open private event types
+    # Features give the tenant access to private event types.
+    features: Sequence[str] = field(default=(), hash=False)
 
     @property
     def state(self) -> Literal["active", "paused", "removing", "removed"]:
@@ -215,7 +229,7 @@ class Tenant:
 
 @dataclass(frozen=True, slots=True)
 class TenantActivity:
-    """How a tenant's endpoints are doing."""
+    """Health figures for a tenant's endpoints."""
 
     endpoints: int
     backlog: int  # unfinished deliveries; see COUNT_CAP
@@ -250,7 +264,7 @@ class Delivery:
     replay_id: UUID | None
     created_at: datetime
     updated_at: datetime
-    tenant: str | None = None  # its owner; None for a delivery to "*"
+    tenant: str | None = None  # the subscription's tenant; None if the subscription is for "*"
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +283,7 @@ class TrailRow:
 
     @property
     def is_closed_early(self) -> bool:
-        """Whether the receiver answered and hung up before it had the whole request."""
+        """Whether the receiver responded and hung up before it had the whole request."""
         return (self.detail or {}).get("reason") == CLOSED_EARLY
 
 
@@ -286,7 +300,7 @@ class FencedWrite:
 
 
 OUTBOX_OF: Final = "outbox of "
-"""With a source's name, the ``node`` of an event that was relayed."""
+"""Prefix of a relayed event's ``node``. The source's name follows."""
 
 
 def source_of(node: object) -> str | None:
@@ -335,13 +349,14 @@ class BulkAction(ABC):
     started_at: datetime | None
     finished_at: datetime | None
     tenant: str | None = None  # set if a token or session of this tenant drafted it
-    nodes: Mapping[str, int | None] | None = None  # in a fleet, what is eligible on each
+    # In a fleet, the number of eligible deliveries by node.
+    nodes: Mapping[str, int | None] | None = None
     portions: Mapping[str, BulkAction | None] = field(default_factory=dict)
-    """Not a column: what a fleet's action was added up from, by node. None did not answer."""
+    """Not a column: in a fleet, each node's portion of the action, or None if it is unreachable."""
 
     @property
     def left_out(self) -> list[str]:
-        """The nodes that were away when it was drafted."""
+        """The nodes that were unreachable when the action was drafted."""
         return sorted(name for name, count in (self.nodes or {}).items() if count is None)
 
     @property
@@ -351,7 +366,7 @@ class BulkAction(ABC):
 
     @property
     def states(self) -> set[str]:
-        """Its own state and those of its portions."""
+        """The states of the action and of its portions on other nodes."""
         return {self.state, *(portion.state for portion in self.portions.values() if portion)}
 
     @property
@@ -375,14 +390,14 @@ class Replay(BulkAction):
     """A bulk replay."""
 
     thing = "replay"
-    max_failures: ClassVar[int] = 5  # in first_failures
+    max_failures: ClassVar[int] = 5  # the maximum length of first_failures
 
     is_newest_first: bool
     rate_per_second: float | None  # per subscription; None means no limit
     already_delivered: int  # eligible deliveries that were already delivered when drafted
     not_eligible: Mapping[str, int]  # keys: removed, erased, discarded, held, waiting, replayed
     requeued: int
-    delivered: int  # this and the next two can lag by a second under load
+    delivered: int  # delivered, failed and passed_on can lag by a second under load
     failed: int  # back in the DLQ
     passed_on: int  # taken over by another replay before finishing, or left out by a filter
     first_failures: Sequence[UUID]  # the first few requeued deliveries with a failed attempt
@@ -446,7 +461,7 @@ class Action:
     affected: int | None
     outcome: str
     request_id: str | None
-    address: str | None  # the client's, for HTTP requests
+    address: str | None  # the client's IP address, for HTTP requests
     created_at: datetime
     tenant: str | None = None  # set if a token or session of this tenant acted
 
@@ -488,8 +503,8 @@ class ApiToken:
     expires_at: datetime | None
     revoked_at: datetime | None
     last_used_at: datetime | None
-    tenant: str | None = None  # the only tenant that it can see
-    created_by: str | None = None  # None if version 0.3 or older made it
+    tenant: str | None = None  # if set, the token sees only this tenant
+    created_by: str | None = None  # None for a token created by version 0.3 or older
 
 
 @dataclass(frozen=True, slots=True)
@@ -506,7 +521,7 @@ class Worker:
     beat_at: datetime | None
     attempts_per_minute: float | None  # over the five minutes before beat_at, like p95_ms
     p95_ms: float | None
-    trouble: str | None  # what is blocking it, such as an unavailable KMS key
+    trouble: str | None  # what blocks the worker, such as an unavailable KMS key
     trouble_since: datetime | None
     leases: int
     oldest_at: datetime | None  # when its oldest leased delivery entered its current state
@@ -517,11 +532,11 @@ class Worker:
 
 @dataclass(frozen=True, slots=True)
 class Keyless:
-    """Deliveries waiting for the same missing key."""
+    """Deliveries that wait for the same missing encryption key."""
 
     why: str  # what is missing and how to fix it
     count: int  # estimated above COUNT_CAP
-    since: datetime  # when the first one was released
+    since: datetime  # when a worker first released one of these deliveries
 
 
 def phase_of(delivery: Delivery, now: datetime) -> Phase | None:

@@ -47,11 +47,11 @@ TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 _SQL: Final = load("publishing/publish.sql")
 _OUTBOX_SQL: Final = load("relay/outbox.sql")
 _MAX_BATCH_SIZE: Final = 1000
-_KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # the workers' keys may change
+_KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # reread, because workers may get new keys
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
-_CACHED_TYPES: Final = 10_000
+_MAX_CACHED_VALIDATORS: Final = 10_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_OTHER_DRIVERS: Final = (
+_UNSUPPORTED_DRIVER_ADVICE: Final = (
     ". With another driver, call the SQL function in your transaction instead:"
     " SELECT webhook_publish_json('invoice.paid', JSON), or for bytes"
     " SELECT webhook_publish('invoice.paid', BYTES)"
@@ -76,8 +76,8 @@ def publish(
     The event exists only if that transaction commits; this function never commits. The payload is
     encrypted before it leaves this process.
 
-    With ``FENCEPOST_OUTBOX=1``, it becomes a row of the table ``fencepost_outbox``. What only
-    Fencepost's database can decide, such as a reused key, is then decided by the relay.
+    With ``FENCEPOST_OUTBOX=1``, the event is written to the table ``fencepost_outbox``. Checks
+    that need Fencepost's database, such as for a reused idempotency key, run later in the relay.
 
     Args:
         connection: A connection or cursor of psycopg, psycopg2 or Django, or an SQLAlchemy Session
@@ -120,13 +120,13 @@ def publish(
     body = encode(payload, content_type)
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
-    trace = _trace(traceparent)
+    trace = _resolve_traceparent(traceparent)
     if producer.to_outbox:
         return connections.follow(_write_to_outbox(event, producer, trace), run)
-    producer = _find_keys(producer, run, connections.database_of(connection))
+    producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
     if not producer.catalogue.accepts(event, document):
         connections.follow(producer.catalogue.check(event), run)
-    (row,) = run(*_call_for(event, producer, trace))
+    (row,) = run(*_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 
 
@@ -145,8 +145,8 @@ async def apublish(
 ) -> UUID:
     """Publish an event in the caller's transaction, on an asynchronous connection.
 
-    ``connection`` is one of asyncpg or asynchronous psycopg, or an SQLAlchemy AsyncSession or
-    AsyncConnection on either. The other arguments and the errors are the same as for ``publish``.
+    ``connection`` is an asyncpg or asynchronous psycopg connection, or an SQLAlchemy AsyncSession
+    or AsyncConnection on either. The other arguments and the errors are as for ``publish``.
 
     Returns:
         The event id, which receivers see as ``webhook-id``.
@@ -156,17 +156,17 @@ async def apublish(
     body = encode(payload, content_type)
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
-    trace = _trace(traceparent)
+    trace = _resolve_traceparent(traceparent)
     if producer.to_outbox:
         return await connections.follow_async(_write_to_outbox(event, producer, trace), run)
     if producer.needs_keys:
         rows = await run(_in_schema(_SQL.read_payload_keys, producer.schema), {})
         await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_of(connection)
-    producer = await connections.follow_async(_for_database(producer, database), run)
+    producer = await connections.follow_async(_producer_for_database(producer, database), run)
     if not producer.catalogue.accepts(event, document):
         await connections.follow_async(producer.catalogue.check(event), run)
-    (row,) = await run(*_call_for(event, producer, trace))
+    (row,) = await run(*_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 
 
@@ -192,10 +192,12 @@ def publish_sealed_many(
         _check_each(events, producer, run)
         steps = (_write_to_outbox(event, producer, traceparent) for event in events)
         return [Published(connections.follow(each, run), duplicate=False) for each in steps]
-    producer = _find_keys(producer, run, connections.database_of(connection))
+    producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
     _check_each(events, producer, run)
-    are_plain = all(map(_is_plain, events))
-    if not are_plain and len(events) > _MAX_BATCH_SIZE:  # refuse before the first part is written
+    are_plain = all(map(_fits_basic_publish, events))
+    # A batch this large takes several statements, so check all its recipients before writing any
+    # event.
+    if not are_plain and len(events) > _MAX_BATCH_SIZE:
         for row in run(_in_schema(_SQL.find_refusal, producer.schema), _recipients(events)):
             _raise_refusal(row, total=len(events))
     statement = _in_schema(
@@ -230,11 +232,12 @@ def _check_each(events: Sequence[NewEvent], producer: Producer, run: connections
 def seal_each(
     run: connections.Run, events: Sequence[NewEvent], *, producer: Producer
 ) -> list[Sealed | None]:
-    """Check and encrypt unrelated events, with None for each invalid one. Nothing is written.
+    """Validate and encrypt each event independently, without writing anything.
 
-    Use ``producer`` for one database only.
+    The result has None for each invalid event. Always use ``producer`` with the same database,
+    because it caches that database's keys and schemas.
     """
-    producer = _find_keys(producer, run, None)
+    producer = _producer_with_worker_keys(producer, run, None)
 
     def seal(event: NewEvent) -> Sealed | None:
         try:
@@ -269,7 +272,7 @@ def publish_test(
         )
     event = NewEvent(stored_type, encode(payload, JSON))
     events.check_payload(event.payload, JSON, max_bytes=producer.max_payload_bytes)
-    producer = _find_keys(producer, run, connections.database_of(connection))
+    producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
     parameters = dict(_parameters(producer.seal(event), producer), subscription_id=subscription_id)
     ((event_id,),) = run(_in_schema(_SQL.publish_test, producer.schema), parameters)
     return UUID(str(event_id))
@@ -317,7 +320,7 @@ def _write_to_outbox(event: NewEvent, producer: Producer, traceparent: str | Non
 
 
 def _join(connection: AnyConnection, producer: Producer) -> connections.Run:
-    run = connections.join(connection, advice=_OTHER_DRIVERS)
+    run = connections.join(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     def run_translated(statement: str, parameters: connections.Parameters) -> connections.Rows:
         with _translate_errors(producer):
@@ -327,7 +330,7 @@ def _join(connection: AnyConnection, producer: Producer) -> connections.Run:
 
 
 async def _join_async(connection: AnyConnection, producer: Producer) -> connections.AsyncRun:
-    run = await connections.join_async(connection, advice=_OTHER_DRIVERS)
+    run = await connections.join_async(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     async def run_translated(
         statement: str, parameters: connections.Parameters
@@ -348,7 +351,7 @@ def _translate_errors(producer: Producer) -> Iterator[None]:
         if elsewhere := connections.wrong_node(error):
             raise elsewhere from error
         match connections.server_error(error) or error:
-            # Only a tenant can hold characters outside ASCII.
+            # An encoding error must come from the tenant: no other text argument may be non-ASCII.
             case UnicodeEncodeError() | ServerError("22P05"):
                 raise InvalidInputError(
                     "tenant", "tenant has a character that the database's encoding lacks"
@@ -382,17 +385,22 @@ def _translate_errors(producer: Producer) -> Iterator[None]:
                 raise
 
 
-def _find_keys(producer: Producer, run: connections.Run, database: object) -> Producer:
+def _producer_with_worker_keys(
+    producer: Producer, run: connections.Run, database: object
+) -> Producer:
     if producer.needs_keys:
         producer.load_keys(run(_in_schema(_SQL.read_payload_keys, producer.schema), {}))
-    return connections.follow(_for_database(producer, database), run)
+    return connections.follow(_producer_for_database(producer, database), run)
 
 
-def _for_database(producer: Producer, database: object) -> Steps[Producer]:
-    """Return a producer whose key the workers have. Queries only when a cache has expired."""
+def _producer_for_database(producer: Producer, database: object) -> Steps[Producer]:
+    """Return a producer that encrypts with a key that the database's workers have.
+
+    The database is queried only when the cached keys or the cached catalogue version have expired.
+    """
     cached = producer.cached_for(database)
     if cached is None:
-        return (yield from _read_database(producer, database))
+        return (yield from _read_keys_and_catalogue(producer, database))
     now = producer.clock()
     read_at = cached.catalogue.read_at
     if read_at is not None and not 0 <= now - read_at < _CATALOGUE_CACHE_NANOSECONDS:
@@ -401,8 +409,8 @@ def _for_database(producer: Producer, database: object) -> Steps[Producer]:
     return cached
 
 
-def _read_database(producer: Producer, database: object) -> Steps[Producer]:
-    """Read and cache the workers' keys and the catalogue's version, as far as the login may."""
+def _read_keys_and_catalogue(producer: Producer, database: object) -> Steps[Producer]:
+    """Read and cache the workers' key check values and the catalogue's version, where permitted."""
     schema = producer.schema
     ((can_read_keys, can_read_schemas),) = yield _SQL.read_rights, {"schema": schema}
     statement = _SQL.read_keys_and_version.format(
@@ -416,17 +424,18 @@ def _read_database(producer: Producer, database: object) -> Steps[Producer]:
 
 @dataclass(slots=True)
 class _Catalogue:
-    """The schemas with which one database refuses payloads, each read when first needed."""
+    """A cache of the JSON Schemas that one database enforces, each read on first use."""
 
-    schema: str = ""  # in PostgreSQL's sense
-    version: str | None = None  # None if no type refuses payloads
-    read_at: int | None = None  # None if the database or the login cannot provide schemas
+    schema: str = ""  # the PostgreSQL schema, not a JSON Schema
+    version: str | None = None  # None if no event type enforces its JSON Schema
+    read_at: int | None = None  # None if this login cannot read JSON Schemas from the database
 
-    # By version and type, and shared, because the dashboard makes a producer for each request.
+    # Keyed by catalogue version and event type. All instances share this cache, because the
+    # dashboard creates a producer for each request.
     validators: ClassVar[dict[tuple[str | None, str | None], Validator | None]] = {}
 
     def accepts(self, event: NewEvent, document: object) -> bool:
-        """Return whether the cache alone shows that the event passes. ``document`` is its JSON."""
+        """Return whether the cache proves the payload valid. ``document`` is its parsed JSON."""
         if self.version is None:
             return True
         try:
@@ -438,9 +447,10 @@ class _Catalogue:
             return False
 
     def check(self, event: NewEvent) -> Steps[None]:
-        """Raise PayloadMismatchError if the event is refused."""
+        """Raise PayloadMismatchError if the payload violates its type's enforced JSON Schema."""
         payload = bytes(event.payload)
-        validator = yield from self.read(event.event_type)  # a refusal never relies on the cache
+        # Reread the schema: a stale cache must not reject an event.
+        validator = yield from self.read(event.event_type)
         found = validator and json_schemas.find_mismatch(validator, payload, may_quote_keys=True)
         if not found:
             return
@@ -448,13 +458,14 @@ class _Catalogue:
             parameters = {"key": event.idempotency_key, "tenant": event.tenant}
             ((is_used,),) = yield _in_schema(_SQL.is_key_used, self.schema), parameters
             if is_used:
-                return  # a repeat gets its first answer, whatever the schema says now
+                # An idempotent retry returns the original id, even if the schema has changed since.
+                return
         raise PayloadMismatchError(
             "payload", f"the payload does not match the schema of {event.event_type}: {found}"
         )
 
     def read(self, event_type: str | None) -> Steps[Validator | None]:
-        """Read the current version, and a type's validator if it refuses payloads."""
+        """Read the catalogue's version. Return the type's validator if its schema is enforced."""
         ((version, text),) = yield _in_schema(_SQL.read_schema, self.schema), {"type": event_type}
         validator = None
         try:
@@ -463,7 +474,7 @@ class _Catalogue:
             log.warning("Payloads of %s are not refused: install fencepost[schemas]", event_type)
         except InvalidInputError as error:
             log.warning("Payloads of %s are not refused: %s", event_type, error)
-        if len(self.validators) >= _CACHED_TYPES:
+        if len(self.validators) >= _MAX_CACHED_VALIDATORS:
             self.validators.clear()
         self.version = version
         self.validators[version, event_type] = validator
@@ -481,21 +492,21 @@ def _in_schema(statement: str, schema: str) -> str:
     return statement.replace("{node}", _SQL.node).replace("{schema}", quoted)
 
 
-def _is_plain(event: NewEvent) -> bool:
-    """Return whether the SQL functions of version 0.2 can publish this event."""
+def _fits_basic_publish(event: NewEvent) -> bool:
+    """Return whether the SQL functions without a tenant, subscription and refs can be used."""
     return event.tenant is None and event.subscription is None and not event.refs
 
 
-def _call_for(
+def _publish_statement(
     event: NewEvent, producer: Producer, traceparent: str | None
 ) -> tuple[str, connections.Parameters]:
-    statement = _SQL.publish_sealed if _is_plain(event) else _SQL.publish_sealed_for
+    statement = _SQL.publish_sealed if _fits_basic_publish(event) else _SQL.publish_sealed_for
     parameters = _parameters(producer.seal(event), producer, traceparent)
     return _in_schema(statement, producer.schema), parameters
 
 
 def _raise_refusal(row: Sequence[Any], *, start: int = 0, total: int = 1) -> None:
-    """Raise InvalidInputError if a result row ends in a position and the database's objection."""
+    """Raise InvalidInputError if a result row ends in an event's position and an error message."""
     match tuple(row):
         case [*_, int(place), str(refusal)]:
             name = refusal.partition(" ")[0]
@@ -504,7 +515,7 @@ def _raise_refusal(row: Sequence[Any], *, start: int = 0, total: int = 1) -> Non
             pass
 
 
-def _trace(traceparent: str | None) -> str | None:
+def _resolve_traceparent(traceparent: str | None) -> str | None:
     if traceparent is None:
         return events.current_traceparent()
     traceparent = events.require_text("traceparent", traceparent)
@@ -591,7 +602,7 @@ class NewEvent:
 
 
 new_event: Final[Callable[..., NewEvent]] = NewEvent
-"""For callers whose ids may still be numbers or UUIDs, which the event turns into text."""
+"""``NewEvent`` with looser argument types, for ids that are numbers or UUIDs and become text."""
 
 
 class Published(NamedTuple):
@@ -624,11 +635,14 @@ class Producer:
     """Recorded in the trail as the event's origin: 1 to 128 printable ASCII characters."""
     max_payload_bytes: int = 262_144
     clock: Callable[[], int] = time.time_ns
-    """Nanoseconds since 1970. The time in an event id only affects index locality."""
+    """Returns nanoseconds since 1970, for cache expiry and for the timestamp in event ids.
+
+    In an id, a wrong time only harms index locality.
+    """
     catalogue: _Catalogue = field(default_factory=_Catalogue, repr=False, compare=False)
     """Internal: set by ``cache_for``."""
     to_outbox: bool = False
-    """Write to the table ``fencepost_outbox``, for a relay."""
+    """Whether events go to the table ``fencepost_outbox``, from which a worker relays them."""
     _by_database: dict[object, tuple[int, Producer]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -709,10 +723,10 @@ class Producer:
         return Sealed(event, event_id, key_id, sealed, mac, refs)
 
     def read_result(self, event: NewEvent, row: Sequence[Any]) -> Published:
-        """Interpret the database's result row. Raise IdempotencyConflictError for a reused key.
+        """Interpret a publish result row. Raise IdempotencyConflictError for a reused key.
 
-        If the original event has no fingerprint (it came from the SQL function and is not fanned
-        out yet) or its key is gone, only the type, content type and length are compared.
+        Only the type, content type and length are compared if the original event has no fingerprint
+        (it came from the SQL function and is not fanned out yet) or the fingerprint's key is gone.
         """
         _raise_refusal(row)
         event_id, is_duplicate, is_alike, mac = row[:4]
@@ -723,14 +737,14 @@ class Producer:
     def check_same_event(
         self, event: NewEvent, first_mac: bytes | memoryview | None, *, is_alike: bool
     ) -> None:
-        """Raise IdempotencyConflictError unless an event repeats the first one with its key."""
-        if not (is_alike and self._is_same(event, first_mac)):
+        """Raise IdempotencyConflictError if the event differs from the first with the same key."""
+        if not (is_alike and self._matches_fingerprint(event, first_mac)):
             raise IdempotencyConflictError(
                 "this idempotency key was used before, with another event type, content type or"
                 " payload, or for another subscription"
             )
 
-    def _is_same(self, event: NewEvent, mac: bytes | memoryview | None) -> bool:
+    def _matches_fingerprint(self, event: NewEvent, mac: bytes | memoryview | None) -> bool:
         if mac is None:
             return True
         try:

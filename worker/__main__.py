@@ -43,7 +43,10 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def stop_on_signal(stop: threading.Event) -> None:
-    """Set ``stop`` on SIGTERM, SIGINT or SIGHUP. A second one exits, leaving leases to expire."""
+    """Set ``stop`` on SIGTERM, SIGINT or SIGHUP.
+
+    A second SIGTERM or SIGINT exits at once, and leaves the leases to expire.
+    """
 
     def on_signal(_number: int, _frame: FrameType | None) -> None:
         if stop.is_set():

@@ -28,7 +28,7 @@ IDLE_SECONDS: Final = 1.0
 """Polling interval for newly started actions. A pause or cancel takes effect at the next batch."""
 
 STATEMENT_LIMIT: Final = timedelta(minutes=2)
-"""Generous, because a filter that matches few rows can force a batch to scan them all."""
+"""A long statement timeout, because a list filter that matches few rows can force a full scan."""
 
 FOLD_SECONDS = 0.5
 """How often the outcomes of requeued deliveries are counted."""
@@ -77,7 +77,7 @@ class ReplayStep:
         with self._db.use() as conn:
             work = bulk.read_work(conn)
             if work.has_outcomes and self._clock() - self._folded_at >= FOLD_SECONDS:
-                self._fold(conn)
+                self._count_outcomes(conn)
             if work.due_in is None:
                 self._throttle.end()
                 return IDLE_SECONDS
@@ -102,7 +102,7 @@ class ReplayStep:
             )
         return PAUSE_RATIO * (self._clock() - began) if after.rate_per_second is None else 0.0
 
-    def _fold(self, conn: Connection[Any]) -> None:
+    def _count_outcomes(self, conn: Connection[Any]) -> None:
         """Count outcomes, and pause replays whose receivers are still failing."""
         self._folded_at = self._clock()
         with conn.transaction():

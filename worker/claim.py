@@ -1,4 +1,8 @@
-"""The claim step: lease due deliveries in turns, as far as there is room for them."""
+"""The claim step: leases due deliveries for the worker's free slots.
+
+Each claim visits some subscriptions or tenants, starting at a cursor. A "pass" is the series of
+claims that visits all of them once.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +35,11 @@ from fencepost.worker.loop import StepConnection
 from fencepost.worker.start import Starter
 
 LOOK_SECONDS, MAX_IDLE_SECONDS = 0.4, 2.0
-"""Wait after an empty pass, per statement in the pass, so that thousands of idle subscriptions put
-little load on the database. A local fan-out or an upcoming due time ends the wait early."""
+"""The wait after a pass that found nothing: LOOK_SECONDS per claim in it, up to the maximum.
+
+Thousands of idle subscriptions thus put little load on the database. A fan-out in this worker or an
+upcoming due time ends the wait early.
+"""
 
 FULL_SECONDS = 0.5
 """Wait when no slot is free. A freed slot ends it early."""
@@ -56,8 +63,10 @@ ABSENCE_SECONDS = 10.0
 
 SAMPLE_SIZE: Final = 50
 SAMPLE_SECONDS: Final = 1.0
-"""Replays claimed per interval while throttled: enough to see whether receivers have recovered,
-while live deliveries wait behind at most one such claim a second."""
+"""While replays are throttled, at most SAMPLE_SIZE of them are claimed every SAMPLE_SECONDS.
+
+That shows whether receivers have recovered, and hardly delays live deliveries.
+"""
 
 THROTTLE_SECONDS: Final = 5.0
 """How long a replay batch keeps the throttle on. Other background work may delay the next batch."""
@@ -70,8 +79,8 @@ def visits_after(claims: Claims) -> int:
     return VISITS if claims.needed is None else min(VISITS, max(MIN_VISITS, 2 * claims.needed))
 
 
-def _is_tight(room: Room) -> bool:
-    """Return whether the end of any request may let some party start another."""
+def _has_reached_limit(room: Room) -> bool:
+    """Return whether some limit is reached, so that any finished request may allow a new claim."""
     return not room.may_take_suspect or 0 in room.shares.values() or 0 in room.tenant_rooms.values()
 
 
@@ -90,7 +99,7 @@ class Backlogs:
         self._present_at = self._search_at = -math.inf
 
     def note_presence(self) -> None:
-        """Record that the worker is working, even if it has no room to claim."""
+        """Record that the worker is able to claim, even if it has no free slot right now."""
         now = self._clock()
         if now - self._present_at > ABSENCE_SECONDS:
             self._since = None
@@ -105,9 +114,9 @@ class Backlogs:
             self._starts.setdefault(id_, LiveStart())
 
     def live(self, conn: Connection[Any]) -> Mapping[UUID, LiveStart]:
-        """Return where live deliveries wait behind backlogs, after a new search if one is due."""
+        """Return where each backlogged subscription's live deliveries start, searching if due."""
         if self._starts and self._since and self._clock() >= self._search_at:
-            # Those that are still behind go to the end, so that all are searched in turn.
+            # Subscriptions that are still behind move to the end, so that all get searched.
             ids = list(islice(self._starts, SEARCHED_SUBSCRIPTIONS))
             starts = {id_: self._starts.pop(id_) for id_ in ids}
             self._starts |= find_live(conn, starts, since=self._since)
@@ -119,8 +128,8 @@ class Backlogs:
 class Claim:
     """Leases a batch of due deliveries and starts it.
 
-    The fan-out's thread leases too, through ``direct``. The two take turns at leasing, so that no
-    slot is given out twice, but not at starting what they have leased.
+    The fan-out's thread also leases deliveries, through ``direct``. A lock lets only one of the two
+    threads lease at a time, so that no slot is given out twice. Starting runs outside that lock.
 
     Args:
         may_claim: returns False while leases might not be renewed or outcomes not be written.
@@ -156,7 +165,8 @@ class Claim:
         self._has_tenants = False
         self._pass_is_idle = True
         self._looks = 0
-        self._visits = {False: VISITS, True: VISITS}  # by whether it is the tenants' turn
+        # The key is True while the cursor is among the tenants.
+        self._visits = {False: VISITS, True: VISITS}
         self._due_at = math.inf
         self._turn = threading.Lock()
         self._next_turn = threading.Lock()
@@ -182,14 +192,15 @@ class Claim:
             return wait
 
     def direct(self, conn: Connection[Any], fan_out: Callable[[Leasing], FannedOut]) -> FannedOut:
-        """Run a fan-out with the room that is free, and send the deliveries that it has leased."""
+        """Run a fan-out that also leases deliveries for the free slots, and send those."""
         with self._directing:
             with self._take_turn(TURN_SECONDS) as has_turn:
                 room = self._direct_room() if has_turn else _NO_ROOM
                 made = fan_out(Leasing(room, self._lease, self._environment))
                 if not made.claimed:
                     return made
-                # If any must wait, a claim follows and notes why.
+                # No wait reasons are recorded here: if deliveries were left unleased, the next
+                # claim records why.
                 claims = Claims(tuple(made.claimed), made.now, 0, FIRST, {}, None, None)
                 taken = self._in_flight.hold(claims, until=self._starter.until)
             self._starter.start(conn, taken, made)
@@ -197,7 +208,9 @@ class Claim:
 
     @contextmanager
     def _take_turn(self, within: float = -1) -> Iterator[bool]:
-        with self._next_turn:  # locks are not fair, and a busy loop would never let the other in
+        # Python's locks are not fair. Without this second lock, a busy thread could retake _turn
+        # forever and starve the other thread.
+        with self._next_turn:
             has_turn = self._turn.acquire(timeout=within)
         try:
             yield has_turn
@@ -208,16 +221,18 @@ class Claim:
     def _direct_room(self) -> Room:
         if self._starter.is_interrupted or self._starter.is_stopping() or not self._may_claim():
             return _NO_ROOM
-        room = self._room(MAX_BATCH_SIZE)
-        # Others may be waiting for these slots.
+        room = self._free_capacity(MAX_BATCH_SIZE)
+        # Leave half of the slots to the claim step if older deliveries may be waiting for them.
         slots = room.slots if self._is_satisfied else room.slots // 2
-        if self._has_tenants:  # it has no limit for several tenants, nor for those without
+        # Cap the total, because the fan-out's SQL limits neither all tenants together nor the
+        # subscriptions without a tenant.
+        if self._has_tenants:
             slots = min(slots, self._in_flight.common_slots)
         return replace(room, slots=slots)
 
     @property
     def expects_work(self) -> bool:
-        """Whether the last pass met work, or a delivery comes due before the next turn."""
+        """Whether the last pass found work, or a delivery becomes due within the idle wait."""
         is_due_soon = self._due_at - self._clock() <= MAX_IDLE_SECONDS
         return is_due_soon or self._is_rate_limited or not self._pass_is_idle
 
@@ -230,14 +245,15 @@ class Claim:
     def _claim(
         self, conn: Connection[Any], live: Mapping[UUID, LiveStart]
     ) -> tuple[Sequence[Claimed], float]:
-        """Return the deliveries that it has leased, and the seconds until the next claim."""
+        """Run one claim. Return the leased deliveries and the seconds until the next claim."""
         limit = self._throttle.next_limit()
         self._in_flight.watch_full(is_new_pass=self._is_new_pass)
-        room = self._room(limit or MAX_BATCH_SIZE, takes_replays=limit != 0)
+        room = self._free_capacity(limit or MAX_BATCH_SIZE, takes_replays=limit != 0)
         if room.slots == 0:
             self._backlogs.note_presence()
             return (), FULL_SECONDS
-        # Subscriptions without a tenant keep their place while they have no room.
+        # While subscriptions without a tenant have no room, the claim skips them and the cursor
+        # keeps its position among them.
         is_stuck = self._has_tenants and room.common_room == 0
         if self._is_new_pass:
             self._begin_pass(is_stuck=is_stuck)
@@ -262,34 +278,35 @@ class Claim:
         self._looks += 1
         self._is_rate_limited |= claims.ready_in is not None
         if claims.kept_back or (claims.claimed and self._in_flight.was_limited_lately):
-            # The next claim overlooks a limit if another worker has locked its flow row.
+            # For a while, claim again after every outcome. A claim does not report a limit whose
+            # flow row another worker has locked, and could wrongly look idle.
             self._eager_until = self._clock() + LOOK_SECONDS
         self._visits[is_among_tenants] = visits_after(claims)
         if claims.due_in is not None:
             self._due_at = min(self._due_at, self._clock() + claims.due_in)
         if not claims.claimed:
-            return (), self._wait_after_nothing(claims, room)
+            return (), self._wait_after_empty_claim(claims, room)
         self._pass_is_idle = False
         return self._in_flight.take(claims, until=self._starter.until), self._next_wait(claims, 0)
 
     def _begin_pass(self, *, is_stuck: bool) -> None:
-        """Forget what the last pass over all subscriptions and tenants has found."""
+        """Reset the state that describes one pass over all subscriptions and tenants."""
         self._looks = 0
         self._due_at = math.inf
         self._pass_is_tight = False
         self._is_rate_limited = False
         self._pass_is_idle = self._cursor == FIRST or is_stuck
 
-    def _wait_after_nothing(self, claims: Claims, room: Room) -> float:
+    def _wait_after_empty_claim(self, claims: Claims, room: Room) -> float:
         """Return the seconds until the next claim. Only a whole empty pass lets the worker idle."""
         is_over = self._is_new_pass and self._pass_is_idle
-        self._pass_is_tight |= bool(claims.kept_back) or _is_tight(room)
+        self._pass_is_tight |= bool(claims.kept_back) or _has_reached_limit(room)
         self._is_satisfied = is_over and not self._pass_is_tight
         self._in_flight.take(claims, until=0)
         idle = min(MAX_IDLE_SECONDS, self._looks * LOOK_SECONDS)
         return self._next_wait(claims, idle if is_over else 0)
 
-    def _room(self, at_most: int, *, takes_replays: bool = True) -> Room:
+    def _free_capacity(self, at_most: int, *, takes_replays: bool = True) -> Room:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""
         room = self._in_flight.room(at_most, takes_replays=takes_replays)
         if waiting := self._starter.short_of_memory():

@@ -1,4 +1,7 @@
-"""Filters and transforms claimed deliveries in threads of their own, so that no claim waits."""
+"""Filters and transforms claimed deliveries in separate threads, so that no claim waits.
+
+Each thread serves one "lane": one queue for quick expressions, and one for slow ones.
+"""
 
 from __future__ import annotations
 
@@ -29,27 +32,27 @@ from fencepost.worker.prepare import POSTPONED, Prepared, filtered, refusal, rel
 log = logging.getLogger(__name__)
 
 STALE_SECONDS: Final = 0.1
-"""After a wait this long, a delivery is sent only if its subscription is unchanged."""
+"""After waiting this long for expressions, a delivery is released if its subscription changed."""
 
 CROWDED_SECONDS: Final = 1.0
-"""A wait this long halves the subscription's share, so that waiting takes few of the slots."""
+"""A wait this long halves the subscription's share, so that waiting deliveries use few slots."""
 
 MAX_SECONDS: Final = 30.0
 """After a wait this long a delivery is released. Its lease is renewed for four times as long."""
 
 RETRY_SECONDS: Final = 0.02
 LOCKED_SECONDS: Final = 0.5
-"""How often the body of a locked delivery is stored again, and after what wait it is released.
+"""How often to retry storing a locked delivery's body, and when to release the delivery instead.
 
-Such a lock is ordinary: a claim that loses the race for a row keeps it locked until it commits.
+Such locks are normal: a claim that loses the race for a row keeps it locked until it commits.
 """
 
 IDLE_SECONDS: Final = 60.0
 
 
 @dataclass(slots=True)
-class _Held:
-    """A delivery that waits for the first of its jobs."""
+class _WaitingDelivery:
+    """A delivery that waits for the result of its current expression."""
 
     prepared: Prepared
     since: float
@@ -79,8 +82,10 @@ class Expressions:
         self._wake = wake
         self._on_done = on_done
         self._clock = clock
-        self._held: dict[Task, _Held] = {}  # whoever removes an entry decides about its delivery
-        self._locked: dict[bool, list[Task]] = {False: [], True: []}  # to store again, by lane
+        # The thread that removes an entry becomes responsible for its delivery.
+        self._held: dict[Task, _WaitingDelivery] = {}
+        # Tasks whose body must be stored again because the row was locked, by is_slow.
+        self._locked: dict[bool, list[Task]] = {False: [], True: []}
         self._done: list[Prepared | Settlement] = []
         self._lock = threading.Lock()
 
@@ -98,13 +103,13 @@ class Expressions:
     def admit(self, batch: Sequence[Prepared] = ()) -> tuple[list[Prepared], list[Settlement]]:
         """Return the deliveries that need no more evaluation, and settlements for those that ended.
 
-        The others are kept, and come out of a later call.
+        Deliveries that still have expressions to evaluate are kept, and returned by a later call.
         """
         ready = [one for one in batch if not one.jobs]
         if len(ready) == len(batch) and not self._done:
             return ready, []
         now = self._clock()
-        held = [_Held(one, now) for one in batch if one.jobs]
+        held = [_WaitingDelivery(one, now) for one in batch if one.jobs]
         for one in held:
             self._in_flight.extend(one.prepared.claimed.lease, until=now + 4 * MAX_SECONDS)
         with self._lock:
@@ -127,12 +132,12 @@ class Expressions:
         ]
 
     def step(self, db: StepConnection, *, is_slow: bool) -> float:
-        """Evaluate one turn of a lane, and return the seconds until the next."""
+        """Evaluate a lane's next batch of expressions, and return the seconds until the next."""
         tasks = [*self._locked[is_slow], *self._lanes.step(is_slow=is_slow)]
         with self._lock:
-            finished = self._advance(tasks) | self._overdue()
+            finished = self._advance(tasks) | self._withdraw_overdue()
         self._wake_lanes()
-        outcomes = self._conclude(db, finished)
+        outcomes = self._outcomes_of(db, finished)
         self._locked[is_slow] = [task for task in finished if task not in outcomes]
         if outcomes:
             with self._lock:
@@ -142,7 +147,7 @@ class Expressions:
             return 0
         return RETRY_SECONDS if self._locked[is_slow] else IDLE_SECONDS
 
-    def _submit(self, held: Sequence[_Held]) -> None:
+    def _submit(self, held: Sequence[_WaitingDelivery]) -> None:
         tasks = {Task(one.prepared.jobs.pop(0)): one for one in held}
         self._held |= tasks
         self._lanes.submit(tasks)
@@ -152,8 +157,8 @@ class Expressions:
             if self._lanes.has_tasks(is_slow=is_slow):
                 self._wake(is_slow)
 
-    def _advance(self, tasks: Sequence[Task]) -> dict[Task, _Held]:
-        """Submit the transformations of deliveries whose filters are true. Return the others."""
+    def _advance(self, tasks: Sequence[Task]) -> dict[Task, _WaitingDelivery]:
+        """Submit the transformation of each delivery that passed its filter. Return the rest."""
         finished = {}
         for task in tasks:
             if (held := self._held.get(task)) is None:
@@ -164,17 +169,17 @@ class Expressions:
                 finished[task] = held
         return finished
 
-    def _overdue(self) -> dict[Task, _Held]:
+    def _withdraw_overdue(self) -> dict[Task, _WaitingDelivery]:
         limit = self._clock() - MAX_SECONDS
         tasks = self._lanes.withdraw([t for t, held in self._held.items() if held.since < limit])
         for task in tasks:
             task.result = Postponed("slow expressions have used their share of the worker's time")
         return {task: self._held[task] for task in tasks}
 
-    def _conclude(
-        self, db: StepConnection, finished: dict[Task, _Held]
+    def _outcomes_of(
+        self, db: StepConnection, finished: dict[Task, _WaitingDelivery]
     ) -> dict[Task, Prepared | Settlement]:
-        """Return each delivery ready to send, or its settlement. Leave out those to store again."""
+        """Return each task's sendable delivery or its settlement. Omit tasks with a locked row."""
         now = self._clock()
         made = {task: held for task, held in finished.items() if isinstance(task.result, Body)}
         outcomes = {
@@ -196,11 +201,11 @@ class Expressions:
     def _recheck_and_store(
         self,
         db: StepConnection,
-        finished: dict[Task, _Held],
+        finished: dict[Task, _WaitingDelivery],
         stale: dict[Task, Prepared],
-        made: dict[Task, _Held],
+        made: dict[Task, _WaitingDelivery],
     ) -> dict[Task, Prepared | Settlement]:
-        """Give back deliveries whose subscription has changed meanwhile, and store new bodies."""
+        """Release the deliveries whose subscription has changed, and store transformed bodies."""
         try:
             with db.use() as conn:
                 changed = _changed(conn, stale) if stale else {}
@@ -210,12 +215,14 @@ class Expressions:
             failed = {*stale, *made}
             if not isinstance(error, DatabaseUnavailableError):
                 log.exception("expressions.unfinished count=%d", len(failed))
-            return {task: _unstored(finished[task].prepared, error) for task in failed}
+            return {
+                task: _release_after_store_error(finished[task].prepared, error) for task in failed
+            }
 
     def _store(
-        self, conn: Connection[Any], made: dict[Task, _Held]
+        self, conn: Connection[Any], made: dict[Task, _WaitingDelivery]
     ) -> dict[Task, Prepared | Settlement]:
-        """Store the bodies and put them in place. A delivery that is locked has no outcome yet."""
+        """Store transformed bodies and attach them. Omit locked deliveries, which are retried."""
         pairs = []
         for task, held in made.items():
             if isinstance(body := task.result, Body):
@@ -229,15 +236,15 @@ class Expressions:
             if claimed.lease.delivery_id in stored:
                 outcomes[task] = held.prepared
             elif error := errors.get(claimed.lease.delivery_id):
-                outcomes[task] = _unstored(held.prepared, error)
+                outcomes[task] = _release_after_store_error(held.prepared, error)
             elif self._clock() - held.since > LOCKED_SECONDS:
-                # The release is written once the lock is gone, so it needs no delay.
+                # No delay is needed: the release can only be written once the row is unlocked.
                 outcomes[task] = release(claimed, "locked", delay=timedelta())
         return outcomes
 
 
-def _unstored(one: Prepared, error: Exception) -> Settlement:
-    """Return the release after an error, with a delay that fits how long its cause may last."""
+def _release_after_store_error(one: Prepared, error: Exception) -> Settlement:
+    """Return the release for a body that could not be stored, with a delay to suit the error."""
     if isinstance(error, (DatabaseUnavailableError, *NEEDS_RECONNECT)):
         return release(one.claimed, "unstored", "the database went away", timedelta(seconds=1))
     if isinstance(error, psycopg.Error) and is_transient(error):
@@ -245,7 +252,7 @@ def _unstored(one: Prepared, error: Exception) -> Settlement:
     return release(one.claimed, "unstored", "its body could not be stored")
 
 
-def _ending(task: Task, held: _Held) -> Settlement | None:
+def _ending(task: Task, held: _WaitingDelivery) -> Settlement | None:
     """Return the settlement for a result after which the delivery is not sent."""
     claimed = held.prepared.claimed
     match task.result:

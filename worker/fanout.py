@@ -33,22 +33,22 @@ YIELD_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
 
 BUSY_RATE, BURST = 250, 30
-"""Polling replaces notifications once producers are a burst ahead of this many events a second."""
+"""Above BUSY_RATE events a second, after a burst of BURST more, polling replaces notifications."""
 
 STANDBY_SECONDS = 2.0
-"""How long a worker ignores notifications after another one was quicker."""
+"""How long a worker ignores notifications after another worker won the fan-out."""
 
 KEYLESS_SECONDS = 0.5
 """Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
 
 IDLE_SECONDS, SLEEPING_SECONDS = 0.12, 1.0
-"""Polling intervals while idle: without working notifications, and with them as a safety net."""
+"""Polling intervals while idle: when notifications do not work, and as a fallback when they do."""
 
 QUIET_SECONDS: Final = 2.0
-"""The safety net's interval while the worker is quiet."""
+"""The fallback polling interval while the worker is quiet (see ``idle.Quiet``)."""
 
 MARK_SECONDS: Final = 30
-"""Lifetime of the sleep mark, so that producers stop notifying a dead worker."""
+"""Lifetime of the sleep mark (see ``IdleWait``), so that producers stop notifying a dead worker."""
 
 MIN_SECONDS: Final = 0.001
 _STOP_SECONDS: Final = 0.2  # how soon a listener notices that the worker stops
@@ -56,21 +56,21 @@ PROOF_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
 
 
-_Write = Callable[[Leasing], FannedOut]
+_BatchWriter = Callable[[Leasing], FannedOut]
 
 
-def _without_room(_: Connection[Any], write: _Write) -> FannedOut:
+def _write_without_leasing(_: Connection[Any], write: _BatchWriter) -> FannedOut:
     return write(Leasing(fanout.NO_LEASING.room))
 
 
 class FanOut:
     """Encrypts plaintext payloads and creates a delivery for each matching subscription.
 
-    It reads a batch and writes it in one statement, and holds no lock while it encrypts in between.
-    A batch that the database does not take whole is done again in a transaction, in parts.
+    It reads a batch, encrypts it without holding a lock, and writes it in one statement. If a row
+    is locked or the write fails, the batch is repeated in a transaction, split into parts.
 
     Args:
-        direct: runs the write with the worker's free room, and sends what that has leased.
+        direct: runs the write so that it also leases deliveries for the free slots, and sends them.
         on_new: called when deliveries wait for a claim.
         on_unchecked: called after events were queued for their schema checks.
     """
@@ -83,7 +83,7 @@ class FanOut:
         worker_id: str,
         on_new: Callable[[], None],
         idle_wait: IdleWait,
-        direct: Callable[[Connection[Any], _Write], FannedOut] = _without_room,
+        direct: Callable[[Connection[Any], _BatchWriter], FannedOut] = _write_without_leasing,
         lanes: Lanes | None = None,
         on_unchecked: Callable[[], None] = lambda: None,
     ) -> None:
@@ -108,7 +108,8 @@ class FanOut:
                 self._idle_wait.reset()  # a server crash loses the sleep mark
                 self._opened = self._db.opened
                 self._seen = None
-            # After a notification the last poll will do: an older one only delays sleep.
+            # After a notification, skip the poll and reuse its last result. A stale result can only
+            # delay the next sleep.
             seen = self._seen if self._idle_wait.take_ring() else None
             if seen is None:
                 seen = self._seen = fanout.look(conn)
@@ -120,14 +121,15 @@ class FanOut:
                 if (wait := self._fan_out_whole(conn, seen)) is not None:
                     return wait
             except psycopg.Error as error:
-                self._on_new()  # the claim step finishes whatever was leased
+                # Wake the claim step, which resumes any deliveries that were already leased.
+                self._on_new()
                 if refused_rows.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
                     raise
                 log.warning("outbox.batch_failed error=%r", refused_rows.reason_of(error))
             return self._fan_out_in_parts(conn)
 
     def _fan_out_whole(self, conn: Connection[Any], seen: Look) -> float | None:
-        """Return the wait until the next batch, or None if this one must be written in parts."""
+        """Fan out a batch in one write, and return the wait. Return None if it must be split."""
         rows, is_all = self._read(conn, lock=False)
         if any(row.was_refused for row in rows):
             return None
@@ -151,15 +153,18 @@ class FanOut:
         return self._after_batch(conn, seen, rows, is_all=is_all)
 
     def _fan_out_in_parts(self, conn: Connection[Any]) -> float:
-        """Fan out what is not locked and the database accepts. Refused events are set aside."""
+        """Fan out a batch in a transaction, skipping locked events and those that fail."""
 
         def write(part: Sequence[OutboxRow]) -> list[FannedOut]:
-            self._hash_key = None  # it may be the cause, or be rolled back with a part
+            # Reread the hash key: the cached one may have caused the failure, or been rolled back
+            # with a failed part.
+            self._hash_key = None
             retried = [row.event_id for row in part if row.was_refused]
             refused_rows.clear_refused(conn, "fan-out", retried)
             return [self._prepare(conn, part)(fanout.NO_LEASING)]
 
-        seen = self._seen = fanout.look(conn)  # a producer may have stayed silent since the last
+        # Poll again, in case a producer has skipped its NOTIFY since the last poll.
+        seen = self._seen = fanout.look(conn)
         with conn.transaction():
             if not fanout.take_fan_out(conn):
                 return self._idle_wait.stand_by()
@@ -183,7 +188,7 @@ class FanOut:
         return wait if is_all else 0
 
     def _read(self, conn: Connection[Any], *, lock: bool) -> tuple[Sequence[OutboxRow], bool]:
-        """Return the next batch, and whether that is all that waits."""
+        """Return the next batch of outbox rows, and whether it empties the outbox."""
         found = fanout.read_outbox(conn, MAX_BATCH_SIZE, max_bytes=fanout.ROW_BYTES, lock=lock)
         if len(found) == MAX_BATCH_SIZE:
             found, self._last_tenant = fanout.add_turns(
@@ -194,8 +199,8 @@ class FanOut:
             rows = fanout.with_payloads(conn, fanout.within(conn, found, maximum=MAX_DELIVERIES))
         return rows, len(rows) == len(found) < MAX_BATCH_SIZE
 
-    def _prepare(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> _Write:
-        """Encrypt, hash and filter. Return the function that writes the result."""
+    def _prepare(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> _BatchWriter:
+        """Encrypt payloads, hash references and apply filters. Return a function for the write."""
         sealed = [self._seal(row) for row in rows]
         refs = self._index_refs(conn, rows)
         open_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
@@ -224,9 +229,9 @@ class FanOut:
         return RefsIndex.of(stored, self._keyring, self._hash_key)
 
     def _filter(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> list[Filtered]:
-        """Return what filters leave out, as far as that is known at once.
+        """Return the event and subscription pairs that a quickly evaluated filter rejects.
 
-        Every other case makes a delivery, and the filter decides before its first attempt.
+        Every other pair gets a delivery, whose filter is evaluated before the first attempt.
         """
         jobs = []
         subscriptions = []
@@ -296,8 +301,8 @@ class IdleWait:
     an old REPEATABLE READ snapshot sees it immediately.
 
     A commit with a NOTIFY holds a server-wide lock until it is flushed. So a producer that commits
-    while another one notifies stays silent, and leaves a note in a second sequence. The worker that
-    wakes finds the note, and repeats both steps.
+    while another is notifying skips its own NOTIFY, and records that in a second sequence. The
+    worker that wakes sees that sequence change, and repeats both steps.
 
     The mark stays while events are few. Above ``BUSY_RATE`` the worker that fans out clears it and
     polls, and repeats both steps before it sleeps again. A worker that loses the fan-out lock stops
@@ -324,7 +329,7 @@ class IdleWait:
         self._was_rung = False
         self._newest: int | None = None
         self._standby_until = -math.inf
-        # A leaky bucket: when the events so far would be done at BUSY_RATE.
+        # A leaky bucket: the time at which the events so far would have drained at BUSY_RATE.
         self._empty_at = self._counted_at = clock()
 
     @property
@@ -370,7 +375,8 @@ class IdleWait:
         self._counted_at = now
         if self._is_busy:
             self.wake(conn, seen)
-            # More workers must not mean smaller batches.
+            # Wait longer if other workers took some of the events, so that adding workers does not
+            # shrink the batches.
             return min(IDLE_SECONDS, YIELD_SECONDS * published / events)
         return self.rest(conn, seen) if self._is_listening() else YIELD_SECONDS
 
@@ -406,7 +412,7 @@ class IdleWait:
             fanout.wake_up(conn)
 
     def reset(self) -> None:
-        """Start again from step 1 at the next wait."""
+        """Make the next wait set the sleep mark again (step 1 in the class docstring)."""
         self._fell_asleep = None
 
 
@@ -442,7 +448,10 @@ class NotifyListener:
         return self._clock() - self._heard_at < 2 * PROOF_SECONDS
 
     def wait(self, seconds: float, *, is_wanted: bool = True) -> float:
-        """Wait for a notification and return 0, or return ``seconds`` if it does not listen."""
+        """Wait up to ``seconds`` for a notification and return 0.
+
+        If this connection is not listening, return ``seconds`` at once, for the caller to wait.
+        """
         try:
             with self._db.use() as conn:
                 if self._db.opened != self._begun:
@@ -466,15 +475,17 @@ class NotifyListener:
         self._may_listen = not is_through_pooler(conn)
         self._listens = False
         if self._begun:
-            self._notifier.close()  # it may have died in the same outage
+            # The outage that broke this connection may have broken the notifier's too.
+            self._notifier.close()
         self._begun = self._db.opened
         if not self._may_listen:
             log.info("doorbell.unheard reason=pooler")
-        # For those that arrive with the result of a statement.
-        conn.add_notify_handler(lambda notice: self._hear(is_test=bool(notice.payload)))
+        # This handler gets the notifications that arrive together with a statement's result.
+        conn.add_notify_handler(lambda notice: self._on_notification(is_test=bool(notice.payload)))
 
     def _receive(self, conn: Connection[Any], seconds: float) -> None:
-        self._read(conn)  # libpq may hold some that the socket no longer shows
+        # Libpq may have buffered notifications, which polling the socket would miss.
+        self._read(conn)
         poll = select.poll()
         poll.register(conn.fileno(), select.POLLIN)
         while seconds >= 0 and not self._has_news and not self._is_stopping():
@@ -486,9 +497,9 @@ class NotifyListener:
 
     def _read(self, conn: Connection[Any]) -> None:
         while notice := conn.pgconn.notifies():
-            self._hear(is_test=bool(notice.extra))
+            self._on_notification(is_test=bool(notice.extra))
 
-    def _hear(self, *, is_test: bool) -> None:
+    def _on_notification(self, *, is_test: bool) -> None:
         if is_test:
             self._heard_at = self._clock()
         else:
@@ -498,6 +509,8 @@ class NotifyListener:
     def _self_test(self) -> None:
         now = self._clock()
         if now - self._tested_at >= PROOF_SECONDS:
-            self._tested_at = now  # also if it fails, or the fan-out would keep backing off
+            # Set before the test, so that a failing test is not repeated at once and does not keep
+            # the fan-out in backoff.
+            self._tested_at = now
             with self._notifier.use() as other:
                 fanout.ring(other)

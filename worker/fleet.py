@@ -1,4 +1,4 @@
-"""A worker's part in a fleet: reporting to the owner, and ending what others left unfinished."""
+"""A worker's jobs in a fleet: reporting to the owner, and cleaning up interrupted tenant moves."""
 
 from __future__ import annotations
 
@@ -20,16 +20,19 @@ log = logging.getLogger(__name__)
 
 REPORT_SECONDS: Final = 2.0
 ALONE_SECONDS: Final = 15.0
-"""Between checks whether a single database has become a node."""
+"""How often a database that is not in a fleet checks whether it has joined one."""
 MOVE_SECONDS: Final = 5.0
-"""Between checks for interrupted moves."""
+"""How often to check for interrupted moves."""
 
 
 class Report:
-    """Sends the node's reports, and sets the mark that shows whether its copies are current.
+    """Reports this node's changes to copied rows to the owner, and checks the copy for lag.
 
-    If they are not, the node holds what it lacks, and makes up for what it missed before that.
-    The connection to the owner is not kept, or every worker of the fleet would hold one.
+    It writes a mark on the owner, whose arrival here shows that the copy is current. If the copy
+    lacks edits, the node holds the work that they affect. A subscription that arrived late gets the
+    events that it missed.
+
+    The connection to the owner is closed each time, or every worker of the fleet would hold one.
     """
 
     def __init__(self, db: StepConnection, *, url: str, schema: str) -> None:
@@ -39,7 +42,7 @@ class Report:
         self._is_away = False
 
     def __call__(self) -> float:
-        """Report once. An owner that is away is no error: the reports wait for it."""
+        """Report once. If the owner is unreachable, the reports stay queued for a later call."""
         with self._db.use() as conn:
             nodes = fleet.read_fleet(conn)
             if not nodes:
@@ -57,7 +60,8 @@ class Report:
                     connect(url, role="worker", schema=self._schema, name=name) as owner,
                 ):
                     sent = fleet.send_reports(conn, owner)
-                    with suppress(UndefinedTable):  # the owner is upgraded last
+                    # The owner is upgraded last, so it may not have the table yet.
+                    with suppress(UndefinedTable):
                         edits.hold_lacking(conn, owner)
             except DatabaseUnavailableError as error:
                 if not self._is_away and not conn.broken:
@@ -71,9 +75,10 @@ class Report:
 
 
 class EndMoves:
-    """Finishes or undoes the moves whose command has ended. Its login needs ``fencepost_owner``.
+    """Finishes or undoes the tenant moves whose command was interrupted.
 
-    A move can take minutes, so it has a thread of its own. If the worker stops, another goes on.
+    The worker's login needs the role ``fencepost_owner``. A move can take minutes, so it runs in
+    its own thread. If this worker stops, another continues the move.
     """
 
     def __init__(self, db: StepConnection, *, url: str, schema: str, worker_id: str) -> None:
@@ -107,7 +112,10 @@ class EndMoves:
             self._note(error)
 
     def _end_all(self, mover: moves.Mover) -> None:
-        """End those that were interrupted last time too: an operator may be about to go on."""
+        """End the moves that were already interrupted at the previous check.
+
+        The delay gives an operator time to resume a move.
+        """
         before = self._interrupted
         self._interrupted = {m.tenant for m in moves.list_moves(mover.owner) if not m.is_running}
         for tenant in sorted(before & self._interrupted):

@@ -54,7 +54,7 @@ class Incidents:
         return 0 if is_behind else TRACK_SECONDS
 
     def track(self, conn: Connection[Any]) -> bool | None:
-        """Return whether they are up to date now, or None if another worker has the lock."""
+        """Apply one batch. Return whether incidents are current, or None if the lock is taken."""
         with conn.transaction():
             give_way(conn)
             if not tracking.take_incidents(conn):
@@ -92,7 +92,8 @@ class Alerts:
         with self._db.use() as conn:
             if self._producer.keyring.can_seal and alerts.is_due(conn):
                 self._incidents.track(conn)
-                of_nodes = self._read_nodes(conn)  # this can take seconds, so not under the lock
+                # Reading other nodes can take seconds, so do it before locking.
+                of_nodes = self._read_nodes(conn)
                 with conn.transaction():
                     give_way(conn)
                     if not alerts.take_alerts(conn):
@@ -100,7 +101,7 @@ class Alerts:
                     changed = alerts.follow(conn, [*alerts.read_wrong(conn), *of_nodes])
                     alerts.forget_alerts(conn, keep=self._keep)
                     if changed:
-                        from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - 2 MB
+                        from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - uses 2 MB
 
                         events = [(one.kind.event_type, alert_json(one)) for one in changed]
                         publish_own(conn, events, producer=self._producer)
@@ -120,7 +121,7 @@ class Alerts:
 
 
 class Notices:
-    """Tells customers of incidents and pauses, and everybody of expiring certificates.
+    """Sends notices: of incidents and pauses to customers, and of expiring certificates to all.
 
     Args:
         operators: the addresses that get alerts. None if this worker has no mail server.
@@ -144,10 +145,14 @@ class Notices:
         self._producer = producer
 
     def __call__(self) -> float:
-        """Tell what is due. Incidents come first, so that nothing is told that is over."""
+        """Send the notices that are due.
+
+        Incidents are updated first, so that no notice reports trouble that has already ended.
+        """
         if not self._producer.keyring.can_seal:
             return alerts.INTERVAL.total_seconds()
-        # If a tenant begins to move meanwhile, all is rolled back. Its new node will tell it.
+        # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
+        # new node sends that tenant's notices.
         with suppress(WrongNodeError), errors_as_ours(), self._db.use() as conn:
             if not self._incidents.track(conn):
                 return TRACK_SECONDS
@@ -159,7 +164,7 @@ class Notices:
         return alerts.INTERVAL.total_seconds()
 
     def _tell(self, conn: Connection[Any]) -> None:
-        if due := self._without_customers_own(conn, notices.claim_notices(conn)):
+        if due := self._without_pauses_by_customers(conn, notices.claim_notices(conn)):
             notices.publish_notices(conn, due, self._producer, self._conventions)
         news = [*notices.take_over_news(conn), *due]
         if news and self._operators is not None:
@@ -173,10 +178,13 @@ class Notices:
                     one.due_at.isoformat(),
                 )
 
-    def _without_customers_own(
+    def _without_pauses_by_customers(
         self, conn: Connection[Any], due: Sequence[Notice]
     ) -> Sequence[Notice]:
-        """Leave out the pauses that customers made themselves. A copy has to ask the owner."""
+        """Drop the notices of pauses that customers made themselves.
+
+        Only the fleet's owner knows who paused a subscription, so other nodes ask it.
+        """
         manual = [one for one in due if one.reason == PauseCause.MANUAL]
         if not manual or not (fleet := read_fleet(conn)) or fleet.here.is_owner:
             return due

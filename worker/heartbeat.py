@@ -28,7 +28,7 @@ MAX_BATCH_SIZE = 200
 REPORT_SECONDS = 2.0
 
 _LATE = -1
-"""Replaces the reaper's connection count after late heartbeats, to force a new grace period."""
+"""Stored in ``Reaper._seen`` after late heartbeats, to force a new grace period."""
 
 
 class Heartbeat:
@@ -61,14 +61,14 @@ class Heartbeat:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the last beat is recent enough for new leases to be kept."""
+        """Whether the last heartbeat is recent enough to trust that new leases will be renewed."""
         return self._clock() - self._beaten_at < self._lease.total_seconds() * 2 / 3
 
     def __call__(self) -> float:
         """Send one heartbeat and return the seconds until the next.
 
-        The registry is updated first. If a table lock blocks the renewals, other workers still see
-        that this one is alive and leave its leases alone.
+        The worker's own row is updated before its leases. If a table lock blocks the renewals,
+        other workers still see that this one is alive and leave its leases alone.
         """
         began = self._clock()
         with self._db.use() as conn:
@@ -90,7 +90,8 @@ class Heartbeat:
     def _renew(self, conn: Connection[Any], leases: Sequence[Lease]) -> list[Lease]:
         """Renew leases and return the lost ones.
 
-        A lease whose renewal is refused expires, but others do not reap it while this worker beats.
+        A lease expires if the database refuses to renew it, but other workers do not reap it while
+        this worker sends heartbeats.
         """
         renew = partial(renew_many, conn, worker_id=self._worker_id, lease=self._lease)
         lost, refused = write_batch(conn, leases, renew)
@@ -107,7 +108,7 @@ class Heartbeat:
 
 
 class ReportSlowdowns:
-    """Records the subscriptions that this worker has slowed down, for pages to show."""
+    """Records the subscriptions that this worker has slowed down, for the dashboard to show."""
 
     def __init__(
         self, db: StepConnection, *, worker_id: str, in_flight: InFlight, clock: Callable[[], float]
@@ -119,10 +120,12 @@ class ReportSlowdowns:
         self._written: dict[UUID, Slowed] | None = {}
 
     def __call__(self) -> float:
-        """Write what has changed, if anything."""
+        """Write the slowdowns that changed since the last call, and return the wait."""
         current = self._in_flight.slowdowns()
         if current != self._written:
-            written, self._written = self._written or {}, None  # a failed write may have committed
+            # None means unknown until the write succeeds, because a write that raises may still
+            # have committed.
+            written, self._written = self._written or {}, None
             changed = dict(current.items() - written.items())
             with self._db.use() as conn:
                 write_slowdowns(
@@ -135,8 +138,8 @@ class ReportSlowdowns:
 class Reaper:
     """Reclaims the expired leases of silent workers, skipping locked rows.
 
-    After a server restart, a reconnect or late heartbeats it waits for one lease, so that workers
-    hit by the same outage can record the responses they already have.
+    After a server restart, a reconnect or late heartbeats it waits one lease period, so that
+    workers hit by the same outage can record the responses they already have.
 
     Args:
         may_reap: returns False while heartbeats are late. A process waking from a stall would

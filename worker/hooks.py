@@ -8,7 +8,7 @@ from typing import Final
 MOMENTS: Final = frozenset(
     {"fanned_out", "claimed", "attempted", "answered", "settled", "beat", "reaped"}
 )
-"""Each is reached right after its statement commits or its response is read."""
+"""The hook points. Each is reached right after its statement commits or its response is read."""
 
 Listener = Callable[[object], None]
 _listeners: dict[str, Listener] = {}

@@ -1,4 +1,4 @@
-"""Spares the database the polls of a worker that has nothing to do."""
+"""Makes an idle worker "quiet": its steps then poll the database much less often."""
 
 from __future__ import annotations
 
@@ -20,10 +20,11 @@ _TICK_SECONDS: Final = 1.0
 
 
 class Quiet:
-    """A step that decides whether the worker is quiet.
+    """A step that decides whether the worker is quiet, that is, has had no work for a while.
 
-    Work begins with an event or an edit, which both notify, or at a due time that the claim knows.
-    Each calls ``end``. Steps keep their rhythm and only skip their turns, so none is late then.
+    New work starts with an event or an edit, which both send a notification, or at a due time that
+    the claim step knows. Each of these calls ``end``. Quiet steps are still called at their usual
+    interval and only skip their work, so they resume without extra delay.
     """
 
     def __init__(
@@ -43,11 +44,11 @@ class Quiet:
         return self._found_idle_at > self._active_at and self.is_notified()
 
     def end(self) -> None:
-        """Note that there is work, or may be."""
+        """End the quiet period, because there is or may be work."""
         self._active_at = self._clock()
 
     def __call__(self) -> float:
-        """Look for work if that is due, and call ``while_quiet`` while there is none."""
+        """Check the database for work periodically, and call ``while_quiet`` if there is none."""
         now = self._clock()
         if not self.is_notified():
             self.end()
@@ -62,9 +63,10 @@ class Quiet:
         return _TICK_SECONDS
 
     def relax(self, step: Step, seconds: float = RARE_SECONDS) -> Step:
-        """Return a step that, while quiet, runs only every ``seconds``.
+        """Wrap a step so that it runs only every ``seconds`` while the worker is quiet.
 
-        It skips no turn until it has run in this quiet and asked for a pause.
+        Calls are skipped only after the step has run once in this quiet period and returned a
+        pause, which shows that it has no work left.
         """
         rested_at = -math.inf
         pause = 0.0

@@ -1,4 +1,8 @@
-"""A worker's bookkeeping: the leases it holds, its per-subscription limits and its throughput."""
+"""A worker's bookkeeping: the leases it holds, its per-subscription limits and its throughput.
+
+A "slot" is room for one open request. A subscription's "share" is how many slots it may use. A
+"turn" is how many deliveries a tenant may start in one claim.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +24,10 @@ from fencepost.store.sending.leases import Claimed, Claims, Party, Room
 from fencepost.store.sending.workers import Failure, Slowed
 
 WAIT_MEMORY = timedelta(minutes=10)
-"""How long to remember that a subscription hit a limit. Every claim sends these as parameters."""
+"""How long to remember that a subscription hit a limit. Every claim sends these records to SQL."""
 
 BUSY = 32
-"""With this many requests in flight, responses are frequent enough to wait for a fuller batch."""
+"""With this many open requests, a batch of outcomes fills quickly, so failures wait for it too."""
 
 MAX_DEFERRED = 10_000
 """How many outcomes may wait on locked or refused rows before they count as a backlog."""
@@ -32,33 +36,39 @@ LIMITED_SECONDS = 60.0
 """How long to remember that a limit or ordering made deliveries wait for an outcome."""
 
 SUSPECT_SECONDS = 0.5
-"""How long a group of suspects keeps the next one waiting, unless their outcomes come sooner. One
-that has to be alone keeps it waiting until its outcome, since a crash may send it to the DLQ."""
+"""How long after claiming suspects (deliveries that may crash workers) no more are claimed.
+
+Their outcomes end the wait early. A suspect that must run alone blocks other suspects until its
+outcome, because one more crash may send it to the DLQ.
+"""
 
 LONG_TURN, SHORT_TURN, SHORT_TURN_SECONDS = 400, 16, 2.0
-"""How many deliveries a tenant starts in one claim. Long turns are cheaper, but others wait for
-them, so turns are short while anybody else has been served recently."""
+"""How many deliveries a tenant may start in one claim.
+
+Long turns are cheaper but delay other tenants, so turns are short for ``SHORT_TURN_SECONDS`` after
+another tenant was served.
+"""
 
 COMMON_TURN_SECONDS = 60.0
-"""For this long after a tenant was served, the subscriptions without one take short turns."""
+"""For this long after any tenant's delivery, subscriptions without a tenant get short turns."""
 
 FIRST_SHARE, USUAL_SHARE, MAX_SHARE = 2, 32, 400
-"""Open requests per subscription: at first, after enough successes, and at the end of a boost."""
+"""Open requests per subscription: initially, after enough successes, and at most with a boost."""
 
 SLOWER, SLACK_MS = 1.25, 50
-"""A response that exceeds the receiver's best time by this factor and margin has been queued."""
+"""A response slower than best latency * SLOWER + SLACK_MS shows that the receiver is queueing."""
 
 BOOST_SECONDS = 10.0
 """A boost ends after this long without a claim, since the receiver may have scaled down."""
 
 MAX_REMEMBERED = 2000
-"""Number of subscriptions tracked. The least recently used one is evicted."""
+"""How many subscriptions are tracked. The least recently used one is evicted."""
 
 RECENT_SHARES = 256
-"""Number of subscriptions whose grown shares apply while they have no open request."""
+"""How many recently used subscriptions keep an increased share while they have no open request."""
 
 CALM_SECONDS = 300.0
-"""A slowdown is over this long after its last failure, even if too few requests came to end it."""
+"""A slowdown ends this long after its last failure, even if the share has not recovered."""
 
 SPAN_SECONDS: Final = 300.0
 _SLICE_SECONDS: Final = 10.0
@@ -80,7 +90,7 @@ class HeldLease:
 
 
 @dataclass(slots=True)
-class _Setback:
+class _SlowdownState:
     share_before: int
     since: float
     failure: Failure
@@ -107,9 +117,10 @@ class InFlight:
         self._backlog = backlog
         self._clock = clock
         self._held: dict[Lease, HeldLease] = {}
-        self._suspects: dict[Lease, float] = {}  # with the time until which no other is taken
+        # The value is the time until which no other suspect is claimed.
+        self._suspects: dict[Lease, float] = {}
         self._running: Counter[UUID] = Counter()  # open requests by subscription
-        self._tenants: Counter[str] = Counter()  # and by tenant
+        self._tenants: Counter[str] = Counter()  # open requests by tenant
         self._last_tenant: str | None = None
         self._last_common: UUID | None = None
         self._served_at = self._tenant_served_at = self._short_turns_until = -math.inf
@@ -118,11 +129,11 @@ class InFlight:
         self._waited: dict[Party, tuple[str, datetime]] = {}
         self._slots_full_at: datetime | None = None
         self._deferred = 0
-        self._setbacks: dict[UUID, _Setback] = {}
+        self._setbacks: dict[UUID, _SlowdownState] = {}
         self._held_back: dict[UUID, float] = {}
         self._full: set[UUID] = set()
         self.has_eased = False
-        """Whether a request has ended for a subscription that ``watch_full`` found at its share."""
+        """Whether a slot was freed for a subscription that ``watch_full`` found at its limit."""
         self._lock = threading.Lock()
         self._dropped = threading.Condition(self._lock)
 
@@ -150,11 +161,13 @@ class InFlight:
                 free=free,
                 tenant_room=self._tenant_room(held=0),
                 tenant_rooms=self._tenant_rooms(),
-                common_room=min(self._part(self._common), self._common_turn(boosted)),
+                common_room=min(
+                    self._part(self._open_without_tenant), self._turn_without_tenant(boosted)
+                ),
             )
 
     def watch_full(self, *, is_new_pass: bool) -> None:
-        """Note which subscriptions may open no more requests. A new pass forgets earlier ones."""
+        """Record the subscriptions that are at their limit. A new claim pass resets the record."""
         with self._lock:
             if is_new_pass:
                 self._full = set()
@@ -167,7 +180,7 @@ class InFlight:
         return bool(self._pressed)
 
     def take(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
-        """Like ``hold``, and note who has to wait."""
+        """Like ``hold``, but also record which subscriptions and tenants hit a limit, and why."""
         taken = self.hold(claims, until=until)
         with self._lock:
             cutoff = claims.now - WAIT_MEMORY
@@ -221,19 +234,19 @@ class InFlight:
                 setback.failed_at = now
             elif len(self._setbacks) < MAX_REMEMBERED:
                 share = self._shares.of(subscription_id)
-                self._setbacks[subscription_id] = _Setback(share, now, failure, now)
+                self._setbacks[subscription_id] = _SlowdownState(share, now, failure, now)
             timed_out = failure.error == ErrorClass.TIMEOUT
             self._shares.failed(subscription_id, timed_out=timed_out, tenant=tenant)
             self._boosts.failed(subscription_id)
 
     def slow_down(self, subscription_id: UUID, *, tenant: str | None = None) -> None:
-        """Treat a subscription like one that timed out, although its receiver is not to blame."""
+        """Reduce a subscription's share as after a timeout, although its receiver did not fail."""
         with self._lock:
             self._shares.failed(subscription_id, timed_out=True, tenant=tenant)
             self._boosts.failed(subscription_id)
 
     def hold_back(self, subscription_id: UUID, seconds: float) -> None:
-        """Claim nothing for a subscription for a while, because it could not be sent."""
+        """Claim nothing for a subscription for ``seconds``, because its requests cannot be sent."""
         with self._lock:
             self._held_back[subscription_id] = self._clock() + seconds
 
@@ -257,7 +270,7 @@ class InFlight:
             return held.is_lost
 
     def has_enough_in_flight(self, subscription_id: UUID) -> bool:
-        """Return whether a subscription has so many open requests that a claim would pass it."""
+        """Return whether a subscription has so many open requests that a claim would skip it."""
         with self._lock:
             return self._boosts.has_enough_in_flight(
                 subscription_id, self._running.get(subscription_id, 0)
@@ -271,11 +284,11 @@ class InFlight:
     def can_wait(self, lease: Lease, *, is_delivered: bool = False) -> bool:
         """Return whether an outcome can wait to be batched with others.
 
-        It cannot if a global limit or ordering holds deliveries back. A retry's delay starts when
-        it is written, so only successes wait while little is in flight.
+        It cannot if other deliveries wait for it because of a global limit or ordering. With few
+        open requests only successes wait, because a retry's delay starts when it is written.
         """
         if 2 * (len(self._held) - self._in_flight - self._deferred) > self._backlog:
-            return False  # claiming is about to stop
+            return False  # so many outcomes are unwritten that claiming will soon stop
         if is_delivered and not self._pressed:
             return True
         with self._lock:
@@ -303,7 +316,10 @@ class InFlight:
         return owners
 
     def extend(self, lease: Lease, *, until: float) -> None:
-        """Keep renewing a lease up to ``until``: a deadline counts from the send, not the claim."""
+        """Keep renewing a lease up to the local time ``until``.
+
+        A request's deadline starts when it is sent, which may be long after the claim.
+        """
         with self._lock:
             self._held[lease].until = until
 
@@ -315,7 +331,7 @@ class InFlight:
     def lose(self, leases: Iterable[Lease]) -> list[Lease]:
         """Mark leases as lost and return the newly lost ones.
 
-        This goes by lease, because the process may have claimed the same delivery again.
+        Leases are compared, not delivery ids: the process may have claimed a delivery again.
         """
         with self._lock:
             lost = [
@@ -331,7 +347,7 @@ class InFlight:
         """Return the leases that the heartbeat should renew.
 
         An open request is renewed until its deadline. A known outcome is renewed until it is
-        written, however long that takes, so that an answered request is not sent again.
+        written, however long that takes, so that a finished request is not sent again.
         """
         now = self._clock()
         with self._lock:
@@ -349,12 +365,12 @@ class InFlight:
 
     @property
     def common_slots(self) -> int:
-        """How many more requests the subscriptions without a tenant may open beside tenants."""
+        """How many more requests all subscriptions without a tenant may open, if tenants exist."""
         with self._lock:
-            return self._part(self._common)
+            return self._part(self._open_without_tenant)
 
     def longest_wait(self) -> float:
-        """Return the seconds until the last open request is given up."""
+        """Return the seconds until the lease of the last open request is no longer renewed."""
         now = self._clock()
         with self._lock:
             ends = (held.until for held in self._held.values() if not held.is_settling)
@@ -387,12 +403,16 @@ class InFlight:
         self._in_flight += len(taken)
 
     @property
-    def _common(self) -> int:
-        """The open requests of subscriptions without a tenant."""
+    def _open_without_tenant(self) -> int:
+        """The number of open requests of subscriptions without a tenant."""
         return self._in_flight - self._tenants.total()
 
-    def _common_turn(self, boosted: Mapping[UUID, int]) -> int:
-        """A short turn must not slow down a single consumer of all tenants' events."""
+    def _turn_without_tenant(self, boosted: Mapping[UUID, int]) -> int:
+        """Return how many deliveries the subscriptions without a tenant may start in one claim.
+
+        A short turn is at least the share of the last such subscription, so that one subscription
+        that receives all tenants' events can keep up.
+        """
         if self._clock() > self._tenant_served_at + COMMON_TURN_SECONDS:
             return LONG_TURN
         if (last := self._last_common) is None:
@@ -400,7 +420,11 @@ class InFlight:
         return max(SHORT_TURN, boosted.get(last) or self._shares.of(last))
 
     def _part(self, held: int) -> int:
-        """Return how many requests a party may open. It holds at most twice what stays free."""
+        """Return how many more requests a tenant that has ``held`` open may start.
+
+        A tenant uses at most twice as many slots as remain free. All subscriptions without a tenant
+        count as one tenant.
+        """
         return max(0 if held else 1, (2 * (self._concurrency - self._in_flight) - held) // 3)
 
     def _tenant_room(self, held: int) -> int:
@@ -433,7 +457,7 @@ def _count_down(counts: Counter[_K], key: _K) -> None:
 
 
 @dataclass(slots=True)
-class _Limit:
+class _AdaptiveLimit:
     share: int
     is_slow: bool = False
     tenant: str | None = None
@@ -450,8 +474,9 @@ class AdaptiveLimits:
     def __init__(self, *, maximum: int, concurrency: int) -> None:
         self._most = maximum
         self._half = max(1, concurrency // 2)
-        self._known: OrderedDict[UUID, _Limit] = OrderedDict()
-        self._failed: OrderedDict[UUID, _Limit] = OrderedDict()  # those whose last attempt did
+        self._known: OrderedDict[UUID, _AdaptiveLimit] = OrderedDict()
+        # The subscriptions whose last attempt failed.
+        self._failed: OrderedDict[UUID, _AdaptiveLimit] = OrderedDict()
         self._grown: dict[UUID, int] = {}  # the recent shares above ``first``, oldest first
         self.first = min(FIRST_SHARE, maximum)
 
@@ -483,15 +508,15 @@ class AdaptiveLimits:
     def all(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
         """Return the shares that differ from ``first``, given each subscription's open requests.
 
-        Every claim carries these, so a grown share is left out if it was not used lately. It
-        applies again once a request is open.
+        Every claim sends these shares to the database, so an increased share that was not used
+        recently is left out. It applies again once the subscription has an open request.
         """
         shares = {
             id_: known.share for id_, known in self._failed.items() if known.share < self.first
         }
         shares |= {id_: share for id_ in held if (share := self.of(id_)) > self.first}
         shares |= self._grown
-        slow = self._slow_in_turns()
+        slow = self._timed_out_round_robin()
         left = self._half - sum(held.get(id_, 0) for id_ in slow)
         each = -(-left // len(slow)) if slow and left > 0 else 0
         for id_ in slow:
@@ -509,7 +534,7 @@ class AdaptiveLimits:
         if share > self.first:
             remember(self._grown, subscription_id, share, limit=RECENT_SHARES)
 
-    def _slow_in_turns(self) -> list[UUID]:
+    def _timed_out_round_robin(self) -> list[UUID]:
         by_party: dict[Party, list[UUID]] = {}
         for id_, known in self._failed.items():
             if known.is_slow:
@@ -517,10 +542,10 @@ class AdaptiveLimits:
         places = {id_: place for ids in by_party.values() for place, id_ in enumerate(ids)}
         return sorted(places, key=places.__getitem__)
 
-    def _of(self, subscription_id: UUID) -> _Limit:
+    def _of(self, subscription_id: UUID) -> _AdaptiveLimit:
         known = self._known.get(subscription_id)
         if known is None:
-            known = self._known[subscription_id] = _Limit(self.first)
+            known = self._known[subscription_id] = _AdaptiveLimit(self.first)
             if len(self._known) > MAX_REMEMBERED:
                 oldest, _ = self._known.popitem(last=False)
                 self._failed.pop(oldest, None)
@@ -542,16 +567,17 @@ class _Boost:
 class Boosts:
     """Shares above ``USUAL_SHARE``, for receivers that keep up. The caller must hold a lock.
 
-    A share that is in use grows with each round of requests, and halves per round once the
-    receiver queues them. A failure ends the boost for ``CALM_SECONDS``. Boosted subscriptions
-    divide ``slots`` between them, so others have room even if all of them begin to hang.
+    A fully used share grows with each fast response, and shrinks by half a slot with each response
+    that the receiver has queued. A failure ends the boost for ``CALM_SECONDS``. Boosted
+    subscriptions divide ``slots`` between them, so others have room even if all of them hang.
     """
 
     def __init__(self, *, slots: int, clock: Callable[[], float]) -> None:
         self._slots = slots
         self._clock = clock
         self._known: dict[UUID, _Boost] = {}  # least recently claimed first
-        self._busy: dict[UUID, _Boost] = {}  # those that have recently filled the usual share
+        # The subscriptions that recently used all of USUAL_SHARE.
+        self._busy: dict[UUID, _Boost] = {}
 
     def claimed(self, subscription_id: UUID, held: int, now: float, *, is_behind: bool) -> None:
         """Record how many requests a subscription has open after a claim."""
@@ -575,17 +601,24 @@ class Boosts:
         if latency_ms > limit or boost.share > 2 * boost.used:
             boost.share = max(USUAL_SHARE, boost.share - 0.5)
         elif boost.used >= USUAL_SHARE and boost.claimed_at >= boost.barred_until:
-            may_double = 2 * latency_ms <= limit  # even if that doubles the latency
+            # Twice the latency would still be within the limit.
+            may_double = 2 * latency_ms <= limit
             boost.share = min(MAX_SHARE, boost.share + (1 if may_double else 0.25))
 
     def failed(self, subscription_id: UUID) -> None:
-        """End a boost, or a receiver that limits its connections would fail again and again."""
+        """End a boost, and allow no new one for ``CALM_SECONDS``.
+
+        Otherwise a receiver with a connection limit would fail every time the share regrows.
+        """
         if boost := self._known.get(subscription_id):
             boost.share = USUAL_SHARE
             boost.barred_until = self._clock() + CALM_SECONDS
 
     def has_enough_in_flight(self, subscription_id: UUID, held: int) -> bool:
-        """Return whether a backlog should wait until half its share is free, for a larger claim."""
+        """Return whether claims should skip a boosted subscription until half its share is free.
+
+        Its backlog is then claimed in fewer, larger batches.
+        """
         boost = self._busy.get(subscription_id) if held > USUAL_SHARE else None
         return boost is not None and boost.is_behind and USUAL_SHARE < boost.share < 2 * held
 
@@ -634,17 +667,17 @@ class Throughput:
                 self._slices.append((since, known + more))
             else:
                 self._slices.append((now, more))
-            self._forget(now)
+            self._drop_old_slices(now)
 
     def read(self) -> tuple[float, float | None]:
         """Return requests per minute and the p95 latency in milliseconds."""
         with self._lock:
             now = self._clock()
-            self._forget(now)
+            self._drop_old_slices(now)
             window = sum((each for _, each in self._slices), start=Histogram())
         seconds = min(SPAN_SECONDS, now - self._began)
         return (window.total * 60 / seconds if seconds > 0 else 0.0), window.percentile(0.95)
 
-    def _forget(self, now: float) -> None:
+    def _drop_old_slices(self, now: float) -> None:
         while self._slices and now - self._slices[0][0] >= SPAN_SECONDS:
             self._slices.popleft()

@@ -1,4 +1,4 @@
-"""Background jobs: held while the database belongs elsewhere, and reported if they keep failing."""
+"""Pauses jobs if the database belongs to another environment, and reports failing jobs."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from fencepost.worker.loop import Step
 log = logging.getLogger(__name__)
 
 REPORTED_FROM: Final = 3
-"""Failures in a row."""
+"""A job is reported as failing after this many consecutive failures."""
 
-_HELD_SECONDS: Final = 1.0
+_ON_HOLD_POLL_SECONDS: Final = 1.0
 
 
 class Jobs:
@@ -26,23 +26,23 @@ class Jobs:
 
     def __init__(self, environment: str) -> None:
         self.hold: str | None = None
-        """Why no job may run, if so."""
+        """Why all jobs are on hold, or None if they may run."""
         self.failing: dict[str, str] = {}
         """The last error of each job that keeps failing."""
         self._environment = environment
 
     def note_environments(self, names: Sequence[str]) -> None:
-        """Hold the jobs unless this worker's environment is among the database's."""
+        """Put all jobs on hold unless the database lists this worker's environment in ``names``."""
         hold = None if self._environment in names else explain_mismatch(self._environment, names)
         if hold and hold != self.hold:
             log.error("worker.held reason=%r advice=%r", hold, ADVICE)
-            self.failing.clear()  # a held job cannot show that it has recovered
+            self.failing.clear()  # jobs on hold do not run, so they could never clear their errors
         elif self.hold and not hold:
             log.info("worker.released")
         self.hold = hold
 
     def watch(self, name: str, step: Step) -> Step:
-        """Return a step whose failures are counted. An outage is not the job's failure."""
+        """Wrap a step to count its failures. A database outage does not count."""
         failures = 0
 
         def watched() -> float:
@@ -63,11 +63,11 @@ class Jobs:
         return watched
 
     def add(self, name: str, step: Step) -> Step:
-        """Return a step that is watched, and that does not run during a hold."""
+        """Like ``watch``, but also skip the step while jobs are on hold."""
         watched = self.watch(name, step)
-        return lambda: _HELD_SECONDS if self.hold else watched()
+        return lambda: _ON_HOLD_POLL_SECONDS if self.hold else watched()
 
 
 def _describe(error: Exception) -> str:
-    """Other messages than the database's could quote a payload, and stay in the log."""
+    """Return a database error's reason, or else only the type: a message could quote a payload."""
     return reason_of(error)[:300] if isinstance(error, psycopg.Error) else type(error).__name__

@@ -56,10 +56,10 @@ class Loop:
     ) -> None:
         self.name = name
         self.listen: Callable[[float], float] = lambda pause: pause
-        """May spend a pause waiting for something else, and returns what is left of it."""
+        """Called with each pause. It may wait for a notification, and returns the time left."""
         self.turns = 0  # read by the watchdog
         self.outage: str | None = None
-        """Why the database cannot be reached, until the step succeeds again."""
+        """Why the database is unreachable, or None once the step has succeeded again."""
         self._step = step
         self._rng = rng
         self._longest_pause = longest_pause
@@ -73,7 +73,7 @@ class Loop:
 
     def wake(self) -> None:
         """End the current wait early."""
-        if not self._woken.is_set():  # set() takes a lock, and this is called for every response
+        if not self._woken.is_set():  # set() takes a lock, and wake() runs for every response
             self._woken.set()
 
     def stop(self) -> None:
@@ -149,7 +149,7 @@ class RoundRobin:
 class StepConnection:
     """An autocommit connection, reopened on demand. Arguments are as for ``connect``.
 
-    Threads may share it. One that still finds it in use after ``patience`` seconds opens another.
+    Threads may share it. If it stays in use for ``patience`` seconds, a thread opens another.
     """
 
     def __init__(
@@ -168,12 +168,12 @@ class StepConnection:
         )
         self._patience = patience
         self._returned = threading.Condition()
-        self._idle: list[Connection[Any]] = []  # the last one used is used next
+        self._idle: list[Connection[Any]] = []  # a stack: the most recently used is taken first
         self._is_connected = False
         self._prefers_indexes = prefers_indexes
         """Set for steps that write deliveries by id; see ``prefer_indexes``."""
         self.opened = 0
-        """How often it has connected from scratch, from which steps detect an outage."""
+        """Counts connections made while none was open. Steps detect an outage by its change."""
 
     @contextmanager
     def use(self) -> Iterator[Connection[Any]]:
@@ -201,7 +201,7 @@ class StepConnection:
             self._give_back(conn)
 
     def close(self, *, keep: int = 0) -> None:
-        """Close the idle connections, except ``keep``. The next use opens another."""
+        """Close all but ``keep`` idle connections. A later use reconnects."""
         with self._returned:
             self._is_connected &= keep > 0
             while len(self._idle) > keep:
@@ -225,5 +225,5 @@ class StepConnection:
         with self._returned:
             self._idle.append(conn)
             if conn.closed or not self._is_connected:
-                self.close()  # what has ended one connection has probably ended the others
+                self.close()  # whatever broke one connection has probably broken the others
             self._returned.notify()

@@ -74,13 +74,15 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
     name = settings.portal_name if one.tenant else f"Fencepost {settings.environment}".strip()
     first = min(one.items, key=lambda item: item["is_good"])
     subject = one_line(first["title"])[:_MAX_SUBJECT_LENGTH]
-    if one.tenant:  # a person may be the contact of several accounts
+    if one.tenant:  # name the tenant, since one person may be the contact of several
         subject = f"[{one_line(one.tenant)}] {subject}"
     subject += f" (and {len(one.items) - 1} more)" if one.items[1:] else ""
     message = EmailMessage(SMTP.clone(cte_type="7bit"))
     message["From"] = Address(one_line(name), addr_spec=settings.mail_from)
     message["To"] = one.recipient
-    message["Subject"] = subject.replace("=?", "= ?")  # or it would be decoded, line breaks too
+    # Break up "=?", which would be decoded as an RFC 2047 encoded word and could inject line
+    # breaks.
+    message["Subject"] = subject.replace("=?", "= ?")
     message["Date"] = format_datetime(one.created_at)
     message["Message-ID"] = f"<{one.id}@{settings.mail_from.rpartition('@')[2]}>"
     message["Auto-Submitted"] = "auto-generated"

@@ -1,7 +1,7 @@
 """OAuth2 client credentials: fetches and renews tokens, and holds the deliveries that need one.
 
-Getting a token is part of an attempt. If the token server gives none, the attempt fails as it would
-with a 503, although nothing is sent to the endpoint.
+Getting a token is part of an attempt. If the token server issues none, the attempt fails as it
+would with a 503, although nothing is sent to the endpoint.
 """
 
 from __future__ import annotations
@@ -36,8 +36,10 @@ from fencepost.worker.transport.call import MAX_BODY_READ, Inspected
 log = logging.getLogger(__name__)
 
 MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 60.0
-"""After a failure, the next token request waits for a quarter of the outage so far, within these
-seconds. Until then, attempts fail with the same answer."""
+"""Bounds of the wait after a failed token request, which is a quarter of the outage so far.
+
+During the wait, attempts fail with the last token request's error.
+"""
 
 URGENT_SECONDS: Final = 10.0
 """The longest wait between token requests for a test, a replay or a last attempt."""
@@ -45,28 +47,36 @@ URGENT_SECONDS: Final = 10.0
 MAX_RETRY_AFTER: Final = 3600.0
 
 REPLACE_SECONDS, MAX_KEPT = 10.0, 6 * 3600.0
-"""A refused token is replaced at once. If its replacements are refused too, each is kept twice as
-long as the last, within these seconds: providers count and charge for tokens."""
+"""Bounds of how long a token is kept although an endpoint has rejected it.
+
+The first rejected token is replaced at once. If the replacements are rejected too, each is kept
+twice as long as the last, because providers count and charge for tokens.
+"""
 
 FRESH_SECONDS: Final = 300.0
-"""A token that is first refused at a greater age has probably died, so the doubling starts over."""
+"""A token first rejected after this age has probably expired, so it is replaced without backoff."""
 
 USUAL_LIFE, MAX_LIFE = 600.0, 86_400.0
-"""Seconds for which a token is kept if its answer has no usable ``expires_in``, and at most."""
+"""A token's lifetime in seconds: the default without a usable ``expires_in``, and the maximum."""
 
 RENEWED_AT, USED_UNTIL = 0.75, 0.9
-"""Fractions of a token's life. The rest is for the request to arrive."""
+"""Fractions of a token's lifetime at which it is renewed, and at which it is no longer sent.
+
+The remainder leaves time for a request to reach the endpoint.
+"""
 
 _TOKEN: Final = re.compile(r"[!-~]{1,32768}")
 _ERROR_CODE: Final = re.compile(r"[A-Za-z_.-]{1,60}")
 _MAX_DESCRIPTION_LENGTH: Final = 300
-_PIECE: Final = 8  # this many characters of a secret give it away
+_PIECE: Final = 8  # text with this many consecutive characters of a secret counts as leaking it
 
 _NOT_BEARER: Final = frozenset({"dpop", "pop", "mac", "n_a"})
-"""Token types that need a proof with each request, or are no access tokens. Servers give their
-bearer tokens many other names, such as ``jwt-bearer`` and ``access_token``."""
+"""Token types that need a proof with each request, or are not access tokens.
 
-_UNANSWERED: Final[Mapping[ErrorClass | None, str]] = {
+This is a deny list because servers call bearer tokens many things, such as ``jwt-bearer``.
+"""
+
+_NO_RESPONSE_REASONS: Final[Mapping[ErrorClass | None, str]] = {
     ErrorClass.DNS: "has a name that was not found",
     ErrorClass.CONNECT: "could not be reached",
     ErrorClass.TLS: "has no working TLS",
@@ -77,23 +87,23 @@ _UNANSWERED: Final[Mapping[ErrorClass | None, str]] = {
 
 
 class NoTokenError(Exception):
-    """The token server gave no token. The message is safe to store."""
+    """The token server issued no token. The message is safe to store."""
 
 
 @dataclass(slots=True)
-class _Grant:
-    """The token of one set of credentials. Times are local."""
+class _TokenState:
+    """The cached token and retry state for one set of credentials. Times are monotonic."""
 
     header: tuple[str, str] = field(default=("", ""), repr=False)
     usable_until: float = -math.inf
-    asks_at: float = -math.inf  # for a renewal, or again after a failure
+    asks_at: float = -math.inf  # when to request a token next, as a renewal or a retry
     is_asking: bool = False
     answered_at: float = -math.inf
-    urgent_at: float = math.inf  # takes the place of asks_at for an urgent delivery
+    urgent_at: float = math.inf  # an earlier asks_at for tests, replays and last attempts
 
     issued_at: float = -math.inf
-    is_refused: bool = False  # by an endpoint
-    kept_for: float = 0.0  # the least age at which a refused token is replaced
+    is_refused: bool = False  # an endpoint has rejected the token
+    kept_for: float = 0.0  # the minimum age at which a rejected token is replaced
 
     failure: Reply | None = None  # of the latest token request
     failing_since: float | None = None
@@ -117,15 +127,15 @@ class Tokens:
         self._in_flight = in_flight
         self._on_answer = on_answer
         self._clock = clock
-        self._grants: dict[object, _Grant] = {}  # least recently used first
-        self._lock = threading.RLock()  # a closed transport may answer in the calling thread
-        self.waiting: list[tuple[Prepared, float]] = []  # each since when
+        self._grants: dict[object, _TokenState] = {}  # least recently used first
+        self._lock = threading.RLock()  # reentrant: a closed transport may call back in this thread
+        self.waiting: list[tuple[Prepared, float]] = []  # with the time when each began to wait
 
     def admit(self, batch: Sequence[Prepared] = ()) -> list[Prepared]:
         """Return the deliveries whose attempt can begin.
 
-        One that needs a token has it in its headers, or has a ``failure``. Those that wait for the
-        token server's answer are kept, and come out of a later call.
+        A returned delivery that needs a token has it in its headers, or has ``failure`` set.
+        Deliveries that wait for the token server's response are kept, and returned by a later call.
         """
         ready = []
         candidates = [*self.waiting, *((one, math.inf) for one in batch)]
@@ -136,10 +146,10 @@ class Tokens:
                 continue
             with self._lock:
                 now = self._clock()
-                grant = self._grant(one)
+                grant = self._token_state_for(one)
                 has_failed = grant.failure is not None and grant.answered_at >= since
                 if not has_failed:
-                    self._ask_if_due(one, grant, now)
+                    self._request_token_if_due(one, grant, now)
                 if now < grant.usable_until:
                     headers = (*one.endpoint.headers, grant.header)
                     ready.append(replace(one, endpoint=replace(one.endpoint, headers=headers)))
@@ -156,13 +166,14 @@ class Tokens:
         return [release(one.claimed, "draining") for one, _ in waiting]
 
     def drop(self, failed: Prepared) -> timedelta:
-        """Note that an attempt had no token or a refused one. Return the wait for another.
+        """Record that an attempt's token was missing or rejected. Return the wait for a new one.
 
-        A retry does not wait for a replacement that is far off: the endpoint may be at fault.
+        If the new token is more than ``MAX_RETRY_SECONDS`` away, a rejected attempt does not wait
+        for it, because the endpoint rather than the token may be at fault.
         """
         with self._lock:
             now = self._clock()
-            grant = self._grant(failed)
+            grant = self._token_state_for(failed)
             if failed.failure:
                 return timedelta(seconds=max(0, grant.asks_at - now) if grant.failure else 0)
             if grant.header not in failed.endpoint.headers:
@@ -172,7 +183,7 @@ class Tokens:
             wait = grant.usable_until - now
             return timedelta(seconds=wait if 0 < wait <= MAX_RETRY_SECONDS else 0)
 
-    def _refuse(self, grant: _Grant, now: float) -> None:
+    def _refuse(self, grant: _TokenState, now: float) -> None:
         if now - grant.issued_at > FRESH_SECONDS:
             grant.kept_for = 0
         grant.usable_until = min(grant.usable_until, max(now, grant.issued_at + grant.kept_for))
@@ -182,23 +193,23 @@ class Tokens:
         grant.is_refused = True
         grant.kept_for = min(MAX_KEPT, max(REPLACE_SECONDS, 2 * grant.kept_for))
 
-    def _grant(self, one: Prepared) -> _Grant:
+    def _token_state_for(self, one: Prepared) -> _TokenState:
         to = one.endpoint
-        trust = to.sealed.certificate_authority and _authority(one)
+        trust = to.sealed.certificate_authority and _token_server_ca(one)
         key = to.oauth2, to.certificate, trust, to.sealed.deadline_seconds, one.claimed.tenant
-        grant = self._grants.get(key, _Grant())
+        grant = self._grants.get(key, _TokenState())
         remember(self._grants, key, grant, limit=MAX_OPENED)
         return grant
 
     def _hold(self, one: Prepared, since: float, now: float) -> None:
-        """Keep a delivery and its lease while the token request waits for its turn and runs."""
+        """Queue a delivery until the token request ends, and keep its lease renewed meanwhile."""
         if since > now:
             longest = self._transport.deadline + (one.endpoint.sealed.deadline_seconds or 0)
             self._in_flight.extend(one.claimed.lease, until=now + longest + MAX_RETRY_SECONDS)
         one.has_waited = True
         self.waiting.append((one, min(since, now)))
 
-    def _ask_if_due(self, one: Prepared, grant: _Grant, now: float) -> None:
+    def _request_token_if_due(self, one: Prepared, grant: _TokenState, now: float) -> None:
         if grant.is_asking:
             return
         is_urgent = now >= grant.urgent_at and _is_urgent(one, has_no_token=bool(grant.failure))
@@ -209,7 +220,7 @@ class Tokens:
             self._transport.send(token_request(one), partial(self._on_response, one, grant, now))
 
     def _on_response(
-        self, one: Prepared, grant: _Grant, asked_at: float, _request: Outgoing, reply: Reply
+        self, one: Prepared, grant: _TokenState, asked_at: float, _request: Outgoing, reply: Reply
     ) -> None:
         with self._lock:
             now = grant.answered_at = self._clock()
@@ -224,7 +235,7 @@ class Tokens:
                 if grant.failing_since is None:
                     grant.failing_since = asked_at
                 backoff = max(MIN_RETRY_SECONDS, (now - grant.failing_since) / 4)
-                asked = _asked_wait(reply)
+                asked = _retry_after_seconds(reply)
                 grant.failure = failure
                 grant.asks_at = now + max(asked, min(MAX_RETRY_SECONDS, backoff))
                 grant.urgent_at = now + max(asked, min(URGENT_SECONDS, backoff))
@@ -242,7 +253,11 @@ class Tokens:
 
 
 def _is_urgent(one: Prepared, *, has_no_token: bool) -> bool:
-    """Return whether somebody is trying out a repair, or an old failure would end the delivery."""
+    """Return whether a delivery justifies requesting a token before the backoff ends.
+
+    Replays and tests do, because somebody is checking a fix. So does a last attempt without a
+    token, because a cached failure would send the delivery to the DLQ.
+    """
     claimed = one.claimed
     is_replay = claimed.first_attempt_at is None and claimed.attempt_count > 0
     is_last = claimed.attempt_count - claimed.budget_start + 1 >= claimed.max_attempts
@@ -250,19 +265,20 @@ def _is_urgent(one: Prepared, *, has_no_token: bool) -> bool:
 
 
 def _failure(reply: Reply, why: str) -> Reply:
-    """Return the outcome of attempts that have no token. Our own faults stay ours."""
+    """Return the outcome for attempts without a token. A local error remains a local error."""
     if reply.error is ErrorClass.LOCAL_ERROR:
         detail: dict[str, object] = {"proxy": True} if "proxy" in reply.detail else {}
         return Reply(None, reply.error, reply.message, detail=detail)
     detail = {"cause": reply.status or reply.error}
-    if reply.status is None:  # the rest of the message may name addresses
-        detail["summary"] = _unanswered(reply)
+    # Tenants see only this summary, because the full message may name addresses.
+    if reply.status is None:
+        detail["summary"] = _describe_no_response(reply)
     else:
         detail["code"] = FailureCode.TOKEN_REFUSED
     return Reply(None, ErrorClass.TOKEN_UNAVAILABLE, clean_text(why), detail=detail)
 
 
-def _asked_wait(reply: Reply) -> float:
+def _retry_after_seconds(reply: Reply) -> float:
     wait = parse_retry_after(header(reply, "retry-after"), datetime.now(UTC))
     return min(MAX_RETRY_AFTER, wait.total_seconds()) if wait else 0
 
@@ -286,9 +302,10 @@ def token_request(one: Prepared) -> Outgoing:
     if client.client_auth == "body":
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}
     else:
-        headers["Authorization"] = f"Basic {_basic(client)}"
+        headers["Authorization"] = f"Basic {_basic_credentials(client)}"
     return Inspected(
-        Lease(sealed.id, "", 0),  # no delivery's, so a lost lease does not abort it
+        # A dummy lease, so that losing a delivery's lease does not abort this request.
+        Lease(sealed.id, "", 0),
         client.token_url,
         tuple(headers.items()),
         urlencode({name: value for name, value in form.items() if value}).encode(),
@@ -296,36 +313,36 @@ def token_request(one: Prepared) -> Outgoing:
         sealed.deadline_seconds,
         certificate_of(one.endpoint),
         one.claimed.tenant if sealed.has_tenant else None,
-        _authority(one),
+        _token_server_ca(one),
     )
 
 
-def _authority(one: Prepared) -> str | None:
-    """An endpoint's own authority also serves a token server on the same host."""
+def _token_server_ca(one: Prepared) -> str | None:
+    """Return the endpoint's custom CA if the token server is on the same host, else None."""
     to = one.endpoint
     hosts = (urlsplit(url).hostname for url in (to.url, cast("OAuth2Client", to.oauth2).token_url))
     return to.sealed.certificate_authority if len(set(hosts)) == 1 else None
 
 
-def _basic(client: OAuth2Client) -> str:
+def _basic_credentials(client: OAuth2Client) -> str:
     pair = f"{quote(client.client_id, safe='')}:{quote(client.client_secret, safe='')}"
     return base64.b64encode(pair.encode()).decode()
 
 
-def _unanswered(reply: Reply) -> str:
-    return f"the token server {_UNANSWERED.get(reply.error, 'gave no HTTP answer')}"
+def _describe_no_response(reply: Reply) -> str:
+    return f"the token server {_NO_RESPONSE_REASONS.get(reply.error, 'gave no HTTP answer')}"
 
 
 def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
     """Return the access token and its life in seconds, or raise NoTokenError."""
     if reply.status is None:
-        raise NoTokenError(f"{_unanswered(reply)}: {reply.message}")
+        raise NoTokenError(f"{_describe_no_response(reply)}: {reply.message}")
     fields: Any = None
     with suppress(ValueError, RecursionError):
         fields = json.loads(reply.body)
     answered = f"the token server answered {reply.status}"
     if isinstance(fields, dict) and "access_token" not in fields and "error" in fields:
-        raise NoTokenError(f"{answered} {_stated_error(fields, client)}")
+        raise NoTokenError(f"{answered} {_format_oauth_error(fields, client)}")
     if reply.status not in SUCCESSES:
         raise NoTokenError(answered)
     if not isinstance(fields, dict):
@@ -343,25 +360,25 @@ def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
     return token, USUAL_LIFE
 
 
-def _stated_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
-    """Return ``(error): error_description``, without a part that repeats the secret."""
+def _format_oauth_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
+    """Return ``(error): error_description``, omitting either part if it echoes the secret."""
     code = str(fields["error"])
     description = fields.get("error_description")
-    if not _ERROR_CODE.fullmatch(code) or _reveals(code, client):
+    if not _ERROR_CODE.fullmatch(code) or _reveals_secret(code, client):
         code = "an error"
     if not isinstance(description, str):
         return f"({code})"
     description = " ".join(description.split())
-    if not description or _reveals(description, client):
+    if not description or _reveals_secret(description, client):
         return f"({code})"
     return f"({code}): {clean_text(description, limit=_MAX_DESCRIPTION_LENGTH)}"
 
 
-def _reveals(text: str, client: OAuth2Client) -> bool:
+def _reveals_secret(text: str, client: OAuth2Client) -> bool:
     """Return whether a text has a piece of the secret, in any form in which it was sent."""
     secret = client.client_secret
     shown = text[: _MAX_DESCRIPTION_LENGTH + _PIECE]
-    forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic(client)
+    forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic_credentials(client)
     return any(
         form[at : at + _PIECE] in shown
         for form in forms

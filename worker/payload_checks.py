@@ -1,4 +1,4 @@
-"""The step that checks payloads against their types' schemas, apart from their deliveries."""
+"""The step that checks payloads against their types' JSON Schemas, independently of delivery."""
 
 from __future__ import annotations
 
@@ -27,17 +27,21 @@ from fencepost.worker.loop import StepConnection
 log = logging.getLogger(__name__)
 
 FIRST_SECONDS, CHECK_SECONDS = 0.02, 3.0
-"""Processor time for an event. Those that need more than the first go after all others."""
+"""CPU time limits for checking one event: on the first try, and on a second, slow try.
+
+Second tries run only when no other event waits.
+"""
 
 BATCH: Final = 50
 IDLE_SECONDS: Final = 60.0
-"""How often to look for what other workers have left. The fan-out ends the wait early."""
+"""How often to poll for checks that other workers queued. A local fan-out ends the wait early."""
 
 
 class PayloadChecks:
-    """Notes mismatches, also of types that refuse them, since not every producer can check.
+    """Records the payloads that do not match their type's JSON Schema.
 
-    It has a process only while there are events to check.
+    It also checks types whose schema is enforced, because not every producer can enforce it. The
+    sandbox process runs only while there are events to check.
     """
 
     def __init__(self, db: StepConnection, *, keyring: Keyring, clock: Callable[[], float]) -> None:
@@ -61,7 +65,7 @@ class PayloadChecks:
         return 0
 
     def close(self) -> None:
-        """Give up the process until it is needed again."""
+        """Stop the sandbox process. The next check starts it again."""
         self._sandbox.close()
 
     def _check(self) -> None:
@@ -72,7 +76,7 @@ class PayloadChecks:
         for (event, _), (result, _) in zip(self._taken, done, strict=False):
             if result is TOO_SLOW and not self._is_slow:
                 slow.append(event.id)
-            elif not isinstance(result, Postponed):  # these come due again
+            elif not isinstance(result, Postponed):  # postponed checks stay queued and are retried
                 checked.append((event, _finding(result)))
         del self._taken[: len(done)]
         self._finish(checked)
@@ -81,7 +85,7 @@ class PayloadChecks:
                 payload_checks.put_off_checks(conn, slow)
 
     def _take(self) -> bool:
-        """Make jobs of the next events. Return whether there were any."""
+        """Take the next unchecked events and create their jobs. Return whether there were any."""
         with self._db.use() as conn:
             events = payload_checks.take_checks(conn, BATCH, is_slow=False)
             self._is_slow = not events

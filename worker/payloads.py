@@ -1,4 +1,4 @@
-"""A worker's budget for large payloads: one copy of each, and a share for each tenant."""
+"""Limits the memory for large payloads: one copy of each, and a share of a budget per tenant."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ SMALL_BYTES: Final = 16 * 1024
 """Payloads up to this size never wait, since the number of slots bounds their memory."""
 
 READ_BYTES: Final = 1024 * 1024
-"""Large payloads are read in parts of this size, as the driver keeps a copy of each result."""
+"""Bytes of large payloads read per query. The driver keeps its own copy of each result."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Need:
     claimed: Claimed
     size: int
-    has_own_body: bool  # it is transformed, into a body that is assumed to be as large
+    has_own_body: bool  # the payload is transformed, and the result is assumed to be equally large
 
 
 @dataclass(slots=True)
-class _Copy:
-    tenant: str | None  # who pays for it
+class _SharedPayload:
+    tenant: str | None  # the tenant whose share of the budget this copy uses
     users: int = 0
-    payload: SealedPayload | None = None  # once it is read
+    payload: SealedPayload | None = None  # None until the payload has been read
 
 
 class Payloads:
     """Lets deliveries with large payloads start as long as their bytes fit into ``budget``.
 
-    The others wait under their leases. As with slots, a tenant holds at most twice what stays free,
-    and subscriptions without a tenant count as one. The caller must hold a lock.
+    Deliveries that do not fit stay leased and wait. A tenant uses at most twice as many bytes as
+    remain free, and all subscriptions without a tenant count as one. The caller must hold a lock.
     """
 
     def __init__(self, in_flight: InFlight, *, budget: int) -> None:
@@ -47,7 +47,7 @@ class Payloads:
         self._budget = budget
         self._used = 0
         self._used_by: Counter[str | None] = Counter()
-        self._copies: dict[UUID, _Copy] = {}
+        self._copies: dict[UUID, _SharedPayload] = {}
         self._started: dict[Lease, _Need] = {}
         self.waiting: dict[Lease, _Need] = {}
 
@@ -58,7 +58,7 @@ class Payloads:
         payloads: dict[UUID, SealedPayload],
         endpoints: Mapping[UUID, SealedEndpoint],
     ) -> Sequence[Claimed]:
-        """Return the deliveries that may start, and complete their large ones in ``payloads``."""
+        """Return the deliveries that may start, and load their large payloads into ``payloads``."""
         large = {id_: one.size for id_, one in payloads.items() if one.size > SMALL_BYTES}
         if not large:
             return claims
@@ -87,7 +87,7 @@ class Payloads:
         copies = {id_: copy for id_ in large if (copy := self._copies.get(id_))}
         wanted = {claimed.event_id for claimed in admitted} & copies.keys()
         unread = {id_ for id_ in wanted if not copies[id_].payload and payloads[id_].sealed is None}
-        for part in _in_parts({id_: large[id_] for id_ in unread}):
+        for part in _read_batches({id_: large[id_] for id_ in unread}):
             payloads |= read_payloads(conn, part)
         for id_ in wanted:
             copy = copies[id_]
@@ -95,9 +95,10 @@ class Payloads:
             payloads[id_] = copy.payload
 
     def take_fitting(self, *, until: float) -> list[Claimed]:
-        """Free what has ended, and return the waiting deliveries that fit, for ``admit``.
+        """Free finished deliveries' bytes, and return the waiting deliveries that now fit.
 
-        The leases of all that waited are renewed up to the local time ``until``.
+        Pass the result to ``admit``. The leases of all waiting deliveries are renewed up to the
+        local time ``until``.
         """
         if not (self._started or self.waiting):
             return []
@@ -114,7 +115,10 @@ class Payloads:
         return [need.claimed for need in waiting.values()]
 
     def _start(self, need: _Need) -> bool:
-        """Count a delivery's bytes if they fit. One that is larger than the budget goes alone."""
+        """Reserve a delivery's bytes, and return whether they fit.
+
+        A payload that exceeds the whole budget fits when nothing else is reserved.
+        """
         claimed = need.claimed
         copy = self._copies.get(claimed.event_id)
         size = need.size * ((copy is None) + need.has_own_body)
@@ -123,7 +127,7 @@ class Payloads:
         if size and self._used and (left < 0 or (held and held + size > 2 * left)):
             return False
         if copy is None:
-            copy = self._copies[claimed.event_id] = _Copy(claimed.tenant)
+            copy = self._copies[claimed.event_id] = _SharedPayload(claimed.tenant)
         copy.users += 1
         self._count(claimed.tenant, size)
         self._started[claimed.lease] = need
@@ -149,7 +153,7 @@ class Payloads:
             del self._used_by[tenant]
 
 
-def _in_parts(sizes: Mapping[UUID, int]) -> Iterator[list[UUID]]:
+def _read_batches(sizes: Mapping[UUID, int]) -> Iterator[list[UUID]]:
     part: list[UUID] = []
     total = 0
     for id_, size in sizes.items():

@@ -1,4 +1,4 @@
-"""Decrypts claimed deliveries, notes their expressions, and sets aside unsendable ones."""
+"""Prepares claimed deliveries: decrypts them, attaches their expressions, drops unsendable ones."""
 
 from __future__ import annotations
 
@@ -96,12 +96,14 @@ class Prepared:
     content_type: str
     body: bytes = field(repr=False)
     traceparent: str | None = None
-    named_tenant: str | None = None  # the event's, if the subscription is for every tenant
-    header_parts: Mapping[str, str] | None = field(default=None, repr=False)  # for its templates
-    has_waited: bool = False  # for a token, so its subscription may have been edited since
-    failure: Reply | None = None  # the attempt's outcome, if it fails before its request
+    named_tenant: str | None = None  # the event's tenant, if the subscription is for every tenant
+    # The values for the subscription's header templates.
+    header_parts: Mapping[str, str] | None = field(default=None, repr=False)
+    # The delivery waited for an OAuth2 token, so its subscription may have been edited since.
+    has_waited: bool = False
+    failure: Reply | None = None  # set if the attempt fails before any request is sent
     jobs: list[Job] = field(default_factory=list, repr=False)
-    """Its filter and its transformation, until ``Expressions`` has evaluated them."""
+    """The filter and transformation that ``Expressions`` has yet to evaluate."""
 
 
 def refusal(claimed: Claimed, error: ErrorClass, message: str) -> Settlement:
@@ -137,7 +139,7 @@ def filtered(claimed: Claimed, condition: str) -> Settlement:
     return Settlement(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
 
 
-def _needs_event(sealed: SealedEndpoint) -> object:
+def _needs_event_context(sealed: SealedEndpoint) -> object:
     return (
         sealed.is_for_every_tenant
         or sealed.filter
@@ -182,7 +184,8 @@ class Preparer:
         self._endpoint_keyring = endpoint_keyring
         self._key_waits = KeyWaits(clock)
         self._opened: dict[UUID, Endpoint] = {}
-        self._logged: set[tuple[str | None, str | None]] = set()  # bounded by keys and schemes
+        # Stays small: one entry per missing key or unknown signature scheme.
+        self._logged: set[tuple[str | None, str | None]] = set()
 
     def prepare(
         self, conn: Connection[Any], claims: Sequence[Claimed]
@@ -217,7 +220,7 @@ class Preparer:
                 ready.append(one)
             else:
                 set_aside.append(one)
-        if any(map(_needs_event, endpoints.values())):
+        if any(map(_needs_event_context, endpoints.values())):
             ended = self._complete(conn, ready)
             ready = [one for one in ready if one.claimed.lease not in ended]
             set_aside += ended.values()
@@ -228,14 +231,19 @@ class Preparer:
     def _complete(
         self, conn: Connection[Any], ready: Sequence[Prepared]
     ) -> dict[Lease, Settlement]:
-        """Add what needs more of the event. Return settlements for the deliveries that end here."""
+        """Add the tenant, header values and expression jobs, which need more of the event's data.
+
+        Return settlements for the deliveries that cannot be sent.
+        """
         chosen = {one.claimed.lease.delivery_id: one for one in ready if _needs_context(one)}
         contexts = bodies.read_contexts(conn, chosen)
         ended = {}
         with_jobs = []
         with_templates = []
         for id_, one in chosen.items():
-            if id_ not in contexts:  # a crash has undone its fan-out, so fencing refuses this too
+            # A database crash has undone the delivery's fan-out. Fencing will refuse this release
+            # too.
+            if id_ not in contexts:
                 ended[one.claimed.lease] = release(one.claimed, "unsupported")
                 continue
             if one.endpoint.sealed.is_for_every_tenant:
@@ -253,7 +261,7 @@ class Preparer:
         chosen: Sequence[Prepared],
         contexts: Mapping[UUID, bodies.Context],
     ) -> dict[Lease, Settlement]:
-        """Give deliveries what their templates need. Return settlements for those that end here."""
+        """Set the values for header templates. Return settlements for unsendable deliveries."""
 
         def sent_type(one: Prepared) -> str:
             to_tenant = one.endpoint.sealed.has_tenant
@@ -273,7 +281,7 @@ class Preparer:
             try:
                 opened = stored.open(self._keyring) if stored else {}
             except (KeyUnavailableError, UndecryptableError) as error:
-                ended[claimed.lease] = self._unopened(claimed, error)
+                ended[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
                 continue
             one.header_parts = templates.values_of(
                 lines,
@@ -292,10 +300,11 @@ class Preparer:
         chosen: Sequence[Prepared],
         contexts: Mapping[UUID, bodies.Context],
     ) -> dict[Lease, Settlement]:
-        """Give deliveries their jobs or stored bodies. Return settlements for those that end here.
+        """Attach expression jobs or stored bodies. Return settlements for unsendable deliveries.
 
-        The filter decides before a delivery's first attempt, since the fan-out may not have. A body
-        is transformed before the first attempt after publishing or a replay, and retries reuse it.
+        The filter runs before a delivery's first attempt, because the fan-out may have skipped it.
+        A body is transformed before the first attempt after publishing or a replay, and retries
+        reuse it.
         """
         refs = read_stored_refs(conn, {one.claimed.event_id for one in chosen if _needs_refs(one)})
         ended: dict[Lease, Settlement] = {}
@@ -312,7 +321,7 @@ class Preparer:
                     one.body = bodies.open_body(self._keyring, event.delivery_id, event.sealed)
                     one.content_type = event.content_type
             except (KeyUnavailableError, UndecryptableError) as error:
-                ended[claimed.lease] = self._unopened(claimed, error)
+                ended[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
                 continue
             if sealed.filter and _needs_filter(one) and not event.is_for_one:
                 one.jobs.append(Job("filter", sealed.filter, subject, claimed.tenant))
@@ -341,7 +350,7 @@ class Preparer:
             refs.open(self._keyring) if refs else {},
         )
 
-    def _unopened(
+    def _settlement_for_decryption_error(
         self, claimed: Claimed, error: KeyUnavailableError | UndecryptableError
     ) -> Settlement:
         why = str(error)
@@ -367,7 +376,8 @@ class Preparer:
             return release(claimed, "paused")
         if sealed.is_tenant_paused:
             return release(claimed, "tenant_paused")
-        if sealed.needs_revision and sealed.needs_revision > head():  # edited since the claim
+        # The subscription was edited since the claim.
+        if sealed.needs_revision and sealed.needs_revision > head():
             return release(claimed, "unsupported", "one of its options needs a newer worker")
         if sealed.signature_scheme not in SCHEMES:
             return release(claimed, "unsupported", f"signature scheme {sealed.signature_scheme}")
@@ -385,7 +395,7 @@ class Preparer:
                 claimed, endpoint, payload.content_type, payload.opened, payload.traceparent
             )
         except (KeyUnavailableError, UndecryptableError) as error:
-            return self._unopened(claimed, error)
+            return self._settlement_for_decryption_error(claimed, error)
         except InvalidInputError as error:
             kind = ErrorClass.INVALID_URL if error.field == "url" else ErrorClass.INVALID_HEADER
             return refusal(claimed, kind, str(error))

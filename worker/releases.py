@@ -1,4 +1,4 @@
-"""Notes why this worker gives deliveries back, for the health of their subscriptions."""
+"""Records why this worker releases deliveries unsent, for their subscriptions' health status."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ class ReleaseNotes:
             if not (item.is_ours or item.cause is Cause.RELEASE) or item.was_aborted or not owner:
                 continue
             if item.reason == "locked" and not item.delay:
-                continue  # the lock is gone, and was usually another worker's claim
+                # Not worth a note: the row was locked only briefly, usually by another claim.
+                continue
             reason = item.reason or ErrorClass.LOCAL_ERROR
             if (owner, reason) not in self._noted and reason_of(reason).source is not Source.PAUSE:
                 self._noted.add((owner, reason))

@@ -48,11 +48,11 @@ UNDECIDED_DELAY = timedelta(minutes=1)
 """Retry delay after a bug prevented deciding an attempt's outcome."""
 
 PROXY_PAUSE_SECONDS: Final = 5.0
-"""How long a subscription is not claimed after the proxy failed. It keeps the trail short."""
+"""How long a subscription is not claimed after a proxy failure, so that trails stay short."""
 
 
 TOKEN_REFUSED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-"""What endpoints answer to a dead OAuth2 token. AWS API Gateway, for one, can use either."""
+"""Statuses with which endpoints reject an OAuth2 token. AWS API Gateway can use either."""
 
 _LOG_LINE: Final = (
     "delivery.attempted delivery=%s event=%s type=%s subscription=%s attempt=%s token=%s"
@@ -84,7 +84,8 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         made = templates.render(sealed.header_templates, values, timestamp=timestamp, signer=signer)
         custom = (*custom, *made)
     is_read = sealed.success_text or sealed.failure_text or sealed.transform in chat.TEMPLATES
-    confirms = sealed.transform == "discord" and not sealed.success_statuses  # 200 instead of 204
+    # Ask Discord to confirm the message, with 200 instead of 204.
+    confirms = sealed.transform == "discord" and not sealed.success_statuses
     return (Inspected if is_read else Outgoing)(
         lease=claimed.lease,
         url=chat.confirming(endpoint.url) if confirms else endpoint.url,
@@ -120,8 +121,8 @@ def certificate_of(endpoint: Endpoint) -> tuple[str, str] | None:
     return None if own is None else (own.certificate, own.key)
 
 
-def _spellings(character: str) -> str:
-    """Return a pattern for a character, also as JSON, a URL or HTML would escape it."""
+def _escaped_forms_pattern(character: str) -> str:
+    """Return a regex that matches a character, plain or escaped as in JSON, a URL or HTML."""
     if character.isalnum():
         return character
     code = ord(character)
@@ -130,8 +131,10 @@ def _spellings(character: str) -> str:
 
 
 def without_secrets(reply: Reply, secrets: Sequence[str]) -> Reply:
-    """Mask the secrets in an answer that repeats the request's headers, as debug pages do."""
-    pattern = re.compile("|".join("".join(map(_spellings, secret)) for secret in secrets))
+    """Mask the secrets in a response that echoes the request's headers, as debug pages do."""
+    pattern = re.compile(
+        "|".join("".join(map(_escaped_forms_pattern, secret)) for secret in secrets)
+    )
 
     def masked(text: str) -> str:
         return pattern.sub("***", text)
@@ -165,9 +168,9 @@ class Sender:
         settle: receives each outcome and must not block.
         keep_responses: ``none``, ``failures`` or ``all``. ``failures`` includes all test events.
         report: receives each outcome before ``settle`` does.
-        on_free: called when a slot becomes free, unless its subscription waits for a larger claim.
+        on_free: called when a slot becomes free, unless claims would still skip its subscription.
         drop_token: receives a delivery with no OAuth2 token or a refused one; returns a delay.
-        excuse: receives each failure, and returns it as our own if it was.
+        excuse: receives each failure, and marks it as the worker's fault if a stall caused it.
     """
 
     def __init__(
@@ -219,7 +222,8 @@ class Sender:
     def _release(self, prepared: Prepared, attempted: Attempted) -> None:
         claimed = prepared.claimed
         self._in_flight.hand_over(claimed.lease)
-        if attempted.is_locked:  # written once the lock is gone, so it needs no delay
+        # No delay is needed: the release can only be written once the row is unlocked.
+        if attempted.is_locked:
             self._settle(release(claimed, "locked", delay=timedelta()))
         else:
             self._settle(release(claimed, "refused", delay=REFUSED_DELAY))
@@ -236,15 +240,17 @@ class Sender:
             log.exception("delivery.unjudged delivery=%s", sent.attempted.id)
             settlement = undecided(sent, reply)
         if settlement.error is not None:
-            settlement = self._postponed(sent.prepared, reply, self._excuse(settlement))
-        self._learn(sent, settlement)
+            settlement = self._with_minimum_delay(sent.prepared, reply, self._excuse(settlement))
+        self._adjust_share(sent, settlement)
         self._report(sent, settlement)
         self._settle(self._with_response(sent, reply, settlement))
         if not self._in_flight.has_enough_in_flight(sent.prepared.claimed.subscription_id):
             self._on_free()
 
-    def _postponed(self, prepared: Prepared, reply: Reply, failure: Settlement) -> Settlement:
-        """Delay a retry until there can be a new token, or the proxy may be back."""
+    def _with_minimum_delay(
+        self, prepared: Prepared, reply: Reply, failure: Settlement
+    ) -> Settlement:
+        """Delay a retry until a new OAuth2 token can be fetched, or the proxy may be back."""
         needs_token = reply.status in TOKEN_REFUSED or reply.error is ErrorClass.TOKEN_UNAVAILABLE
         if needs_token and prepared.endpoint.oauth2:
             least = self._drop_token(prepared)
@@ -257,7 +263,7 @@ class Sender:
             return failure
         return replace(failure, delay=max(failure.delay, least))
 
-    def _learn(self, sent: SentRequest, settlement: Settlement) -> None:
+    def _adjust_share(self, sent: SentRequest, settlement: Settlement) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
         claimed = sent.prepared.claimed
         if settlement.error is None:
@@ -265,7 +271,7 @@ class Sender:
             return
         if settlement.is_ours or settlement.was_aborted or tested_type(claimed.event_type):
             return
-        # A token server or name server that hangs holds slots as an endpoint does.
+        # A hanging token server or DNS server occupies slots too, so it counts as a timeout.
         timed_out = ErrorClass.TIMEOUT in (settlement.error, settlement.detail.get("cause"))
         failure = None
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
@@ -304,7 +310,7 @@ def decide(
     )
     if outcome.verdict is Verdict.DELIVERED:
         return _delivered(claimed.lease, reply)
-    cause, delay, reason = _decision(sent, reply, outcome, rng)
+    cause, delay, reason = _retry_decision(sent, reply, outcome, rng)
     return Settlement(
         lease=claimed.lease,
         state=State.ATTEMPTED,
@@ -314,7 +320,7 @@ def decide(
         latency_ms=None if sent.prepared.failure else reply.latency_ms,
         error=outcome.error,
         message=outcome.message,
-        detail=_with_summary(reply, outcome.message),
+        detail=_detail_with_summary(reply, outcome.message),
         reason=reason,
         is_ours=outcome.error is ErrorClass.LOCAL_ERROR,
         pauses=outcome.pauses and not tested_type(claimed.event_type),
@@ -330,8 +336,11 @@ def _success(sealed: SealedEndpoint) -> Success | None:
     return Success(sealed.success_statuses) if sealed.success_statuses else None
 
 
-def _with_summary(reply: Reply, message: str | None) -> Mapping[str, object]:
-    """Add what a tenant may read of an answer's failure: its status, but no redirect or fault."""
+def _detail_with_summary(reply: Reply, message: str | None) -> Mapping[str, object]:
+    """Return a failed response's details, marked with what a tenant may see.
+
+    A tenant sees the status, but not a redirect's target or what else was wrong with the response.
+    """
     if reply.status is None:
         return reply.detail
     summary = with_phrase(reply.status)
@@ -349,7 +358,7 @@ def _delivered(lease: Lease, reply: Reply) -> Settlement:
 
 
 def undecided(sent: SentRequest, reply: Reply) -> Settlement:
-    """Return the settlement for an attempt on which ``decide`` failed. It does not count."""
+    """Return the settlement for an attempt on which ``decide`` raised. It uses up no attempt."""
     return Settlement(
         sent.prepared.claimed.lease,
         State.ATTEMPTED,
@@ -364,7 +373,7 @@ def undecided(sent: SentRequest, reply: Reply) -> Settlement:
     )
 
 
-def _decision(
+def _retry_decision(
     sent: SentRequest, reply: Reply, outcome: Outcome, rng: random.Random
 ) -> tuple[Cause, timedelta | None, str | None]:
     if outcome.verdict is Verdict.REJECT:
@@ -399,7 +408,7 @@ def _decision(
 
 
 class AttemptLog:
-    """Collects a line per attempt from any thread. Log records are costly, so a batch is one."""
+    """Buffers one log line per attempt, and logs them as one record because records are costly."""
 
     def __init__(self) -> None:
         self._lines: Final[deque[tuple[object, ...]]] = deque()

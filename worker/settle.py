@@ -44,7 +44,7 @@ LOCKED_SECONDS, REFUSED_SECONDS = 0.1, 30.0
 """Retry delays for an outcome whose row is locked, and for one that the database refused."""
 
 ENOUGH, LINGER_SECONDS = 200, 0.04
-"""An outcome waits this long for a batch of this size. Larger batches are barely cheaper."""
+"""An outcome waits up to LINGER_SECONDS for a batch of ENOUGH. Larger batches save little."""
 
 _T = TypeVar("_T")
 
@@ -54,14 +54,14 @@ class Deferred(NamedTuple):
 
     item: Settlement
     retry_at: float
-    errors: int  # how often in a row the database has refused it
+    errors: int  # consecutive times that the database has refused the write
 
 
 class Settle:
     """Accepts settlements from any thread and writes them.
 
-    ``on_taken`` is called before each batch is written, and ``on_settled`` after it, with whether
-    it has made a delivery due again.
+    ``on_taken`` is called before each batch is written, and ``on_settled`` after it, with True if
+    the batch scheduled a delivery for another try.
     """
 
     def __init__(
@@ -127,7 +127,7 @@ class Settle:
         with self._db.use() as conn:
             settled, waits = self._settle(conn, batch)
             self._batch = ()
-            done = self._defer(batch, waits) if waits or self._deferred else batch
+            done = self._defer_unwritten(batch, waits) if waits or self._deferred else batch
             owners = self._in_flight.drop(item.lease for item in done)
             self._on_settled(any(item.delay is not None for item in done))
             self._throughput.note(ms for item in done if (ms := item.latency_ms) is not None)
@@ -177,7 +177,7 @@ class Settle:
         note_refused(conn, "settle", {item.lease.delivery_id: error for item, error in refused})
         return settled, refused
 
-    def _defer(
+    def _defer_unwritten(
         self, batch: Sequence[Settlement], waits: Mapping[Lease, float]
     ) -> Sequence[Settlement]:
         """Schedule the unwritten outcomes for a retry and return the written ones."""
@@ -205,7 +205,7 @@ class Settle:
 
 
 def _without_response(item: Settlement) -> Settlement:
-    """Return the outcome without what the receiver sent."""
+    """Return the outcome without the receiver's response, message and details."""
     return replace(item, message="not recorded", detail={}, response=None)
 
 
@@ -229,7 +229,8 @@ class BatchQueue(Generic[_T]):
         self._items.append(item)
         if not can_wait:
             self._is_urgent = True
-        # Both sides write before they read, so at least one of them sees the other.
+        # No lock is needed: put() appends before it reads _is_waiting, and take() sets _is_waiting
+        # before it reads the items, so at least one sees the other's write.
         should_wake = not can_wait or self._is_waiting or len(self._items) >= self._enough
         if should_wake and not self._wakeup.is_set():  # set() takes a lock
             self._wakeup.set()
@@ -238,7 +239,7 @@ class BatchQueue(Generic[_T]):
         """Return up to ``maximum`` items in order, or none if none arrives ``within`` seconds."""
         self._is_waiting = True
         if not self._items:
-            self._wakeup.clear()  # it may have been set for items already taken
+            self._wakeup.clear()  # the event may still be set for items already taken
             if not self._items:
                 self._wakeup.wait(within)
         self._is_waiting = False

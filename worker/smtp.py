@@ -1,4 +1,4 @@
-"""Hands a message to the mail server, and judges a refusal by its meaning."""
+"""Sends a message by SMTP, and classifies a rejection as permanent or worth retrying."""
 
 from __future__ import annotations
 
@@ -14,26 +14,29 @@ from fencepost.text import one_line
 from fencepost.trust import client_context
 
 _TIMEOUT: Final = 15.0  # seconds for each reply of the server
-_MAX_ERROR: Final = 300
+_MAX_ERROR_LENGTH: Final = 300
 _HOST_NAME: Final = re.compile(r"(?!localhost\.)([a-z0-9-]+\.)+[a-z][a-z0-9-]*(?<!\.localdomain)")
 _ENHANCED_CODE: Final = re.compile(r"5\.\d{1,3}\.\d{1,3}\b")
-_BAD_RECIPIENT: Final = frozenset({"5.1.1", "5.1.2", "5.1.3", "5.1.4", "5.1.6", "5.1.10", "5.2.1"})
-"""The codes of RFC 3463 and 7505 for a mailbox or domain that is unknown, has moved or is disabled.
+_BAD_RECIPIENT_CODES: Final = frozenset(
+    {"5.1.1", "5.1.2", "5.1.3", "5.1.4", "5.1.6", "5.1.10", "5.2.1"}
+)
+"""Enhanced status codes (RFC 3463, 7505) for an unknown, moved or disabled mailbox or domain.
 
-Every other refusal can be repaired: relaying, a login, the sender's address, a size or a quota.
-A reply without an enhanced code cannot be told apart, since 550 and 553 also deny relaying.
+Only these are permanent. An operator can fix any other rejection: relaying, the login, the sender's
+address, a size or a quota. A reply without an enhanced code is retried, because 550 and 553 can
+also mean that relaying is denied.
 """
 
 
 class Refusal(NamedTuple):
-    """Why a message has not left, and whether no later try can succeed."""
+    """Why a message was not sent, and whether the failure is permanent."""
 
     error: str
     is_final: bool = False
 
 
 def send(url: str, message: EmailMessage, *, domain: str) -> Refusal | None:
-    """Send over verified TLS, unless the URL turns that off. ``domain`` is the sender's."""
+    """Send over verified TLS, unless the URL turns that off. ``domain`` is the sender's domain."""
     try:
         _send(url, message, own_name(domain))
     except smtplib.SMTPRecipientsRefused as refused:
@@ -70,17 +73,17 @@ def _send(url: str, message: EmailMessage, name: str) -> None:
         if parts.username:
             server.login(unquote(parts.username), unquote(parts.password or ""))
         server.send_message(message)
-        with suppress(OSError):  # it has been accepted
+        with suppress(OSError):  # the message is already accepted, so a failed QUIT is harmless
             server.quit()
 
 
 def _judge(code: int, reply: bytes | str, *, knows_recipient: bool) -> Refusal:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
     enhanced = _ENHANCED_CODE.match(text)
-    is_bad_recipient = enhanced is not None and enhanced[0] in _BAD_RECIPIENT
+    is_bad_recipient = enhanced is not None and enhanced[0] in _BAD_RECIPIENT_CODES
     is_final = knows_recipient and is_bad_recipient and str(code).startswith("5")
     return Refusal(_as_ascii(f"the mail server answered {code} {text}"), is_final)
 
 
 def _as_ascii(text: str) -> str:
-    return one_line(text).encode("ascii", "replace").decode()[:_MAX_ERROR]
+    return one_line(text).encode("ascii", "replace").decode()[:_MAX_ERROR_LENGTH]

@@ -1,4 +1,4 @@
-"""Notices that this process stood still, so that what failed meanwhile costs no attempt."""
+"""Detects that this process was frozen, so that requests that failed meanwhile use no attempt."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ STALL_SECONDS: Final = 3.0
 
 
 class Stalls:
-    """A step that only reads the clock.
+    """A step that detects a stall as a gap between its own calls.
 
-    A frozen worker keeps its leases if it wakes before another reaps them. By then its requests may
-    be past their deadlines, cut off by the receiver, or signed too long ago.
+    A frozen worker keeps its leases if it wakes before another worker reaps them. By then its
+    requests may be past their deadlines, cut off by the receiver, or signed too long ago.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -37,11 +37,11 @@ class Stalls:
         return TICK_SECONDS
 
     def excuse(self, failure: Settlement) -> Settlement:
-        """Return a failure that has just happened, as our own if a stall fell into its request."""
+        """Return a new failure, marked as the worker's fault if its request overlapped a stall."""
         now = self._clock()
         # A request may have been signed before the stall and started just after it.
         began_at = now - (failure.latency_ms or 0) / 1000 - TICK_SECONDS
-        # After a stall, this thread may run before the one that ticks.
+        # Check the last tick too: after a stall, this thread may run before the ticking one.
         has_stalled = now - self._ticked_at > STALL_SECONDS or self._woke_at >= began_at
         if failure.is_ours or not has_stalled:
             return failure

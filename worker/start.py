@@ -1,4 +1,4 @@
-"""What follows a lease: prepare the delivery, record its attempt and hand it to the sender."""
+"""Starts leased deliveries: prepares each, records its attempt and hands it to the sender."""
 
 from __future__ import annotations
 
@@ -55,26 +55,28 @@ class Endpoints:
                 self._known.clear()
             for id_, sealed in read_endpoints(conn, versions.keys() - found.keys()).items():
                 found[id_] = sealed
-                if not sealed.is_tenant_paused:  # resuming the tenant changes no version
+                # Do not cache a tenant's pause: resuming the tenant does not change the version.
+                if not sealed.is_tenant_paused:
                     self._known[id_, versions[id_]] = sealed
         return found
 
 
 @dataclass(slots=True)
 class _Batch:
-    """Leased deliveries on their way to the sender. One thread has it at a time."""
+    """Leased deliveries on their way to the sender. Only one thread uses a batch at a time."""
 
     taken: Sequence[Claimed] = ()
     ready: list[Prepared] = field(default_factory=list)
-    until: float = 0.0  # when the leases of those that are only taken are no longer renewed
+    until: float = 0.0  # local time up to which the leases in ``taken`` are renewed
 
 
 class Starter:
-    """Starts leased deliveries, for the claim's thread and the fan-out's at the same time.
+    """Starts leased deliveries. The claim's and the fan-out's threads may call it concurrently.
 
     Args:
-        settle: receives the leases that end without a request.
-        patience: the usual deadline plus a margin, in seconds. A subscription's own is added.
+        settle: receives the settlements of deliveries that end without a request.
+        patience: how long a lease is renewed, in seconds: the default request deadline plus a
+            margin. A subscription's own deadline is added when its request is sent.
     """
 
     def __init__(
@@ -107,7 +109,7 @@ class Starter:
         self._clock = clock
         self._endpoints = Endpoints()
         self._interrupted: deque[_Batch] = deque()
-        self._preparing = threading.Lock()  # for the preparer, payloads, expressions and tokens
+        self._preparing = threading.Lock()  # guards the preparer, payloads, expressions and tokens
 
     @property
     def until(self) -> float:
@@ -121,7 +123,7 @@ class Starter:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no delivery waits here."""
+        """Whether no delivery is waiting for the database, a token, an expression or memory."""
         is_waiting = self._interrupted or self._tokens.waiting or self._payloads.waiting
         return not is_waiting and self._expressions.is_empty
 
@@ -132,12 +134,12 @@ class Starter:
     def start(
         self, conn: Connection[Any], taken: Sequence[Claimed], made: FannedOut | None = None
     ) -> None:
-        """Send the deliveries that need not wait. After an error, ``resume`` goes on with them."""
+        """Send the deliveries that are ready. After an error, ``resume`` continues with them."""
         hooks.reach("claimed", taken)
         self._advance(conn, _Batch(taken, until=self.until), made)
 
     def resume(self, db: StepConnection) -> None:
-        """Go on with what has waited: for the database, a token, an expression or memory."""
+        """Continue deliveries that waited for the database, a token, an expression or memory."""
         self._finish_interrupted(db)
         batch = _Batch(until=self.until)
         with self._preparing:
@@ -149,7 +151,7 @@ class Starter:
             self._finish_interrupted(db)
 
     def give_up(self, db: StepConnection) -> None:
-        """Finish interrupted batches and release what else waits: the worker is stopping."""
+        """Finish interrupted batches and release all other waiting deliveries, for shutdown."""
         self._end([*self._expressions.give_up(), *self._tokens.give_up()])
         self._finish_interrupted(db)
         self._end(release(claimed, "draining") for claimed in self._payloads.give_up())
@@ -195,7 +197,8 @@ class Starter:
                 batch.taken = claims
             raise
         except Exception:
-            # Expired leases would turn these deliveries into suspects, so release them.
+            # Release the deliveries. If their leases expired instead, they would be suspected of
+            # crashing workers.
             self._end(release(claimed, "unsupported", UNSUPPORTED_MESSAGE) for claimed in claims)
             raise
         self._end(set_aside)

@@ -10,12 +10,12 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.systemd import Service
 from fencepost.worker.loop import Loop
 
-_EVERY_SECONDS: Final = 1.0
+_UPDATE_INTERVAL_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A step that says whether the worker delivers, or what it waits for."""
+    """A step that tells systemd whether the worker is delivering, or what it is waiting for."""
 
     service: Service
     worker_id: str
@@ -24,12 +24,12 @@ class Status:
     hold: Callable[[], str | None] = lambda: None
 
     def __call__(self) -> float:
-        """Update the line."""
+        """Send the status line to systemd."""
         self.service.show(self.line())
-        return _EVERY_SECONDS
+        return _UPDATE_INTERVAL_SECONDS
 
     def line(self) -> str:
-        """Return the line."""
+        """Return the status line, with the first reason for waiting if there is one."""
         reasons = [
             *(loop.outage for loop in self.loops),
             self.hold(),

@@ -69,7 +69,7 @@ class Upkeep:
 
 
 class MissedReferences:
-    """Indexes the references that a worker has fanned out without having their key."""
+    """Indexes the event references that a fan-out skipped because it lacked their key."""
 
     def __init__(self, db: StepConnection, keyring: Keyring) -> None:
         self._db = db
@@ -112,7 +112,7 @@ class RollupStep:
         return 0.0 if self._is_behind else INTERVAL.total_seconds()
 
     def _run(self, conn: Connection[Any]) -> bool:
-        """Roll up, then fold or sum up if caught up. Return whether work remains."""
+        """Run a rollup and, if caught up, compact old statistics. Return whether work remains."""
         at = rollups.read_progress(conn)
         try:
             rolled = rollups.roll_up(conn, transactions=self._transactions)
@@ -164,7 +164,7 @@ class Retention:
 
 
 class Erasure:
-    """Finishes the removal of tenants."""
+    """Erases the data of removed tenants, one batch at a time."""
 
     def __init__(self, db: StepConnection, *, clock: Callable[[], float]) -> None:
         self._db = db

@@ -58,7 +58,10 @@ DRAIN_MARGIN = 10.0
 """Seconds allowed after a request's deadline for writing its outcome."""
 
 QUIET_ROLLUP_SECONDS: Final = 25.0
-"""Keeps the age of the figures, which monitoring watches, within half a minute."""
+"""Interval between statistics rollups on an idle worker.
+
+Monitoring watches the age of the statistics, and this keeps it under half a minute.
+"""
 
 # Linux's CLOCK_BOOTTIME keeps counting while the machine is suspended, as leases do.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -124,7 +127,7 @@ class Worker:
             keep_responses=settings.keep_responses,
             rng=rng,
             report=self._attempt_log.note,
-            on_free=self._on_room,
+            on_free=self._on_slot_freed,
             drop_token=tokens.drop,
             clock=elapsed,
             excuse=stalls.excuse,
@@ -229,7 +232,7 @@ class Worker:
         )
 
     def _light_jobs(self, keyring: Keyring) -> RoundRobin:
-        """Return the jobs that must not wait behind the heavy ones."""
+        """Return the quick jobs. They have a thread so that heavy jobs cannot delay them."""
         db = self._upkeep
         settings = self._settings
         producer = Producer(keyring, settings.schema, settings.node_name)
@@ -371,8 +374,9 @@ class Worker:
             if not self._check_schema(stop):
                 return 0
             self._start(at_exit)
-            # Python runs a signal's handler only when this thread wakes, and after SIGCONT the
-            # kernel may hand a pending SIGTERM to another.
+            # Wake every second, because Python runs signal handlers only in this thread. After
+            # SIGCONT the kernel may deliver a pending SIGTERM to another thread, which would not
+            # end the wait.
             while not stop.wait(1):
                 pass
             return self._drain()
@@ -412,7 +416,8 @@ class Worker:
             try:
                 with self._upkeep.use() as conn:
                     check_revision(conn)
-                    # On a standby, the first heartbeat after its promotion does this.
+                    # A standby is read-only. There, the first heartbeat after its promotion records
+                    # the environment instead.
                     with suppress(ReadOnlySqlTransaction):
                         names = environment.join(conn, self._settings.environment)
                         self._jobs.note_environments(names)
@@ -437,7 +442,7 @@ class Worker:
             loop.stop()
         for loop in self._intake:
             loop.join(self._patience)
-        with suppress(DatabaseUnavailableError):  # their leases then expire
+        with suppress(DatabaseUnavailableError):  # in an outage, the sources' leases expire instead
             self._sources.stop()
         if not self._claim.is_done:
             finish = self._loop("finish", self._claim.finish)
@@ -492,7 +497,7 @@ class Worker:
         return db
 
     def _close_spare_connections(self) -> None:
-        self._outcomes.close()  # no request waits for it to reconnect
+        self._outcomes.close()  # close all of these: reconnecting later delays no request
         self._claims.close(keep=1)
         self._upkeep.close(keep=1)
 
@@ -522,7 +527,7 @@ class Worker:
         if has_retries or self._claim.wants_room:
             self._claim_loop.wake()
 
-    def _on_room(self) -> None:
+    def _on_slot_freed(self) -> None:
         if self._claim.wants_room:
             self._claim_loop.wake()
 
@@ -539,7 +544,7 @@ def elapsed() -> float:
 class Watchdog:
     """Pings systemd's watchdog as long as all the given loops make progress.
 
-    Loops keep turning during a database outage, so an outage causes no restart.
+    Loops keep running during a database outage, so an outage causes no restart.
     """
 
     def __init__(

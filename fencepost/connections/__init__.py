@@ -52,9 +52,10 @@ def join(connection: AnyConnection, *, advice: str = "", in_transaction: bool = 
 
     Raises:
         NotInTransactionError: No transaction is open.
-        TypeError: The connection is asynchronous or unsupported. The latter includes ``advice``.
+        TypeError: The connection is asynchronous or unsupported. If unsupported, the message ends
+            with ``advice``.
     """
-    library, connection = _recognise(connection, advice)
+    library, connection = _library_and_connection(connection, advice)
     match library:
         case "psycopg":
             return on_psycopg.join(connection, in_transaction=in_transaction)
@@ -75,7 +76,7 @@ async def join_async(
     connection: AnyConnection, *, advice: str = "", in_transaction: bool = True
 ) -> AsyncRun:
     """Like ``join``, for an asynchronous connection."""
-    library, connection = _recognise(connection, advice)
+    library, connection = _library_and_connection(connection, advice)
     match library:
         case "async psycopg":
             return on_psycopg.join_async(connection, in_transaction=in_transaction)
@@ -97,7 +98,7 @@ async def join_async(
 
 def address(connection: AnyConnection) -> str:
     """Return a connection's connection string, including the password."""
-    library, connection = _recognise(connection)
+    library, connection = _library_and_connection(connection)
     match library:
         case "django":
             return address(on_django.driver_of(connection))
@@ -117,7 +118,7 @@ def address(connection: AnyConnection) -> str:
 
 def database_of(connection: AnyConnection) -> object:
     """Return a hashable value that identifies a connection's database."""
-    library, connection = _recognise(connection)
+    library, connection = _library_and_connection(connection)
     match library:
         case "sqlalchemy" | "async sqlalchemy":
             return on_sqlalchemy.database_of(connection)
@@ -133,8 +134,8 @@ def database_of(connection: AnyConnection) -> object:
             return libpq.host, libpq.port, libpq.db
 
 
-def _recognise(given: AnyConnection, advice: str = "") -> tuple[str, AnyConnection]:
-    """Return the library and the connection that a value stands for, or raise TypeError."""
+def _library_and_connection(given: AnyConnection, advice: str = "") -> tuple[str, AnyConnection]:
+    """Return the library's name and the underlying connection, or raise TypeError."""
     connection = _unwrap(given)
     if isinstance(connection, psycopg.Connection):
         return "psycopg", connection
@@ -179,7 +180,10 @@ def _is_connection(library: str, value: AnyConnection) -> bool:
 
 @lru_cache(maxsize=256)
 def _library_of(kind: type) -> str | None:
-    """Return the library of a class or its bases. Pass ``__class__``, which proxies forward."""
+    """Return the name of the supported library that defines a class or one of its bases.
+
+    Pass ``value.__class__``, not ``type(value)``, because proxies forward that attribute.
+    """
     packages = (base.__module__.partition(".")[0] for base in kind.__mro__)
     return next((package for package in packages if package in _LIBRARIES), None)
 

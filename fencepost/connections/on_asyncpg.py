@@ -1,6 +1,7 @@
-"""Connections of asyncpg, and the proxies that its pools lend.
+"""Adapter for asyncpg connections, including the proxies that its pools return.
 
-Statements are prepared if the application's own are, so its settings for a pooler apply to ours.
+Our statements use the connection's own statement cache, so an application that turns prepared
+statements off for a pooler turns them off for us too.
 """
 
 from __future__ import annotations
@@ -30,14 +31,15 @@ def join(connection: AnyConnection, *, in_transaction: bool) -> AsyncRun:
     return run
 
 
-# asyncpg has no public way to ask where a connection leads.
+# asyncpg has no public API for a connection's address, so these functions read private attributes.
 
 
 def database_of(connection: AnyConnection) -> object:
     """Return a hashable value that identifies the connection's database."""
     try:
         return connection._addr, connection._params.database  # noqa: SLF001
-    except AttributeError:  # publishing goes on, with keys cached for each connection
+    # Asyncpg's internals have changed: fall back to caching keys per connection.
+    except AttributeError:
         return connection.get_settings()
 
 

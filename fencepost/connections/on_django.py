@@ -1,4 +1,4 @@
-"""Connections of Django, on psycopg or psycopg2."""
+"""Adapter for Django's connections, on psycopg or psycopg2."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from fencepost.connections.statements import AnyConnection, Parameters, Rows, Ru
 from fencepost.errors import NotInTransactionError
 
 STRICT: Final = "_FENCEPOST_STRICT_TESTS"
-"""Set by ``testing.install``. It is in the environment so that parallel tests inherit it."""
+"""Environment variable that stops a TestCase's own transaction from counting as the caller's.
+
+``testing.install`` sets it, and the processes of parallel tests inherit it.
+"""
 
 
 def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
@@ -35,7 +38,7 @@ def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
 
 
 def driver_of(connection: AnyConnection) -> AnyConnection:
-    """Return the driver's connection, which this opens if necessary."""
+    """Return the driver's connection, opening it if necessary."""
     _require_postgresql(connection)
     connection.ensure_connection()
     return connection.connection
@@ -68,7 +71,8 @@ def _require_transaction(connection: AnyConnection) -> None:
 
 
 def _has_only_test_transaction(connection: AnyConnection) -> bool:
-    # Django marks a TestCase's blocks for the sake of atomic(durable=True).
+    # Django marks a TestCase's atomic blocks with _from_testcase, for its atomic(durable=True)
+    # check.
     blocks = getattr(connection, "atomic_blocks", ())
     is_of_test = blocks and getattr(blocks[-1], "_from_testcase", False)
     return bool(is_of_test and connection.settings_dict["AUTOCOMMIT"])

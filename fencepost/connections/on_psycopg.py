@@ -1,4 +1,4 @@
-"""Connections of psycopg 3.
+"""Adapter for psycopg 3 connections.
 
 Statements are not prepared, because behind a pooler the next transaction may get a different
 server connection.

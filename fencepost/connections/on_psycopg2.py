@@ -1,4 +1,4 @@
-"""Connections of psycopg2."""
+"""Adapter for psycopg2 connections."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
 
 def address(connection: AnyConnection) -> str:
     """Return the connection string, including the password."""
-    # psycopg2 has its own libpq, which may know more options than that of psycopg.
+    # Drop the options that psycopg's libpq does not know: psycopg2 may bundle a newer libpq.
     known = {option.keyword.decode() for option in Conninfo.get_defaults()}
     given = connection.info.dsn_parameters | {"password": connection.info.password}
     return make_conninfo(**{name: value for name, value in given.items() if name in known})

@@ -1,7 +1,7 @@
-"""Sessions and connections of SQLAlchemy.
+"""Adapter for SQLAlchemy's sessions and connections.
 
-Statements go through SQLAlchemy and never straight to its driver: on asyncpg, it sends BEGIN only
-with the first statement that it runs itself.
+Statements go through SQLAlchemy and never straight to its driver, because on asyncpg SQLAlchemy
+sends BEGIN only with the first statement that it runs itself.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ def join(bound: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
     def on_another(statement: str, parameters: Parameters) -> Rows:
         translate = for_asyncpg if dialect.driver == "asyncpg" else for_psycopg2
         text, arguments = translate(statement, parameters)
-        return execute(text, [arguments])  # alone, a leading array would be read as several rows
+        # Wrap the arguments in a list. Otherwise SQLAlchemy takes an array in the first argument
+        # for several rows of parameters.
+        return execute(text, [arguments])
 
     dialect = connection.dialect
     if dialect.name != "postgresql" or dialect.paramstyle not in {"pyformat", "numeric_dollar"}:
@@ -83,7 +85,8 @@ def _require_transaction(connection: AnyConnection) -> None:
         raise NotInTransactionError(
             "the engine is in AUTOCOMMIT: use a connection with another isolation level"
         )
-    # Outside begin(), SQLAlchemy 1.4 commits each write by itself, but would never commit ours.
+    # Outside begin(), SQLAlchemy 1.4 autocommits writes. It would not see our SELECT as a write,
+    # and never commit it.
     if not hasattr(connection, "commit") and not connection.in_transaction():
         raise NotInTransactionError(
             "there is no transaction: call this inside `with conn.begin():`"

@@ -1,4 +1,4 @@
-"""What PostgreSQL said, whichever library has wrapped it in an exception."""
+"""Extracts PostgreSQL's error from the exceptions of the supported libraries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class ServerError(NamedTuple):
 
 
 def server_error(error: BaseException) -> ServerError | None:
-    """Return the server's error behind a driver's, SQLAlchemy's or Django's, if there is one."""
+    """Return the PostgreSQL error inside a driver's, SQLAlchemy's or Django's exception, if any."""
     cause: Any = error
     while cause is not None:
         diag: Any = getattr(cause, "diag", None)  # psycopg and psycopg2
@@ -33,7 +33,7 @@ def server_error(error: BaseException) -> ServerError | None:
 
 
 def wrong_node(error: BaseException) -> WrongNodeError | None:
-    """Return our error if a node refused something that belongs on another."""
+    """Return a WrongNodeError if a fleet node refused a write that belongs on another node."""
     found = server_error(error)
     if found is None or found.sqlstate != "WN001":
         return None

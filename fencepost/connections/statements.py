@@ -1,7 +1,7 @@
-"""Statements as we write them for psycopg, and their translation for psycopg2 and asyncpg.
+"""Runs statements written for psycopg, and translates them for psycopg2 and asyncpg.
 
-Those two get every parameter as text, so it does not matter which adapters or codecs the
-application has registered. A statement must cast each parameter that is not text.
+psycopg2 and asyncpg get every parameter as text, so the adapters or codecs that the application has
+registered do not matter. A statement must therefore cast each parameter that is not text.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Run: TypeAlias = Callable[[str, Parameters], Rows]
 AsyncRun: TypeAlias = Callable[[str, Parameters], Awaitable[Rows]]
 _T = TypeVar("_T")
 Steps: TypeAlias = Generator[tuple[str, Parameters], Rows, _T]
-"""Yields statements and is sent their rows, so the same code serves both kinds of connection."""
+"""A generator that yields statements and receives their rows, so sync and async code share it."""
 
 _PLACEHOLDER: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
 
@@ -46,18 +46,18 @@ async def follow_async(steps: Steps[_T], run: AsyncRun) -> _T:
 
 def for_psycopg2(statement: str, parameters: Parameters) -> tuple[str, tuple[object, ...]]:
     """Return the statement with ``%s`` placeholders, and its arguments."""
-    text, names = _positional(statement, "%s")
+    text, names = _with_positional_placeholders(statement, "%s")
     return text, tuple(_as_text(parameters[name]) for name in names)
 
 
 def for_asyncpg(statement: str, parameters: Parameters) -> tuple[str, tuple[object, ...]]:
     """Return the statement with ``$1`` placeholders, and its arguments."""
-    text, names = _positional(statement, "${number}")
+    text, names = _with_positional_placeholders(statement, "${number}")
     return text, tuple(_as_text(parameters[name]) for name in names)
 
 
 @cache
-def _positional(statement: str, placeholder: str) -> tuple[str, Sequence[str]]:
+def _with_positional_placeholders(statement: str, placeholder: str) -> tuple[str, Sequence[str]]:
     names: list[str] = []
 
     def replace(match: re.Match[str]) -> str:
@@ -68,7 +68,8 @@ def _positional(statement: str, placeholder: str) -> tuple[str, Sequence[str]]:
         return placeholder.format(number=len(names)) + casts
 
     text = _PLACEHOLDER.sub(replace, statement)
-    if placeholder == "%s" and names:  # only then does the driver unescape percent signs
+    # Psycopg2 unescapes %% itself, but only if there are arguments.
+    if placeholder == "%s" and names:
         return text, names
     return text.replace("%%", "%"), names
 

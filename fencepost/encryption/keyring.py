@@ -25,11 +25,15 @@ _KMS_KEY: Final = re.compile(
 )
 _SEPARATOR: Final = re.compile(r"\s*[,\n]\s*")
 _MIN_DISTINCT_BYTES: Final = 8
-"""Catches constants and typed words. For 32 random bytes, the odds of fewer are 1 in 10^37."""
-_ANOTHER: Final = " (another)"
+"""A key with fewer distinct bytes is rejected as not random, such as a constant or a word.
+
+For 32 random bytes, the odds of that are 1 in 10^37.
+"""
+_DUPLICATE_ID_SUFFIX: Final = " (another)"
 _T = TypeVar("_T")
 
-# What ``sealing.bind`` puts before and after an event's id.
+# Precomputed parts of ``sealing.bind``'s result: the prefixes before an event's id, and the cached
+# encoding of the types after it.
 _EVENT: Final = sealing.bind("fencepost.event.v1", bytes(16))[:-16]
 _PAYLOAD: Final = sealing.bind("fencepost.payload.v1", bytes(16))[:-16]
 _bind_types: Final = lru_cache(maxsize=1024)(sealing.bind)
@@ -38,8 +42,9 @@ _bind_types: Final = lru_cache(maxsize=1024)(sealing.bind)
 class Keyring:
     """Encryption keys by id, usually built with ``Keyring.parse``.
 
-    ``keys`` are the local keys in order, and ``wrapped`` those managed by AWS KMS. Keys that share
-    an id are each tried. The repr shows only ids, but Python cannot wipe keys from memory.
+    ``keys`` are the local keys in order, and ``wrapped`` those managed by AWS KMS. If several keys
+    share an id, decryption tries each. The repr shows only ids. Python cannot wipe keys from
+    memory.
     """
 
     __slots__ = ("_by_id", "_first", "_keys", "_mac_keys", "_setting", "wrapped")
@@ -86,7 +91,7 @@ class Keyring:
         wrapped = () if self.wrapped is None else self.wrapped.ids
         firsts = dict(reversed(self._keys))
         ours = dict.fromkeys(
-            id_ if firsts[id_] == key else id_ + _ANOTHER for id_, key in self._keys
+            id_ if firsts[id_] == key else id_ + _DUPLICATE_ID_SUFFIX for id_, key in self._keys
         )
         return (*ours, *wrapped) if self._first else (*wrapped, *ours)
 
@@ -96,7 +101,7 @@ class Keyring:
         return self._sealing_key()[0]
 
     def checks(self, purpose: Purpose) -> Sequence[str]:
-        """Return a check value for each local key. It reveals nothing about the key."""
+        """Return a check value for each local key, which identifies it without revealing it."""
         return [_check(purpose, *key) for key in self._keys]
 
     def for_workers(self, rows: Sequence[Sequence[Any]], purpose: Purpose) -> Self:
@@ -209,7 +214,7 @@ class Keyring:
         )
 
     def derive(self, key_id: str, purpose: str) -> list[bytes]:
-        """Derive a key for one purpose from each key of this id, or raise KeyUnavailableError."""
+        """Derive a key for ``purpose`` from each key with this id, or raise KeyUnavailableError."""
         return [sealing.derive(key, sealing.bind(purpose, key_id)) for key in self._named(key_id)]
 
     def key_id_of(self, blob: bytes) -> str:
@@ -220,12 +225,12 @@ class Keyring:
         key_id = sealing.key_id_of(blob)
         keys = self._by_id.get(key_id, [])
         is_first = len(keys) < 2 or sealing.is_wrapped_by(keys[0], blob)  # noqa: PLR2004
-        return key_id if is_first else key_id + _ANOTHER
+        return key_id if is_first else key_id + _DUPLICATE_ID_SUFFIX
 
     def may_lack(self, blob: bytes) -> bool:
-        """Return whether the keys with ``blob``'s key id seem to be others than the one it needs.
+        """Return whether the keyring has ``blob``'s key id, but apparently with a different key.
 
-        Only trying tells for sure, because the oldest blobs have no check value.
+        Only decrypting tells for sure, because the oldest blobs have no check value.
         """
         keys = self._by_id.get(sealing.key_id_of(blob), [])
         return bool(keys) and not any(sealing.is_wrapped_by(key, blob) for key in keys)
@@ -233,7 +238,7 @@ class Keyring:
     def has(self, key_id: str) -> bool:
         """Return whether a key is available."""
         try:
-            self._named(key_id.removesuffix(_ANOTHER))
+            self._named(key_id.removesuffix(_DUPLICATE_ID_SUFFIX))
         except KeyUnavailableError:
             return False
         return True
@@ -252,7 +257,7 @@ class Keyring:
         return key_id, wrapped.find(key_id)
 
     def _try(self, blob: bytes, use: Callable[[bytes], _T]) -> _T:
-        """Call ``use`` with the key that wraps ``blob``, trying all that have its id."""
+        """Call ``use`` with each key that has ``blob``'s key id, until one is the right key."""
         *others, last = self._named(sealing.key_id_of(blob))
         for key in others:
             with suppress(sealing.WrongKeyError):

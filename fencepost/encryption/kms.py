@@ -33,12 +33,13 @@ SETTINGS: Final[Mapping[Purpose, str]] = MappingProxyType(
 _CONNECT_SECONDS: Final = 2
 _READ_SECONDS: Final = 3
 _TRIES: Final = 2
-_LIMIT_SECONDS: Final = 10  # includes fetching credentials from AWS STS or another program
+_CALL_TIMEOUT_SECONDS: Final = 10  # includes fetching credentials from AWS STS or another program
 _REFRESH_SECONDS: Final = 300.0  # how often to check for a rotated key
-_PAUSE_SECONDS: Final = 5.0  # after a failure, so that not every page and batch waits for KMS
-_RETRY_WAIT_SECONDS: Final = 1.0  # for a prefetch that has failed before
+# No retry for this long after a failure, so that not every page and batch waits for KMS.
+_PAUSE_SECONDS: Final = 5.0
+_RETRY_WAIT_SECONDS: Final = 1.0  # how long ``prefetch`` waits when it retries a failed key
 
-_KEY_HINTS: Final = MappingProxyType(
+_KEY_ERROR_HINTS: Final = MappingProxyType(
     {
         "AccessDeniedException": "allow this process's role kms:{action} on it",
         "DisabledException": "it is disabled: enable it",
@@ -51,7 +52,7 @@ _KEY_HINTS: Final = MappingProxyType(
 )
 """Advice for errors about a key. Any other error counts as KMS being unavailable."""
 
-_CLIENT_HINTS: Final = MappingProxyType(
+_CLIENT_ERROR_HINTS: Final = MappingProxyType(
     {
         "ExpiredTokenException": "renew the credentials of this process",
         "InvalidSignatureException": "correct the credentials of this process, or its clock",
@@ -111,7 +112,7 @@ class Kms:
         self,
         make_client: Callable[[str | None], Client] | None = None,
         *,
-        limit: float = _LIMIT_SECONDS,
+        limit: float = _CALL_TIMEOUT_SECONDS,
     ) -> None:
         self._make_client = make_client or _make_client
         self._limit = limit
@@ -154,9 +155,9 @@ class Kms:
             raise _unavailable("no answer", f"it took longer than {self._limit:g} s") from None
         except exceptions.ClientError as error:
             code = error.response["Error"]["Code"]
-            if code not in _KEY_HINTS:
+            if code not in _KEY_ERROR_HINTS:
                 raise _unavailable(code, "the service returned an error") from error
-            hint = _KEY_HINTS[code].format(action=action)
+            hint = _KEY_ERROR_HINTS[code].format(action=action)
             raise KmsRefusedError(
                 f"AWS KMS refuses {action} with {kms_key} ({code}): {hint}"
             ) from error
@@ -168,7 +169,7 @@ class Kms:
 
 
 def _unavailable(code: str, detail: str) -> KmsAwayError:
-    return KmsAwayError(f"AWS KMS is unavailable ({code}): {_CLIENT_HINTS.get(code, detail)}")
+    return KmsAwayError(f"AWS KMS is unavailable ({code}): {_CLIENT_ERROR_HINTS.get(code, detail)}")
 
 
 def _in_background(call: Callable[[], _T]) -> Future[_T]:
@@ -178,7 +179,7 @@ def _in_background(call: Callable[[], _T]) -> Future[_T]:
     def run() -> None:
         try:
             future.set_result(call())
-        except Exception as error:  # noqa: BLE001 - raised again for the caller
+        except Exception as error:  # noqa: BLE001 - the future raises it in the caller
             future.set_exception(error)
 
     threading.Thread(target=run, name="fencepost kms", daemon=True).start()
@@ -199,7 +200,7 @@ def _make_client(region: str | None) -> Client:
 
 def _import_boto3() -> tuple[Any, Any]:
     try:
-        import boto3.session  # noqa: PLC0415 - an extra, and slow to import
+        import boto3.session  # noqa: PLC0415 - optional, and slow to import
         import botocore.config  # noqa: PLC0415
         import botocore.exceptions  # noqa: PLC0415
         import botocore.session  # noqa: PLC0415
@@ -212,7 +213,7 @@ class WrappedKeys:
     """The KMS-wrapped keys of one setting. The first of ``kms_keys`` wraps new keys.
 
     Producers have no key store (``key_store``). They read the keys themselves and call ``load``.
-    A process that uses keys inside transactions calls ``prefetch`` before each.
+    A process that uses keys inside transactions calls ``prefetch`` before each transaction.
     """
 
     def __init__(
@@ -232,13 +233,13 @@ class WrappedKeys:
         self._lock = threading.RLock()
         self._opened: dict[str, bytes] = {}
         self._primary: set[str] = set()  # ids of opened keys that the first KMS key wraps
-        self._newest: WrappedKey | None = None  # the newest of those, used for sealing
+        self._newest: WrappedKey | None = None  # the newest key in _primary, used for sealing
         self._refresh_at = clock()
         self._prefetching: Future[None] | None = None
         self._is_prefetched = False
         self._missed: set[str] = set()  # ids that ``find`` could not return
         self._failures: dict[str | None, tuple[float, str]] = {}
-        """Retry time and reason by key id. Under None: an outage, or no sealing key."""
+        """The retry time and error by key id. The entry for None is an outage or no sealing key."""
 
     @property
     def purpose(self) -> Purpose:
@@ -268,11 +269,13 @@ class WrappedKeys:
     def prefetch(self, wanted: Sequence[str | None]) -> None:
         """Load the keys with these ids. None stands for the sealing key.
 
-        From now on, only this method refreshes keys and retries failures. It waits only briefly
-        for a retry, which then goes on in the background, because the caller may need no key.
+        After the first call, only this method refreshes keys and retries failures. It waits only
+        briefly for a retry, which continues in the background, because the caller may not need the
+        key.
         """
         self._is_prefetched = True
-        # A retired KMS key refuses its keys for good, so retry only those that something needs.
+        # Keys wrapped by a retired KMS key fail forever, so retry only the failed keys that
+        # ``find`` was asked for.
         needless = set(self._failures) - self._missed - {None}
         due = [each for each in wanted if each not in needless and self._should_refresh(each)]
         store = self._store
@@ -315,7 +318,10 @@ class WrappedKeys:
             return self.sealing_id()
 
     def _fetch_on_use(self, missing: str | None) -> None:
-        """Fetch a key when it is due. After ``prefetch``, only one that was never asked for."""
+        """Load a key that is missing or stale, unless ``prefetch`` is responsible for it.
+
+        Once ``prefetch`` has been called, this loads only keys that were never tried.
+        """
         if self._store is None or not self._should_refresh(missing):
             return
         is_cached = missing is None and self._newest is not None
@@ -367,7 +373,7 @@ class WrappedKeys:
 
     def _unwrap(self, stored: Sequence[WrappedKey], missing: str | None) -> None:
         """Unwrap newer keys and the missing one, then choose the sealing key."""
-        refused = self._open_wanted(stored, missing)
+        refused = self._unwrap_new_and_missing(stored, missing)
         if missing is not None and missing not in self._opened:
             raise KeyUnavailableError("it is neither in the settings nor in the database")
         self._newest = next((entry for entry in stored if entry.id in self._primary), None)
@@ -379,10 +385,13 @@ class WrappedKeys:
                 )
             self._make(self._store, stored, refused)
 
-    def _open_wanted(
+    def _unwrap_new_and_missing(
         self, stored: Sequence[WrappedKey], missing: str | None
     ) -> dict[str, KmsRefusedError]:
-        """Return the refusals by KMS key. A refusal of the missing key is raised."""
+        """Unwrap the newer keys and ``missing``, and return KMS's refusals by KMS key.
+
+        If KMS refuses ``missing``, the error is raised instead.
+        """
         known = 0 if self._newest is None else self._newest.number
         refused: dict[str, KmsRefusedError] = {}
         for entry in stored:
@@ -415,7 +424,7 @@ class WrappedKeys:
         stored: Sequence[WrappedKey],
         refused: Mapping[str, KmsRefusedError],
     ) -> None:
-        """Create a key with the first KMS key, unless that refuses to unwrap an existing one."""
+        """Create a key under the first KMS key, unless that refused to unwrap a stored key."""
         key_id = f"kms-{secrets.token_hex(4)}"
         try:
             data_key = self._kms.make(self._kms_keys[0], self._context(key_id))

@@ -3,9 +3,9 @@
 ======================  ======================================================================
 1 byte                  version, now 1
 4 bytes                 CRC-32 of the version, the key id's length and the key id
-1 byte, 1 to 32 bytes   length of the key id, and the key id: which key of the keyring wraps
-4 bytes                 nonce of the wrapping, first part: which key wraps (``check_value``)
-8 bytes                 nonce of the wrapping, second part: random
+1 byte, 1 to 32 bytes   length of the key id, and the id of the keyring's wrapping key
+4 bytes                 wrapping nonce, first part: the wrapping key's ``check_value``
+8 bytes                 wrapping nonce, second part: random
 48 bytes                data key (32 bytes) and tag, AES-256-GCM
 12 bytes                nonce of the data
 the rest                data and tag, AES-256-GCM
@@ -14,8 +14,8 @@ the rest                data and tag, AES-256-GCM
 Future versions must keep the layout up to the key id. The CRC only distinguishes corruption,
 which is permanent, from a key or version that this process does not have yet.
 
-Keyring keys are never used directly. Each ``place`` (an event, a secret) derives its own with
-HKDF-Expand, so random nonces do not limit how much one keyring can encrypt. The data's AAD
+Keyring keys are never used directly. Each ``place`` (an event, a secret) derives its own key
+with HKDF-Expand, so random nonces do not limit how much one keyring can encrypt. The data's AAD
 excludes the key id, so rewrapping leaves the encrypted data unchanged.
 
 The check value distinguishes keys with the same id, which is common with names like ``key1``.
@@ -50,13 +50,16 @@ HEAD_MAX: Final = 6 + KEY_ID_MAX + _NONCE_BYTES + _WRAPPED_BYTES
 
 _CHECK_BYTES: Final = 4
 _MAX_FLIPPED_BITS: Final = 4
-"""The check values of two different keys are this close once in 100,000 times."""
+"""A check value that differs in at most this many bits counts as corrupted, not as another key's.
+
+The check values of two different keys are this close only once in 100,000 times.
+"""
 
 _DAMAGED: Final = "this ciphertext was changed, moved or cut"
 
 
 class WrongKeyError(KeyUnavailableError):
-    """Another key with the same id sealed this."""
+    """The blob was encrypted with a different key that has the same id."""
 
 
 def bind(*parts: str | bytes) -> bytes:
@@ -69,14 +72,17 @@ def bind(*parts: str | bytes) -> bytes:
 
 
 def digest(key: bytes, data: bytes) -> bytes:
-    """Return HMAC-SHA256. ``hmac.digest`` would set the key up and yield the GIL on every call."""
-    mac = _keyed(key).copy()
+    """Return HMAC-SHA256.
+
+    ``hmac.digest`` is slower: on every call it sets up the key and releases the GIL.
+    """
+    mac = _hmac_with_key(key).copy()
     mac.update(data)
     return mac.finalize()
 
 
 @lru_cache(maxsize=1024)
-def _keyed(key: bytes) -> HMAC:
+def _hmac_with_key(key: bytes) -> HMAC:
     return HMAC(key, SHA256())
 
 
@@ -120,7 +126,7 @@ def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
 def rewrap(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     """Wrap a blob's data key with a different key, leaving the bytes after the header unchanged."""
     data_key = _unwrap(blob, old_key, key_id_of(blob), place)
-    rest = blob[_wrapped_at(blob) + _NONCE_BYTES + _WRAPPED_BYTES :]
+    rest = blob[_offset_after_key_id(blob) + _NONCE_BYTES + _WRAPPED_BYTES :]
     return _wrap(data_key, key=key, key_id=key_id, place=place) + rest
 
 
@@ -131,7 +137,7 @@ def key_id_of(blob: bytes) -> str:
 
 @lru_cache(maxsize=64)
 def _read_label(blob: bytes) -> str:
-    end = _wrapped_at(blob)
+    end = _offset_after_key_id(blob)
     if blob[0] > _VERSION:
         raise KeyUnavailableError(
             f"this is sealed in form {blob[0]}, newer than this version of Fencepost reads:"
@@ -145,7 +151,7 @@ def _read_label(blob: bytes) -> str:
 
 def is_wrapped_by(key: bytes, blob: bytes) -> bool:
     """Return whether ``key`` wraps ``blob``, without decrypting it."""
-    start = _wrapped_at(blob)
+    start = _offset_after_key_id(blob)
     return blob[start : start + _CHECK_BYTES] == check_value(key)[:_CHECK_BYTES]
 
 
@@ -176,7 +182,7 @@ def _unwrap(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
         raise WrongKeyError(f"another key that is also called {key_id} sealed this") from None
 
 
-def _wrapped_at(blob: bytes) -> int:
+def _offset_after_key_id(blob: bytes) -> int:
     """Verify the header's CRC and return the offset just after the key id."""
     label = blob[5:6]
     if not label or not 1 <= label[0] <= KEY_ID_MAX or blob[0] < 1:

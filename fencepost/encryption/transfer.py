@@ -21,7 +21,7 @@ from fencepost.errors import InvalidInputError, KeyUnavailableError, Undecryptab
 
 _SUITE: Final = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 _PURPOSE: Final = "fencepost.transfer.v1"
-_PREFIX: Final = "fppk:"  # so that a secret key, pasted by mistake, is refused
+_PREFIX: Final = "fppk:"  # marks public keys, so that a secret key pasted by mistake is refused
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Recipient:
         )
 
     def seal(self, text: str) -> str:
-        """Encrypt text so that only this installation can read it."""
+        """Encrypt text so that only the installation with this key can read it."""
         return _join(self.key_id, _SUITE.encrypt(text.encode(), self.key, _PURPOSE.encode()))
 
     def __str__(self) -> str:

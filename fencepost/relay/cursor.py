@@ -1,13 +1,13 @@
-"""Where the next read of an outbox table starts.
+"""Decides at which id the next read of an outbox table starts.
 
-Reading from the table's beginning would be right, but slow: while any long transaction is open, the
-index keeps every row that was deleted. Reading after the last id would be fast, but wrong: ids
-commit out of order. So a read starts at a floor that trails the newest id by a second or two, and
-lower if a transaction has ended that may have older ids. It then sees every committed row that is
-older than those it returns, which keeps the order.
+Always reading from the beginning would be correct but slow: while any long transaction is open, the
+index keeps every deleted row. Reading after the last id would be fast but wrong, because ids commit
+out of order. So a read starts at a "floor", the id that was newest a second or two ago. It starts
+lower if a transaction has just ended that may have inserted lower ids. A read thus sees every
+committed row older than the rows it returns, which preserves their order.
 
-A sweep from the beginning finds what breaks these assumptions: ids that were cached, set by hand or
-started again. So no row is lost, whatever the floor.
+A periodic "sweep" reads from the beginning. It finds the rows that break these assumptions, because
+their ids were cached, set by hand or taken from a restarted sequence. So no row is ever lost.
 """
 
 from __future__ import annotations
@@ -19,18 +19,21 @@ from typing import Final
 BEGINNING: Final = -(2**62)
 
 TRAIL_SECONDS: Final = 1.0
-"""Covers the moment between an INSERT's taking its id and its transaction's becoming visible."""
+"""How far the floor lags behind the newest id.
+
+This covers the gap between an INSERT taking its id and its transaction showing up in snapshots.
+"""
 
 SWEEP_SECONDS: Final = 5.0
-_SWEEP_SHARE: Final = 0.02  # of the time, at most
+_MAX_SWEEP_TIME_FRACTION: Final = 0.02  # the largest fraction of time spent on sweeps
 
 
 class Cursor:
-    """Call ``advance`` after each read whose rows were all dealt with.
+    """The read position in an outbox table. Call ``advance`` after handling a read's rows.
 
     Attributes:
-        floors: for each transaction that was open at the last read, the floor at the time when it
-            was first seen. A read that sees it ended must start there.
+        floors: by id of each transaction that was open at the last read, the floor when that
+            transaction was first seen. Once it has ended, the next read starts at that floor.
         sweep_seconds: how long the last sweep's first read took.
     """
 
@@ -39,7 +42,8 @@ class Cursor:
         self.sweep_seconds = 0.0
         self._floor = self._next_floor = self._newest = BEGINNING
         self._raised_at = -math.inf
-        self._resume: int | None = BEGINNING  # where a read that was cut short goes on
+        # The id after which to continue, if the last read returned a full batch.
+        self._resume: int | None = BEGINNING
         self._is_sweeping = True
         self._swept_at = -math.inf
 
@@ -62,7 +66,7 @@ class Cursor:
         began: float,
         ended: float,
     ) -> None:
-        """Note a read's ids, in order, and its times. ``is_full`` means that more may wait."""
+        """Record a read's sorted ids and its times. ``is_full`` means that more rows may wait."""
         if self._resume == BEGINNING:
             self.sweep_seconds = ended - began
             self._swept_at = ended
@@ -77,11 +81,13 @@ class Cursor:
             self._floor = self._next_floor
             self._next_floor = self._newest
             self._raised_at = ended
-        if ended - self._swept_at >= max(SWEEP_SECONDS, self.sweep_seconds / _SWEEP_SHARE):
+        if ended - self._swept_at >= max(
+            SWEEP_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION
+        ):
             self.sweep()
 
     def _end_sweep(self, last: int | None) -> None:
-        """If even the newest row was below the floor, the table's ids have started again."""
+        """End a sweep. Lower the floor if all ids were below it: the sequence has restarted."""
         self._is_sweeping = False
         if last is not None and BEGINNING < last <= self._floor:
             self._floor = self._next_floor = self._newest = last

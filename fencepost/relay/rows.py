@@ -1,4 +1,4 @@
-"""A row of an outbox table: its checks, its encrypted forms, and its refusal."""
+"""Validates, encrypts and decrypts the rows of an application's outbox table."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ class Row:
     """The columns that an application has written, unchecked.
 
     Attributes:
-        id: its place in the table.
-        event_id: the id that its event gets, however often it is read.
-        stored_id: the column ``event_id``, which differs only if that is no UUIDv7.
+        id: the row's id in the outbox table.
+        event_id: the id for the row's event, which is the same each time the row is read.
+        stored_id: the column ``event_id``, which equals ``event_id`` unless it is not a UUIDv7.
         published: when it was published, on this process's monotonic clock.
         size: the bytes of all its columns.
-        is_left: it is too large to read, so only its type and tenant are here.
-        was_encrypted: ``decrypt`` has made this from a row that ``publish`` wrote.
+        is_left: the row is too large to copy and stays in the outbox; its content was not read.
+        was_encrypted: ``publish`` encrypted the row, and ``decrypt`` has decrypted it.
     """
 
     event_id: UUID
@@ -76,7 +76,7 @@ class Row:
 
     @property
     def body(self) -> bytes | None:
-        """The payload, from whichever column has it in clear."""
+        """The unencrypted payload, from ``payload`` or else ``binary_payload``."""
         return self.binary_payload if self.payload is None else self.payload
 
 
@@ -95,10 +95,10 @@ class Refusal:
 
 
 class Rules(NamedTuple):
-    """What the installation demands of events.
+    """The installation's limits and requirements for events.
 
-    ``schemas`` has the JSON Schema of each type that refuses payloads. ``codec`` is that of its
-    database.
+    ``schemas`` has the JSON Schema of each event type that enforces one. ``codec`` is the Python
+    codec for the encoding of Fencepost's database.
     """
 
     max_payload_bytes: int
@@ -108,7 +108,7 @@ class Rules(NamedTuple):
 
 
 class Content(NamedTuple):
-    """The checked parts of a row, with their defaults."""
+    """The validated fields of a row, with defaults filled in."""
 
     payload: bytes
     content_type: str
@@ -118,7 +118,7 @@ class Content(NamedTuple):
 
 
 def check(row: Row, rules: Rules) -> Content:
-    """Apply the rules of publishing to a decrypted row. Raise RefusedError."""
+    """Validate a decrypted row as ``publish`` would, or raise RefusedError."""
     if row.is_left:
         raise RefusedError(
             Code.TOO_LARGE,
@@ -152,7 +152,8 @@ def _read_content(row: Row, rules: Rules) -> Content:
         _check_tenant(row.tenant, rules.codec)
     content_type = events.JSON if row.content_type is None else row.content_type
     events.check_content_type(content_type)
-    # A move copies a tenant's keys ahead of its events, so a key recognises a row on any node.
+    # The event id is the default idempotency key. A move copies a tenant's idempotency keys before
+    # its events, so the new node also recognises a row that was already relayed.
     key = str(row.event_id) if row.idempotency_key is None else row.idempotency_key
     events.check_idempotency_key(key)
     if row.body is None or None not in (row.payload, row.binary_payload):
@@ -174,12 +175,12 @@ def _read_refs(text: str | None) -> Mapping[str, str] | None:
     try:
         refs = None if text is None else json.loads(text)
     except (ValueError, RecursionError):
-        refs = text  # refused below
+        refs = text  # check_refs rejects a string
     return None if refs is None else events.check_refs(refs)
 
 
 def valid_tenant(row: Row, codec: str) -> str | None:
-    """Return a row's tenant if it may be stored in clear."""
+    """Return a row's tenant if it is valid, and so safe to store unencrypted."""
     try:
         _check_tenant(row.tenant or "", codec)
     except InvalidInputError:
@@ -188,7 +189,7 @@ def valid_tenant(row: Row, codec: str) -> str | None:
 
 
 def valid_type(row: Row) -> str | None:
-    """Return a row's type if it may be stored in clear. An invalid one could be a payload."""
+    """Return a row's event type if it is valid. An invalid one may hold payload data by mistake."""
     try:
         events.check_event_type(row.event_type)
     except InvalidInputError:
@@ -196,7 +197,7 @@ def valid_type(row: Row) -> str | None:
     return row.event_type
 
 
-# The column ``encrypted``. Its format is a promise: rows of every release must open.
+# The column ``encrypted``. Keep its format stable: rows written by any release must decrypt.
 
 
 def encrypt(row: Row, keyring: Keyring) -> bytes:
@@ -208,8 +209,8 @@ def decrypt(row: Row, keyring: Keyring) -> Row:
     """Return a row with its payload and references in clear.
 
     Raises:
-        RefusedError: it cannot be decrypted.
-        KeyUnavailableError: AWS KMS is away, so nothing can be said yet.
+        RefusedError: the row is damaged, or its key is missing.
+        KeyUnavailableError: AWS KMS is unavailable, so the row must be tried again later.
     """
     if row.encrypted is None:
         return row
@@ -236,7 +237,7 @@ def _context(row: Row) -> tuple[str, ...]:
     return "outbox", str(row.event_id), json.dumps(texts)
 
 
-# A refused row, as Fencepost keeps it
+# Refused rows, which are stored encrypted in Fencepost's database
 
 
 def seal_refused(row: Row, keyring: Keyring) -> bytes:

@@ -1,4 +1,4 @@
-"""Sources: the databases whose outbox tables are relayed, and how each of them is doing."""
+"""Sources (the databases whose outbox tables are relayed) and their status."""
 
 from __future__ import annotations
 
@@ -13,22 +13,25 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import InvalidInputError
 
 MAX_KEEP_SECONDS: Final = 86_400
-"""The shortest retention. A kept row is recognised by its event, which must still exist."""
+"""The longest that a source may keep relayed rows, which equals the shortest event retention.
+
+A kept row is recognised as relayed by its event, so the event must still exist.
+"""
 
 BEHIND_SECONDS: Final = 60
 PAUSED_SECONDS: Final = 3600
-"""The lags at which a running and a paused source need attention."""
+"""The lag at which a running source, and a paused one, need attention."""
 
 EXACT_BACKLOG: Final = 10_000
-"""A larger backlog is estimated."""
+"""A backlog is counted exactly up to this many rows, and estimated above."""
 
-_STALE_SECONDS: Final = 5  # a worker reports every two
+_STALE_SECONDS: Final = 5  # age at which a report is outdated; workers report every 2 seconds
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 
 
 class SourceState(StrEnum):
-    """How a source is doing."""
+    """The status of a source."""
 
     RELAYING = "relaying"
     BEHIND = "behind"
@@ -39,7 +42,7 @@ class SourceState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceSpec:
-    """What an administrator sets."""
+    """The settings of a source, as an administrator enters them."""
 
     name: str
     url: str = field(repr=False)
@@ -53,12 +56,12 @@ class Source:
 
     Attributes:
         address: the URL's host, port and database.
-        worker_id: the holder of its lease, unless that has expired.
-        backlog: the rows that waited at ``read_at``. None before the first read.
-        reported_lag: how long the oldest of them had waited, in seconds.
-        unread_seconds: the time since ``read_at``, or since it was added.
-        clock_ahead: of the source's clock, in seconds.
-        refused: the rows that wait for a retry or a discard.
+        worker_id: the worker that holds the source's lease. None if the lease has expired.
+        backlog: the number of rows that waited at ``read_at``. None before the first read.
+        reported_lag: how long the oldest of those rows had waited, in seconds.
+        unread_seconds: the time since ``read_at``, or since the source was added.
+        clock_ahead: how many seconds the source's clock is ahead of ours.
+        refused: the number of refused rows that wait for a retry or a discard.
     """
 
     id: UUID
@@ -78,7 +81,7 @@ class Source:
 
     @property
     def state(self) -> SourceState:
-        """One word for how it is doing."""
+        """The status, derived from the last report."""
         if self.paused_at:
             return SourceState.PAUSED
         if self.problem:
@@ -89,22 +92,22 @@ class Source:
 
     @property
     def is_read(self) -> bool:
-        """Whether a worker reads it without trouble."""
+        """Whether a worker is reading the source successfully."""
         return self.state in {SourceState.RELAYING, SourceState.BEHIND}
 
     @property
     def lag_seconds(self) -> float:
-        """The longest that a row may have waited. It grows for as long as nobody reads."""
+        """The longest that a row may have waited. This grows while no worker reads the source."""
         return self.reported_lag if self.is_read else self.reported_lag + self.unread_seconds
 
     @property
     def is_late(self) -> bool:
-        """Whether its lag needs attention."""
+        """Whether the source's lag needs attention."""
         return self.lag_seconds >= (PAUSED_SECONDS if self.paused_at else BEHIND_SECONDS)
 
     @property
     def summary(self) -> str:
-        """Its state, as a sentence without a capital or a full stop."""
+        """The status in words, without a leading capital or a full stop."""
         lag = format_duration(self.lag_seconds * 1000)
         match self.state:
             case SourceState.PAUSED:
@@ -120,7 +123,7 @@ class Source:
 
     @property
     def advice(self) -> str | None:
-        """What to do about its state, in the same form."""
+        """What the operator should do about the status, formatted like ``summary``."""
         return _ADVICE.get(self.state, "").format(name=self.name) or None
 
     @property

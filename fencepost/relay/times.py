@@ -1,14 +1,14 @@
-"""When a row was published, by our clock, whatever the source's clock says.
+"""Converts a row's publishing time from the source's clock, which may be wrong, to ours.
 
-An endpoint gets the events from its creation on, so a time that is too early could make it miss
-one. Each of three estimates is right under some assumption, and the latest of them counts.
+An endpoint gets only events published after its creation, so a time that is too early could make it
+miss an event. This module therefore makes three estimates and takes the latest.
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-_OLDEST_SECONDS: Final = 10 * 365 * 86_400
+_MAX_AGE_SECONDS: Final = 10 * 365 * 86_400
 
 
 class Moment(NamedTuple):
@@ -19,17 +19,18 @@ class Moment(NamedTuple):
 
 
 def published(stamp: float, *, read: Moment, caught_up: Moment | None) -> float:
-    """Return a row's time on our clock.
+    """Return when a row was published, on our monotonic clock.
 
     Args:
-        stamp: its ``published_at``, on the source's clock.
-        read: the read that returned it.
-        caught_up: the last read that left no row behind.
+        stamp: the row's ``published_at``, on the source's clock.
+        read: the time of the read that returned the row.
+        caught_up: the time of the last read that emptied the backlog.
     """
-    # The source's clock may be wrong, but has not been set since.
-    estimate = read.ours - min(read.theirs - stamp, _OLDEST_SECONDS)
+    # This estimate is right unless the source's clock was adjusted after the row was written.
+    estimate = read.ours - min(read.theirs - stamp, _MAX_AGE_SECONDS)
     if caught_up is not None:
         set_since = caught_up.ours + (stamp - caught_up.theirs)
-        # In any case, it was committed after that read.
+        # set_since is right unless the clock was adjusted between caught_up and the row's insert.
+        # In any case, the row was committed after caught_up.
         estimate = max(estimate, set_since, caught_up.ours)
     return min(estimate, read.ours)

@@ -1,4 +1,4 @@
-"""Turns a batch of rows into events on their tenants' nodes, or into refusals."""
+"""Writes a batch of outbox rows as events on their tenants' nodes, or records them as refused."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 NODE_LIMIT: Final = timedelta(seconds=10)
 _MARGIN_SECONDS: Final = 2.0
-_ABOUT_A_ROW: Final = (
+_ROW_ERRORS: Final = (
     psycopg.DataError,
     psycopg.IntegrityError,
     psycopg.errors.RaiseException,
@@ -41,11 +41,11 @@ _ABOUT_A_ROW: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Installation:
-    """What a worker's relays share.
+    """The connection and settings that all relays of a worker share.
 
     Attributes:
-        db: the worker's own database, which has the sources.
-        url: its URL, whose login also serves on other nodes.
+        db: the worker's own database, in which the sources are configured.
+        url: that database's URL. Its login is also used for the other nodes of a fleet.
     """
 
     db: StepConnection
@@ -57,15 +57,16 @@ class Installation:
 
 
 class RewoundError(Exception):
-    """A node may have lost events, so older rows wait again. The batch must be read anew."""
+    """A node may have lost events, so relayed rows were requeued. Read the batch again."""
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What has become of a batch. A row that is in no group of ``done`` waits for its node.
+    """The result of writing a batch. A row that is not in ``done`` waits for its tenant's node.
 
     Attributes:
-        done: the rows whose event or refusal is durable, by the time on the node that has it.
+        done: the rows whose event or refusal is committed, grouped by the time of the write on the
+            clock of the node that stored it.
     """
 
     done: dict[datetime, list[Row]] = field(default_factory=lambda: defaultdict(list))
@@ -78,14 +79,16 @@ class Outcome:
 
 
 class Intake:
-    """Writes for one lease.
+    """Writes the events of one source, under one lease.
 
     Args:
-        unmark: lets the rows wait again that were kept after a time, and returns if there were any.
+        unmark: requeues the kept rows that were relayed after a given time, and returns whether
+            there were any.
 
     Attributes:
-        held: the tenants whose node has not taken a row, with that node's name. Until they are
-            released, none of their rows may be passed to ``write``, since it would overtake.
+        held: the tenants whose node did not accept a row, with that node's name. Until ``release``
+            frees a tenant, its later rows must not go to ``write``, or they would overtake that
+            row.
         max_payload_bytes: the installation's limit, as last read.
     """
 
@@ -114,11 +117,11 @@ class Intake:
                 is_ready = intake.is_ready(conn, self._lease)
             if name not in self.nodes.away and not is_ready:
                 with suppress(NodeAwayError):
-                    self._get_ready(name)
+                    self._fence_and_recover_node(name)
         return prepared.now
 
     def release(self) -> bool:
-        """Release the held tenants whose node may take them now. Return whether there were any."""
+        """Release the held tenants whose node is reachable. Return whether there were any."""
         for node in self._fleet:
             if node.name in self.nodes.away:
                 self.nodes.to(node)
@@ -128,12 +131,12 @@ class Intake:
         return bool(free)
 
     def write(self, rows: Sequence[Row]) -> Outcome:
-        """Make rows events or refusals, in their order. Raises like ``check_nodes``."""
+        """Write each row as an event or a refusal, in order. Raises like ``check_nodes``."""
         prepared = self._prepare(rows)
         outcome = Outcome()
         by_node: dict[str | None, list[Accepted]] = defaultdict(list)
         seen = set(prepared.done)
-        twins: list[Row] = []  # rows with the event id of an earlier one
+        twins: list[Row] = []  # rows that have the same event id as an earlier row of the batch
         for row in rows:
             if row.event_id in seen:
                 (outcome.done[prepared.now] if row.event_id in prepared.done else twins).append(row)
@@ -166,7 +169,7 @@ class Intake:
                 self._fleet = read_fleet(conn)
 
     def _accept(self, row: Row, prepared: Prepared, outcome: Outcome) -> Accepted | None:
-        """Check and encrypt a row, or add it to the refused ones."""
+        """Validate and encrypt a row. If it is invalid, add it to ``outcome.refused`` instead."""
         producer = self._at.producer
         try:
             self._check_not_removed(row, prepared)
@@ -187,14 +190,17 @@ class Intake:
         return Accepted(row, producer.seal(event, row.event_id), content.traceparent)
 
     def _check_not_removed(self, row: Row, prepared: Prepared) -> None:
-        """A row that has waited since before a removal must not reach the tenant's successor."""
+        """Refuse a row whose tenant is removed, or was created again after the row was published.
+
+        An old row must not reach a new tenant that has the same id.
+        """
         if row.tenant is not None and row.tenant in prepared.removals:
             created_ago = prepared.removals[row.tenant]
             if created_ago is None or row.published < self._at.clock() - created_ago:
                 raise RefusedError(Code.TENANT_REMOVED, refusals.TENANT_REMOVED)
 
     def _publish(self, name: str | None, batch: Sequence[Accepted], outcome: Outcome) -> None:
-        """Write to one node. A batch that it rejects is halved until the row at fault is alone."""
+        """Write a batch to one node. A rejected batch is halved until the faulty row is found."""
         batch = [each for each in batch if each.row.tenant not in self.held]
         if not batch:
             return
@@ -203,18 +209,18 @@ class Intake:
         except NodeAwayError:
             self.held |= {each.row.tenant or "": name for each in batch}
         except psycopg.Error as error:
-            if wrong_node(error) is None and not isinstance(error, _ABOUT_A_ROW):
+            if wrong_node(error) is None and not isinstance(error, _ROW_ERRORS):
                 raise
-            self._isolate(name, batch, error, outcome)
+            self._bisect_rejected_batch(name, batch, error, outcome)
         else:
             refused = {row.event_id for row, _ in written.refused}
             outcome.refused += written.refused
             outcome.done[written.at] += [e.row for e in batch if e.row.event_id not in refused]
 
-    def _isolate(
+    def _bisect_rejected_batch(
         self, name: str | None, batch: Sequence[Accepted], error: psycopg.Error, outcome: Outcome
     ) -> None:
-        """Try each half of a rejected batch. A single row waits for its tenant, or is refused."""
+        """Retry each half of a rejected batch. Refuse a single row, unless its tenant has moved."""
         if len(batch) > 1:
             self._publish(name, batch[: len(batch) // 2], outcome)
             self._publish(name, batch[len(batch) // 2 :], outcome)
@@ -231,10 +237,13 @@ class Intake:
                 )
             if written is not None:
                 return written
-            self._get_ready(name)
+            self._fence_and_recover_node(name)
 
-    def _get_ready(self, name: str | None) -> None:
-        """Fence off earlier holders on a node. After a restart, redo what it may have lost."""
+    def _fence_and_recover_node(self, name: str | None) -> None:
+        """Make a node refuse earlier holders of the lease.
+
+        If the node has restarted or failed over, requeue the rows whose events it may have lost.
+        """
         with self._connection(name) as conn:
             mark = intake.raise_token(conn, self._lease)
         if mark.is_intact:
@@ -267,7 +276,10 @@ class Intake:
 
     @contextmanager
     def _connection(self, name: str | None) -> Iterator[Connection[Any]]:
-        """Yield a connection to a node, or for None to our own. Raises NodeAwayError for others."""
+        """Yield a connection to the named node, or to the worker's own database for None.
+
+        Raises NodeAwayError if the named node is unreachable.
+        """
         if name is None:
             with self._at.db.use() as conn:
                 yield conn
@@ -279,7 +291,7 @@ class Intake:
             with link.use(NODE_LIMIT.total_seconds() + _MARGIN_SECONDS) as conn:
                 yield conn
         except psycopg.Error as error:
-            if wrong_node(error) or isinstance(error, _ABOUT_A_ROW):
+            if wrong_node(error) or isinstance(error, _ROW_ERRORS):
                 raise
             self.nodes.drop(name, reason_of(error))
             raise NodeAwayError(self.nodes.away[name]) from error

@@ -20,17 +20,21 @@ log = logging.getLogger(__name__)
 
 RENEW_SECONDS: Final = 2.0
 HAND_OVER_SECONDS: Final = 60.0
-"""A relay that has failed for this long lets another worker try, whose network may work."""
+"""After failing for this long, a relay gives up its lease: another worker may reach the source."""
 
-_SPREAD_SECONDS: Final = 0.2  # between two new leases, so that other workers get some
+_PAUSE_AFTER_LEASE_SECONDS: Final = (
+    0.2  # pause after taking a lease, so that other workers get some sources
+)
 _STOP_SECONDS: Final = 2.0
 
 
 class SourceLeases:
-    """A step. ``db`` is not the relays' connection, so that none of them can delay a renewal.
+    """The step that takes and renews the leases of sources, and starts and stops their relays.
+
+    ``db`` must not be the relays' connection, so that no relay can delay a renewal.
 
     Attributes:
-        has_sources: whether any source is to be relayed, by whichever worker.
+        has_sources: whether any source is active, whichever worker relays it.
     """
 
     def __init__(
@@ -54,11 +58,11 @@ class SourceLeases:
         self._interval = min(RENEW_SECONDS, lease.total_seconds() / 3)
         self._running: dict[Relay, Loop] = {}
         self._ending: dict[Relay, Loop] = {}
-        self._handed_over: dict[UUID, float] = {}  # when
+        self._handed_over: dict[UUID, float] = {}  # when this worker gave up each source's lease
         self._lock = threading.Lock()
 
     def __call__(self) -> float:
-        """Renew the leases with their reports, and take one more if there is one."""
+        """Renew each lease and store its relay's report, then take another lease if one is free."""
         with self._lock:
             self._close_ended()
             for relay in list(self._running):
@@ -66,10 +70,10 @@ class SourceLeases:
             with self._db.use() as conn:
                 self.has_sources = sources.any_active(conn)
             is_taken = self.has_sources and self._take()
-        return min(_SPREAD_SECONDS, self._interval) if is_taken else self._interval
+        return min(_PAUSE_AFTER_LEASE_SECONDS, self._interval) if is_taken else self._interval
 
     def stop(self) -> None:
-        """End the relays, and release their leases so that another worker goes on at once.
+        """End the relays, and release their leases so that another worker can take over at once.
 
         Raises DatabaseUnavailableError if a lease could not be released.
         """

@@ -1,4 +1,7 @@
-"""Connections that another thread can cut. No timeout ends the wait for a server that is frozen."""
+"""Database connections that another thread can shut down.
+
+A statement timeout is enforced by the server, so it cannot end the wait for a frozen server.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ _RECONNECT_SECONDS: Final = 1.0
 
 
 class Link:
-    """An open connection. One thread uses it, and any may call ``cut`` and ``cut_if_stuck``."""
+    """An open connection. One thread uses it, but any may call ``cut`` and ``cut_if_stuck``."""
 
     def __init__(self, conn: Connection[Any], *, clock: Callable[[], float]) -> None:
         self.conn = conn
@@ -46,7 +49,7 @@ class Link:
             self.cut()
 
     def cut(self) -> None:
-        """Make whatever waits for the server fail."""
+        """Shut down the socket, so that a call that is waiting for the server fails."""
         with self._lock, suppress(OSError):
             self.was_cut = True
             self._socket.shutdown(socket.SHUT_RDWR)
@@ -59,10 +62,10 @@ class Link:
 
 
 class NodeLinks:
-    """Links to the other nodes of a fleet. A node that is away delays no other's tenants.
+    """Connections to the other nodes of a fleet. An unreachable node does not delay the rest.
 
     Attributes:
-        away: why, by name, until the node answers again.
+        away: the error of each unreachable node, by name, until it is connected again.
     """
 
     def __init__(
@@ -76,7 +79,10 @@ class NodeLinks:
         self._failed_at: dict[str, float] = {}
 
     def to(self, node: Node) -> Link | None:
-        """Return the link to a node, or None while it is away. Only the first try is waited for."""
+        """Return the link to a node, or None while the node is unreachable.
+
+        Only the first attempt to connect is waited for. Retries run in the background.
+        """
         name = node.name
         if name in self._links:
             return self._links[name]
@@ -97,7 +103,7 @@ class NodeLinks:
         return self._links[name]
 
     def drop(self, name: str, why: str) -> None:
-        """Note that a node has gone away."""
+        """Mark a node as unreachable, and close its link."""
         self.away[name] = why
         self._failed_at[name] = self._clock()
         if link := self._links.pop(name, None):
@@ -127,7 +133,7 @@ class NodeLinks:
                 future.set_result(self._open(node))
             except FencepostError as error:
                 future.set_exception(error)
-            except Exception as error:  # noqa: BLE001 - or the future would never be done
+            except Exception as error:  # noqa: BLE001 - the future must always complete
                 future.set_exception(DatabaseUnavailableError(type(error).__name__))
 
         threading.Thread(target=open_, name=f"relay to {node.name}", daemon=True).start()

@@ -1,6 +1,7 @@
 """The step that relays one source: read a batch, write its events, then remove its rows.
 
-A crash between the last two leaves rows that are read again, and recognised by their events' ids.
+After a crash between writing and removing, the rows are read again. Their event ids show that they
+were already relayed, so no event is duplicated.
 """
 
 from __future__ import annotations
@@ -30,15 +31,15 @@ log = logging.getLogger(__name__)
 
 BUSY_POLL_SECONDS: Final = 0.03
 IDLE_POLL_SECONDS: Final = 0.2
-_BUSY_FOR_SECONDS: Final = 2.0  # after the last row
+_BUSY_FOR_SECONDS: Final = 2.0  # how long after the last row the faster polling continues
 _RETRY_SECONDS: Final = 1.0
-_TIDY_SECONDS: Final = 2.0
-_MEASURE_SECONDS: Final = 1.0
-_HOLD_SECONDS: Final = 0.1
+_MAINTENANCE_SECONDS: Final = 2.0
+_MEASURE_BACKLOG_SECONDS: Final = 1.0
+_MIN_RELEASE_INTERVAL_SECONDS: Final = 0.1
 _EXPIRY_PASS_SECONDS: Final = 30.0
 
 MAX_COPIED_BYTES: Final = 8 * 1024**2
-"""A row that is larger than this, and than the limit of payloads, stays in its source."""
+"""A row is left in its source if it exceeds both this size and the payload limit."""
 _OTHER_COLUMNS_BYTES: Final = 64 * 1024
 
 
@@ -46,9 +47,9 @@ class Relay:
     """Relays a source for as long as its lease is renewed.
 
     Attributes:
-        valid_until: when the lease ends at the earliest. Later, the source is left alone.
+        valid_until: the earliest time at which the lease can expire. After it, relaying stops.
         is_lost: a database has refused the lease's token.
-        failing_since: when the source or this worker last began to fail, if it still does.
+        failing_since: when the current run of failures began, or None if the last batch worked.
     """
 
     def __init__(
@@ -59,13 +60,13 @@ class Relay:
         self.is_lost = False
         self.failing_since: float | None = None
         self.on_change: Callable[[], None] = lambda: None
-        """Called when the report has news that should not wait."""
+        """Called when the report has changed and should be stored at once."""
         self._at = at
         self._clock = at.clock
         self._source = SourceConnection(
             lambda: open_url(endpoint_keyring, lease.source_id, lease.url_sealed),
             lease.schema,
-            on_connect=self._forget_position,
+            on_connect=self._reset_cursor,
             clock=at.clock,
         )
         self._intake = Intake(at, lease, unmark=self._unmark)
@@ -74,9 +75,11 @@ class Relay:
         self._caught_up: Moment | None = None
         if lease.caught_up_ago is not None and lease.caught_up_by_source is not None:
             self._caught_up = Moment(at.clock() - lease.caught_up_ago, lease.caught_up_by_source)
-        self._backlog: tuple[int, float, float] | None = None  # rows, their lag, and when measured
+        # The number of waiting rows, their lag, and when both were measured.
+        self._backlog: tuple[int, float, float] | None = None
         self._first_held: int | None = None
-        self._expired_after: int | None = BEGINNING  # None once no row is kept, nor will be
+        # The id after which to look for expired rows; None once the source keeps no rows.
+        self._expired_after: int | None = BEGINNING
         self._expiry_began_at = at.clock()
         self._is_new = True
         self._last_row_at = self._tidied_at = self._released_at = -math.inf
@@ -110,7 +113,7 @@ class Relay:
         return pause
 
     def report(self) -> Report:
-        """Return what is known of the source. Any thread may call this."""
+        """Return the source's current status and backlog. Any thread may call this."""
         now = self._clock()
         caught_up = self._caught_up
         backlog, lag, measured_at = self._backlog or (None, None, None)
@@ -134,7 +137,7 @@ class Relay:
 
     def _step(self) -> float:
         has_more = False
-        if self._clock() >= self._tidied_at + _TIDY_SECONDS:
+        if self._clock() >= self._tidied_at + _MAINTENANCE_SECONDS:
             has_more = self._tidy()
             self._tidied_at = -math.inf if has_more else self._clock()
         self._release_held()
@@ -147,7 +150,7 @@ class Relay:
 
     def _relay_waiting(self) -> Read:
         with self._source.use() as outbox:
-            read = outbox.read_waiting(self._cursor, self._reading())
+            read = outbox.read_waiting(self._cursor, self._read_options())
         if read.rows:
             outcome = self._intake.write(read.rows)
             self._remove(outcome, is_kept=self.lease.keep_seconds > 0)
@@ -163,12 +166,15 @@ class Relay:
         self._note_backlog(read)
         return read
 
-    def _reading(self) -> Reading:
+    def _read_options(self) -> Reading:
         limit = self._intake.max_payload_bytes + _OTHER_COLUMNS_BYTES
         return Reading(list(self._intake.held), max(limit, MAX_COPIED_BYTES), self._caught_up)
 
     def _remove(self, outcome: Outcome, *, is_kept: bool) -> None:
-        """Delete or mark the rows that are done. One that was too large to copy stays."""
+        """Delete the finished rows, or mark them as relayed if the source keeps rows.
+
+        A row that was too large to copy is always marked and never deleted here.
+        """
         with self._source.use() as outbox:
             outbox.mark([row for row in outcome.rows if row.is_left], None)
         if not is_kept:
@@ -179,7 +185,7 @@ class Relay:
             with self._source.use() as outbox:
                 outbox.mark([row for row in rows if not row.is_left], at)
 
-    # Tenants whose node is away, or that are moving
+    # Held tenants: their node is unreachable, or they are moving to another node
 
     def _note_held(self, rows: Sequence[Row], outcome: Outcome) -> None:
         done = {row.id for row in outcome.rows}
@@ -189,8 +195,11 @@ class Relay:
         self._first_held = min(waiting, default=None)
 
     def _release_held(self) -> None:
-        """The cursor has passed their rows, so a sweep follows. It must not take all the time."""
-        pause = max(_HOLD_SECONDS, 5 * self._cursor.sweep_seconds)
+        """Release the held tenants whose node is reachable, and reread the outbox from its start.
+
+        The cursor has already passed their rows. The pause limits the time spent on such sweeps.
+        """
+        pause = max(_MIN_RELEASE_INTERVAL_SECONDS, 5 * self._cursor.sweep_seconds)
         if not self._intake.held or self._clock() < self._released_at + pause:
             return
         self._released_at = self._clock()
@@ -199,14 +208,14 @@ class Relay:
         if not self._intake.held:
             self._first_held = None
 
-    # The report
+    # The status report
 
     def _note_backlog(self, read: Read) -> None:
         is_first = self._backlog is None
         if not read.is_full and not self._intake.held:
             self._caught_up = Moment(read.began, read.ended.theirs)
             self._backlog = (0, 0.0, read.began)
-        elif self._backlog is None or self._clock() >= self._backlog[2] + _MEASURE_SECONDS:
+        elif self._backlog is None or self._clock() >= self._backlog[2] + _MEASURE_BACKLOG_SECONDS:
             firsts = [row.id for row in read.rows[-1:]] + [*filter(None, [self._first_held])]
             with self._source.use() as outbox:
                 count, lag = outbox.measure(min(firsts, default=BEGINNING), self._caught_up)
@@ -229,10 +238,10 @@ class Relay:
         self._problem = problem
         self.on_change()
 
-    # Every few seconds
+    # Maintenance that runs every few seconds
 
     def _tidy(self) -> bool:
-        """Check the nodes, retry refused rows and delete expired ones. Return if more is due."""
+        """Check the nodes, retry refused rows, delete expired ones. Return whether work remains."""
         now = self._intake.check_nodes()
         if self._is_new:
             with self._at.db.use() as conn:
@@ -240,8 +249,10 @@ class Relay:
             self._is_new = False
         has_retried = self._retry_refused()
         with self._source.use() as outbox:
-            outbox.check()  # row-level security hides rows without any error
-        self._settle_left()
+            # Repeat the check: row-level security, if turned on later, hides rows without any
+            # error.
+            outbox.check()
+        self._resolve_oversized_rows()
         return self._delete_expired(now) or has_retried
 
     def _retry_refused(self) -> bool:
@@ -254,8 +265,8 @@ class Relay:
                 refusals.forget_retried(conn, [row.event_id for row in done])
         return bool(done)
 
-    def _settle_left(self) -> None:
-        """Carry out in the source what was decided about the rows that were too large to copy."""
+    def _resolve_oversized_rows(self) -> None:
+        """Apply retries and discards to the rows that were too large to copy out of the source."""
         with self._at.db.use() as conn:
             left = refusals.list_left(conn, self.lease)
         if retrying := [each for each in left if each.is_retrying]:
@@ -271,7 +282,10 @@ class Relay:
                 refusals.forget_left(conn, [each.id for each in discarded])
 
     def _delete_expired(self, now: datetime) -> bool:
-        """Delete a batch of kept rows. They are written once more, in case an event was lost."""
+        """Delete a batch of rows whose time to be kept is over. Return whether more may remain.
+
+        The rows are relayed once more first, in case a node has lost their events.
+        """
         after = self._expired_after
         if after is None:
             return False
@@ -281,7 +295,7 @@ class Relay:
             if outbox.delete_forgotten(after=after, forgotten=forgotten):
                 return True
         with self._source.use() as outbox:
-            read = outbox.read_expired(self._reading(), after=after, before=now - keep)
+            read = outbox.read_expired(self._read_options(), after=after, before=now - keep)
         if read.rows:
             self._remove(self._intake.write(read.rows), is_kept=False)
             self._expired_after = read.rows[-1].id
@@ -292,7 +306,7 @@ class Relay:
         return read.is_full
 
     def _restart_expiry(self) -> None:
-        """Go back for the rows that were passed over because they were relayed out of order."""
+        """Periodically restart expiry at the first id, for rows that were relayed out of order."""
         if self._clock() >= self._expiry_began_at + _EXPIRY_PASS_SECONDS:
             self._expired_after = BEGINNING
             self._expiry_began_at = self._clock()
@@ -307,6 +321,6 @@ class Relay:
         self._cursor.sweep()
         return total > 0
 
-    def _forget_position(self) -> None:
-        """A new connection may lead to a restored database, whose ids start lower."""
+    def _reset_cursor(self) -> None:
+        """Reset the cursor: a new connection may reach a restored database with lower ids."""
         self._cursor = Cursor()

@@ -13,11 +13,11 @@ from fencepost.store.relay.outbox import TIMEOUT_SECONDS, Outbox, SourceError, e
 from fencepost.worker.relay.link import Link
 
 _MAX_TIMEOUT_SECONDS: Final = 160.0
-_MARGIN_SECONDS: Final = 2.0  # for the server to report its own timeout
+_MARGIN_SECONDS: Final = 2.0  # extra time for the server to report its own timeout
 
 
 class SourceConnection:
-    """Connects on demand. Each timeout doubles the next, so that a slow source makes progress.
+    """Connects on demand. A statement that times out doubles the time limit, for a slow source.
 
     Attributes:
         link: the open connection, if any.
@@ -41,7 +41,7 @@ class SourceConnection:
 
     @contextmanager
     def use(self) -> Iterator[Outbox]:
-        """Yield the table for one statement. Raises SourceError, and then disconnects."""
+        """Yield the outbox table for one statement. On error, disconnect and raise SourceError."""
         try:
             if self.link is None:
                 self.link = Link(connect_to_source(self._read_url()), clock=self._clock)

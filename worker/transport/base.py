@@ -40,18 +40,24 @@ from fencepost.worker.transport.tls import Context, Contexts, Profile
 
 log = logging.getLogger(__name__)
 
-_BURST: Final = 32
-"""Requests started before responses are read again. A fast receiver then needs few connections for
-a large batch, and its latency does not include our work on the rest."""
+_MAX_STARTS_PER_ITERATION: Final = 32
+"""How many requests are started before the loop reads responses again.
 
-_TICK_SECONDS: Final = 0.01  # least time between two scans for timeouts
-_LOAD_SECONDS: Final = 5.0  # to wait for a TLS context; less than a lease outlives a deadline
-_FLUSH_SECONDS: Final = 0.02  # between checks of a send queue; no event says that it is empty
-_PAUSE_SECONDS: Final = 0.1  # after a bug in the loop
+A fast receiver then needs few connections for a large batch, and its measured latency does not
+include our work on the rest of the batch.
+"""
+
+_TICK_SECONDS: Final = 0.01  # minimum time between two scans for timeouts
+# The longest wait for a TLS context. It must be less than the time for which a lease is renewed
+# past the request's deadline.
+_LOAD_SECONDS: Final = 5.0
+# How often to poll a socket's send queue: no event signals that it is empty.
+_SEND_QUEUE_POLL_SECONDS: Final = 0.02
+_PAUSE_SECONDS: Final = 0.1  # pause after an unexpected exception in the loop
 
 
 @lru_cache(maxsize=1024)
-def _count_names(*names: str) -> int:
+def _count_valid_header_names(*names: str) -> int:
     return len({name.lower() for name in names if is_name(name)})
 
 
@@ -60,7 +66,7 @@ def _check_headers(headers: tuple[tuple[str, str], ...]) -> None:
     text = "".join(by_name.values())
     is_plain = text.isascii() and text.isprintable() and " " not in text
     are_values = is_plain or all(map(is_value, by_name.values()))
-    if not are_values or _count_names(*by_name) < len(headers):
+    if not are_values or _count_valid_header_names(*by_name) < len(headers):
         raise InvalidInputError("headers", "a header is repeated or cannot be sent as it is")
 
 
@@ -72,7 +78,7 @@ class Transport(ABC):
     resolver: Resolver
     rules: EndpointRules
     deadline: float  # seconds from the lookup to the last byte
-    connect: float  # seconds of those for TCP and TLS
+    connect: float  # seconds of the deadline that TCP and TLS setup may use
     concurrency: InitVar[int]
     trust: Path | None = None  # a CA file to use instead of the system's and certifi's
     proxy: Proxy | None = None
@@ -92,7 +98,8 @@ class Transport(ABC):
         self._pool: Pool[Connection] = Pool()
         self._lines: connection_queues.ConnectionQueues[Call] = connection_queues.ConnectionQueues()
         self.pace = handshake_limit.HandshakePace()
-        self._freed: deque[Key] = deque()  # one for each ended request that others waited for
+        # The host of each finished request that other requests are queued behind.
+        self._freed: deque[Key] = deque()
         self._scans_at = self._stops_at = inf
         self._is_closed = self._is_woken = False
         self._lock = threading.Lock()
@@ -111,7 +118,7 @@ class Transport(ABC):
         self._contexts.close()
 
     def _drive(self, _ready: list[Connection], /) -> float:
-        """Run a non-blocking library. Return the seconds until it must run again."""
+        """Let the HTTP client handle the ready sockets. Return the seconds until its next run."""
         return inf
 
     def send(self, outgoing: Outgoing, done: Done) -> None:
@@ -130,7 +137,7 @@ class Transport(ABC):
             refuse()
 
     def abort(self, lease: Lease) -> None:
-        """End the request of a lost lease: as RESET, unless its status has already arrived."""
+        """Abort the request of a lost lease. It fails as RESET, unless its status has arrived."""
         self._lost.append(lease)
         self._wake()
 
@@ -177,8 +184,10 @@ class Transport(ABC):
             self._abort_lost()
         while self._freed:
             if first := self._lines.first(self._freed.popleft()):
-                self._step(self._leave_line, first)
-        for _ in range(min(_BURST, len(self._queued), self.capacity - len(self._running))):
+                self._step(self._leave_host_queue, first)
+        for _ in range(
+            min(_MAX_STARTS_PER_ITERATION, len(self._queued), self.capacity - len(self._running))
+        ):
             self._step(self._begin, self._queued.popleft())
         longest = 60 if self._stops_at == inf else _TICK_SECONDS
         wait = min(self._drive([]), self._scans_at - monotonic(), longest)
@@ -187,7 +196,7 @@ class Transport(ABC):
         while self._tasks:
             self._tasks.popleft()()
         if monotonic() >= self._scans_at:
-            self._scan()
+            self._handle_timeouts()
 
     def _select(self, wait: float) -> list[Connection]:
         ready = []
@@ -195,7 +204,7 @@ class Transport(ABC):
             if (connection := key.data) is None:
                 self._wake_reader.recv(4096)
                 self._is_woken = False  # only after reading, or a wake-up could be lost
-            elif not connection.events:  # closed by an earlier event of this turn
+            elif not connection.events:  # closed by an earlier event of this iteration
                 continue
             elif connection.call is None:  # idle: the receiver closed it or sent stray bytes
                 self._pool.remove(connection, monotonic(), by_host=True)
@@ -214,7 +223,7 @@ class Transport(ABC):
             if call.outgoing.lease in leases:
                 self.finish(call, errors.aborted("lease lost"))
 
-    def _scan(self) -> None:
+    def _handle_timeouts(self) -> None:
         """Handle every timeout that is due, and schedule the next scan."""
         now = monotonic()
         for call in list(self._running):
@@ -227,9 +236,9 @@ class Transport(ABC):
 
     def _on_timer(self, call: Call, now: float) -> None:
         if call.phase is Phase.IN_LINE:
-            self._reconsider_line(call, now)
+            self._on_host_queue_timer(call, now)
         elif call.lookup:
-            self._resolved(call)
+            self._on_lookup_ended(call)
         elif call.phase is Phase.LOAD:
             raise errors.LocalFaultError("this worker was still loading endpoints' certificates")
         elif now >= call.ends_at and call.phase is Phase.PROXY:
@@ -238,13 +247,13 @@ class Transport(ABC):
             raise errors.timeout(f"the total deadline passed while {call.phase}")
         elif dial := self._dials.get(call):
             dial.on_timer()
-            self._limit_phase(call, dial.wakes_at)
+            self._set_phase_timer(call, dial.wakes_at)
         elif call.phase is Phase.FLUSH:
             self.end_exchange(call)
         else:
             raise errors.timeout(f"the time to connect passed while {call.phase}")
 
-    def _limit_phase(self, call: Call, ends_at: float) -> None:
+    def _set_phase_timer(self, call: Call, ends_at: float) -> None:
         call.phase_ends_at = ends_at
         self._scans_at = min(self._scans_at, ends_at)
 
@@ -263,14 +272,14 @@ class Transport(ABC):
         to = call.endpoint
         request = call.outgoing
         call.key = call.zone, to.origin, to.host, request.certificate, request.authority
-        if self._join_line(call):
+        if self._join_host_queue(call):
             call.enter(Phase.IN_LINE)
-            self._limit_phase(call, call.phase_at + connection_queues.MAX_SECONDS)
+            self._set_phase_timer(call, call.phase_at + connection_queues.MAX_SECONDS)
         else:
             self._find_connection(call)
 
-    def _join_line(self, call: Call) -> bool:
-        """Queue a request behind its host's running ones, if that is better than to connect."""
+    def _join_host_queue(self, call: Call) -> bool:
+        """Queue a request for its host's busy connections, if that beats opening a new one."""
         now = monotonic()
         if not self._lines.is_busy(call.key) or self._pool.find(call.key, now):
             return False
@@ -283,18 +292,18 @@ class Transport(ABC):
     def _may_connect(self, call: Call, now: float) -> bool:
         return call.endpoint.scheme != "https" or self.pace.admit(now)
 
-    def _reconsider_line(self, call: Call, now: float) -> None:
+    def _on_host_queue_timer(self, call: Call, now: float) -> None:
         if self._may_connect(call, now) or now - call.phase_at >= handshake_limit.MAX_WAIT_SECONDS:
-            self._leave_line(call)
+            self._leave_host_queue(call)
         else:
-            self._limit_phase(call, now + connection_queues.MAX_SECONDS)
+            self._set_phase_timer(call, now + connection_queues.MAX_SECONDS)
 
-    def _leave_line(self, call: Call) -> None:
+    def _leave_host_queue(self, call: Call) -> None:
         self._lines.leave(call.key, call)
         self._find_connection(call)
 
     def _find_connection(self, call: Call) -> None:
-        """Start the request's time, on an idle connection or else a new one."""
+        """Start the request's deadline, and send it on an idle connection or else a new one."""
         self._lines.start(call.key)
         call.enter(Phase.SEND)
         self._start_deadline(call)
@@ -320,7 +329,7 @@ class Transport(ABC):
             context = self._tls_context(call)
             if isinstance(context, Future):
                 call.enter(Phase.LOAD)
-                self._limit_phase(call, call.phase_at + _LOAD_SECONDS)
+                self._set_phase_timer(call, call.phase_at + _LOAD_SECONDS)
                 loaded = partial(self._step, self._context_loaded, call, context)
                 context.add_done_callback(lambda _: self.post(loaded))
                 return
@@ -336,7 +345,8 @@ class Transport(ABC):
         if call in self._running:
             call.tls = context.result()
             call.enter(Phase.LOOK_UP)
-            self._start_deadline(call)  # the wait was ours, so it uses none of the receiver's time
+            # Restart the deadline: the receiver is not to blame for the time spent loading.
+            self._start_deadline(call)
             self._resolve(call)
 
     def _resolve(self, call: Call) -> None:
@@ -351,17 +361,19 @@ class Transport(ABC):
         self._look_up(call, host)
 
     def _look_up(self, call: Call, host: str) -> None:
-        resolved = partial(self._step, self._resolved_if_answered, call)
-        tenant = call.outgoing.tenant if call.phase is Phase.LOOK_UP else None  # not the proxy's
+        resolved = partial(self._step, self._on_lookup_signal, call)
+        # A lookup of the proxy's own name counts against no tenant's quota.
+        tenant = call.outgoing.tenant if call.phase is Phase.LOOK_UP else None
         call.lookup = call.zone.resolver.begin(host, partial(self.post, resolved), tenant=tenant)
-        self._limit_phase(call, (call.lookup.started_at or monotonic()) + self.resolver.budget)
+        self._set_phase_timer(call, (call.lookup.started_at or monotonic()) + self.resolver.budget)
         resolved()
 
-    def _resolved_if_answered(self, call: Call) -> None:
-        if call.lookup and call.lookup.is_answered.is_set():  # else the signal is an earlier one's
-            self._resolved(call)
+    def _on_lookup_signal(self, call: Call) -> None:
+        # Otherwise the callback belongs to an earlier lookup.
+        if call.lookup and call.lookup.is_answered.is_set():
+            self._on_lookup_ended(call)
 
-    def _resolved(self, call: Call) -> None:
+    def _on_lookup_ended(self, call: Call) -> None:
         lookup = call.lookup
         call.lookup = None
         if lookup is None:
@@ -387,24 +399,24 @@ class Transport(ABC):
             self._dial(call)
 
     def _dial(self, call: Call) -> None:
-        """Start the time for TCP and TLS. Lookups use none of it."""
+        """Start connecting. The connect timeout covers TCP and TLS, but not DNS lookups."""
         seconds = min(self.connect, call.outgoing.deadline or inf)
         dial = Dial(call, seconds, self.watch, self._discard, self._proxy_answers)
         self._dials[call] = dial
         dial.start()
-        self._limit_phase(call, dial.wakes_at)
+        self._set_phase_timer(call, dial.wakes_at)
 
     def _dial_ready(self, call: Call, connection: Connection) -> None:
         dial = self._dials[call]
         if not dial.on_ready(connection):
-            self._limit_phase(call, dial.wakes_at)
+            self._set_phase_timer(call, dial.wakes_at)
             return
         del self._dials[call]
         call.connection = connection
         connection.route = call.route()
         call.enter(Phase.TLS if call.endpoint.scheme == "https" else Phase.SEND, "connect_ms")
         if call.phase is Phase.TLS:
-            self._limit_phase(call, dial.ends_at)
+            self._set_phase_timer(call, dial.ends_at)
         connection.client = self._make_client(connection, call.endpoint)
         connection.client.start(call)
 
@@ -420,10 +432,10 @@ class Transport(ABC):
         if call.phase is not Phase.FLUSH:
             call.phase = Phase.FLUSH
             self.watch(connection, EVENT_READ)
-        self._limit_phase(call, monotonic() + _FLUSH_SECONDS)
+        self._set_phase_timer(call, monotonic() + _SEND_QUEUE_POLL_SECONDS)
 
     def skip_input(self, connection: Connection) -> None:
-        """Drop what follows a response, because a receiver that cannot write may stop reading."""
+        """Discard bytes that follow a response: a receiver blocked on writing may stop reading."""
         try:
             data = connection.socket.recv(MAX_LINE_BYTES, socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -455,7 +467,7 @@ class Transport(ABC):
             self._freed.append(call.key)
 
     def _release(self, call: Call, reply: Reply) -> float | None:
-        """Free what a call holds. If its connection is kept, return the exchange's seconds."""
+        """Free a call's resources. If its connection is kept, return the seconds to first byte."""
         if connection := call.connection:
             is_clean = connection.is_reusable and not reply.message and call.keeps_connection()
             if is_clean and call.check_upload() is Upload.ACKNOWLEDGED:
@@ -472,7 +484,7 @@ class Transport(ABC):
         return None
 
     def _drop_idle(self, failed: Connection, reply: Reply) -> None:
-        """Close a host's idle connections after one has died: a failover ends all in silence."""
+        """Close a host's idle connections after one died: a failover silently kills all."""
         if reply.error is ErrorClass.TIMEOUT:
             self._pool.note_silence(failed.key, failed.idle_seconds, monotonic())
         elif reply.error is ErrorClass.RESET and reply.detail.get("code") != FailureCode.ABORTED:

@@ -1,4 +1,4 @@
-"""One request on its way, and the connection that carries it."""
+"""The state of one request in flight, and of the connection that carries it."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from fencepost.worker.transport.resolver import Lookup, Resolver
 from fencepost.worker.transport.tls import Context
 
 MAX_BODY_READ: Final = 64 * 1024
-MAX_AGE_SECONDS: Final = 120.0  # of a connection, and so of the DNS answer behind it
+MAX_AGE_SECONDS: Final = 120.0  # how long a connection is reused, so that DNS changes take effect
 _CLOSED_EARLY_NOTE: Final = "the receiver closed the connection without reading the whole request"
 Done = Callable[[Outgoing, Reply], None]
 
 
 class Inspected(Outgoing):
-    """A request whose reply has the first 64 KiB of the body, instead of 4 KiB."""
+    """A request whose reply keeps the first 64 KiB of the response body, instead of 4 KiB."""
 
     __slots__ = ()
 
@@ -57,13 +57,16 @@ class Upload(Enum):
     """How much of a request has reached its receiver."""
 
     PARTIAL = auto()
-    WRITTEN = auto()  # to the socket, whose send queue may still hold some
+    WRITTEN = auto()  # written to the socket, but some may still be in its send queue
     ACKNOWLEDGED = auto()
     CLOSED_BY_RECEIVER = auto()
 
 
 class Zone:
-    """The operator's endpoints, or tenants'. The two share no verdict, lookup or connection."""
+    """The address rules and resolver for either the operator's endpoints or the tenants'.
+
+    The two zones share no cached URL check, DNS lookup or connection.
+    """
 
     def __init__(self, rules: EndpointRules, resolver: Resolver) -> None:
         self.rules = rules
@@ -74,7 +77,7 @@ class Zone:
 
 
 Key = tuple[Zone, str, str, tuple[str, str] | None, str | None]
-"""What one connection's requests share: zone, origin, host, client certificate and authority."""
+"""What requests must share to use one connection: zone, origin, host, client certificate, CA."""
 
 
 _NO_HEAD: Final = Head()
@@ -86,14 +89,14 @@ class Call:
     zone: Zone
     endpoint: Endpoint
     target: str  # path and query
-    addresses: list[str]  # not tried yet; the name itself for a proxy that resolves
+    addresses: list[str]  # the addresses not tried yet, or the host name if the proxy resolves it
     key: Key
-    ends_at = inf  # until it looks for a connection
+    ends_at = inf  # the deadline, which is set when the call starts looking for a connection
     proxy: Proxy | None = None
-    proxy_addresses: list[str]  # not tried yet
-    tls: Context  # for a new connection
+    proxy_addresses: list[str]  # the proxy's addresses not tried yet
+    tls: Context  # set only if the call opens a new connection
     upload = Upload.PARTIAL
-    error: BaseException | None = None  # what ended its client's part
+    error: BaseException | None = None  # an error that occurred after the status had arrived
 
     def __init__(self, outgoing: Outgoing, done: Done) -> None:
         self.outgoing = outgoing
@@ -146,7 +149,8 @@ class Call:
         """Record part of the response body. Return whether to read on."""
         self.body += data[: self._max_kept - len(self.body)]
         self.body_size += len(data)
-        # Hanging up on a receiver that echoes the request would keep it from reading the rest.
+        # Allow for a receiver that echoes the request: hanging up on it would stop it from reading
+        # the rest.
         return self.body_size <= MAX_BODY_READ + 2 * len(self.outgoing.body)
 
     def header(self, key: str) -> str:
@@ -158,7 +162,7 @@ class Call:
         return self.head.allows_reuse and self.body_size < MAX_BODY_READ
 
     def route(self) -> dict[str, object]:
-        """Return the details that hold for every request on its connection."""
+        """Return the details that are the same for every request on this call's connection."""
         return {name: self.detail[name] for name in ("ip", "proxy") if name in self.detail}
 
     @property
@@ -176,7 +180,7 @@ class Call:
         return self.upload
 
     def reply(self, error: BaseException | None) -> Reply:
-        """Build the result.
+        """Build the call's ``Reply``.
 
         Once the head is complete, its status counts despite any error. But a success counts only
         if the receiver has the whole request, or has itself closed the connection.
@@ -201,13 +205,16 @@ class Call:
         failure = self._explain(error or TransportError("the connection was lost"))
         message = clean_text(str(failure)) + remark
         detail = self.detail | failure.detail
-        if self._may_be_rejection(failure):
+        if self._may_be_certificate_rejection(failure):
             message += f"; {MAYBE_OUR_CERTIFICATE}"
             detail["summary"] = MAYBE_OUR_CERTIFICATE
         return Reply(None, failure.error_class, message, latency_ms=latency, detail=detail)
 
-    def _may_be_rejection(self, failure: TransportError) -> bool:
-        """Node rejects a client certificate by hanging up after the handshake, without an alert."""
+    def _may_be_certificate_rejection(self, failure: TransportError) -> bool:
+        """Return whether the server may have rejected our client certificate.
+
+        Node.js does that by hanging up after the handshake, without a TLS alert.
+        """
         is_hang_up = failure.error_class is ErrorClass.RESET and not failure.detail
         follows_handshake = "tls_ms" in self.detail and not self.has_response
         return is_hang_up and follows_handshake and bool(self.outgoing.certificate)
@@ -231,7 +238,7 @@ class Client(Protocol):
     """An HTTP library bound to one connection. It works on a duplicate of the socket."""
 
     def start(self, call: Call) -> None:
-        """Begin the exchange, and have the transport's ``end_exchange`` called when it ends."""
+        """Start the request. The client calls the transport's ``end_exchange`` when it ends."""
 
     def close(self) -> None:
         """Release the library's resources, even during an exchange."""

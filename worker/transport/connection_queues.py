@@ -1,7 +1,7 @@
 """Requests that wait for a connection which is about to be free, instead of opening another.
 
-A claim gives one host a burst. A connection for each of its requests would cost more than the
-requests do, and push other hosts' connections out of the pool.
+A claim often sends one host a burst of requests. Opening a connection for each would cost more than
+the requests do, and push other hosts' connections out of the pool.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Final, Generic, TypeVar
 
 from fencepost.caches import remember
 
-EXPECTED_SECONDS: Final = 0.25  # a request prefers a new connection to a line that is longer
-MAX_SECONDS: Final = 0.4  # and leaves it after this long
+EXPECTED_SECONDS: Final = 0.25  # with a longer expected wait, a request opens a new connection
+MAX_SECONDS: Final = 0.4  # after this long in the queue, a request tries to open a new connection
 _DECAY: Final = 0.9
 _MAX_HOSTS: Final = 20_000
 
@@ -28,7 +28,8 @@ class ConnectionQueues(Generic[_R]):
 
     _running: dict[Hashable, int] = field(default_factory=dict)
     _waiting: dict[Hashable, deque[_R]] = field(default_factory=dict)
-    _took: dict[Hashable, float] = field(default_factory=dict)  # an exchange's recent peak, seconds
+    # By host, the recent peak of a request's duration, in seconds.
+    _took: dict[Hashable, float] = field(default_factory=dict)
 
     def start(self, host: Hashable) -> None:
         """Count a request that has a connection, or opens one."""
@@ -39,7 +40,7 @@ class ConnectionQueues(Generic[_R]):
         return host in self._running
 
     def is_short(self, host: Hashable) -> bool:
-        """Return whether another request's turn at a busy host would come soon."""
+        """Return whether a request queued for this busy host would get a connection soon."""
         rounds = len(self._waiting.get(host, ())) // self._running[host] + 1
         return rounds * self._took.get(host, inf) <= EXPECTED_SECONDS
 
@@ -48,15 +49,15 @@ class ConnectionQueues(Generic[_R]):
         self._waiting.setdefault(host, deque()).append(request)
 
     def leave(self, host: Hashable, request: _R) -> None:
-        """Take a request out of its line."""
+        """Remove a request from its host's queue."""
         self._waiting[host].remove(request)
         if not self._waiting[host]:
             del self._waiting[host]
 
     def end(self, host: Hashable, took: float | None) -> bool:
-        """Count a request as ended, and return whether others wait.
+        """Count a request as ended, and return whether other requests are queued for its host.
 
-        ``took`` is None if it leaves no connection behind: that host is not worth waiting for.
+        ``took`` is None if the connection was not kept, which makes the host not worth waiting for.
         """
         if left := self._running.pop(host) - 1:
             self._running[host] = left

@@ -24,7 +24,8 @@ from fencepost.worker.transport.head import MAX_LINE_BYTES, Head
 from fencepost.worker.transport.proxy import Proxy, Refusal
 
 MAX_ADDRESSES: Final = 4  # tried per host
-HEAD_START_SECONDS: Final = 0.25  # that each address gets before the next one is tried too
+# How long an address is tried alone before the next one is tried too.
+HEAD_START_SECONDS: Final = 0.25
 _NO_RESPONSE: Final = Refusal("no answer", ErrorClass.TIMEOUT)
 
 
@@ -37,7 +38,7 @@ def interleave(ips: tuple[str, ...]) -> list[str]:
 
 @dataclass(eq=False)
 class Dial:
-    """The race for one call's connection. Its methods raise a TransportError when it is lost.
+    """The race for one call's connection. Its methods raise TransportError if all addresses fail.
 
     With a proxy there are two races: among the proxy's addresses, and then among tunnels from the
     winner to the endpoint's addresses. The call's phase says which one is running.
@@ -50,10 +51,13 @@ class Dial:
     proxy_answers: proxy.ProxyResponses
     ends_at: float = inf
     wakes_at: float = inf  # when to call ``on_timer``
-    _racing: dict[Connection, str] = field(default_factory=dict)  # with the address it is for
-    _tunnels: dict[Connection, bytes] = field(default_factory=dict)  # with the response so far
+    # The address that each connection is trying.
+    _racing: dict[Connection, str] = field(default_factory=dict)
+    # The proxy's response to CONNECT, as read so far.
+    _tunnels: dict[Connection, bytes] = field(default_factory=dict)
     _proxy_ip: str | None = None
-    _refused: tuple[str, Refusal] | None = None  # says more than another address's silence
+    # An explicit refusal, which is reported in preference to another address's timeout.
+    _refused: tuple[str, Refusal] | None = None
 
     def start(self) -> None:
         """Connect to the first address."""
@@ -62,12 +66,12 @@ class Dial:
 
     def on_timer(self) -> None:
         """Add the next address to the race, or give up if the time is over."""
-        if not self._untried:
+        if not self._untried_addresses:
             raise self._error(next(iter(self._racing.values())), _NO_RESPONSE)
         self._try_next()
 
     def on_ready(self, connection: Connection) -> bool:
-        """Handle a socket's event. Return whether it has won, and now leads to the endpoint."""
+        """Handle a socket event. Return whether this connection won and reaches the endpoint."""
         if connection in self._tunnels:
             has_won = self._read_tunnel_response(connection)
         else:
@@ -83,22 +87,22 @@ class Dial:
             self.discard(self._racing.popitem()[0])
 
     @property
-    def _untried(self) -> list[str]:
+    def _untried_addresses(self) -> list[str]:
         return self.call.proxy_addresses if self.call.phase is Phase.PROXY else self.call.addresses
 
     def _take_address(self) -> str:
         """Return the next address, checked, and set the timer for the one after it."""
         call = self.call
-        address = self._untried.pop(0)
-        if call.phase is not Phase.PROXY and not self._is_name(address):
+        address = self._untried_addresses.pop(0)
+        if call.phase is not Phase.PROXY and not self._is_host_name(address):
             self._note_address(address)
             if reason := call.zone.rules.refusal(address, call.endpoint.port):
                 in_full = f"{address} is {reason}"
                 raise errors.forbidden(call.zone.rules, call.endpoint.host, in_full)
         self.wakes_at = self.ends_at
-        if self._untried:
+        if self._untried_addresses:
             now = monotonic()
-            share = (self.ends_at - now) / (len(self._untried) + 1)
+            share = (self.ends_at - now) / (len(self._untried_addresses) + 1)
             self.wakes_at = now + min(HEAD_START_SECONDS, share)
         return address
 
@@ -131,9 +135,10 @@ class Dial:
         if self.call.phase is Phase.PROXY:
             self._end_race_to_proxy(connection)
         address = self._racing[connection]
-        if self._is_name(address):
-            self.wakes_at = inf  # as for a lookup of our own, only the total deadline counts
-        with suppress(OSError):  # reading reports it
+        if self._is_host_name(address):
+            # The proxy does the DNS lookup, which only the total deadline limits.
+            self.wakes_at = inf
+        with suppress(OSError):  # the next read will report the failure
             connection.socket.sendall(through.request(address, self.call.endpoint.port))
         self._tunnels[connection] = b""
         self.watch(connection, EVENT_READ)
@@ -162,9 +167,11 @@ class Dial:
         address = self._racing[connection]
         if refusal := self.proxy_answers.judge(self.call.endpoint.origin, status, head.header, raw):
             self._refused = address, refusal
-            self._drop_out(address, refusal)
+            self._abandon_address(address, refusal)
             return False
-        if self._is_name(address):  # the proxy's lookup uses none of the time for TLS
+        # Restart the connect timeout, so that the proxy's DNS lookup does not shorten the time for
+        # TLS.
+        if self._is_host_name(address):
             self.ends_at = monotonic() + self.seconds
         return True
 
@@ -174,13 +181,13 @@ class Dial:
             raise proxy.fault(f"could not be reached: {failure.reason}")
         if code == errno.ECONNREFUSED:
             self._refused = address, failure
-        self._drop_out(address, failure)
+        self._abandon_address(address, failure)
 
-    def _drop_out(self, address: str, failure: Refusal) -> None:
+    def _abandon_address(self, address: str, failure: Refusal) -> None:
         for connection in [each for each, its in self._racing.items() if its == address]:
             del self._racing[connection]
             self.discard(connection)
-        if self._untried:
+        if self._untried_addresses:
             self._try_next()
         elif not self._racing:
             raise self._error(address, failure)
@@ -200,9 +207,9 @@ class Dial:
         return TransportError(message, failure.error_class)
 
     def _note_address(self, address: str) -> None:
-        if not self._is_name(address):
+        if not self._is_host_name(address):
             self.call.detail["ip"] = address
 
-    def _is_name(self, address: str) -> bool:
+    def _is_host_name(self, address: str) -> bool:
         """Return whether this is the host's name, for the proxy to resolve."""
         return bool(self.call.proxy and self.call.proxy.resolves) and not read_address(address)

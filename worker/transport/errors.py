@@ -18,8 +18,8 @@ log = logging.getLogger(__name__)
 
 _LOCAL_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 _NOT_TLS: Final = re.compile("wrong version number|record layer failure|packet length too long")
-_OLD_VERSION: Final = re.compile("unsupported protocol|alert protocol version")
-_NO_REASON: Final = re.compile("handshake failure|insufficient security")
+_OLD_TLS_VERSION: Final = re.compile("unsupported protocol|alert protocol version")
+_VAGUE_HANDSHAKE_ALERT: Final = re.compile("handshake failure|insufficient security")
 HANG_UPS: Final = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 _CERTIFICATE_ALERT: Final = re.compile(
     r"alert ((?:bad |unsupported )?certificate[a-z ]*|unknown ca|access denied)"
@@ -38,7 +38,7 @@ class TransportError(FencepostError):
 
 
 class NothingSentError(TransportError):
-    """A kept connection or TLS session failed before the request left, so a new one is tried."""
+    """A reused connection or TLS session failed before anything was sent, so a new one is tried."""
 
 
 class AddressForbiddenError(TransportError):
@@ -48,7 +48,7 @@ class AddressForbiddenError(TransportError):
 
 
 class LookupFailedError(TransportError):
-    """The host has no address, or its name servers did not answer in time."""
+    """The host has no address, or its name servers did not respond in time."""
 
     error_class = ErrorClass.DNS
 
@@ -64,7 +64,7 @@ aborted = partial(TransportError, code=FailureCode.ABORTED)
 
 
 def forbidden(rules: EndpointRules, host: str, in_full: str) -> AddressForbiddenError:
-    """Create the error for a blocked address. A tenant does not learn what a name leads to."""
+    """Create the error for a blocked address. A tenant is not told what the name resolves to."""
     return AddressForbiddenError(NOT_PUBLIC.format(host=host) if rules.is_discreet else in_full)
 
 
@@ -104,20 +104,25 @@ def with_advice(message: str, *, has_certificate: bool) -> TransportError:
         return TransportError(message, ErrorClass.TLS, code=FailureCode.CLIENT_CERTIFICATE)
     if _NOT_TLS.search(message):
         return TransportError(f"{message}; {NO_TLS}", ErrorClass.TLS, summary=NO_TLS)
-    if _OLD_VERSION.search(message):
+    if _OLD_TLS_VERSION.search(message):
         return TransportError(f"{message}; {OLD_TLS}", ErrorClass.TLS, summary=OLD_TLS)
-    if _NO_REASON.search(message):  # all that TLS 1.2 says when a certificate is missing
+    # TLS 1.2 gives only this vague alert when a client certificate is missing.
+    if _VAGUE_HANDSHAKE_ALERT.search(message):
         which = "another" if has_certificate else "a"
         message = f"{message}; the server may require {which} client certificate"
     return TransportError(message, ErrorClass.TLS)
 
 
 def failed_handshake(error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: bool) -> Exception:
-    """Return the error to report. A server that has chosen no cipher wants no certificate yet."""
+    """Return the error for a failed handshake, with advice if no cipher was agreed.
+
+    A server asks for a client certificate only after choosing a cipher, so the certificate cannot
+    be the cause in that case.
+    """
     kind, message = _describe(error, "", in_handshake=True)
     if socket.cipher() or kind is not ErrorClass.TLS:
         return error
-    if _NO_REASON.search(message):
+    if _VAGUE_HANDSHAKE_ALERT.search(message):
         summary = f"the server accepts {NO_CIPHER}, or does not serve this name"
     elif isinstance(error, HANG_UPS):  # Windows sends no alert
         summary = f"the server hung up; it may be down, or accept {NO_CIPHER}"
@@ -154,7 +159,8 @@ def _describe(error: BaseException, phase: str, *, in_handshake: bool) -> tuple[
         case OSError():
             kind = ErrorClass.TLS if isinstance(error, ssl.SSLError) else ErrorClass.RESET
             return kind, f"{reason} while {phase}"
-        case _:  # a bug; it costs an attempt, or a receiver could provoke endless retries
+        # A bug. It still uses an attempt, or a receiver that triggers it would be retried forever.
+        case _:
             # Only the location is logged, because the exception's text may contain the URL.
             frames = traceback.extract_tb(error.__traceback__)
             location = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else "?"

@@ -20,15 +20,15 @@ from fencepost.worker.transport.resolver import Resolver
 from fencepost.worker.transport.tls import Context, Profile, tls_context
 
 
-class _NoGuard(EndpointRules):
-    """The developer chose the address, and only they read the answer."""
+class _AllowAnyAddress(EndpointRules):
+    """Allows every address: the developer chose it, and nobody else sees the response."""
 
     def refusal(self, address: str, port: int) -> None:  # noqa: ARG002
         return None
 
 
 @dataclass(eq=False)
-class _Forwarding(NativeTransport):
+class _ForwardingTransport(NativeTransport):
     verifies: bool = True
 
     def __post_init__(self, concurrency: int) -> None:
@@ -56,8 +56,8 @@ def forward(
 ) -> Reply:
     """Send once, on a new connection, without a proxy and without the address guard."""
     loopback = ip_network("127.0.0.0/8"), ip_network("::1")
-    rules = _NoGuard(allow_http=True, allow_networks=loopback)
-    transport = _Forwarding(
+    rules = _AllowAnyAddress(allow_http=True, allow_networks=loopback)
+    transport = _ForwardingTransport(
         Resolver(rules), rules, deadline, deadline, 1, legacy_ciphers=True, verifies=verify
     )
     by_name = {name.lower(): (name, value) for name, value in (*_login(url), *headers.items())}

@@ -1,4 +1,4 @@
-"""Reads one HTTP/1.1 response from the bytes of a connection, however they are cut."""
+"""Parses one HTTP/1.1 response incrementally, however its bytes are split across reads."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _LINE: Final = re.compile(rb"[^\n]*\n")
 _BLANK_LINE: Final = re.compile(rb"(?:^|\n)\r?\n")
 _CHUNK_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?\r?\n")
 _LENGTH: Final = re.compile(r"[0-9]{1,18}")
-_WITHOUT_BODY: Final = frozenset({101, 204, 304})
+_STATUSES_WITHOUT_BODY: Final = frozenset({101, 204, 304})
 
 
 def cut_off() -> errors.TransportError:
-    """Create the error for a body that ends early, or whose chunks make no sense."""
+    """Create the error for a body that ends early, or whose chunked encoding is malformed."""
     return errors.TransportError("the answer was cut off")
 
 
@@ -27,19 +27,20 @@ class ResponseReader:
     def __init__(self, call: Call) -> None:
         self._call = call
         self.unread = b""
-        self._left: int | None = None  # of the body or chunk; None if the connection's end is its
+        # Bytes left in the body or chunk; None if the body ends when the connection closes.
+        self._left: int | None = None
         self._is_chunked = self._in_trailers = False
         self._framing_bytes = 0
 
     def end(self, send_error: OSError | None = None) -> None:
-        """Take the end of the connection. Raise an error unless that completes the response."""
+        """Handle the connection's close. Raise an error unless that completes the response."""
         if self._call.status is None:
             raise send_error or errors.TransportError("the connection was closed without an answer")
         if self._left is not None:
             raise cut_off()
 
     def add(self, data: bytes) -> bool:
-        """Take more bytes, and return whether all that is wanted has been read."""
+        """Parse more bytes. Return whether the response is complete or has hit the size limit."""
         self.unread += data
         if self._call.status is None and not self._read_head():
             return False
@@ -73,7 +74,7 @@ class ResponseReader:
 
     def _choose_framing(self) -> None:
         call = self._call
-        if call.status in _WITHOUT_BODY:
+        if call.status in _STATUSES_WITHOUT_BODY:
             self._left = 0
         elif coding := call.header("transfer-encoding"):
             if coding.rpartition(",")[2].strip() == "chunked":
@@ -87,7 +88,7 @@ class ResponseReader:
             self._left = int(length) if _LENGTH.fullmatch(length) else None
 
     def _read_body(self) -> bool:
-        """Pass on what belongs to the body or chunk. Return whether more of it is wanted."""
+        """Pass the buffered bytes of the body or chunk to the call. Return whether to read on."""
         data = self.unread[: self._left]
         self.unread = self.unread[len(data) :]
         if self._left:

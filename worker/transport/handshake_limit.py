@@ -1,8 +1,8 @@
-"""Keeps TLS handshakes from taking the time that requests need.
+"""Limits the time that the sending thread spends on TLS handshakes.
 
-A handshake costs as much as 5 to 50 requests. A worker that is behind sends bursts, and if each of
-their requests opened a connection, the handshakes would put it further behind. So a host's further
-connections get only a share of the sending thread's time. Its first one never waits.
+A handshake costs as much as 5 to 50 requests. A worker that is behind sends bursts, and a new
+connection for each request would put it further behind. So additional connections to a host get
+only a fraction of the thread's time. A host's first connection never waits.
 """
 
 from __future__ import annotations
@@ -11,24 +11,26 @@ from dataclasses import dataclass
 from typing import Final
 
 SHARE: Final = 0.25
-BURST_SECONDS: Final = 0.1  # of handshakes that may start together
-MAX_WAIT_SECONDS: Final = 4.0  # well below the time by which a lease outlives a deadline
-_WEIGHT: Final = 0.05  # of the last handshake in the average
+BURST_SECONDS: Final = 0.1  # total handshake time that may be started at once
+# The longest wait for a handshake. It is well below the time for which a lease is renewed past the
+# request's deadline.
+MAX_WAIT_SECONDS: Final = 4.0
+_MOVING_AVERAGE_WEIGHT: Final = 0.05  # weight of the latest handshake in the moving average
 
 
 @dataclass(slots=True)
 class HandshakePace:
-    """A leaky bucket of the thread's time.
+    """A leaky bucket that limits handshakes to ``SHARE`` of the sending thread's time.
 
-    It counts elapsed time, so handshakes become rarer while other work competes for the processor.
+    It measures wall-clock time, so handshakes become rarer while other work competes for the CPU.
     """
 
-    _cost: float = 0.0  # of a recent handshake, in seconds
+    _cost: float = 0.0  # moving average of a handshake's duration, in seconds
     _empty_at: float = 0.0
 
     def note(self, seconds: float) -> None:
         """Record how long a handshake has occupied the thread."""
-        self._cost += (seconds - self._cost) * _WEIGHT
+        self._cost += (seconds - self._cost) * _MOVING_AVERAGE_WEIGHT
 
     def admit(self, now: float) -> bool:
         """Return whether another handshake may start, and if so count it."""

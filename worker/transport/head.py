@@ -15,15 +15,19 @@ MAX_LINE_BYTES: Final = 64 * 1024
 MAX_HEADERS: Final = 100
 MAX_NAME: Final = 100
 MAX_VALUE: Final = 1000
-_INTERIM: Final = frozenset(range(100, 200)) - {101}  # no upgrade was requested, so 101 is final
+_INTERIM_STATUSES: Final = frozenset(range(100, 200)) - {
+    101
+}  # no upgrade was requested, so 101 is final
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.(\S*)[ \t]+([1-9][0-9]{2})(?:[ \t].*)?\r?\n")
 _HEADER_NAME: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
-_ORDINARY: Final = re.compile(  # within every limit, and with nothing to clean
-    rb"HTTP/1\.1 ([2-5][0-9]{2})(?: [ -~]{0,200})?\r\n"
-    rb"((?:[!-9;-~]{1,%d}: [!-~][ -~]{0,%d}(?<! )\r\n){0,%d})\r\n"
-    % (MAX_NAME, MAX_VALUE - 1, MAX_HEADERS)
+_WELL_FORMED_HEAD: Final = (
+    re.compile(  # matches a head that is within every limit and needs no sanitising
+        rb"HTTP/1\.1 ([2-5][0-9]{2})(?: [ -~]{0,200})?\r\n"
+        rb"((?:[!-9;-~]{1,%d}: [!-~][ -~]{0,%d}(?<! )\r\n){0,%d})\r\n"
+        % (MAX_NAME, MAX_VALUE - 1, MAX_HEADERS)
+    )
 )
-_ORDINARY_HEADER: Final = re.compile(r"([^:]+): ([^\r]+)\r\n")
+_WELL_FORMED_HEADER: Final = re.compile(r"([^:]+): ([^\r]+)\r\n")
 _KEEP_ALIVE: Final = re.compile(r"\btimeout\s*=\s*\"?([0-9]{1,9})", re.IGNORECASE)
 
 
@@ -34,7 +38,8 @@ class Head:
         self.status: int | None = None
         self.is_complete = self._is_http_10 = False
         self._headers: dict[str, list[tuple[str, str]]] = {}  # by lower-case name
-        self._values: dict[str, str] = {}  # the same, joined
+        # By lower-case name, with repeated values joined by commas.
+        self._values: dict[str, str] = {}
         self.pairs: tuple[tuple[str, str], ...] = ()
         self.allows_reuse = False
         self.idle_seconds: float | None = None
@@ -43,11 +48,11 @@ class Head:
 
     @classmethod
     def of_ordinary(cls, data: bytes) -> Self | None:
-        """Read a whole, tidy head in a third of the time. Return None if it needs ``add``."""
-        if not (match := _ORDINARY.match(data)):
+        """Parse a complete, well-formed head, three times as fast as ``add``, or return None."""
+        if not (match := _WELL_FORMED_HEAD.match(data)):
             return None
         head = cls()
-        head.pairs = tuple(_ORDINARY_HEADER.findall(match[2].decode()))
+        head.pairs = tuple(_WELL_FORMED_HEADER.findall(match[2].decode()))
         head._values = {name.lower(): value for name, value in head.pairs}
         if len(head._values) < len(head.pairs):
             return None
@@ -68,7 +73,7 @@ class Head:
                 self._is_http_10 = match[1] == b"0"
                 self.status = int(match[2])
             elif line in {b"\r\n", b"\n"}:
-                if self.status not in _INTERIM:
+                if self.status not in _INTERIM_STATUSES:
                     self._join_headers()
                     self._complete()
                     return

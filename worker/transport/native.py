@@ -17,15 +17,16 @@ from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.call import Call, Connection, Phase, Upload
 from fencepost.worker.transport.framing import ResponseReader
 
-_READ_BYTES: Final = 16 * 1024  # a whole record of TLS
-_JOINED_BYTES: Final = 16 * 1024  # a larger body is not copied to go with its head
-_USUAL_HEADERS: Final = (
-    ("accept", ("Accept", "*/*")),  # firewalls with the OWASP core rules ask for it
+_READ_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
+# A body up to this size is joined to the head, and sent in one write.
+_MAX_JOINED_BODY_BYTES: Final = 16 * 1024
+_DEFAULT_HEADERS: Final = (
+    ("accept", ("Accept", "*/*")),  # firewalls with the OWASP core rules require this header
     ("accept-encoding", ("Accept-Encoding", "identity")),
 )
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-_IDENTITY_REFUSED: Final = frozenset({400, 401, 403, 421})
-"""Statuses that may be about the handshake. A resumed session would get the same verdict."""
+_IDENTITY_REFUSED_STATUSES: Final = frozenset({400, 401, 403, 421})
+"""Statuses that may reject our TLS identity. A resumed session would be rejected again."""
 
 
 class NativeTransport(Transport):
@@ -44,24 +45,24 @@ class NativeTransport(Transport):
 
 
 class _Client:
-    """One connection's requests, one after the other."""
+    """A non-blocking HTTP/1.1 client for one connection, which sends one request at a time."""
 
     def __init__(self, transport: NativeTransport, connection: Connection, to: Endpoint) -> None:
         self._transport = transport
         self._connection = connection
-        self._usual_headers = (("host", ("Host", to.origin.partition("://")[2])), *_USUAL_HEADERS)
+        self._usual_headers = (("host", ("Host", to.origin.partition("://")[2])), *_DEFAULT_HEADERS)
         self._socket: socket.socket = connection.socket.dup()
         self._unsent: list[memoryview] = []
         self._send_error: OSError | None = None
-        self._answer: ResponseReader | None = None  # while it is being read
+        self._answer: ResponseReader | None = None  # set while a response is being read
         self._offered_session = False
-        self._handshake_seconds = 0.0  # of this thread's time
-        self._is_session_unproven = False  # from the handshake to the first response
+        self._handshake_seconds = 0.0  # time that this thread has spent on the handshake
+        self._is_session_unproven = False  # true from the handshake until the first response
 
     def start(self, call: Call) -> None:
         body = call.outgoing.body
         head = self._head(call)
-        parts = [head + body] if len(body) <= _JOINED_BYTES else [head, body]
+        parts = [head + body] if len(body) <= _MAX_JOINED_BODY_BYTES else [head, body]
         self._unsent = [memoryview(part) for part in parts]
         self._answer = ResponseReader(call)
         if call.phase is Phase.TLS:
@@ -71,7 +72,7 @@ class _Client:
             self._write(call, may_be_stale=bool(call.detail["reused"]))
 
     def go_on(self, call: Call) -> None:
-        """Do what the socket is ready for."""
+        """Continue the handshake, write or read, now that the socket is ready."""
         if call.phase is Phase.TLS:
             if self._handshake(call):
                 self._write(call)
@@ -84,7 +85,8 @@ class _Client:
             self._transport.skip_input(self._connection)
         if self._answer:
             return
-        if self._unsent and call.is_accepted:  # a receiver may answer first and read afterwards
+        # Keep sending: a receiver may respond before it has read the whole request.
+        if self._unsent and call.is_accepted:
             call.phase = Phase.SEND
             return
         self._transport.end_exchange(call)
@@ -130,7 +132,10 @@ class _Client:
         return True
 
     def _write(self, call: Call, *, may_be_stale: bool = False) -> None:
-        """Send what fits. An error is kept for later: a response or an alert may explain it."""
+        """Send as much as the socket takes.
+
+        A send error is raised only later, because a response or a TLS alert may explain it better.
+        """
         unsent = self._unsent
         try:
             while unsent:
@@ -159,7 +164,7 @@ class _Client:
         self._transport.watch(self._connection, events)
 
     def _read(self, call: Call, answer: ResponseReader) -> None:
-        """Read once, so that a receiver that never stops talking keeps nobody waiting."""
+        """Read only once per call, so that an endless response cannot starve other requests."""
         try:
             data = self._socket.recv(_READ_BYTES)
             if not data:
@@ -172,18 +177,22 @@ class _Client:
         except (OSError, errors.TransportError) as error:
             if call.status is None:
                 raise
-            call.error = error.with_traceback(None)  # its frames refer to the call
+            # Drop the traceback, whose frames would form a reference cycle with the call.
+            call.error = error.with_traceback(None)
         self._answer = None
         if answer.unread:
             self._connection.is_reusable = False
         if self._is_session_unproven:
-            self._judge_session(call)
+            self._keep_or_forget_session(call)
 
-    def _judge_session(self, call: Call) -> None:
-        """Keep a session that has worked. In TLS 1.3, its ticket comes with the first response."""
+    def _keep_or_forget_session(self, call: Call) -> None:
+        """Cache the TLS session if the first response shows that it works, or else forget it.
+
+        This cannot happen earlier: in TLS 1.3, the session ticket arrives with the first response.
+        """
         tls = cast("ssl.SSLSocket", self._socket)
         self._is_session_unproven = False
-        if call.status is None or call.status in _IDENTITY_REFUSED:
+        if call.status is None or call.status in _IDENTITY_REFUSED_STATUSES:
             call.tls.forget_session(call.key)
         elif not tls.session_reused:
             with suppress(OSError, ValueError):  # the connection has already failed
@@ -191,6 +200,6 @@ class _Client:
 
     def close(self) -> None:
         if self._is_session_unproven and self._connection.call:
-            self._judge_session(self._connection.call)
+            self._keep_or_forget_session(self._connection.call)
         self._unsent.clear()
         self._socket.close()

@@ -1,9 +1,10 @@
-"""Idle connections, and how long each host has shown that it keeps them.
+"""The pool of idle connections, which learns each host's keep-alive timeout.
 
-A request that meets the host's close on the way fails, and cannot be sent again without a new
-attempt. So a connection is used only after a pause that its host has announced, or that another
-connection has outlasted. One that has waited longer stays open, to show what the host does.
-What it shows overrides the announcement, which a proxy may have passed on from its backend.
+A request fails if the host closes the connection just as it is sent, and resending takes a new
+attempt. So a connection is reused only if its idle time (its "pause") is known to be safe: the host
+announced it in Keep-Alive, or another connection survived that long. A connection that has idled
+for longer stays open, to measure the host's real timeout. The measurement overrides the header,
+which a proxy may have passed on from its backend.
 """
 
 from __future__ import annotations
@@ -17,17 +18,22 @@ from fencepost.caches import remember
 
 MAX_IDLE = 800
 CROWDED = 200
-MAX_IDLE_SECONDS: Final = 55.0  # many proxies close at 60, and firewalls forget in silence
-_ASSUMED_SECONDS: Final = 2.5  # so used for 1.5: gunicorn closes after 2 s, and others later
-_MIN_TIMEOUT: Final = 0.1  # a connection that dies sooner did not die of being idle
-_DISTRUST_SECONDS: Final = 3600.0
+# Many proxies close after 60 s, and firewalls drop idle connections silently.
+MAX_IDLE_SECONDS: Final = 55.0
+# The keep-alive timeout assumed for an unknown host, which allows reuse for 1.5 s. Of common
+# servers, gunicorn closes first, after 2 s.
+_ASSUMED_KEEP_ALIVE_SECONDS: Final = 2.5
+_MIN_KEEP_ALIVE_SECONDS: Final = (
+    0.1  # a connection closed sooner than this was not closed for being idle
+)
+_IDLE_CAP_LIFETIME_SECONDS: Final = 3600.0
 _MAX_HOSTS: Final = 20_000
 
 _C = TypeVar("_C")
 
 
 def with_margin(seconds: float) -> float:
-    """Return how long a connection can be used whose host closes it after ``seconds``."""
+    """Return the safe idle time for a connection that its host closes after ``seconds``."""
     return max(seconds - 1, seconds / 2)
 
 
@@ -36,38 +42,41 @@ def idle_limit(announced: float | None) -> float:
     return MAX_IDLE_SECONDS if announced is None else min(announced, MAX_IDLE_SECONDS)
 
 
-class _Idle(NamedTuple):
+class _IdleEntry(NamedTuple):
     host: Hashable
     since: float
     until: float
-    assumed_pause: float  # counts as safe until the host has shown otherwise
+    assumed_pause: float  # the idle time that counts as safe until one has been measured
 
 
 @dataclass(slots=True)
 class Pool(Generic[_C]):
-    """Holds idle connections by host. The caller closes those that it gets back."""
+    """Holds idle connections by host. The caller closes the connections that it discards."""
 
-    _idle: dict[_C, _Idle] = field(default_factory=dict)  # oldest first, as in each host's
+    _idle: dict[_C, _IdleEntry] = field(default_factory=dict)  # oldest first, as in _by_host
     _by_host: dict[Hashable, dict[_C, None]] = field(default_factory=dict)
     _safe_pause: dict[Hashable, float] = field(default_factory=dict)
-    _pause_cap: dict[Hashable, tuple[float, float]] = field(default_factory=dict)  # with its expiry
+    # By host, a limit on the idle time and when that limit expires.
+    _pause_cap: dict[Hashable, tuple[float, float]] = field(default_factory=dict)
 
     def add(
         self, connection: _C, host: Hashable, now: float, *, announced: float | None, until: float
     ) -> _C | None:
         """Keep a connection up to ``until``. Return the oldest one if there are too many."""
-        assumed = with_margin(_ASSUMED_SECONDS) if announced is None else announced
-        self._idle[connection] = _Idle(host, now, min(now + idle_limit(announced), until), assumed)
+        assumed = with_margin(_ASSUMED_KEEP_ALIVE_SECONDS) if announced is None else announced
+        self._idle[connection] = _IdleEntry(
+            host, now, min(now + idle_limit(announced), until), assumed
+        )
         self._by_host.setdefault(host, {})[connection] = None
         return next(iter(self._idle)) if len(self._idle) > MAX_IDLE else None
 
     @property
     def is_crowded(self) -> bool:
-        """Whether so many are idle that more should be opened sparingly."""
+        """Whether so many connections are idle that new ones should be opened sparingly."""
         return len(self._idle) >= CROWDED
 
     def take(self, host: Hashable, now: float) -> _C | None:
-        """Remove and return what ``find`` finds."""
+        """Like ``find``, but also remove the connection from the pool."""
         if (connection := self.find(host, now)) is not None:
             self.remove(connection, now)
         return connection
@@ -91,7 +100,7 @@ class Pool(Generic[_C]):
         return None
 
     def remove(self, connection: _C, now: float, *, by_host: bool = False) -> None:
-        """Forget a connection if it is idle, and learn from how long it was."""
+        """Remove a connection if it is idle, and update its host's safe idle time from its age."""
         if (idle := self._idle.pop(connection, None)) is None:
             return
         others = self._by_host[idle.host]
@@ -103,30 +112,30 @@ class Pool(Generic[_C]):
             remember(self._safe_pause, idle.host, pause, limit=_MAX_HOSTS)
 
     def take_all(self, host: Hashable) -> list[_C]:
-        """Remove and return a host's connections, and learn nothing from their age."""
+        """Remove and return a host's connections, without updating its safe idle time."""
         connections = list(self._by_host.pop(host, ()))
         for connection in connections:
             del self._idle[connection]
         return connections
 
     def note_close(self, host: Hashable, pause: float) -> None:
-        """Learn from a connection that was taken after a pause, and turned out to be closed."""
-        if pause >= _MIN_TIMEOUT:
+        """Set a host's safe idle time after it closed a connection that idled for ``pause``."""
+        if pause >= _MIN_KEEP_ALIVE_SECONDS:
             remember(self._safe_pause, host, with_margin(pause), limit=_MAX_HOSTS)
 
     def note_silence(self, host: Hashable, pause: float, now: float) -> None:
-        """Learn from a connection that was taken after a pause, and brought no response.
+        """Cap a host's idle time after a connection that idled for ``pause`` got no response.
 
-        A firewall may have forgotten it. Idle connections cannot show that, so the pause is capped.
+        A firewall may have dropped the connection silently, which watching idle ones cannot detect.
         """
-        if pause > _ASSUMED_SECONDS:
-            cap = pause / 2, now + _DISTRUST_SECONDS
+        if pause > _ASSUMED_KEEP_ALIVE_SECONDS:
+            cap = pause / 2, now + _IDLE_CAP_LIFETIME_SECONDS
             remember(self._pause_cap, host, cap, limit=_MAX_HOSTS)
 
     def expired(self, now: float) -> list[_C]:
-        """Return the connections whose time is over."""
+        """Return the connections that have reached their idle limit or maximum age."""
         return [connection for connection, idle in self._idle.items() if idle.until <= now]
 
     def next_expiry(self) -> float:
-        """Return when to ask for ``expired`` again: a whole second, so that it is seldom."""
+        """Return when the next connection expires, rounded up to a second to keep scans rare."""
         return ceil(min(idle.until for idle in self._idle.values())) if self._idle else inf

@@ -1,4 +1,4 @@
-"""The outgoing proxy: which hosts go through it, and what its answers to CONNECT mean."""
+"""The outgoing proxy: which hosts go through it, and what its responses to CONNECT mean."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ from fencepost.worker.transport.errors import LocalFaultError
 _MAX_REMEMBERED: Final = 4096
 _ERROR_HEADERS: Final = ("x-smokescreen-error", "x-squid-error", "proxy-status")  # RFC 9209
 _NO_NAME: Final = re.compile(r"failed to resolve|no such host|err_dns_fail|error=dns_")
-_UNKNOWN_ROLE: Final = "client role cannot be determined"  # Smokescreen
-_UNKNOWN_HOST: Final = re.compile(rb"\S+ 403 Access denied")  # tinyproxy, about its client
+# Smokescreen's error for an unknown client.
+_SMOKESCREEN_UNKNOWN_CLIENT: Final = "client role cannot be determined"
+# Tinyproxy's response to a client that it does not allow.
+_TINYPROXY_CLIENT_DENIED: Final = re.compile(rb"\S+ 403 Access denied")
 
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """An HTTP proxy that opens tunnels. If it ``resolves``, it gets names and not addresses."""
+    """An HTTP CONNECT proxy. If ``resolves`` is set, it is given host names, not IP addresses."""
 
     host: str
     port: int
@@ -34,7 +36,7 @@ class Proxy:
 
     @classmethod
     def parse(cls, url: str, *, resolves: bool = False, bypass: tuple[str, ...] = ()) -> Self:
-        """Read the validated settings."""
+        """Build a proxy from its URL and options, which the settings have already validated."""
         parts = urlsplit(url)
         login = None
         if parts.username is not None:
@@ -69,30 +71,36 @@ class Refusal:
 
     reason: str
     error_class: ErrorClass = ErrorClass.CONNECT
-    says: str = ""  # the proxy's own words, which may name internal addresses
+    says: str = ""  # the proxy's own error text, which may name internal addresses
 
 
 class ProxyResponses:
-    """Tells a proxy's answers about one target from those that every target would get.
+    """Decides whether a failed CONNECT is the fault of the endpoint or of the proxy.
 
-    The first kind is the endpoint's failure and uses an attempt. The second is ours, and waits.
+    The endpoint's fault uses an attempt. The proxy's is a local error, which only delays the
+    delivery.
     """
 
     def __init__(self, proxy: Proxy | None) -> None:
         self._has_login = bool(proxy and proxy.login)
-        self._tunnels = 0  # opened so far
-        self._doubted: dict[str, int] = {}  # that number at a target's last doubtful answer
+        self._tunnels = 0  # the number of tunnels opened so far
+        # By target, the value of _tunnels at its last ambiguous response.
+        self._doubted: dict[str, int] = {}
 
     def judge(
         self, target: str, status: int | None, header: Callable[[str], str], raw: bytes
     ) -> Refusal | None:
-        """Return None for an open tunnel. ``status`` is None if the answer was not HTTP.
+        """Return None if the tunnel is open, or else why the target could not be reached.
+
+        ``status`` is None if the proxy's response was not HTTP.
 
         Raises:
-            LocalFaultError: the proxy would open none to any target.
+            LocalFaultError: the proxy itself is at fault, and would fail for any target.
         """
         if status is None:
-            return self._doubt(target, "gave no HTTP answer to CONNECT", "it closed the connection")
+            return self._judge_ambiguous_response(
+                target, "gave no HTTP answer to CONNECT", "it closed the connection"
+            )
         if status in SUCCESSES:
             self._tunnels += 1
             self._doubted.pop(target, None)
@@ -100,10 +108,14 @@ class ProxyResponses:
         says = next(filter(None, map(header, _ERROR_HEADERS)), "")
         if status == HTTPStatus.TOO_MANY_REQUESTS or header("x-envoy-overloaded"):
             raise fault(f"is overloaded ({status})")
-        if _UNKNOWN_ROLE in says or (_UNKNOWN_HOST.match(raw) and "tinyproxy" in header("server")):
+        if _SMOKESCREEN_UNKNOWN_CLIENT in says or (
+            _TINYPROXY_CLIENT_DENIED.match(raw) and "tinyproxy" in header("server")
+        ):
             raise fault(f"does not serve this worker ({status})")
         if self._wants_login(status, header):
-            return self._doubt(target, f"wants a valid user and password ({status})", status)
+            return self._judge_ambiguous_response(
+                target, f"wants a valid user and password ({status})", status
+            )
         if _NO_NAME.search(says):
             return Refusal(f"the proxy could not resolve it ({status})", ErrorClass.DNS, says)
         verb = "could not reach" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "refuses"
@@ -111,15 +123,16 @@ class ProxyResponses:
 
     def _wants_login(self, status: int, header: Callable[[str], str]) -> bool:
         if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-            return status == HTTPStatus.UNAUTHORIZED  # tinyproxy's answer to a wrong password
+            return status == HTTPStatus.UNAUTHORIZED  # tinyproxy's response to a wrong password
         if header("x-smokescreen-error"):  # Smokescreen denies targets with 407
             return False
         return self._has_login or bool(header("proxy-authenticate"))
 
-    def _doubt(self, target: str, what: str, sign: object) -> Refusal:
-        """Blame the proxy, unless it has opened a tunnel since it last answered this target so.
+    def _judge_ambiguous_response(self, target: str, what: str, sign: object) -> Refusal:
+        """Handle a response that may be the proxy's fault or a denial of this target.
 
-        Squid can be set to deny a target by asking for a password again, or by hanging up.
+        Squid can deny a target by asking for a password again, or by hanging up. The proxy is
+        blamed, unless it has opened another tunnel since this target last got such a response.
         """
         before = self._doubted.get(target, self._tunnels)
         remember(self._doubted, target, self._tunnels, limit=_MAX_REMEMBERED)

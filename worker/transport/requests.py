@@ -45,13 +45,13 @@ class RequestsTransport(base.Transport):
     def submit(self, adapter: _Adapter) -> None:
         """Run an adapter's exchange in a free thread."""
         if len(self._threads) < min(len(self.busy) + 1, self.capacity):
-            if not (thread := base.start_thread(f"send {len(self._threads)}", self._work)):
+            if not (thread := base.start_thread(f"send {len(self._threads)}", self._run_exchanges)):
                 raise errors.LocalFaultError("no thread could be started")
             self._threads.append(thread)
         self.busy.add(adapter)
         self._jobs.put(adapter)
 
-    def _work(self) -> None:
+    def _run_exchanges(self) -> None:
         while adapter := self._jobs.get():
             try:
                 adapter.exchange()
@@ -152,11 +152,15 @@ class _PinnedConnection(urllib3.connection.HTTPConnection):
     def putrequest(self, method: str, _url: str, *args: bool, **options: bool) -> None:  # type: ignore[override]
         call = self._adapter.call
         self.response_class = partial(_Response, call)  # type: ignore[assignment]
-        super().putrequest(method, call.target, *args, **options)  # requests would normalize it
+        # Use the original target, because requests would normalize the URL.
+        super().putrequest(method, call.target, *args, **options)
 
 
 class _Response(http.client.HTTPResponse):
-    """Filters the head: http.client takes a 103 for final, and drops headers after a bad line."""
+    """A response that parses the head with our own parser.
+
+    http.client treats a 103 as the final response, and drops the headers after a malformed line.
+    """
 
     def __init__(self, call: Call, *args: Any, **options: Any) -> None:  # noqa: ANN401
         super().__init__(*args, **options)

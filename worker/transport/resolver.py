@@ -18,9 +18,9 @@ from fencepost.worker.transport import errors
 from fencepost.worker.transport.errors import LocalFaultError, LookupFailedError, TransportError
 
 SLOW_LOOKUP_SECONDS = 2.0
-"""A lookup that takes longer has probably waited for a name server that is silent."""
+"""A lookup that takes longer has probably waited for an unresponsive name server."""
 
-_SLOW_SECONDS: Final = 300.0  # how long a host counts as slow after a timeout
+_REMEMBER_SLOW_HOST_SECONDS: Final = 300.0  # how long a host counts as slow after a timeout
 _MAX_REMEMBERED: Final = 4096
 
 
@@ -35,12 +35,12 @@ class Lookup:
     started_at: float | None = None  # None while it waits for a thread
     callbacks: list[Callable[[], None]] = field(default_factory=list)
     waiting: int = 0
-    tenant: str | None = None  # whose request began it
-    is_slow: bool = False  # set with its answer
+    tenant: str | None = None  # the tenant whose request started the lookup
+    is_slow: bool = False  # set when the lookup ends
 
     @property
     def has_hung(self) -> bool:
-        """Whether it has kept requests waiting without giving them an address."""
+        """Whether the lookup is still running, or has failed only after a long time."""
         return not self.is_answered.is_set() or (self.is_slow and self.failure is not None)
 
 
@@ -53,15 +53,15 @@ class Resolver:
     """Runs one query per host, each in a daemon thread: ``getaddrinfo`` cannot be cancelled.
 
     The system decides when to give up: by default glibc waits 5 seconds for each of up to three
-    name servers, twice. A slow answer is kept, so that one which came after a request's deadline
-    serves its retry.
+    name servers, twice. A slow result is cached, so that the retry can use a result that arrived
+    after the request's deadline.
     """
 
     rules: EndpointRules
     budget: float = 60.0  # seconds until a query is abandoned, if no deadline comes first
     max_lookups: int = 512  # slow hosts get half of these threads, and one tenant a quarter
     remember: float = 2.0  # seconds for which a failure is cached
-    keep: float = 60.0  # seconds for which a slow answer is reused
+    keep: float = 60.0  # seconds for which a slow lookup's result is cached
     look_up: Callable[[str], Sequence[str]] = _getaddrinfo
 
     def __post_init__(self) -> None:
@@ -94,7 +94,7 @@ class Resolver:
 
     def finish(self, lookup: Lookup, port: int) -> tuple[str, ...]:
         """Stop waiting, and return the checked addresses or raise a TransportError."""
-        # One forbidden address rejects them all: a mixed answer is an attack or a mistake.
+        # One forbidden address rejects them all: a mixed result is an attack or a mistake.
         for ip in self.finish_unchecked(lookup):
             if reason := self.rules.refusal(ip, port):
                 in_full = f"{lookup.host} leads to {clean_text(ip)}, {reason}"
@@ -102,18 +102,23 @@ class Resolver:
         return lookup.addresses
 
     def finish_unchecked(self, lookup: Lookup) -> tuple[str, ...]:
-        """Like ``finish``, for a host from the settings, which may have any address."""
+        """Like ``finish``, but without the address check, for a trusted host such as the proxy."""
         host = lookup.host
         if not lookup.is_answered.is_set():
             self.leave(lookup)
             if lookup.started_at is None:
-                kind = LookupFailedError if self._has_its_share(lookup.tenant) else LocalFaultError
+                kind = (
+                    LookupFailedError
+                    if self._is_at_lookup_quota(lookup.tenant)
+                    else LocalFaultError
+                )
                 raise kind(f"{host} was not looked up: too many other names hang")
             with self._lock:
-                _cache(self._slow, lookup, _SLOW_SECONDS)
+                _cache(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
             raise LookupFailedError(f"{host} could not be resolved in time")
         if lookup.failure is not None:
-            raise type(lookup.failure)(*lookup.failure.args)  # a copy, or tracebacks pile up
+            # Raise a copy, because tracebacks would pile up on the shared exception.
+            raise type(lookup.failure)(*lookup.failure.args)
         return lookup.addresses
 
     def leave(self, lookup: Lookup) -> None:
@@ -125,11 +130,11 @@ class Resolver:
                 if lookup.started_at is None:
                     self._queued.pop(lookup.host, None)
 
-    def _has_its_share(self, tenant: str | None) -> bool:
+    def _is_at_lookup_quota(self, tenant: str | None) -> bool:
         return tenant is not None and self._running_for[tenant] >= self.max_lookups / 4
 
     def _try_start(self, lookup: Lookup) -> None:
-        if self._has_its_share(lookup.tenant):
+        if self._is_at_lookup_quota(lookup.tenant):
             return
         host = lookup.host
         now = time.monotonic()
@@ -158,7 +163,7 @@ class Resolver:
             if isinstance(lookup.failure, LookupFailedError):
                 _cache(self._known, lookup, self.remember)
                 if lookup.is_slow:
-                    _cache(self._slow, lookup, _SLOW_SECONDS)
+                    _cache(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
             elif not lookup.is_slow:
                 self._slow.pop(lookup.host, None)
             elif lookup.failure is None:

@@ -1,4 +1,4 @@
-"""What the kernel knows about the fate of bytes that were written to a socket."""
+"""Asks the kernel whether the bytes written to a socket have reached the peer."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ import sys
 import termios
 from typing import Final
 
-_SO_NWRITE: Final = 0x1024  # of macOS: the bytes in the send queue
-_TCP_INFO: Final = struct.Struct("B23xI116xI")  # of Linux: state, unacked and notsent_bytes
+_SO_NWRITE: Final = 0x1024  # macOS socket option: the number of bytes in the send queue
+_TCP_INFO: Final = struct.Struct("B23xI116xI")  # Linux's tcp_info: state, unacked and notsent_bytes
 _ESTABLISHED_AND_EMPTY: Final = (1, 0, 0)
 
 
 def is_acknowledged(sock: socket.socket) -> bool:
-    """Return whether the peer has all that was written. Assume so if the system does not say."""
+    """Return whether the peer has acknowledged every byte, or True if the kernel cannot tell."""
     try:
         if sys.platform == "darwin":
             return not sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
-        # This settles the usual case without releasing the GIL, which the ioctl would.
+        # Try TCP_INFO first. It covers the usual case and, unlike the ioctl, does not release the
+        # GIL.
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         if len(info) == _TCP_INFO.size and _TCP_INFO.unpack(info) == _ESTABLISHED_AND_EMPTY:
             return True
@@ -29,7 +30,7 @@ def is_acknowledged(sock: socket.socket) -> bool:
 
 
 def is_reset(sock: socket.socket) -> bool:
-    """Return whether the peer has closed both directions, so that it takes nothing more."""
+    """Return whether the peer has closed both directions, so that nothing more can be sent."""
     try:
         sock.getpeername()
     except OSError:

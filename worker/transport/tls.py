@@ -1,4 +1,4 @@
-"""The TLS contexts of requests: whom they trust, and which client certificate they show."""
+"""TLS contexts for requests: which CAs they trust, and which client certificate they present."""
 
 from __future__ import annotations
 
@@ -21,11 +21,13 @@ from fencepost.worker.transport import errors
 
 MAX_CONTEXTS: Final = 256
 _MAX_SESSIONS: Final = 1000
-_SESSION_SECONDS: Final = 3600  # or until the certificate expires: a resumption does not check it
+# The longest that a session is resumed. It ends earlier if the certificate expires, because a
+# resumption does not verify the certificate again.
+_SESSION_SECONDS: Final = 3600
 
 
 class Profile(NamedTuple):
-    """What gives an endpoint a context of its own."""
+    """The settings for which an endpoint needs its own TLS context."""
 
     certificate: tuple[str, str] | None = None
     authority: str | None = None
@@ -67,7 +69,7 @@ class Context:
 
 
 class Contexts:
-    """Caches contexts. Endpoints' own are loaded in a thread, since one can take 100 ms."""
+    """Caches TLS contexts. Custom ones are loaded in a thread, because that can take 100 ms."""
 
     def __init__(self, ca_file: Path | None, *, legacy_ciphers: bool) -> None:
         self._ca_file = ca_file
@@ -89,7 +91,7 @@ class Contexts:
         return future.result() if future.done() else future
 
     def close(self) -> None:
-        """Stop the thread."""
+        """Stop the thread that loads contexts."""
         self._loader.shutdown(cancel_futures=True)
 
     def _start_loading(self, profile: Profile) -> Future[Context]:
@@ -103,7 +105,7 @@ class Contexts:
 
 
 def tls_context(ca_file: Path | None, profile: Profile, *, legacy_ciphers: bool) -> ssl.SSLContext:
-    """Create a context that trusts the profile's authority, else the file's, else the defaults."""
+    """Create a context that trusts the profile's CA, or else ``ca_file``, or else the defaults."""
     context = trust.empty_context(
         has_underscore=profile.has_underscore, legacy_ciphers=legacy_ciphers
     )
@@ -117,7 +119,8 @@ def tls_context(ca_file: Path | None, profile: Profile, *, legacy_ciphers: bool)
         trust.load_default_authorities(context)
     if profile.certificate:
         load_client_certificate(context, *profile.certificate)
-    context.post_handshake_auth = True  # how TLS 1.3 servers ask for a certificate for one path
+    # TLS 1.3 servers use this to request a client certificate for certain paths only.
+    context.post_handshake_auth = True
     context.set_alpn_protocols(["http/1.1"])
     # Without this, OpenSSL 3 stops writing to a server that has shut down only its sending side.
     context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
@@ -128,22 +131,22 @@ _shared_context = cache(tls_context)
 
 
 def _load_default_authorities_lazily(context: ssl.SSLContext) -> None:
-    """Parse only the authorities that OpenSSL cannot look up in the system's directory.
+    """Trust the default CAs, but parse only those missing from OpenSSL's certificate directory.
 
-    Contexts cannot share what they have parsed, and all authorities together take 1 MB.
+    Contexts cannot share parsed certificates, and all default CAs together take 1 MB.
     """
     paths = ssl.get_default_verify_paths()
     directories = os.environ.get(paths.openssl_capath_env, paths.openssl_capath)
     if directories:
         context.load_verify_locations(capath=directories)
-    for pem in _missing_from(paths.capath, paths.cafile, certifi.where()):
+    for pem in _certificates_missing_from(paths.capath, paths.cafile, certifi.where()):
         with piped(pem) as path, suppress(ssl.SSLError):  # a bundle may also hold a key
             context.load_verify_locations(path)
 
 
 @cache
-def _missing_from(directory: str | None, *bundles: str | None) -> list[str]:
-    """Return the certificates of the bundles that a directory of hashed names lacks."""
+def _certificates_missing_from(directory: str | None, *bundles: str | None) -> list[str]:
+    """Return the bundles' certificates that are not in OpenSSL's hashed certificate directory."""
     hashed = Path(directory).glob("????????.0") if directory else ()
     present = {pem for path in hashed for pem in _pem_blocks(path)[:1]}
     wanted = [pem for bundle in bundles if bundle for pem in _pem_blocks(Path(bundle))]
