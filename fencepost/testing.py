@@ -25,6 +25,8 @@ from fencepost.settings.producing import load_for_producer
 from fencepost.store.publishing import testing as store
 from fencepost.store.queries import load
 
+__all__ = ["KEYS", "PublishedEvent", "apublished", "install", "published", "reset"]
+
 KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
 """The value that ``install`` sets ``FENCEPOST_KEYS`` to. This key is public."""
 

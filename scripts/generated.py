@@ -1,4 +1,4 @@
-"""Regenerate the reference and the OpenAPI document in docs/, and migrations/schema/.
+"""Regenerate docs/, migrations/schema/ and the snapshot of the public interface.
 
 With ``--check``, write nothing and exit with 1 if any is out of date.
 """
@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import api_examples
 import api_reference
+import public_interface
 import reference_tables as tables
 import schema_files
 from flask import g
@@ -129,6 +130,8 @@ def main() -> int:
         raise SystemExit("scripts/api_examples.py lacks a call that fits each operation")
     for page, text in api_reference.pages(api, examples).items():
         current[ROOT / f"docs/reference/api/{page}.md"] = text
+    promises = public_interface.promised() | public_interface.current(api)
+    current[public_interface.SNAPSHOT] = "".join(f"{line}\n" for line in sorted(promises))
     for document in PARTS:
         path = ROOT / document
         current[path] = rewritten(path.read_text(encoding="utf-8"), document)
