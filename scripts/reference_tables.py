@@ -110,7 +110,7 @@ _CODES: Final = {
     "tenant_moving": "The tenant is moving to another node",
     "too_slow": "The query took too long; narrow its filters",
 }  # fmt: skip
-_IN_SOURCE: Final = re.compile(r'(?:code=|_unavailable\(|detail = |Problem\(\d+, )"([a-z_]+)"')
+_IN_SOURCE: Final = re.compile(r'(?:code ?= ?|_unavailable\(|Problem\(\d+, )"([a-z_]+)"')
 
 
 def codes() -> str:

@@ -104,7 +104,7 @@ class Settle:
         other, and its lease is renewed until it is written.
         """
         if not self._batch:
-            within = min(LOCKED_SECONDS, IDLE_SECONDS) if self._deferred else IDLE_SECONDS
+            within = LOCKED_SECONDS if self._deferred else IDLE_SECONDS
             self._batch = self._queue.take(maximum=MAX_BATCH_SIZE, within=within)
             self._on_taken()
         if self._batch:

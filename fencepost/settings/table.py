@@ -268,11 +268,6 @@ def _reason(error: OSError | ValueError) -> str:
     return str(getattr(error, "strerror", None) or error)
 
 
-def read_text(path: str | Path) -> str:
-    """Read a text file and ``decode`` it."""
-    return decode(Path(path).read_bytes())
-
-
 def decode(data: bytes) -> str:
     """Decode UTF-8, or UTF-16 with a byte order mark, and normalize newlines."""
     try:

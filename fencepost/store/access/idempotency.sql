@@ -13,5 +13,5 @@ INSERT INTO webhook_answers (tenant, key_hash, answer, created_at) VALUES (%(ten
 -- name: read
 SELECT answer, fencepost_now() - created_at FROM webhook_answers WHERE tenant = %(tenant)s AND key_hash = %(key_hash)s
 
--- name: forget_answers
+-- name: delete_expired_keys
 DELETE FROM webhook_answers WHERE created_at <= (SELECT fencepost_now()) - %(life)s

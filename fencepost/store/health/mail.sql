@@ -73,7 +73,7 @@ DELETE FROM webhook_mail m
  WHERE m.created_at < fencepost_now() - CASE WHEN m.is_test AND m.attempts = 0 THEN %(test_life)s ELSE %(keep)s END
     OR (SELECT c.removed_at IS NOT NULL FROM webhook_tenants c WHERE c.id = m.tenant)
 
--- name: read_trouble
+-- name: read_failures
 -- Count the failed messages. A failed test message is ignored once any later message has been sent.
 SELECT count(*), (array_agg(m.last_error ORDER BY m.created_at DESC))[1]
   FROM webhook_mail m

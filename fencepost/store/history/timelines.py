@@ -15,7 +15,7 @@ from psycopg.rows import dict_row
 
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain
-from fencepost.deliveries.states import WAITING, Fact
+from fencepost.deliveries.states import WAITING
 from fencepost.deliveries.timeline import Excerpt, Timeline, build
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
@@ -216,9 +216,3 @@ def read_attempt(conn: Connection[Any], delivery_id: UUID, attempt: int) -> list
     if not rows:
         raise NotFoundError(f"Delivery {delivery_id} has no attempt {attempt}.")
     return rows
-
-
-def read_failure_message(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
-    """Return the message with which an attempt failed, if it did."""
-    rows = fetch_all(conn, TrailRow, _SQL.read_attempt, {"id": delivery_id, "attempt": attempt})
-    return next((row.error_message for row in rows if row.state == Fact.FAILED), None)

@@ -9,7 +9,7 @@ SELECT current_setting('server_version_num')::int AS version,
        current_setting('fsync') AS fsync,
        current_setting('autovacuum') AS autovacuum;
 
--- name: sleeping_guards
+-- name: list_disabled_triggers
 -- A trigger that is not ENABLE ALWAYS is either disabled or can be bypassed with session_replication_role.
 SELECT t.tgrelid::regclass || '.' || t.tgname
   FROM pg_trigger t
@@ -100,7 +100,7 @@ SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead,
    AND s.n_dead_tup > %(maximum)s + s.n_live_tup / 2
  ORDER BY s.n_dead_tup DESC;
 
--- name: swollen_indexes
+-- name: list_bloated_indexes
 -- Our index entries take about 60 bytes. Vacuum frees space for reuse but never shrinks an index. For a partial index,
 -- the number of entries is only known as of the last vacuum.
 SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes
@@ -123,7 +123,7 @@ SELECT pg_is_in_recovery() AS is_standby,
          WHERE NOT EXISTS (SELECT FROM pg_replication_slots r WHERE r.active_pid = s.pid AND r.slot_name ~ '^fencepost_.+_[0-9a-f]{8}$'
                                                                 AND r.slot_type = 'logical')) AS standbys;
 
--- name: greedy_slots
+-- name: list_stalled_slots
 SELECT r.slot_name::text AS name, k.bytes
   FROM pg_replication_slots r
  CROSS JOIN LATERAL (SELECT pg_wal_lsn_diff(CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,

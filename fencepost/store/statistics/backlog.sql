@@ -439,7 +439,7 @@ SELECT s.id, s.endpoint_origin, s.removed_at IS NOT NULL FROM webhook_subscripti
 -- name: has_workers
 SELECT EXISTS (SELECT FROM webhook_workers WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
 
--- name: count_answers
+-- name: count_statuses
 SELECT d.last_status AS status, count(*), CASE WHEN d.last_status IS NULL THEN webhook_error(d.last_error, NULL) END AS error
   FROM (SELECT d.last_status, d.last_error
           FROM webhook_deliveries d
