@@ -65,6 +65,7 @@ nav:
           - reference/api/monitoring.md
           - reference/api/objects.md
       - Other interfaces:
+          - reference/compatibility.md
           - reference/python.md
           - reference/sql.md
           - reference/outbox.md
