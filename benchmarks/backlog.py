@@ -14,9 +14,9 @@ from typing import Any
 from disturbances import subscribe
 from psycopg import Connection
 
-from fencepost.bench.database import Database, Processes, own_database, workers
-from fencepost.bench.receivers import receivers
-from fencepost.bench.results import HANGING, WELL, Plan
+from fencepost.bench.database import Database, Processes, running_workers, temporary_database
+from fencepost.bench.receivers import running_receivers
+from fencepost.bench.results import HANGING_SUBSCRIPTION, HEALTHY_PREFIX, Plan
 from fencepost.publish import Producer, publish
 from fencepost.store.sending import fanout
 from fencepost.store.statistics import rollups
@@ -76,13 +76,13 @@ def main() -> None:
     args = parser.parse_args()
     plan = Plan(hanging=float(args.hanging))
     with (
-        own_database(plan, say=print) as db,
-        receivers(plan, db.folder) as to,
+        temporary_database(plan, say=print) as db,
+        running_receivers(plan, db.folder) as to,
         db.connect("owner") as conn,
     ):
 
         def measure(label: str) -> float:
-            with workers(db, args.workers) as pool:
+            with running_workers(db, args.workers) as pool:
                 trickle(db, pool, rate=args.rate, seconds=WARM_UP_SECONDS)
                 ((since,),) = conn.execute("SELECT fencepost_now()")
                 trickle(db, pool, rate=args.rate, seconds=args.seconds)
@@ -91,9 +91,14 @@ def main() -> None:
             return float(p99)
 
         with conn.transaction():
-            small = subscribe(db, conn, "small", to.url(WELL))
+            small = subscribe(db, conn, "small", to.url(HEALTHY_PREFIX))
             for n in range(args.endpoints):
-                subscribe(db, conn, "big", f"{to.url(HANGING if args.hanging else WELL)}/{n}")
+                subscribe(
+                    db,
+                    conn,
+                    "big",
+                    f"{to.url(HANGING_SUBSCRIPTION if args.hanging else HEALTHY_PREFIX)}/{n}",
+                )
         alone, producer = measure("alone"), Producer.of(db.settings)
         for _ in range(args.backlog // args.endpoints):
             with conn.transaction():

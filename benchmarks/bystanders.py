@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from disturbances import Installation, subscribe
 
-from fencepost.bench.responder import response
+from fencepost.bench.responder import build_response
 from wire import Client, read_message, request
 
 EXPRESSIONS = {
@@ -109,5 +109,5 @@ class Bystanders:
                 arrival = self._arrivals[int(NUMBER.findall(body)[0])]
                 if not arrival.done():
                     arrival.set_result(time.perf_counter())
-                writer.write(response())
+                writer.write(build_response())
         writer.close()

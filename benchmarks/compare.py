@@ -23,22 +23,22 @@ from pathlib import Path
 from typing import Any
 
 from fencepost.bench.api import measure_api
-from fencepost.bench.database import make_log_files, own_database, run_command
+from fencepost.bench.database import preallocate_wal, run_command, temporary_database
 from fencepost.bench.overload import measure_overload
-from fencepost.bench.receivers import receivers
+from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
-    AGED_EVENTS,
+    AGED_DATABASE_EVENT_COUNT,
     API_PARTS,
     TRAFFIC_PARTS,
-    Called,
     Part,
     Plan,
-    machine,
+    PublishCallResults,
+    describe_machine,
 )
 from fencepost.bench.traffic import measure_traffic
 from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 
 DRAINS = {
     "drain": ("--transport=curl",),  # the fast one, by the name that every release knows
@@ -130,7 +130,10 @@ def call(python: str, part: Part, args: argparse.Namespace) -> Figures:
         rate=None if part in TRAFFIC_PARTS else args.rate,
         connections=args.connections,
     )
-    with own_database(plan, say=log, python=python) as db, receivers(plan, db.folder) as to:
+    with (
+        temporary_database(plan, say=log, python=python) as db,
+        running_receivers(plan, db.folder) as to,
+    ):
         called = (measure_api(db, plan, to) | measure_traffic(db, plan))[part]
         db.run("verify", "--all")
     return figures_of(called)
@@ -138,8 +141,10 @@ def call(python: str, part: Part, args: argparse.Namespace) -> Figures:
 
 def commit(python: str, args: argparse.Namespace) -> Figures:
     """Publish in an application's transactions, and verify the data."""
-    plan = Plan(workers=args.workers, seconds=args.seconds, aged=AGED_EVENTS * args.aged)
-    with own_database(plan, say=log, python=python) as db:
+    plan = Plan(
+        workers=args.workers, seconds=args.seconds, aged=AGED_DATABASE_EVENT_COUNT * args.aged
+    )
+    with temporary_database(plan, say=log, python=python) as db:
         runs, producers = measure_transaction(db, plan)
         db.run("verify", "--since=-12h")
     found = {"outbox": producers.per_second["outbox"]}
@@ -155,14 +160,14 @@ def commit(python: str, args: argparse.Namespace) -> Figures:
 def overload(python: str, args: argparse.Namespace) -> Figures:
     """Offer more than the workers can send, and verify the data."""
     plan = Plan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
-    with own_database(plan, say=log, python=python) as db:
+    with temporary_database(plan, say=log, python=python) as db:
         found = measure_overload(db, plan)
         db.run("verify", "--all")
     best = found.best_sustained
     return {"best": best, "twice": found.offered_twice / best, "backlog": found.from_backlog / best}
 
 
-def figures_of(called: Called) -> Figures:
+def figures_of(called: PublishCallResults) -> Figures:
     """Flatten a part's results."""
     cpu = called.cpu_seconds_per_1000
     found = {"rate": called.per_second, "cpu": sum(cpu.values()), **cpu}
@@ -232,7 +237,7 @@ def compare(sides: Mapping[str, str], args: argparse.Namespace) -> None:
         rates = values[side, "http", "rate"]
         if "latency" in args.parts and rates and statistics.median(rates) < 1.5 * args.rate:
             print(f"\nLatency ({side}) includes queueing near full load. Try a lower --rate.")
-    host = machine()
+    host = describe_machine()
     print(f"\nRuns: {args.runs}. Workers: {args.workers}. {host['cores']} cores,", end=" ")
     print(f"{host['processor']}. The data of every run was verified.")
     for side, python in sides.items():
@@ -272,8 +277,8 @@ def main() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     with tempfile.TemporaryDirectory(prefix="fencepost-compare-") as folder:
         Path(folder).chmod(0o711)  # PostgreSQL may run as another user
-        with Embedded(Path(folder, "home")) as server:
-            make_log_files(server.superuser_url())
+        with EmbeddedServer(Path(folder, "home")) as server:
+            preallocate_wal(server.superuser_url())
             os.environ["FENCEPOST_DATABASE_URL"] = server.superuser_url()
             compare(sides, args)
 

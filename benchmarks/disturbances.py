@@ -18,8 +18,8 @@ from portal import Portal
 from psycopg import Connection
 
 from fencepost.bench.database import Database, Processes
-from fencepost.bench.receivers import Arrivals, Receivers
-from fencepost.bench.results import WELL
+from fencepost.bench.receivers import Receivers, WebhookCounter
+from fencepost.bench.results import HEALTHY_PREFIX
 from fencepost.publish import Producer, publish
 from fencepost.store.access.accounts import create_token, make_portal_link
 from fencepost.store.configuration.subscriptions import add_subscription, pause_subscription
@@ -120,10 +120,13 @@ def expressions(at: Installation, kind: str, *, rate: float) -> Disturbance:
     """Twelve tenants with a heavy expression get ``rate`` large events a second each."""
     tenants = [f"{kind.replace(' ', '-')}-{n}" for n in range(12)]
     with at.conn.transaction():
-        ids = [subscribe(at.db, at.conn, each, at.to.url(WELL), **HEAVY[kind]) for each in tenants]
+        ids = [
+            subscribe(at.db, at.conn, each, at.to.url(HEALTHY_PREFIX), **HEAVY[kind])
+            for each in tenants
+        ]
 
     def run(stop: Event) -> str:
-        producer, arrivals, count = Producer.of(at.db.settings), Arrivals(at.to), 0
+        producer, arrivals, count = Producer.of(at.db.settings), WebhookCounter(at.to), 0
         with at.db.connect("owner") as conn:
             while not stop.wait(1 / rate):
                 with conn.transaction():
@@ -142,11 +145,17 @@ def subscriptions(at: Installation, count: int, *, tenant: str | None) -> Distur
     """
     with at.conn.transaction():
         for n in range(count):
-            subscribe(at.db, at.conn, tenant, f"{at.to.url(WELL)}/{n}", name=f"wide {n}")
+            subscribe(
+                at.db,
+                at.conn,
+                tenant,
+                f"{at.to.url(HEALTHY_PREFIX)}/{n}",
+                name=f"wide {n}",
+            )
     at.conn.execute("ANALYZE")  # or autovacuum would do it during a measurement
 
     def run(stop: Event) -> str:
-        producer, arrivals, events = Producer.of(at.db.settings), Arrivals(at.to), 0
+        producer, arrivals, events = Producer.of(at.db.settings), WebhookCounter(at.to), 0
         with at.db.connect("owner") as conn:
             while not stop.wait(0.05):
                 if arrivals() >= events * count:
@@ -163,7 +172,7 @@ def flood(at: Installation, connections: int) -> Disturbance:
     """A tenant loads pages and saves slow filters, and asks again as soon as it has an answer."""
     tenant = f"flood-{connections}"
     with at.conn.transaction():
-        id_ = subscribe(at.db, at.conn, tenant, at.to.url(WELL))
+        id_ = subscribe(at.db, at.conn, tenant, at.to.url(HEALTHY_PREFIX))
         base_url = f"http://127.0.0.1:{at.port}"
         link = make_portal_link(at.conn, tenant, base_url=base_url, actor="bench")
     with Portal(link.url) as portal:

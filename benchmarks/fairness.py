@@ -20,8 +20,8 @@ import disturbances
 from bystanders import Bystanders, Delays
 from disturbances import Disturbance, Installation
 
-from fencepost.bench.database import own_database, services
-from fencepost.bench.receivers import free_port, is_listening, receivers
+from fencepost.bench.database import running_workers_and_api, temporary_database
+from fencepost.bench.receivers import free_port, is_listening, running_receivers
 from fencepost.bench.results import Plan
 
 PARTS = ("expressions", "subscriptions", "tenant-subscriptions", "flood")
@@ -82,9 +82,9 @@ def run(part: str, args: argparse.Namespace) -> list[str]:
     plan, port, missed = Plan(), free_port(), []
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with (
-        own_database(plan, say=print) as db,
-        receivers(plan, db.folder) as to,
-        services(db, args.workers, port) as programs,
+        temporary_database(plan, say=print) as db,
+        running_receivers(plan, db.folder) as to,
+        running_workers_and_api(db, args.workers, port) as programs,
         db.connect("owner") as conn,
     ):
         # For the flood's sockets. The programs have started, so they keep their own limit.

@@ -9,7 +9,7 @@ import time
 from contextlib import closing
 from typing import Final
 
-from fencepost.bench.database import Database, own_database
+from fencepost.bench.database import Database, temporary_database
 from fencepost.bench.results import Plan
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.worker.fanout import FanOut, IdleWait
@@ -34,7 +34,7 @@ def main() -> None:
     args = parser.parse_args()
     rates: dict[str, list[float]] = {name: [] for name in _FILTERS}
     with (
-        own_database(Plan(), say=print) as db,
+        temporary_database(Plan(), say=print) as db,
         closing(StepConnection(db.environ["FENCEPOST_DATABASE_URL"], name="bench")) as link,
     ):
         for name, text in _FILTERS.items():

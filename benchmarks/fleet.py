@@ -18,9 +18,9 @@ from typing import Final
 from history import BenchmarkError, fetch_row, log, wait_for_copies
 from nodes import own_fleet
 
-from fencepost.bench.database import Database, Processes, workers
-from fencepost.bench.receivers import Arrivals, Receivers, receivers
-from fencepost.bench.results import Plan, cpu_seconds, cpu_seconds_of_all, postmaster
+from fencepost.bench.database import Database, Processes, running_workers
+from fencepost.bench.receivers import Receivers, WebhookCounter, running_receivers
+from fencepost.bench.results import Plan, cpu_seconds, cpu_seconds_with_children, postmaster_pid
 from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.configuration.tenants import create_tenant
@@ -74,7 +74,7 @@ class Contender:
     def turn(self, deliveries: int) -> Mapping[str, float]:
         """Deliver a backlog. Return rates per second, and CPU microseconds per delivery."""
         each = deliveries // len(self.databases)
-        total, arrivals, before = each * len(self.databases), Arrivals(self._to), self._cpu()
+        total, arrivals, before = each * len(self.databases), WebhookCounter(self._to), self._cpu()
         with ExitStack() as stack:
             producers = [stack.enter_context(db.connect("producer")) for db in self.databases]
             for node, conn in enumerate(producers):
@@ -98,10 +98,12 @@ class Contender:
         }
 
     def _cpu(self) -> Mapping[str, float]:
-        servers = [postmaster(conn.info.backend_pid) for conn in self.conns]
+        servers = [postmaster_pid(conn.info.backend_pid) for conn in self.conns]
         senders = sum(cpu_seconds(pid) for (pid,) in self.conns[0].execute(_SENDERS))
         return {
-            "  PostgreSQL, with publishing": sum(map(cpu_seconds_of_all, filter(None, servers)))
+            "  PostgreSQL, with publishing": sum(
+                map(cpu_seconds_with_children, filter(None, servers))
+            )
             - senders,
             "  WAL senders on the owner": senders,
             "  workers": sum(pool.cpu_seconds() for pool in self.pools),
@@ -158,13 +160,14 @@ def main() -> None:
     args = parser.parse_args()
     with ExitStack() as stack:
         fleets = {count: stack.enter_context(own_fleet(count)) for count in (1, 2, 3)}
-        to = stack.enter_context(receivers(Plan(), fleets[1][0].folder))
+        to = stack.enter_context(running_receivers(Plan(), fleets[1][0].folder))
         contenders = {count: Contender(stack, dbs, to) for count, dbs in fleets.items()}
         turns = defaultdict(list)
         with ExitStack() as running:
             for each in contenders.values():
                 each.pools.extend(
-                    running.enter_context(workers(db, args.workers)) for db in each.databases
+                    running.enter_context(running_workers(db, args.workers))
+                    for db in each.databases
                 )
                 each.turn(args.deliveries // 6)  # warms up, and gives the planner rows to see
                 for conn in each.conns:

@@ -27,7 +27,7 @@ from typing import Any
 import psycopg
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded, packaged_bin_dir
+from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 
 RANDOM_KEY = "gen_random_uuid()::text"
 SORTED_KEY = "fencepost_uuid7(clock_timestamp())::text"
@@ -56,7 +56,7 @@ class Site:
 
     python: str
     environ: dict[str, str]
-    server: Embedded
+    server: EmbeddedServer
     conn: psycopg.Connection[Any]
 
     def value(self, query: str) -> Any:  # noqa: ANN401
@@ -96,7 +96,7 @@ def installed(python: str, receiver: str) -> Iterator[Site]:
     """Install the Fencepost of this Python, with one subscription."""
     with (
         TemporaryDirectory(prefix="fencepost-") as folder,
-        Embedded(Path(folder, "home"), configuration={"commit_siblings": "0"}) as server,
+        EmbeddedServer(Path(folder, "home"), configuration={"commit_siblings": "0"}) as server,
         psycopg.connect(server.superuser_url(), autocommit=True) as conn,
     ):
         settings = {

@@ -43,15 +43,15 @@ from psycopg import Connection, sql
 from fencepost import __version__
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
-from fencepost.events import to_like
+from fencepost.events import glob_to_sql_like
 from fencepost.publish import uuid7
 from fencepost.settings import Settings
 from fencepost.store.connections import Role, connect
-from fencepost.store.fleet import mark_copies, read_fleet, wait_for_mark
-from fencepost.store.schema import head
+from fencepost.store.fleet import read_fleet, wait_for_replication, write_replication_mark
+from fencepost.store.schema import head_revision
 from fencepost.store.statistics import rollups
-from fencepost.store.statistics.backlog import recount
-from fencepost.store.statistics.rollups import MINUTES_KEPT
+from fencepost.store.statistics.backlog import recount_dead_letters
+from fencepost.store.statistics.rollups import MINUTE_ROLLUP_RETENTION
 from fencepost.subscriptions.signing import generate_secret
 
 _NODE: Final = "producer-1"
@@ -112,7 +112,7 @@ class Writer:
     """Generates one database's rows."""
 
     def __init__(self, conn: Connection[Any], node: int, plan: Plan, keyring: Keyring) -> None:
-        edge = plan.until - int(MINUTES_KEPT.total_seconds()) * 1_000_000
+        edge = plan.until - int(MINUTE_ROLLUP_RETENTION.total_seconds()) * 1_000_000
         self.conn: Final = conn
         self.folded_upto: Final = edge - edge % HOUR
         self._plan: Final = plan
@@ -254,7 +254,7 @@ def _subscription_row(sub: Subscription, keyring: Keyring) -> bytes:
     is_paused = sub.paused_at is not None
     return row(
         uuid(sub.id), text(sub.name), raw(sealed), text(sub.url.partition("/in/")[0]),
-        text(sub.url), texts(sub.types), texts([to_like(glob) for glob in sub.types]),
+        text(sub.url), texts(sub.types), texts([glob_to_sql_like(glob) for glob in sub.types]),
         integer(sub.max_attempts), text("paused" if is_paused else "active"),
         text("planned maintenance") if is_paused else NULL, moment(sub.paused_at),
         moment(sub.removed_at), moment(sub.created_at), moment(sub.created_at), text(sub.tenant),
@@ -277,7 +277,7 @@ def _write_workers(conn: Connection[Any], plan: Plan, fates: Fates) -> None:
             " VALUES (%s, %s, %s, 'curl', 1000, %s, to_timestamp(%s), to_timestamp(%s), %s)",
             [
                 (name, node, __version__, "running" if runs else "stopped", began / 1e6,
-                 (plan.until if runs else began + 3 * 86_400_000_000) / 1e6, head())
+                 (plan.until if runs else began + 3 * 86_400_000_000) / 1e6, head_revision())
                 for name, node, began, runs in fates.workers()
             ],
         )  # fmt: skip
@@ -402,8 +402,8 @@ def connect_to_nodes(settings: Settings, role: Role) -> Iterator[list[Connection
 
 def wait_for_copies(conns: Sequence[Connection[Any]]) -> None:
     """Wait until the other nodes have what was committed on the first."""
-    mark = mark_copies(conns[0]) or 0
-    if not all(wait_for_mark(conn, mark, seconds=_COPY_SECONDS) for conn in conns[1:]):
+    mark = write_replication_mark(conns[0]) or 0
+    if not all(wait_for_replication(conn, mark, seconds=_COPY_SECONDS) for conn in conns[1:]):
         raise BenchmarkError("changes do not reach every node; see: fencepost node list")
 
 
@@ -435,12 +435,12 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     conn.execute("VACUUM (ANALYZE)")
     _open_incidents(conn, plan, writer)
     with conn.transaction():
-        recount(conn)
+        recount_dead_letters(conn)
     while (day := rollups.read_progress(conn).whole_day) is not None:
         with conn.transaction():
-            rollups.sum_up(conn, day)
+            rollups.write_day_and_longer_sums(conn, day)
     with conn.transaction():
-        rollups.sum_halves(conn)
+        rollups.write_half_hour_sums(conn)
 
 
 def _open_incidents(conn: Connection[Any], plan: Plan, writer: Writer) -> None:

@@ -36,10 +36,15 @@ from history_rows import (
 )
 
 from fencepost.deliveries.states import Fact, State
-from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.publish import uuid7
-from fencepost.stats.figures import BY_KIND, BY_WAIT, REASONS, Measure
+from fencepost.stats.figures import (
+    CELL_BY_DLQ_REASON,
+    MEASURE_BY_SEGMENT_KIND,
+    MEASURE_BY_WAIT_REASON,
+    DurationKind,
+)
 
 _EVERY, _FAILING = 7, 3  # every seventh customer often fails, starting at rank 3
 _DOWN, _PAUSED, _REMOVED = 4, 5, 11  # customer ranks
@@ -79,7 +84,7 @@ _OFTEN: Final = 0.1
 _REPLAYED: Final = 12
 
 LEASE: Final = 30_000_000
-_IN_FLIGHT: Final = BY_KIND[SegmentKind.IN_FLIGHT]
+_IN_FLIGHT: Final = MEASURE_BY_SEGMENT_KIND[SegmentKind.IN_FLIGHT]
 
 FENCED_COLUMNS: Final = "delivery_id worker_id fencing_token would_write detail noted_at"
 _SECOND: Final = 1_000_000
@@ -331,15 +336,15 @@ class Life:
         self.received_at, self.created_at, self.due = at, sealed_at, sealed_at
         self._row(State.RECEIVED, at, worker=node, detail=rows.detail("node", node))
         self._row(State.ENCRYPTED, sealed_at, worker=worker, detail=rows.sealed(key_id))
-        self._count(sealed_at, rows.RECEIVED, cell_of(Measure.INGEST, sealed_at - at))
+        self._count(sealed_at, rows.RECEIVED, cell_of(DurationKind.INGEST, sealed_at - at))
         self.state = State.ENCRYPTED
 
-    def claim(self, at: int, *, worker: str, waited_for: WaitedFor = WaitedFor.WORKER) -> None:
+    def claim(self, at: int, *, worker: str, waited_for: WaitReason = WaitReason.WORKER) -> None:
         """Record a lease."""
         self._check(at)
-        since, waited = self.at, BY_WAIT[waited_for]
+        since, waited = self.at, MEASURE_BY_WAIT_REASON[waited_for]
         if self.due > since:
-            self._count(at, cell_of(Measure.SLEEPING, self.due - since))
+            self._count(at, cell_of(DurationKind.SLEEPING, self.due - since))
             since = self.due
         self._count(at, cell_of(waited, at - since))
         self.token += 1
@@ -349,7 +354,7 @@ class Life:
     def attempt(self, at: int, *, url: str) -> None:
         """Record the start of a request."""
         self._check(at)
-        self._count(at, rows.ATTEMPTS, cell_of(Measure.PREPARING, at - self.at))
+        self._count(at, rows.ATTEMPTS, cell_of(DurationKind.PREPARING, at - self.at))
         self.attempts += 1
         self.state = State.ATTEMPTED
         self.first_attempt_at = self.first_attempt_at or at
@@ -383,7 +388,7 @@ class Life:
             Fact.FAILED, at, worker=self.worker, answer=answer, detail=rows.detail("class", error)
         )
         if delay is None:
-            self._die(at, reason, cell=REASONS[error], worker=self.worker)
+            self._die(at, reason, cell=CELL_BY_DLQ_REASON[error], worker=self.worker)
         else:
             self._retry(at, delay, worker=self.worker, reason=None)
 
@@ -400,14 +405,14 @@ class Life:
     def release(self, at: int, *, reason: str, delay: int) -> None:
         """Record a lease released without a request."""
         self._check(at)
-        self._count(at, cell_of(Measure.PREPARING, at - self.at))
+        self._count(at, cell_of(DurationKind.PREPARING, at - self.at))
         self._row(Fact.RELEASED, at, worker=self.worker, detail=rows.detail("reason", reason))
         self._retry(at, delay, worker=self.worker, reason=reason)
 
     def replay(self, at: int, replay: Replay) -> None:
         """Record a replay, which resets the attempts."""
         self._check(at)
-        self._count(at, rows.REPLAYED, cell_of(Measure.PARKED, at - self.at))
+        self._count(at, rows.REPLAYED, cell_of(DurationKind.PARKED, at - self.at))
         replay_id = str(UUID(bytes=replay.id))
         detail = jsonb({"operator": replay.actor, "reason": replay.reason, "replay_id": replay_id})
         self._row(Fact.REPLAYED, at, detail=detail)
@@ -419,7 +424,7 @@ class Life:
     def discard(self, at: int, *, actor: str, reason: str) -> None:
         """Record a discard."""
         self._check(at)
-        self._count(at, rows.DISCARDED, cell_of(Measure.PARKED, at - self.at))
+        self._count(at, rows.DISCARDED, cell_of(DurationKind.PARKED, at - self.at))
         self._row(Fact.DISCARDED, at, detail=jsonb({"operator": actor, "reason": reason}))
         dead_at = self.dead_at
         self._die(at, f"discarded: {reason}", cell=None, worker=None)
@@ -467,7 +472,7 @@ class Life:
     def _finish(self, at: int) -> None:
         """Count the end-to-end time, unless the delivery was replayed."""
         if not self._is_replayed:
-            self._count(at, cell_of(Measure.TOTAL, at - self.received_at))
+            self._count(at, cell_of(DurationKind.TOTAL, at - self.received_at))
 
     def _die(self, at: int, reason: str, *, cell: int | None, worker: str | None) -> None:
         if cell is not None:
@@ -584,9 +589,9 @@ class Fates:
 
     def _claim(self, life: Life) -> None:
         waited = self._waits[int(self._rng.random() * _POOL)]
-        kind = WaitedFor.WORKER
+        kind = WaitReason.WORKER
         if waited > _SECOND:
-            kind = WaitedFor.SLOT if self._rng.random() < 0.8 else WaitedFor.RATE  # noqa: PLR2004
+            kind = WaitReason.SLOT if self._rng.random() < 0.8 else WaitReason.RATE  # noqa: PLR2004
         at = max(life.due, life.at) + waited
         life.claim(at, worker=self.worker_at(at), waited_for=kind)
 

@@ -18,9 +18,9 @@ from typing import Any, Final
 from psycopg import Connection, sql
 
 from fencepost.deliveries.states import Fact, State
-from fencepost.deliveries.timeline import WaitedFor
-from fencepost.stats.figures import WIDTH
-from fencepost.stats.histograms import LAST, LOG_GAMMA, MIN_MS
+from fencepost.deliveries.timeline import WaitReason
+from fencepost.stats.figures import CELLS_PER_MEASURE
+from fencepost.stats.histograms import LOG_BUCKET_RATIO, OVERFLOW_BUCKET, ZERO_THRESHOLD_MS
 
 NULL: Final = b"\xff\xff\xff\xff"
 _HEAD: Final = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -162,7 +162,7 @@ def sealed(key_id: str) -> bytes:
 
 
 @cache
-def leased(waited_for: WaitedFor, lease_seconds: float) -> bytes:
+def leased(waited_for: WaitReason, lease_seconds: float) -> bytes:
     """Encode the detail of a LEASED row."""
     return jsonb({"lease_seconds": lease_seconds, "waited_for": waited_for})
 
@@ -235,6 +235,8 @@ class Figures:
 def cell_of(measure: int, microseconds: int) -> int:
     """Return the cell for a duration. Mirrors ``fencepost.stats.histograms.bucket_of``."""
     ms = microseconds / 1000
-    if ms <= MIN_MS:
-        return measure * WIDTH
-    return measure * WIDTH + min(LAST, math.ceil(math.log(ms / MIN_MS) / LOG_GAMMA))
+    if ms <= ZERO_THRESHOLD_MS:
+        return measure * CELLS_PER_MEASURE
+    return measure * CELLS_PER_MEASURE + min(
+        OVERFLOW_BUCKET, math.ceil(math.log(ms / ZERO_THRESHOLD_MS) / LOG_BUCKET_RATIO)
+    )

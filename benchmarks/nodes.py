@@ -11,7 +11,7 @@ from string import ascii_lowercase
 
 from fencepost.bench.database import Database, environ_for
 from fencepost.bench.results import Plan
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
@@ -34,7 +34,7 @@ def own_fleet(
         databases, servers = [], {}
         for name in ascii_lowercase[:count]:
             level = {"wal_level": "logical"} if name == "a" and count > 1 else {}
-            server = Embedded(folder / name, configuration=configuration | level)
+            server = EmbeddedServer(folder / name, configuration=configuration | level)
             servers[name] = stack.enter_context(server)
             environ = _with_kept_keys(environ_for(Plan(), folder / name, server.url()), folder)
             databases.append(Database(Settings.load(environ), environ, folder / name))
@@ -42,7 +42,7 @@ def own_fleet(
             migrate(server.url())
         owner = servers.pop("a").superuser_url()
         for name, server in servers.items():
-            new = membership.Joining(name, server.superuser_url(), owner, owner, "a")
+            new = membership.JoiningNode(name, server.superuser_url(), owner, owner, "a")
             membership.join(new, in_schema="public", actor="bench")
         yield databases
 

@@ -52,14 +52,14 @@ from sqlalchemy import event
 from werkzeug.exceptions import HTTPException
 from werkzeug.routing import Rule
 
-from fencepost.bench.database import own_database
+from fencepost.bench.database import temporary_database
 from fencepost.bench.results import Plan
 from fencepost.dashboard import create_app
 from fencepost.dashboard.auth import is_only_in_portal
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.ui.periods import COMPARISONS
-from fencepost.dashboard.ui.window import LAST_SUCCESS
-from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
+from fencepost.dashboard.ui.periods import COMPARISON_LABELS
+from fencepost.dashboard.ui.window import LAST_SUCCESS_CHOICE
+from fencepost.deliveries.filters import CursorCodec, DeliveryFilter, KeysetPosition
 from fencepost.settings import Settings
 from fencepost.shapes import NODES_AWAY
 from fencepost.store.access import accounts, logins
@@ -328,13 +328,16 @@ def _queries(endpoint: str, samples: Samples, secret: bytes) -> Iterator[tuple[s
     if endpoint in _WINDOWED:
         yield from ((f"from {since}", {"from": since}) for since in _WINDOWS)
     if endpoint in _COMPARED:
-        for vs in filter(None, COMPARISONS):
+        for vs in filter(None, COMPARISON_LABELS):
             yield f"against {vs}", {"vs": vs}
             yield f"30 days against {vs}", {"from": "-30d", "vs": vs}
         yield "two hours in the past", {"from": "-4000h", "to": "-3998h"}
     if endpoint in {"deliveries.index", "dlq.index", "replays.new"}:
         for name, ids in samples.subscriptions.items():
-            yield f"since the last success of {name}", {"sub": str(ids[0]), "from": LAST_SUCCESS}
+            yield (
+                f"since the last success of {name}",
+                {"sub": str(ids[0]), "from": LAST_SUCCESS_CHOICE},
+            )
     if endpoint == "overview.waiting":
         yield "of the largest", {"sub": largest}
     if endpoint == "api.read_stats":
@@ -384,10 +387,10 @@ def _deep(endpoint: str, query: Query, samples: Samples, secret: bytes) -> Query
     params = {name: [value] for name, value in query.items()}
     if endpoint == "dlq.index":
         scope = DeliveryFilter.from_params({**params, "state": ["dlq"], "discarded": ["0"]})
-        place = Position(*samples.deep_dead)
+        place = KeysetPosition(*samples.deep_dead)
     else:
-        scope, place = DeliveryFilter.from_params(params), Position(samples.deep)
-    after = Cursors(secret).write(place, scope=scope.fingerprint()) or ""
+        scope, place = DeliveryFilter.from_params(params), KeysetPosition(samples.deep)
+    after = CursorCodec(secret).write(place, scope=scope.fingerprint()) or ""
     return {**query, "after": after}
 
 
@@ -695,7 +698,7 @@ def main() -> None:
         if args.nodes > 1 or args.keep:
             database = stack.enter_context(own_fleet(args.nodes, folder=args.keep))[0]
         else:
-            database = stack.enter_context(own_database(Plan(), say=log))
+            database = stack.enter_context(temporary_database(Plan(), say=log))
         count, settings = 10_000_000 if args.full else 100_000, database.settings
         plan = HistoryPlan(deliveries=count, nodes=args.nodes, until=time.time_ns() // 1000)
         with connect_to_nodes(settings, "owner") as conns:

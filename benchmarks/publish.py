@@ -12,7 +12,7 @@ from typing import Any, Final
 from jsonschema import Draft202012Validator
 from psycopg import Connection
 
-from fencepost.bench.database import Database, own_database
+from fencepost.bench.database import Database, temporary_database
 from fencepost.bench.producer import publish_many
 from fencepost.bench.results import Plan
 from fencepost.catalogue.json_schemas import compile_schema
@@ -47,7 +47,7 @@ def main() -> None:
     parser.add_argument("--full", action="store_true", help="publish ten times as many events")
     scale = 10 if parser.parse_args().full else 1
     plan = Plan()
-    with own_database(plan, say=print) as db:
+    with temporary_database(plan, say=print) as db:
         with db.connect("owner") as owner:
             owner.execute("CREATE TABLE invoices (id bigint PRIMARY KEY, paid boolean)")
             owner.execute("GRANT INSERT ON invoices TO fencepost_producer")

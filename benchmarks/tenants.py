@@ -20,15 +20,15 @@ from pages import Address, dashboard
 from portal import ID, PAGES, URLS, Portal
 from psycopg import Connection
 
-from fencepost.bench.database import Database, own_database, workers
+from fencepost.bench.database import Database, running_workers, temporary_database
 from fencepost.bench.results import Plan
-from fencepost.demo.customers import DOWN
-from fencepost.demo.receivers import receivers
+from fencepost.demo.customers import DOWN_ENDPOINT
+from fencepost.demo.receivers import run_receivers
 from fencepost.publish import Producer, publish
 from fencepost.store.access.accounts import create_token, make_portal_link
 from fencepost.store.history.events import index_refs
 from fencepost.store.sending import fanout
-from fencepost.store.sending.leases import Room, claim_due
+from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 
 FEW, ROUNDS = 100, 25
 SUBSCRIPTIONS = """
@@ -71,12 +71,12 @@ def steps(conn: Connection[Any], db: Database, tenants: range) -> Iterator[str]:
     for n in tenants:
         publish(conn, "invoice.paid", {}, tenant=f"t{n}", refs={"order": "4711"}, producer=producer)
     yield "publish"
-    rows = fanout.within(conn, fanout.read_outbox(conn, FEW), maximum=1000)
+    rows = fanout.rows_within_delivery_limit(conn, fanout.read_outbox(conn, FEW), maximum=1000)
     index_refs(conn, keyring, [row.event_id for row in rows])
     made = fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench").deliveries
     yield "fan-out"
-    room, lease = Room(slots=400, share=32), timedelta(hours=1)
-    claims = claim_due(conn, worker_id="bench", lease=lease, room=room, has_tenants=True)
+    room, lease = FreeCapacity(slots=400, share=32), timedelta(hours=1)
+    claims = claim_due_deliveries(conn, worker_id="bench", lease=lease, room=room, has_tenants=True)
     if len(claims.claimed) != made:
         raise SystemExit(f"claimed {len(claims.claimed)} of {made}")
     yield "claim"
@@ -134,8 +134,8 @@ def time_requests(db: Database, tenant: str) -> None:
             _, token = create_token(conn, "a", role="viewer", tenant=tenant, actor="bench")
             base_url = f"http://127.0.0.1:{site.port}"
             link = make_portal_link(conn, tenant, base_url=base_url, actor="bench")
-        with receivers() as targets, workers(db, 1):
-            cookies, ids = use_portal(link.url, targets.url + DOWN.path)
+        with run_receivers() as targets, running_workers(db, 1):
+            cookies, ids = use_portal(link.url, targets.url + DOWN_ENDPOINT.path)
         headers = {"": {"Cookie": cookies}, "/api": {"Authorization": f"Bearer {token}"}}
         print("  p50 ms  p95 ms  max ms      kB")
         for rule in [f"/portal/{page}" for page in PAGES] + [f"/api/v1/{url}" for url in URLS]:
@@ -150,8 +150,8 @@ def main() -> None:
     parser.add_argument("--tenants", type=int, default=100_000, help="with three endpoints each")
     parser.add_argument("--deliveries", type=int, default=10_000_000)
     args = parser.parse_args()
-    with own_database(Plan(), say=log) as many:
-        with own_database(Plan(), say=log) as few:
+    with temporary_database(Plan(), say=log) as many:
+        with temporary_database(Plan(), say=log) as few:
             compare({FEW: few, args.tenants: many})
         with many.connect("owner") as conn:
             with bulk(conn):

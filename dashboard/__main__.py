@@ -31,7 +31,7 @@ from fencepost import logs
 from fencepost.dashboard import create_app
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import memory, processes
-from fencepost.systemd import Service
+from fencepost.systemd import ServiceNotifier
 
 if TYPE_CHECKING:
     from flask import Flask
@@ -40,14 +40,16 @@ if TYPE_CHECKING:
     from fencepost.settings import Settings
 
 # Threads start on demand. Live streams and pages leave 80 of them for publishing and probes.
-THREADS: Final = 480
-STREAMS: Final = 80  # per process, leaving the other threads free for requests
-GUNICORN_BELOW: Final = (27, 1)  # the upper version bound in pyproject.toml
+THREADS_PER_PROCESS: Final = 480
+MAX_LIVE_STREAMS: Final = 80  # per process, leaving the other threads free for requests
+GUNICORN_VERSION_LIMIT: Final = (27, 1)  # the upper version bound in pyproject.toml
 
-_CONNECTIONS: Final = range(900, 10_001)  # per process, as far as the limit on open files allows
+_CONNECTION_LIMIT_RANGE: Final = range(
+    900, 10_001
+)  # per process, as far as the limit on open files allows
 _RESERVED_FILE_DESCRIPTORS: Final = 124  # database connections, pipes and the like
 _GUNICORN_OPTIONS: Final[Mapping[str, object]] = {
-    "threads": THREADS,
+    "threads": THREADS_PER_PROCESS,
     "timeout": 30,
     "graceful_timeout": 10,
     # Each process loads the application after the fork, so processes share no connections.
@@ -58,10 +60,10 @@ _GUNICORN_OPTIONS: Final[Mapping[str, object]] = {
     "control_socket_disable": True,
 }
 _SHUTDOWN_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
-_SINGLE: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
+_SINGLE_VALUE_HEADERS: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
 
 
-class Plan(NamedTuple):
+class StartupSettings(NamedTuple):
     """The few settings that gunicorn's master reads, plus all settings pickled for its workers."""
 
     bind: str
@@ -73,7 +75,7 @@ class Plan(NamedTuple):
     warnings: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, settings: Settings) -> Plan:
+    def of(cls, settings: Settings) -> StartupSettings:
         """Build a plan from the settings."""
         return cls(
             str(settings.bind),
@@ -118,7 +120,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
         # Of the connections beyond THREADS, keep-alive and the waiting room each get half, so that
         # neither can keep the server from accepting new connections.
-        self.max_keepalived = (self.worker_connections - THREADS) // 2
+        self.max_keepalived = (self.worker_connections - THREADS_PER_PROCESS) // 2
         self._fast_path = FastPath(self, waiting_places=self.max_keepalived)
         super().run()
 
@@ -157,20 +159,20 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         super().murder_keepalived(*args, **options)
 
 
-def check_gunicorn(version: tuple[int, ...]) -> None:
+def check_gunicorn_version(version: tuple[int, ...]) -> None:
     """Refuse a gunicorn version above our upper bound, because we override its internals.
 
     gunicorn's stock worker would run, but lacks the waiting room that keeps one tenant from
     blocking the others.
     """
-    if version[:2] >= GUNICORN_BELOW:
-        cap = ".".join(map(str, GUNICORN_BELOW))
+    if version[:2] >= GUNICORN_VERSION_LIMIT:
+        cap = ".".join(map(str, GUNICORN_VERSION_LIMIT))
         raise SettingsError(f"this gunicorn is too new; run: pip install 'gunicorn<{cap}'")
 
 
-def allow_connections() -> int:
+def raise_connection_limit() -> int:
     """Raise the limit on open files if possible, and return how many connections fit into it."""
-    wanted = _CONNECTIONS[-1] + _RESERVED_FILE_DESCRIPTORS
+    wanted = _CONNECTION_LIMIT_RANGE[-1] + _RESERVED_FILE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     files = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     if 0 <= soft < files:
@@ -178,7 +180,7 @@ def allow_connections() -> int:
             resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
         except (ValueError, OSError):
             files = soft
-    return max(_CONNECTIONS[0], files - _RESERVED_FILE_DESCRIPTORS)
+    return max(_CONNECTION_LIMIT_RANGE[0], files - _RESERVED_FILE_DESCRIPTORS)
 
 
 class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
@@ -188,8 +190,8 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
     message, because systemd listens only to the main process.
     """
 
-    def __init__(self, server: Server, plan: Plan) -> None:
-        self._service = Service()
+    def __init__(self, server: Server, plan: StartupSettings) -> None:
+        self._service = ServiceNotifier()
         os.environ.pop("NOTIFY_SOCKET", None)
         self._bind = plan.bind
         self._loading = plan.workers
@@ -224,7 +226,7 @@ class Master(Arbiter):  # type: ignore[misc]  # gunicorn has no types
 class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on sys.path can shadow this package."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: StartupSettings) -> None:
         self._plan = plan
         super().__init__()
 
@@ -233,7 +235,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
         hooks = {
             "worker_class": Worker,
             "logger_class": ServerLog,
-            "pre_request": join_repeated,
+            "pre_request": join_repeated_headers,
             "worker_exit": close_pool,
         }
         plan = self._plan
@@ -241,7 +243,7 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
             "bind": plan.bind,
             "workers": plan.workers,
             "keepalive": plan.keepalive_seconds,
-            "worker_connections": allow_connections(),
+            "worker_connections": raise_connection_limit(),
         }
         for name, value in {**_GUNICORN_OPTIONS, **hooks, **chosen}.items():
             self.cfg.set(name, value)
@@ -252,19 +254,21 @@ class Server(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
 
     def load(self) -> Flask:
         """Create the application in each worker process, after the fork."""
-        app = create_app(self._plan.settings(), streams=STREAMS)
-        memory.tune()
+        app = create_app(self._plan.settings(), streams=MAX_LIVE_STREAMS)
+        memory.tune_malloc_and_gc()
         pools = app.extensions["fencepost_pools"]
-        threading.Thread(target=pools.keep_small, name="pools", daemon=True).start()
+        threading.Thread(
+            target=pools.run_spare_connection_reaper, name="pools", daemon=True
+        ).start()
         # Read the fleet's node list now, in case the configured database is down by the first
         # request.
         threading.Thread(target=pools.fleet, daemon=True).start()
         # Fetch keys from AWS KMS now, so that the first request does not wait for them.
-        threading.Thread(target=has_keys, args=(app,), daemon=True).start()
+        threading.Thread(target=try_load_encryption_keys, args=(app,), daemon=True).start()
         return app
 
 
-def has_keys(app: Flask) -> bool:
+def try_load_encryption_keys(app: Flask) -> bool:
     """Load the encryption keys. Failures are logged, and retried when a key is needed."""
     runtime: Runtime = app.extensions["fencepost"]
     return runtime.keyring.can_seal and runtime.endpoint_keyring.can_seal
@@ -300,14 +304,14 @@ def close_pool(_server: object, worker: ThreadWorker) -> None:
             app.extensions["sqlalchemy"].engine.dispose()
 
 
-def join_repeated(_worker: object, request: Any) -> None:  # noqa: ANN401  # gunicorn has no types
+def join_repeated_headers(_worker: object, request: Any) -> None:  # noqa: ANN401  # gunicorn has no types
     """Join repeated single-value headers with ", " (RFC 9110, section 5.3) so they are rejected.
 
     gunicorn joins them with a bare comma, and ``a,b`` would pass as a valid idempotency key.
     """
     by_name: dict[str, list[str]] = {}
     for name, value in request.headers:
-        if name in _SINGLE:
+        if name in _SINGLE_VALUE_HEADERS:
             by_name.setdefault(name, []).append(value)
     for name, values in by_name.items():
         if len(values) > 1:
@@ -315,13 +319,13 @@ def join_repeated(_worker: object, request: Any) -> None:  # noqa: ANN401  # gun
             request.headers = [*others, (name, ", ".join(values))]
 
 
-def read_plan() -> Plan:
+def load_startup_settings() -> StartupSettings:
     """Load the settings in a child process, because checking them imports 30 MB of libraries."""
     reading, writing = os.pipe()
     if (child := os.fork()) == 0:
         try:
             with os.fdopen(writing, "wb") as answer:
-                pickle.dump(_plan_or_error(), answer)
+                pickle.dump(_settings_or_error(), answer)
         except Exception:  # noqa: BLE001  # printed here, since the child must never return
             traceback.print_exc()
         finally:
@@ -332,40 +336,40 @@ def read_plan() -> Plan:
     os.waitpid(child, 0)
     if not pickled:
         raise FencepostError("the process that reads the settings crashed")
-    found: Plan | SettingsError = pickle.loads(pickled)  # noqa: S301  # from our child process
+    found: StartupSettings | SettingsError = pickle.loads(pickled)  # noqa: S301  # from our child process
     if isinstance(found, SettingsError):
         raise found
     return found
 
 
-def _plan_or_error() -> Plan | SettingsError:
+def _settings_or_error() -> StartupSettings | SettingsError:
     from fencepost.settings import Settings
 
     try:
         required = ("keys", "endpoint_keys", "secret_key")
-        return Plan.of(Settings.load(require=required, program="dashboard"))
+        return StartupSettings.of(Settings.load(require=required, program="dashboard"))
     except SettingsError as error:
         return error
 
 
 def main() -> int:
     """Serve until signalled. Return 2 for invalid settings and 1 if there is no database."""
-    memory.collect_rarely()
-    logs.install(logging.INFO)
+    memory.reduce_garbage_collection()
+    logs.install_stderr_logging(logging.INFO)
     try:
-        check_gunicorn(gunicorn.version_info)
-        plan = read_plan()
+        check_gunicorn_version(gunicorn.version_info)
+        plan = load_startup_settings()
         logs.set_format(plan.log_format)
-        logs.warn_of_settings(plan.warnings)
+        logs.log_settings_warnings(plan.warnings)
         if plan.is_embedded:
             from fencepost.local.postgres import database
 
             with database(plan.settings()) as connected:
-                Server(Plan.of(connected)).run()
+                Server(StartupSettings.of(connected)).run()
         else:
             Server(plan).run()
     except FencepostError as error:
-        Service().fail(f"fencepost dashboard: {error}")
+        ServiceNotifier().fail(f"fencepost dashboard: {error}")
         return 2 if isinstance(error, SettingsError) else 1
     finally:
         processes.leave()

@@ -17,19 +17,19 @@ from fencepost.dashboard.db import database, fleet
 from fencepost.dashboard.db.database import Replica
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import Pools
-from fencepost.dashboard.live import FleetSource, Hub
+from fencepost.dashboard.live import FleetPoller, StreamHub
 from fencepost.dashboard.runtime import Coalescer, Runtime
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.ui import branding, errors, layout, window
 from fencepost.dashboard.ui.indentation import CollapseWhitespace
 from fencepost.encryption.kms import Purpose, WrappedKey
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 
-FORM_BYTES = 2 * 1024 * 1024  # the API sets its own limits
-_DELAY_PER_STREAM: Final = 0.01
-_MAX_DELAY: Final = 0.25
+MAX_FORM_BYTES = 2 * 1024 * 1024  # the API sets its own limits
+_COALESCE_SECONDS_PER_STREAM: Final = 0.01
+_MAX_COALESCE_SECONDS: Final = 0.25
 """Seconds a shared region waits to coalesce requests. Pages refresh about once a second, so a few
 viewers barely wait, and any number of them cost the database no more than four do."""
 
@@ -42,7 +42,7 @@ class Dashboard(Flask):
         view = partial(super().dispatch_request, *args)
         if request.blueprint in {None, "assets"} or request.endpoint == "health.healthz":
             return view()  # these routes need no database
-        return fleet.failing_over(view, may_repeat=request.method in {"GET", "HEAD"})
+        return fleet.run_with_failover(view, may_repeat=request.method in {"GET", "HEAD"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,23 +54,27 @@ class KeyStore:
 
     def read(self, purpose: Purpose) -> Sequence[WrappedKey]:
         """Return the keys for a purpose, newest first."""
-        return self._store().read(purpose)
+        return self._reachable_key_store().read(purpose)
 
     def add(self, purpose: Purpose, key: WrappedKey) -> bool:
         """Add a key. Return False if another process took its number first."""
-        return self._store().add(purpose, key)
+        return self._reachable_key_store().add(purpose, key)
 
-    def _store(self) -> DatabaseKeyStore:
+    def _reachable_key_store(self) -> DatabaseKeyStore:
         settings = replace(self.settings, database_url=self.pools.reachable_url())
         return DatabaseKeyStore(settings, "dashboard")
 
 
-def _region_delay(hub: Hub) -> float:
+def _coalescing_delay_seconds(hub: StreamHub) -> float:
     """Return the seconds that a shared region waits for identical requests to join it.
 
     Tenants do not wait: the request would hold one of the tenant's slots, which the others need.
     """
-    return 0 if g.actor.tenant else min(_MAX_DELAY, hub.viewers * _DELAY_PER_STREAM)
+    return (
+        0
+        if g.actor.tenant
+        else min(_MAX_COALESCE_SECONDS, hub.viewers * _COALESCE_SECONDS_PER_STREAM)
+    )
 
 
 def create_app(settings: Settings, *, streams: int = 40) -> Flask:
@@ -79,11 +83,11 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     ``settings`` must include a database URL and the event, endpoint and cookie keys. ``streams``
     limits the live streams in this process, each of which holds a thread.
     """
-    app = Dashboard(__name__, static_folder=None, template_folder=str(resource("templates")))
+    app = Dashboard(__name__, static_folder=None, template_folder=str(resource_path("templates")))
     app.config.update(
         SECRET_KEY=settings.secret(),
-        MAX_CONTENT_LENGTH=FORM_BYTES,
-        MAX_FORM_MEMORY_SIZE=FORM_BYTES,
+        MAX_CONTENT_LENGTH=MAX_FORM_BYTES,
+        MAX_FORM_MEMORY_SIZE=MAX_FORM_BYTES,
         PERMANENT_SESSION_LIFETIME=timedelta(hours=12),
         PROPAGATE_EXCEPTIONS=False,
     )
@@ -99,7 +103,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     database.init_app(app, settings)
     pools: Pools = app.extensions["fencepost_pools"]
     with app.app_context():
-        hub = Hub(FleetSource(db.engine, pools), limit=streams)
+        hub = StreamHub(FleetPoller(db.engine, pools), limit=streams)
     key_store = KeyStore(settings, pools)
     app.extensions["fencepost"] = Runtime(
         settings=settings,
@@ -107,12 +111,12 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
         endpoint_keyring=settings.endpoint_keyring(key_store),
         secret=settings.secret(),
         hub=hub,
-        coalescer=Coalescer(partial(_region_delay, hub)),
+        coalescer=Coalescer(partial(_coalescing_delay_seconds, hub)),
         replica=Replica(is_set=settings.replica_url is not None),
     )
-    layout.serve_assets(app, branding.files(settings))
-    security.add_headers(app)
-    app.after_request(partial(fleet.disclose, settings.conventions))
+    layout.serve_assets(app, branding.branded_static_files(settings))
+    security.install_security_headers(app)
+    app.after_request(partial(fleet.add_node_warning_headers, settings.conventions))
     app.teardown_request(fleet.release_node_slot)
     errors.init_app(app)
     admission.init_app(app)
@@ -120,7 +124,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     security.protect_forms(app)
     window.init_app(app)
     layout.init_app(app)
-    views.register(app)
+    views.register_blueprints(app)
     app.register_blueprint(openapi.blueprint)
     app.register_blueprint(api)
     return app

@@ -19,11 +19,11 @@ from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
-from fencepost.access.accounts import CUSTOMER, PORTAL_LINKS, SESSION_SECONDS
+from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE, SESSION_SECONDS
 from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import bind, connection, transaction
+from fencepost.dashboard.db.database import bind_request_to_tenant, connection, transaction
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import (
     cookie_name,
@@ -33,32 +33,32 @@ from fencepost.dashboard.runtime import (
     request_id,
 )
 from fencepost.dashboard.server import admission, keys
-from fencepost.deliveries.retry import clean_text
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.events import check_tenant
 from fencepost.models import ApiToken
-from fencepost.operations.context import NOT_YOUR_TENANT, Caller
-from fencepost.settings.values import is_on
+from fencepost.operations.context import WRONG_TENANT_MESSAGE, Caller
+from fencepost.settings.values import is_url_in_origins
 from fencepost.store.access import accounts, logins
-from fencepost.store.access.logins import Client, Device
-from fencepost.store.history.audit import ORIGIN, Origin, log_action
-from fencepost.store.lists import read_clock
-from fencepost.text import path_segment
+from fencepost.store.access.logins import ClientInfo, KnownBrowser
+from fencepost.store.history.audit import CURRENT_REQUEST_ORIGIN, RequestOrigin, log_action
+from fencepost.store.lists import read_database_time
+from fencepost.text import tenant_path_segment
 
-_COOKIE: Final = "session"
-_BEARER: Final = "bearer "
-_READS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+_SESSION_COOKIE: Final = "session"
+_BEARER_PREFIX: Final = "bearer "
+_READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _DEVICE_COOKIE: Final = "device"
-_DEVICE_SECONDS: Final = 365 * 24 * 3600
-_PROBE_COOKIE: Final = "probe"
-_PROBE_SECONDS: Final = 10 * 60
+_DEVICE_COOKIE_SECONDS: Final = 365 * 24 * 3600
+_TEST_COOKIE: Final = "probe"
+_TEST_COOKIE_SECONDS: Final = 10 * 60
 _SSO_COOKIE: Final = "sso"
-_SSO_SECONDS: Final = 15 * 60
-_SSO_BYTES: Final = 3000  # browsers drop a cookie above 4 kB
+_SSO_COOKIE_SECONDS: Final = 15 * 60
+_MAX_SSO_COOKIE_BYTES: Final = 3000  # browsers drop a cookie above 4 kB
 _ROLE_ATTRIBUTE: Final = "required_role"
 _PORTAL_ATTRIBUTE: Final = "in_portal"
-PUBLIC: Final = "public"
+PUBLIC_ROLE: Final = "public"
 
-_SINGULAR: Final = {"deliveries": "delivery"}
+_IRREGULAR_SINGULARS: Final = {"deliveries": "delivery"}
 _AUDIT_ACTION_ALIASES: Final = {
     "incident.send_missing": "replay.start",
     "mail.add": "mail.test",
@@ -68,7 +68,7 @@ _AUDIT_ACTION_ALIASES: Final = {
     "replay.redraft": "replay.draft",
     "subscription.backfill": "replay.draft",
 }
-_CREATE_VERBS: Final = {
+_AUDIT_CREATE_VERBS: Final = {
     "events": "publish",
     "replays": "draft",
     "discards": "draft",
@@ -77,13 +77,13 @@ _CREATE_VERBS: Final = {
 }
 _PORTAL_ONLY: Final = "only"
 _RETURN_COOKIE_SECONDS: Final = 2 * SESSION_SECONDS
-_METHOD_VERBS: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
-_PLACEHOLDER: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
+_AUDIT_VERBS_BY_METHOD: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
+_PATH_PARAMETER_PATTERN: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _HEX_TENANT_ID: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _INSTALLATION_WIDE_ROUTE: Final = re.compile(
     r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|metrics|password|end-sessions|mail|practice)\b"
 )
-_GRANTS_A_USER: Final = frozenset(
+_USER_GRANTING_ACTIONS: Final = frozenset(
     {"user.add", "user.enable", "user.reset_password", "user.set_role"}
 )
 
@@ -119,12 +119,12 @@ class Actor:
     tenant: str | None = None
     by_sso: bool = False
     token: ApiToken | None = None
-    guest: logins.Guest | None = None
+    guest: logins.PortalGuest | None = None
 
     @property
     def is_customer(self) -> bool:
         """Whether the actor is a customer, whose ``role`` covers only the portal's features."""
-        return self.kind == "guest" or (self.token is not None and self.token.role == CUSTOMER)
+        return self.kind == "guest" or (self.token is not None and self.token.role == CUSTOMER_ROLE)
 
     @property
     def caller(self) -> Caller:
@@ -144,21 +144,21 @@ class TenantConverter(PathConverter):
     part_isolating = False
 
     def to_python(self, value: str) -> str:
-        """Decode a tenant id that ``path_segment`` has hex-encoded."""
+        """Decode a tenant id that ``tenant_path_segment`` has hex-encoded."""
         match = _HEX_TENANT_ID.fullmatch(value)
         return bytes.fromhex(match[1]).decode(errors="surrogateescape") if match else value
 
     def to_url(self, value: str) -> str:
         """Quote the id."""
-        return path_segment(value)
+        return tenant_path_segment(value)
 
 
-def own_tenant(asked: str | None, actor: Actor | None = None) -> str | None:
+def resolve_acting_tenant(asked: str | None, actor: Actor | None = None) -> str | None:
     """Return the tenant to act for. A bound actor gets its own, or 403 if it asks for another."""
-    return (actor or cast("Actor", g.actor)).caller.own_tenant(asked)
+    return (actor or cast("Actor", g.actor)).caller.resolve_tenant(asked)
 
 
-def requires(role: str) -> Callable[[View], View]:
+def requires_role(role: str) -> Callable[[View], View]:
     """Declare a route's role. ``authorize`` enforces it, so decorator order does not matter."""
     needed = Role(role)
 
@@ -171,11 +171,11 @@ def requires(role: str) -> Callable[[View], View]:
 
 def public(view: View) -> View:
     """Declare that a route needs no login."""
-    setattr(view, _ROLE_ATTRIBUTE, PUBLIC)
+    setattr(view, _ROLE_ATTRIBUTE, PUBLIC_ROLE)
     return view
 
 
-def in_portal(view: View) -> View:
+def also_in_portal(view: View) -> View:
     """Declare that a route is also served in the portal, where undeclared routes return 404."""
     setattr(view, _PORTAL_ATTRIBUTE, True)
     return view
@@ -206,7 +206,7 @@ def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
 def init_app(app: Flask) -> None:
     """Authorize every request before its view runs."""
     app.url_map.converters["tenant"] = TenantConverter
-    app.before_request(_note_origin)
+    app.before_request(_set_audit_origin)
     app.before_request(_enforce_portal_routes)
     app.before_request(authorize)
     app.before_request(_redirect_to_login_prefix)
@@ -222,7 +222,10 @@ def _redirect_to_login_prefix() -> Response | None:
     """Redirect a portal URL without a login key to one with it, so a reload keeps the login."""
     is_visit = request.method == "GET" and "text/html" in request.headers.get("Accept", "")
     if not (
-        tabs.is_keyless() and is_visit and "actor" in g and "HX-Request" not in request.headers
+        tabs.lacks_login_prefix()
+        and is_visit
+        and "actor" in g
+        and "HX-Request" not in request.headers
     ):
         return None
     return redirect(page_url(), 303)
@@ -246,67 +249,73 @@ def authorize() -> None:
     if request.endpoint is None:
         return  # no such route: Flask responds with 404 or 405 next
     needed = declared_role(current_app.view_functions[request.endpoint])
-    if needed == PUBLIC:
+    if needed == PUBLIC_ROLE:
         return
     # Each step fails over to another node separately: once the request is bound to a tenant, the
     # earlier steps cannot be run again.
-    actor = fleet.failing_over(authenticate)
+    actor = fleet.run_with_failover(authenticate)
     if actor is None:
-        admission.identify(None)
+        admission.note_tenant_and_take_slot(None)
         if is_public_docs():
             return
         raise Unauthorized
-    fleet.failing_over(partial(fleet.require_current, actor.id, actor.tenant))
-    _admit(actor)
+    fleet.run_with_failover(partial(fleet.require_up_to_date_actor, actor.id, actor.tenant))
+    _admit_and_bind_tenant(actor)
     named = (request.view_args or {}).get("tenant")
-    denial = _deny(actor, needed, named)
+    denial = _denial_reason(actor, needed, named)
     if denial is not None:
-        if request.method not in _READS:
-            fleet.failing_over(partial(_log_denied, actor, denial))
+        if request.method not in _READ_METHODS:
+            fleet.run_with_failover(partial(_log_denied, actor, denial))
         raise Forbidden(denial)
     g.actor = actor
     if not _is_api():
-        g.now = fleet.failing_over(_read_time)
+        g.now = fleet.run_with_failover(_read_database_clock)
     if named is not None:
         check_tenant(named)
 
 
-def _admit(actor: Actor) -> None:
+def _admit_and_bind_tenant(actor: Actor) -> None:
     """Wait for a slot in the tenant's quota, fetch KMS keys, and bind the request to the tenant."""
     if actor.tenant is not None:
         may_publish = actor.role.may(Role.OPERATOR) and not actor.is_customer
-        admission.identify(actor.tenant, may_publish=may_publish)
-    keys.fetch()
+        admission.note_tenant_and_take_slot(actor.tenant, may_publish=may_publish)
+    keys.prefetch_kms_keys()
     if actor.tenant is not None:
-        fleet.failing_over(partial(bind, actor.tenant))
+        fleet.run_with_failover(partial(bind_request_to_tenant, actor.tenant))
 
 
-def _read_time() -> datetime:
-    now = read_clock(connection())
-    if request.method not in _READS:
+def _read_database_clock() -> datetime:
+    now = read_database_time(connection())
+    if request.method not in _READ_METHODS:
         db.session.close()  # free the connection: receiving and validating a form may be slow
     return now
 
 
-def _deny(actor: Actor, needed: str | None, named: str | None) -> str | None:
+def _denial_reason(actor: Actor, needed: str | None, named: str | None) -> str | None:
     """Return why the actor may not use this route, or None. ``named`` is the path's tenant."""
-    if actor.is_customer and not is_portal() and request.endpoint not in customers.ROUTES:
-        return customers.NOT_YOURS
+    if (
+        actor.is_customer
+        and not is_portal()
+        and request.endpoint not in customers.PORTAL_ROUTE_BY_API_ROUTE
+    ):
+        return customers.ACCESS_DENIED_MESSAGE
     if not isinstance(needed, Role) or not actor.role.may(needed):
         if is_portal():
             return "Your access is read-only."
         return f"This needs the role {needed or '(none declared)'}; yours is {actor.role}."
     if actor.scopes is not None and _sufficient_scopes().isdisjoint(actor.scopes):
         return f"This token is limited to {', '.join(actor.scopes)}."
-    if actor.tenant is not None and (named not in {None, actor.tenant} or _is_for_operators()):
-        return NOT_YOUR_TENANT
+    if actor.tenant is not None and (
+        named not in {None, actor.tenant} or _is_operator_only_route()
+    ):
+        return WRONG_TENANT_MESSAGE
     return _deny_privilege_escalation(actor.token) if actor.token and needed is Role.ADMIN else None
 
 
 def _sufficient_scopes() -> set[str]:
     """Return the scopes of which a limited token needs one for this route."""
     if request.endpoint == "api.create_portal_link":
-        return {_required_scope(), PORTAL_LINKS}
+        return {_required_scope(), PORTAL_LINKS_SCOPE}
     return {_required_scope()}
 
 
@@ -314,16 +323,18 @@ def _deny_privilege_escalation(token: ApiToken) -> str | None:
     """Return a denial if the request would create a credential more powerful than its token."""
     if request.method != "POST":
         return None
-    action = action_name(request.method, str(request.url_rule), request.view_args or {})
-    if action in _GRANTS_A_USER and (token.scopes or token.expires_at):
+    action = audit_action_name(request.method, str(request.url_rule), request.view_args or {})
+    if action in _USER_GRANTING_ACTIONS and (token.scopes or token.expires_at):
         return "A user has neither scopes nor an expiry, so this needs a token without them."
     # Tokens without created_by are exempt, so that an upgrade does not break their portal links.
     if action == "tenant.portal_link" and token.scopes and token.created_by:
-        missing = ", ".join(each for each in customers.SCOPES if each not in token.scopes)
-        if missing and PORTAL_LINKS not in token.scopes:
+        missing = ", ".join(
+            each for each in customers.PORTAL_LINK_SCOPES if each not in token.scopes
+        )
+        if missing and PORTAL_LINKS_SCOPE not in token.scopes:
             return (
                 f"A portal link passes on scopes that this token lacks: {missing}."
-                f" Use a token with the scope {PORTAL_LINKS}."
+                f" Use a token with the scope {PORTAL_LINKS_SCOPE}."
             )
     return None
 
@@ -336,23 +347,27 @@ def authenticate() -> Actor | None:
     """
     header = request.headers.get("Authorization")
     if header is not None and not is_portal():
-        return _by_token(header)
-    return None if _is_api() else by_session()
+        return _actor_from_token(header)
+    return None if _is_api() else actor_from_session()
 
 
 def session_cookie() -> str | None:
     """Return this request's session cookie. In the portal, the key in the URL selects it."""
-    return tabs.cookie() if is_portal() else request.cookies.get(cookie_name(_COOKIE))
+    return (
+        tabs.current_session_cookie()
+        if is_portal()
+        else request.cookies.get(cookie_name(_SESSION_COOKIE))
+    )
 
 
-def by_session() -> Actor | None:
+def actor_from_session() -> Actor | None:
     """Look up the session cookie in the database, so that ending a session takes effect."""
     cookie = session_cookie()
     if not cookie:
         return None
     with transaction() as conn:  # also updates the session's last use
         user = None if is_portal() else logins.read_session(conn, cookie)
-        if is_portal() and (guest := logins.read_guest(conn, cookie)):
+        if is_portal() and (guest := logins.read_guest_session(conn, cookie)):
             role = Role(guest.role)
             return Actor(guest.id, guest.name, role, "guest", tenant=guest.tenant, guest=guest)
     if user is None:
@@ -363,13 +378,13 @@ def by_session() -> Actor | None:
 def session_key() -> bytes | None:
     """Return the database key of this request's session, if it has one."""
     cookie = session_cookie()
-    return logins.session_key(cookie) if cookie and g.actor.kind != "token" else None
+    return logins.hash_session_token(cookie) if cookie and g.actor.kind != "token" else None
 
 
-def access_key() -> bytes | None:
+def session_or_token_key() -> bytes | None:
     """Return the database key of this request's session or bound token."""
     if g.actor.token and g.actor.tenant is not None:
-        return accounts.token_key(request.headers["Authorization"].strip(), g.actor.token.role)
+        return accounts.token_hash_of(request.headers["Authorization"].strip(), g.actor.token.role)
     return session_key()
 
 
@@ -388,8 +403,10 @@ def begin_session(
         session.clear()
     if tenant is not None:
         session.update(rights)
-        _set_cookie(response, _COOKIE, token, SESSION_SECONDS, path=tabs.root_of(token))
-    _set_cookie(response, _COOKIE, token, SESSION_SECONDS)
+        _set_cookie(
+            response, _SESSION_COOKIE, token, SESSION_SECONDS, path=tabs.login_root_path(token)
+        )
+    _set_cookie(response, _SESSION_COOKIE, token, SESSION_SECONDS)
 
 
 def end_session() -> None:
@@ -399,9 +416,9 @@ def end_session() -> None:
             logins.log_out(conn, cookie)
 
 
-def forget_session(response: Response) -> None:
+def delete_session_cookies(response: Response) -> None:
     """Delete the session's cookies, and leave those of the portal's other logins."""
-    name = cookie_name(_COOKIE)
+    name = cookie_name(_SESSION_COOKIE)
     options = cookie_options()
     if is_portal():
         response.delete_cookie(name, httponly=True, **options | {"path": request.script_root})
@@ -411,29 +428,31 @@ def forget_session(response: Response) -> None:
     response.delete_cookie(name, httponly=True, **options)
 
 
-def remember_way_back(response: Response, token: str, return_url: str) -> None:
+def remember_return_url(response: Response, token: str, return_url: str) -> None:
     """Store a portal link's ``return_url`` in a cookie, for the "session ended" page."""
-    _set_cookie(response, "return", return_url, _RETURN_COOKIE_SECONDS, path=tabs.root_of(token))
+    _set_cookie(
+        response, "return", return_url, _RETURN_COOKIE_SECONDS, path=tabs.login_root_path(token)
+    )
 
 
-def way_back() -> str | None:
+def portal_return_url() -> str | None:
     """Return the URL of the portal's link back to the host application, if any."""
     guest = g.actor.guest if "actor" in g else None
     url = guest.return_url if guest else request.cookies.get(cookie_name("return"))
-    return url if url and is_on(url, ctx.settings.portal_origins) else None
+    return url if url and is_url_in_origins(url, ctx.settings.portal_origins) else None
 
 
-def set_probe(response: Response) -> None:
+def set_test_cookie(response: Response) -> None:
     """Set a test cookie on this login link's path, to detect whether a frame can store cookies.
 
     In a cross-site frame, WebKit sends cookies that earlier tabs set, but stores no new ones.
     """
-    _set_cookie(response, _PROBE_COOKIE, "1", _PROBE_SECONDS, path=_page_path())
+    _set_cookie(response, _TEST_COOKIE, "1", _TEST_COOKIE_SECONDS, path=_page_path())
 
 
-def has_lost_probe() -> bool:
+def has_lost_test_cookie() -> bool:
     """Return whether the form's page came with a probe cookie that the browser did not keep."""
-    return "probe" in request.form and cookie_name(_PROBE_COOKIE) not in request.cookies
+    return "probe" in request.form and cookie_name(_TEST_COOKIE) not in request.cookies
 
 
 def _set_cookie(response: Response, name: str, value: str, max_age: int, **more: str) -> None:
@@ -441,15 +460,15 @@ def _set_cookie(response: Response, name: str, value: str, max_age: int, **more:
     response.set_cookie(cookie_name(name), value, max_age=max_age, httponly=True, **options)
 
 
-def _by_token(header: str) -> Actor | None:
-    if header[: len(_BEARER)].lower() != _BEARER:
+def _actor_from_token(header: str) -> Actor | None:
+    if header[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
         return None
     with transaction() as conn:  # also updates the token's last use
-        token = accounts.read_token(conn, header[len(_BEARER) :].strip())
+        token = accounts.read_token(conn, header[len(_BEARER_PREFIX) :].strip())
     if token is None:
         return None
     scopes = None if token.scopes is None else tuple(token.scopes)
-    role = Role.ADMIN if token.role == CUSTOMER else Role(token.role)
+    role = Role.ADMIN if token.role == CUSTOMER_ROLE else Role(token.role)
     return Actor(token.id, token.name, role, "token", scopes, token.tenant, token=token)
 
 
@@ -459,18 +478,18 @@ def _required_scope() -> str:
     return rule.removeprefix("/api/v1").strip("/").partition("/")[0]
 
 
-def _is_for_operators() -> bool:
+def _is_operator_only_route() -> bool:
     """Return whether the route concerns the whole installation, or changes a tenant's settings."""
     if _required_scope() == "event-types":
-        return request.method not in _READS or not _is_api()
+        return request.method not in _READ_METHODS or not _is_api()
     changes_tenant = _required_scope() == "tenants" and (
-        request.method not in _READS or "/confirm/" in str(request.url_rule)
+        request.method not in _READ_METHODS or "/confirm/" in str(request.url_rule)
     )
     return changes_tenant or _INSTALLATION_WIDE_ROUTE.match(str(request.url_rule)) is not None
 
 
-def _note_origin() -> None:
-    ORIGIN.set(Origin(request_id(), request.remote_addr))
+def _set_audit_origin() -> None:
+    CURRENT_REQUEST_ORIGIN.set(RequestOrigin(request_id(), request.remote_addr))
 
 
 def _is_api() -> bool:
@@ -489,20 +508,20 @@ def _log_denied(actor: Actor, denial: str) -> None:
         log_action(
             conn,
             actor=str(actor),
-            action=action_name(request.method, rule, arguments),
-            target=clean_text(next(iter(ids), "-"), limit=100),
+            action=audit_action_name(request.method, rule, arguments),
+            target=escape_and_truncate(next(iter(ids), "-"), limit=100),
             params={"denied": denial},
             affected=0,
             outcome="denied",
         )
 
 
-def action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
+def audit_action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
     """Derive a route's audit log action, such as ``subscription.rotate_secret``, from its rule."""
     path = rule.removeprefix("/api/v1").removeprefix("/settings")
     words = []
     for word in path.strip("/").split("/"):
-        placeholder = _PLACEHOLDER.fullmatch(word)
+        placeholder = _PATH_PARAMETER_PATTERN.fullmatch(word)
         if placeholder is None:
             words.append(word)
         elif placeholder[1]:  # an any(...) converter, not an id
@@ -510,10 +529,10 @@ def action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
     subject, *rest = words
     if len(rest) > 1:  # acts on a sub-resource, as in payload.reveal
         return ".".join(rest)
-    noun = _SINGULAR.get(subject, subject.removesuffix("s"))
-    verb = rest[0] if rest else _METHOD_VERBS[method]
+    noun = _IRREGULAR_SINGULARS.get(subject, subject.removesuffix("s"))
+    verb = rest[0] if rest else _AUDIT_VERBS_BY_METHOD[method]
     if not rest and method == "POST":
-        verb = _CREATE_VERBS.get(subject, verb)
+        verb = _AUDIT_CREATE_VERBS.get(subject, verb)
     name = f"{noun}.{verb}".replace("-", "_")
     return _AUDIT_ACTION_ALIASES.get(name, name)
 
@@ -521,21 +540,21 @@ def action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
 # Single sign-on. A signed cookie holds the logins that this browser has begun, one for each tab.
 
 
-def pending_logins() -> dict[str, list[str]]:
+def pending_sso_logins() -> dict[str, list[str]]:
     """Return this browser's unfinished single sign-on logins by OAuth ``state``, oldest first."""
     cookie = request.cookies.get(cookie_name(_SSO_COOKIE), "")
     try:
-        return dict(_sso_signer().loads(cookie, max_age=_SSO_SECONDS))
+        return dict(_sso_signer().loads(cookie, max_age=_SSO_COOKIE_SECONDS))
     except BadData:
         return {}
 
 
-def keep_pending_logins(response: Response, pending: Mapping[str, list[str]]) -> None:
+def store_pending_sso_logins(response: Response, pending: Mapping[str, list[str]]) -> None:
     """Store as many of the newest logins as fit into the cookie."""
     kept = list(pending.items())
-    while len(value := _sso_signer().dumps(kept)) > _SSO_BYTES:
+    while len(value := _sso_signer().dumps(kept)) > _MAX_SSO_COOKIE_BYTES:
         del kept[0]
-    _set_cookie(response, _SSO_COOKIE, value, _SSO_SECONDS if kept else 0)
+    _set_cookie(response, _SSO_COOKIE, value, _SSO_COOKIE_SECONDS if kept else 0)
 
 
 def _sso_signer() -> URLSafeTimedSerializer:
@@ -546,16 +565,18 @@ def _sso_signer() -> URLSafeTimedSerializer:
 # failed logins by others do not throttle it. The cookie itself grants no access.
 
 
-def client() -> Client:
+def client_address_and_agent() -> ClientInfo:
     """Return this request's address and user agent."""
-    return Client(request.remote_addr, request.headers.get("User-Agent"))
+    return ClientInfo(request.remote_addr, request.headers.get("User-Agent"))
 
 
-def known_device() -> Device | None:
+def known_device() -> KnownBrowser | None:
     """Return the device in this request's cookie, or None if that is missing or invalid."""
     try:
-        user_id, id_ = _signer().loads(request.cookies.get(cookie_name(_DEVICE_COOKIE), ""))
-        return Device(UUID(user_id), str(id_))
+        user_id, id_ = _device_cookie_signer().loads(
+            request.cookies.get(cookie_name(_DEVICE_COOKIE), "")
+        )
+        return KnownBrowser(UUID(user_id), str(id_))
     except (BadData, TypeError, ValueError):
         return None
 
@@ -564,9 +585,9 @@ def remember_device(response: Response, user_id: UUID) -> None:
     """Mark this browser as a known device of the user."""
     known = known_device()
     id_ = known.id if known and known.user_id == user_id else secrets.token_urlsafe(16)
-    value = str(_signer().dumps([str(user_id), id_]))
-    _set_cookie(response, _DEVICE_COOKIE, value, _DEVICE_SECONDS)
+    value = str(_device_cookie_signer().dumps([str(user_id), id_]))
+    _set_cookie(response, _DEVICE_COOKIE, value, _DEVICE_COOKIE_SECONDS)
 
 
-def _signer() -> URLSafeSerializer:
+def _device_cookie_signer() -> URLSafeSerializer:
     return URLSafeSerializer(current_app.secret_key or "", salt="device")

@@ -76,14 +76,14 @@ class RequestContext(Context):
 
     @property
     def missing(self) -> set[str]:
-        return fleet.missing()
+        return fleet.missing_node_names()
 
     @property
     def sees_nodes(self) -> bool:
-        return database.sees_nodes()
+        return database.may_see_node_names()
 
     def nodes(self, tenant: str | None = None) -> Sequence[Node]:
-        return fleet.nodes(tenant)
+        return fleet.nodes_for_request(tenant)
 
     def each(
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
@@ -94,33 +94,33 @@ class RequestContext(Context):
         return fleet.on(node)
 
     def use(self, node: Node | None) -> None:
-        fleet.use(node)
+        fleet.use_node(node)
 
     def use_owner(self) -> None:
-        fleet.use_owner()
+        fleet.use_owner_node()
 
     def lender(self) -> edits.Lend:
-        return partial(_lend, pools())
+        return partial(_borrow_node_connection, pools())
 
     def read_copied(self, work: Callable[[Connection[Any]], T]) -> T:
-        return fleet.failing_over(lambda: work(database.connection()))
+        return fleet.run_with_failover(lambda: work(database.connection()))
 
     def note_homes(self, homes: Mapping[str | None, Node | None]) -> None:
         for tenant, node in homes.items():
             if tenant and node:
-                pools().note_home(tenant, node)
+                pools().remember_tenant_node(tenant, node)
             elif tenant:
                 pools().homes.pop(tenant, None)
 
     def node_away(self, *names: str) -> NodeAwayError:
-        return database.node_away(*names)
+        return database.node_unreachable_error(*names)
 
-    def report_lag(self, outcome: edits.Outcome) -> None:
+    def report_lag(self, outcome: edits.PropagationResult) -> None:
         for name in outcome.behind:
             log.warning("copies.behind node=%s", name)
         if not (names := outcome.not_in_force):
             return
-        fleet.note_not_in_force(names)
+        fleet.note_edit_pending_on_nodes(names)
         if request.blueprint != "api":
             where = f" on node {' and '.join(names)}" if self.sees_nodes else ""
             flash(
@@ -131,10 +131,10 @@ class RequestContext(Context):
             )
 
 
-def _lend(known: Pools, node: Node) -> AbstractContextManager[Connection[Any]]:
+def _borrow_node_connection(known: Pools, node: Node) -> AbstractContextManager[Connection[Any]]:
     if known.is_away(node):
         raise OutageError
-    return known.borrow(node)
+    return known.borrow_connection(node)
 
 
 ctx: Final = RequestContext()

@@ -22,7 +22,7 @@ from psycopg import Connection
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import transaction
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import FAILURES, current_node
+from fencepost.dashboard.db.pools import DATABASE_ERRORS, current_node
 from fencepost.dashboard.runtime import runtime
 from fencepost.errors import (
     ConflictError,
@@ -39,7 +39,7 @@ from fencepost.store.fleet import Node
 log = logging.getLogger(__name__)
 
 HEADER: Final = "Idempotency-Key"
-CREATING: Final = frozenset(
+ROUTES_ACCEPTING_KEY: Final = frozenset(
     {
         "api.add_event_type",
         "api.add_user",
@@ -63,13 +63,13 @@ CREATING: Final = frozenset(
 Publishing is not listed, since an event stores its own idempotency key.
 """
 
-_CLAIM: Final = "fencepost.claim"
-_WAIT_SECONDS: Final = 10.0
+_CLAIM_ENVIRON_KEY: Final = "fencepost.claim"
+_RESPONSE_WAIT_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.05
 _RESPONSE_LOST_AFTER: Final = timedelta(minutes=1)
 
 
-class _Claim(NamedTuple):
+class _ClaimedKey(NamedTuple):
     key: idempotency.Key
     node: Node | None
 
@@ -108,11 +108,11 @@ def claim(conn: Connection[Any]) -> None:
 
     If the key was already used, raise KeyUsedError, or for a form ConflictError.
     """
-    if request.endpoint in CREATING and (text := _read_key_and_check_param()):
+    if request.endpoint in ROUTES_ACCEPTING_KEY and (text := _read_key_and_check_param()):
         # Prefix a customer's keys, so that they cannot collide with those that the application's
         # backend uses for the same tenant.
         key = idempotency.Key(g.actor.tenant, f"customer {text}" if g.actor.is_customer else text)
-        request.environ[_CLAIM] = _Claim(key, current_node())
+        request.environ[_CLAIM_ENVIRON_KEY] = _ClaimedKey(key, current_node())
         if not idempotency.claim(conn, key):
             raise KeyUsedError
     elif request.blueprint != "api" and "once" in request.form:
@@ -124,29 +124,29 @@ def claim(conn: Connection[Any]) -> None:
 
 def store_response(response: Response) -> Response:
     """Store the response of a call that claimed a key and succeeded."""
-    claimed: _Claim | None = request.environ.pop(_CLAIM, None)
+    claimed: _ClaimedKey | None = request.environ.pop(_CLAIM_ENVIRON_KEY, None)
     if claimed is None or response.status_code not in range(200, 300):
         return response
     answer = {
-        "request": _fingerprint(),
+        "request": _request_fingerprint(),
         "status": response.status_code,
         "location": response.location,
         "body": response.get_data(as_text=True),
     }
     try:
         with fleet.on(claimed.node), transaction() as conn:
-            idempotency.save(
+            idempotency.save_response(
                 conn, runtime().endpoint_keyring, claimed.key, json.dumps(answer).encode()
             )
-    except FAILURES as error:  # the caller still gets the response; only a retry cannot
+    except DATABASE_ERRORS as error:  # the caller still gets the response; only a retry cannot
         log.warning("api.answer_not_kept error=%r", " ".join(str(error).split()))
     return response
 
 
 def first_response() -> Response:
     """Return the stored response for this request's key, waiting for the first call to finish."""
-    answer = json.loads(_wait_for_response(request.environ.pop(_CLAIM)))
-    if answer["request"] != _fingerprint():
+    answer = json.loads(_wait_for_response(request.environ.pop(_CLAIM_ENVIRON_KEY)))
+    if answer["request"] != _request_fingerprint():
         raise IdempotencyConflictError("This idempotency key was used before, for another request.")
     response = Response(answer["body"], answer["status"], mimetype="application/json")
     response.headers["Idempotent-Replayed"] = "true"
@@ -155,12 +155,14 @@ def first_response() -> Response:
     return response
 
 
-def _wait_for_response(claimed: _Claim) -> bytes:
-    until = time.monotonic() + _WAIT_SECONDS
+def _wait_for_response(claimed: _ClaimedKey) -> bytes:
+    until = time.monotonic() + _RESPONSE_WAIT_SECONDS
     with suppress(KeyUnavailableError, UndecryptableError):
         while True:
             with fleet.on(claimed.node), transaction() as conn:
-                answer, age = idempotency.read(conn, runtime().endpoint_keyring, claimed.key)
+                answer, age = idempotency.read_response(
+                    conn, runtime().endpoint_keyring, claimed.key
+                )
             if answer is not None:
                 return answer
             if age > _RESPONSE_LOST_AFTER:
@@ -175,7 +177,7 @@ def _wait_for_response(claimed: _Claim) -> bytes:
     )
 
 
-def _fingerprint() -> str:
+def _request_fingerprint() -> str:
     # A new token or portal link depends on its creator's permissions, so only the same creator may
     # get the stored response.
     is_credential = request.endpoint in {"api.create_token", "api.create_portal_link"}

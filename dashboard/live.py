@@ -20,11 +20,11 @@ from psycopg import Connection as Driver
 from sqlalchemy import Engine, func, select
 from sqlalchemy.engine import Connection
 
-from fencepost.dashboard.db.database import driver, errors_as_ours
+from fencepost.dashboard.db.database import translating_db_errors, unwrap_psycopg_connection
 from fencepost.dashboard.db.models import Delivery, FencedWrite, Replay
 from fencepost.dashboard.db.pools import OutageError, Pools
 from fencepost.errors import FencepostError
-from fencepost.store.access.logins import list_open
+from fencepost.store.access.logins import filter_valid_token_hashes
 from fencepost.store.each_node import merge_by_key
 from fencepost.store.fleet import Node
 from fencepost.store.history import changes
@@ -34,9 +34,9 @@ log = logging.getLogger(__name__)
 
 _FAILURE_BACKOFF_SECONDS: Final = 5.0
 _NODE_POLL_WAIT_SECONDS: Final = 0.2  # a later poll collects the result of a node that takes longer
-DELIVERY: Final = "delivery:"
-REPLAY: Final = "replay:"
-_FENCED_COUNT: Final = (
+DELIVERY_TOPIC_PREFIX: Final = "delivery:"
+REPLAY_TOPIC_PREFIX: Final = "replay:"
+_FENCED_WRITES_SUBQUERY: Final = (
     select(func.count())
     .where(FencedWrite.delivery_id == Delivery.id)
     .correlate(Delivery)
@@ -51,7 +51,7 @@ _Watched = dict[UUID, tuple[tuple[object, ...], dict[str, Any]]]
 
 
 @dataclass(eq=False, slots=True)
-class Viewer:
+class OpenStream:
     """One open stream: the topics it watches and the signals it has yet to send."""
 
     topics: frozenset[str]
@@ -70,7 +70,7 @@ class Viewer:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class PollQuery:
     """The combined query of all viewers."""
 
     deliveries: frozenset[UUID] = frozenset()
@@ -81,7 +81,7 @@ class Wanted:
 
 
 @dataclass(frozen=True, slots=True)
-class Trail:
+class TrailChanges:
     """A summary of new trail rows."""
 
     moved: bool = False
@@ -90,17 +90,17 @@ class Trail:
     tenants: Mapping[str, Sequence[int]] = field(default_factory=dict)
     is_full: bool = field(default=False, compare=False)  # too many new rows to count them by tenant
 
-    def of(self, tenant: str | None) -> Trail:
+    def of(self, tenant: str | None) -> TrailChanges:
         """Return the part that concerns a tenant."""
         if tenant is None:
             return self
         if self.is_full:
-            return Trail(moved=True, queue_changed=True)
+            return TrailChanges(moved=True, queue_changed=True)
         died, left = self.tenants.get(tenant, (0, 0))
-        return Trail(tenant in self.tenants, died, died > 0 or left > 0)
+        return TrailChanges(tenant in self.tenants, died, died > 0 or left > 0)
 
     @classmethod
-    def merged(cls, parts: Sequence[Trail]) -> Trail:
+    def merged(cls, parts: Sequence[TrailChanges]) -> TrailChanges:
         """Return the summary of several nodes."""
         return cls(
             any(part.moved for part in parts),
@@ -115,14 +115,14 @@ class Trail:
 
 
 @dataclass(frozen=True, slots=True)
-class Poll:
+class PollResult:
     """The result of one poll."""
 
     now: datetime | None  # by the database's clock; None if no node responded in time
     mark: int | None  # the trail position to resume from; None in a fleet
-    trail: Trail = field(default_factory=Trail)  # since the previous poll
+    trail: TrailChanges = field(default_factory=TrailChanges)  # since the previous poll
     # The changes since Wanted.since; None if not requested, or if too many rows changed.
-    resumed: Trail | None = None
+    resumed: TrailChanges | None = None
     watched: Mapping[UUID, Mapping[str, Any]] = field(default_factory=dict)
     changed: frozenset[UUID] = frozenset()
     over: frozenset[bytes] = frozenset()  # sessions that have ended
@@ -130,7 +130,7 @@ class Poll:
 
 
 @dataclass(frozen=True, slots=True)
-class Update:
+class StreamUpdate:
     """Signals for a stream to send. A stream that resumes from ``mark`` misses nothing."""
 
     signals: Signals = field(default_factory=dict)
@@ -138,16 +138,16 @@ class Update:
     is_over: bool = False
 
 
-class Hub:
+class StreamHub:
     """Polls every ``interval`` seconds while any stream is open, for up to ``limit`` streams."""
 
     def __init__(
-        self, source: DatabaseSource | FleetSource, *, limit: int = 40, interval: float = 0.5
+        self, source: DatabasePoller | FleetPoller, *, limit: int = 40, interval: float = 0.5
     ) -> None:
         self._source = source
         self._limit = limit
         self._interval = interval
-        self._viewers: set[Viewer] = set()
+        self._viewers: set[OpenStream] = set()
         self._changed = threading.Condition()
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
@@ -160,7 +160,7 @@ class Hub:
         mark: int | None = None,
         session: bytes | None = None,
         tenant: str | None = None,
-    ) -> Viewer | None:
+    ) -> OpenStream | None:
         """Open a stream, or return None if this process is at its limit or stopping.
 
         ``mark`` is the id of the last event the page received from any process. If it is missing or
@@ -173,7 +173,7 @@ class Hub:
             bound = [one.tenant for one in self._viewers if one.tenant]
             if tenant and (bound.count(tenant) >= self._limit / 4 or len(bound) >= self._limit / 2):
                 return None
-            viewer = Viewer(topics, mark=mark, session=session, tenant=tenant)
+            viewer = OpenStream(topics, mark=mark, session=session, tenant=tenant)
             self._viewers.add(viewer)
             if self._thread is None:  # started lazily, because threads do not survive a fork
                 self._thread = threading.Thread(target=self._run, name="live-hub", daemon=True)
@@ -181,12 +181,12 @@ class Hub:
             self._changed.notify_all()
             return viewer
 
-    def leave(self, viewer: Viewer) -> None:
+    def leave(self, viewer: OpenStream) -> None:
         """Close a stream; closing it twice does nothing."""
         with self._changed:
             self._viewers.discard(viewer)
 
-    def wait(self, viewer: Viewer, *, seconds: float) -> Update:
+    def wait(self, viewer: OpenStream, *, seconds: float) -> StreamUpdate:
         """Wait for the viewer's signals and consume them."""
         with self._changed:
             self._changed.wait_for(
@@ -195,7 +195,7 @@ class Hub:
             )
             events = viewer.pending
             viewer.pending = {}
-            return Update(events, viewer.mark, viewer.is_over or self._stopping.is_set())
+            return StreamUpdate(events, viewer.mark, viewer.is_over or self._stopping.is_set())
 
     def now(self) -> datetime | None:
         """Estimate the database's current time, or return None before the first poll."""
@@ -235,10 +235,10 @@ class Hub:
         with self._changed:
             self._changed.notify_all()
 
-    def _poll(self, viewers: tuple[Viewer, ...]) -> bool:
+    def _poll(self, viewers: tuple[OpenStream, ...]) -> bool:
         """Poll once and queue each viewer's signals. Return False if the poll failed."""
         try:
-            poll = self._source.look(wanted_by(viewers))
+            poll = self._source.look(combine_stream_queries(viewers))
         except Exception as error:  # if this thread died, every page would freeze
             is_outage = isinstance(error, FencepostError)
             log.warning("live.look_failed reason=%s", error, exc_info=not is_outage)
@@ -252,7 +252,7 @@ class Hub:
             self._clock = (poll.now, time.monotonic())
         with self._changed:
             for viewer in viewers:
-                viewer.pending.update(signals(poll, viewer))
+                viewer.pending.update(signals_for_stream(poll, viewer))
                 viewer.is_new = False
                 viewer.mark = poll.mark
                 viewer.is_over |= viewer.session in poll.over
@@ -260,7 +260,7 @@ class Hub:
         return True
 
 
-class DatabaseSource:
+class DatabasePoller:
     """Polls the trail and the watched rows, holding a pooled connection for a few milliseconds."""
 
     def __init__(self, engine: Engine) -> None:
@@ -272,23 +272,29 @@ class DatabaseSource:
         self._last: Changes | None = None
         self._watched: dict[UUID, tuple[object, ...]] = {}
 
-    def look(self, wanted: Wanted) -> Poll:
+    def look(self, wanted: PollQuery) -> PollResult:
         """Return the changes since the last poll, or raise ``DatabaseUnavailableError``."""
-        with errors_as_ours(), self._engine.connect() as conn:
-            new = changes.read_changes(driver(conn), self._last, by_tenant=wanted.by_tenant)
+        with translating_db_errors(), self._engine.connect() as conn:
+            new = changes.read_changes(
+                unwrap_psycopg_connection(conn), self._last, by_tenant=wanted.by_tenant
+            )
             # Read this second, so that a resuming viewer misses nothing between the two reads.
-            resumed = _resume(driver(conn), wanted)
+            resumed = _read_missed_changes(unwrap_psycopg_connection(conn), wanted)
             deliveries = _read_deliveries(conn, wanted.deliveries)
             replays = _read_replays(conn, wanted.replays)
-            is_open = list_open(driver(conn), wanted.sessions) if wanted.sessions else frozenset()
+            is_open = (
+                filter_valid_token_hashes(unwrap_psycopg_connection(conn), wanted.sessions)
+                if wanted.sessions
+                else frozenset()
+            )
         state = {id_: state for id_, (state, _) in (deliveries | replays).items()}
         changed = {id_ for id_ in state if state[id_] != self._watched.get(id_)}
         self._last = new
         self._watched = state
-        return Poll(
+        return PollResult(
             now=new.now,
             mark=new.mark,
-            trail=_trail(new),
+            trail=_summarize_changes(new),
             resumed=resumed,
             watched={id_: data for id_, (_, data) in (deliveries | replays).items()},
             changed=frozenset(changed),
@@ -302,16 +308,16 @@ class _NodePoller:
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
-        self._source = DatabaseSource(pools.engine(node))
-        self._poll: Future[Poll] | None = None
+        self._source = DatabasePoller(pools.engine(node))
+        self._poll: Future[PollResult] | None = None
         self.rests_until = 0.0
         self.has_baseline = False
 
-    def begin(self, wanted: Wanted) -> Future[Poll] | None:
+    def begin(self, wanted: PollQuery) -> Future[PollResult] | None:
         """Start a poll, unless the previous poll's result has not been collected yet."""
         if self._poll is not None:
             return None
-        poll: Future[Poll] = Future()
+        poll: Future[PollResult] = Future()
         self._poll = poll
 
         def run() -> None:
@@ -323,7 +329,7 @@ class _NodePoller:
         threading.Thread(target=run, name=f"live {self._node.name}", daemon=True).start()
         return poll
 
-    def collect(self) -> Poll | None:
+    def collect(self) -> PollResult | None:
         """Return the poll if it has succeeded."""
         if self._poll is None or not self._poll.done():
             return None
@@ -344,11 +350,11 @@ class _NodePoller:
         return None
 
 
-class FleetSource:
+class FleetPoller:
     """Polls all nodes of a fleet concurrently, or the single database if there is no fleet."""
 
     def __init__(self, entry: Engine, pools: Pools) -> None:
-        self._single = DatabaseSource(entry)
+        self._single = DatabasePoller(entry)
         self._pools = pools
         self._followers: dict[Node, _NodePoller] = {}
 
@@ -362,7 +368,7 @@ class FleetSource:
         """For each reachable node's name, whether its last poll succeeded."""
         return {node.name: one.has_baseline for node, one in self._followers.items()}
 
-    def look(self, wanted: Wanted) -> Poll:
+    def look(self, wanted: PollQuery) -> PollResult:
         """Return the changes that nodes have reported since the last poll."""
         before = self.followed
         fleet = self._pools.fleet()
@@ -375,19 +381,19 @@ class FleetSource:
             return replace(self._single.look(wanted), has_gap=bool(before))
         fresh = self._poll_nodes(replace(wanted, since=None))
         polls = [poll for follower in self._followers.values() if (poll := follower.collect())]
-        return Poll(
+        return PollResult(
             now=fresh[0].now if fresh else None,
             mark=None,
-            trail=Trail.merged([poll.trail for poll in polls]),
-            watched=merge_by_key(_merge_watched, (poll.watched for poll in polls)),
+            trail=TrailChanges.merged([poll.trail for poll in polls]),
+            watched=merge_by_key(_merge_rows_across_nodes, (poll.watched for poll in polls)),
             changed=frozenset(id_ for poll in polls for id_ in poll.changed),
             over=frozenset(session for poll in polls for session in poll.over),
             has_gap=self.followed != before,
         )
 
-    def _poll_nodes(self, wanted: Wanted) -> list[Poll]:
+    def _poll_nodes(self, wanted: PollQuery) -> list[PollResult]:
         """Start a poll on each node that is due, and return those that succeed in time."""
-        begun: list[Future[Poll]] = []
+        begun: list[Future[PollResult]] = []
         for follower in self._followers.values():
             if follower.rests_until < time.monotonic():
                 begun += filter(None, [follower.begin(wanted)])
@@ -397,7 +403,7 @@ class FleetSource:
         return [one.result() for one in begun if one.done() and not one.exception()]
 
 
-def _merge_watched(same: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
+def _merge_rows_across_nodes(same: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
     """Sum a replay's counts over nodes, or pick the newer row of a delivery that is on two."""
     if "seq" in same[0]:
         return max(same, key=lambda data: data["seq"])
@@ -409,9 +415,13 @@ def _read_deliveries(conn: Connection, ids: frozenset[UUID]) -> _Watched:
     if not ids:
         return {}
     rows = conn.execute(
-        select(Delivery.id, Delivery.seq, Delivery.current_state, _FENCED_COUNT.label("fenced"))
-        .where(Delivery.id.in_(ids))
-    )  # fmt: skip
+        select(
+            Delivery.id,
+            Delivery.seq,
+            Delivery.current_state,
+            _FENCED_WRITES_SUBQUERY.label("fenced"),
+        ).where(Delivery.id.in_(ids))
+    )
     return {
         row.id: (
             (row.seq, row.fenced),
@@ -441,31 +451,31 @@ def _read_replays(conn: Connection, ids: frozenset[UUID]) -> _Watched:
     }
 
 
-def _resume(conn: Driver[Any], wanted: Wanted) -> Trail | None:
+def _read_missed_changes(conn: Driver[Any], wanted: PollQuery) -> TrailChanges | None:
     if wanted.since is None:
         return None
-    new = changes.read_since(conn, wanted.since, by_tenant=wanted.by_tenant)
-    return None if new is None else _trail(new)
+    new = changes.read_changes_since(conn, wanted.since, by_tenant=wanted.by_tenant)
+    return None if new is None else _summarize_changes(new)
 
 
-def _trail(new: Changes) -> Trail:
-    return Trail(new.moved, new.died, new.queue_changed, new.tenants, new.is_full)
+def _summarize_changes(new: Changes) -> TrailChanges:
+    return TrailChanges(new.moved, new.died, new.queue_changed, new.tenants, new.is_full)
 
 
-def wanted_by(viewers: Sequence[Viewer]) -> Wanted:
+def combine_stream_queries(viewers: Sequence[OpenStream]) -> PollQuery:
     """Combine the viewers' queries. Resuming viewers share the oldest mark."""
     none: frozenset[UUID] = frozenset()
     marks = [viewer.mark for viewer in viewers if viewer.is_new and viewer.mark is not None]
-    return Wanted(
-        deliveries=none.union(*(viewer.ids(DELIVERY) for viewer in viewers)),
-        replays=none.union(*(viewer.ids(REPLAY) for viewer in viewers)),
+    return PollQuery(
+        deliveries=none.union(*(viewer.ids(DELIVERY_TOPIC_PREFIX) for viewer in viewers)),
+        replays=none.union(*(viewer.ids(REPLAY_TOPIC_PREFIX) for viewer in viewers)),
         sessions=frozenset(viewer.session for viewer in viewers if viewer.session is not None),
         since=min(marks, default=None),
         by_tenant=any(viewer.tenant for viewer in viewers),
     )
 
 
-def signals(poll: Poll, viewer: Viewer) -> dict[str, Mapping[str, Any]]:
+def signals_for_stream(poll: PollResult, viewer: OpenStream) -> dict[str, Mapping[str, Any]]:
     """Select the signals for one viewer.
 
     A resuming viewer always gets its delivery and replay, whose pages show more than the trail.
@@ -479,10 +489,10 @@ def signals(poll: Poll, viewer: Viewer) -> dict[str, Mapping[str, Any]]:
         events["overview"] = {}
     if trail.queue_changed and "dlq" in viewer.topics:
         events["dlq"] = {"delta": trail.died}
-    for name, prefix in (("delivery", DELIVERY), ("replay", REPLAY)):
+    for name, prefix in (("delivery", DELIVERY_TOPIC_PREFIX), ("replay", REPLAY_TOPIC_PREFIX)):
         watched = viewer.ids(prefix) & poll.watched.keys()
         # Any trail change may be a failure that a replay's page lists, so refresh that page.
-        is_stale = viewer.is_new or (prefix == REPLAY and trail.moved)
+        is_stale = viewer.is_new or (prefix == REPLAY_TOPIC_PREFIX and trail.moved)
         for id_ in sorted(watched if is_stale else watched & poll.changed):
             events[name] = poll.watched[id_]
     return events

@@ -14,18 +14,18 @@ from flask import Flask, Response, current_app, g, has_request_context, request
 
 from fencepost.dashboard.access.cursors import TenantCursors
 from fencepost.dashboard.db.database import Replica
-from fencepost.dashboard.live import Hub
-from fencepost.deliveries.filters import Cursors
+from fencepost.dashboard.live import StreamHub
+from fencepost.deliveries.filters import CursorCodec
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 
-PORTAL: Final = "/portal"
+PORTAL_PATH: Final = "/portal"
 # A key of the WSGI environment; its value is the portal's path.
-IN_PORTAL: Final = "fencepost.portal"
-_CROSS_SITE_ATTRIBUTES: Final = frozenset({"Secure", "SameSite=None", "Partitioned"})
-_LOOPBACK: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
-_WORDS: Final = {
+PORTAL_ENVIRON_KEY: Final = "fencepost.portal"
+_CROSS_SITE_COOKIE_FLAGS: Final = frozenset({"Secure", "SameSite=None", "Partitioned"})
+_LOOPBACK_HOST_PATTERN: Final = re.compile(r"((.+\.)?localhost|127(\.\d+){3}|\[::1\])(:\d+)?")
+_PORTAL_VOCABULARY: Final = {
     "subscription": "endpoint",
     "a subscription": "an endpoint",
     "subscriptions": "endpoints",
@@ -37,7 +37,9 @@ _WORDS: Final = {
     "a tenant": "an account",
     "an operator": "support",
 }
-_NOUNS: Final = re.compile(rf"\B'[^']*'|(?<!\S)({'|'.join(_WORDS)})\b(?![.-]\w)", re.IGNORECASE)
+_REWORDED_NOUNS_PATTERN: Final = re.compile(
+    rf"\B'[^']*'|(?<!\S)({'|'.join(_PORTAL_VOCABULARY)})\b(?![.-]\w)", re.IGNORECASE
+)
 T = TypeVar("T")
 
 
@@ -49,14 +51,14 @@ class Runtime:
     keyring: Keyring = field(repr=False)
     endpoint_keyring: Keyring = field(repr=False)
     secret: bytes = field(repr=False)
-    hub: Hub = field(repr=False)
+    hub: StreamHub = field(repr=False)
     coalescer: Coalescer[Response] = field(repr=False)
     replica: Replica = field(repr=False)
 
-    def cursors(self) -> Cursors:
+    def pagination_cursors(self) -> CursorCodec:
         """Return the pagination cursors for this request's actor."""
         tenant = g.actor.tenant
-        return Cursors(self.secret) if tenant is None else TenantCursors(self.secret, tenant)
+        return CursorCodec(self.secret) if tenant is None else TenantCursors(self.secret, tenant)
 
     def producer(self) -> Producer:
         """Return a producer with this process's settings."""
@@ -87,12 +89,12 @@ def base_url() -> str:
 
 def is_portal() -> bool:
     """Return whether this request is for the customers' portal."""
-    return has_request_context() and IN_PORTAL in request.environ
+    return has_request_context() and PORTAL_ENVIRON_KEY in request.environ
 
 
 def portal_root() -> str:
     """Return the path of the portal, without the part that names a login."""
-    return str(request.environ.get(IN_PORTAL, request.script_root + PORTAL))
+    return str(request.environ.get(PORTAL_ENVIRON_KEY, request.script_root + PORTAL_PATH))
 
 
 def site_root() -> str:
@@ -110,22 +112,22 @@ def is_public_docs() -> bool:
     return request.blueprint == "docs" and runtime().settings.public_docs
 
 
-def word(noun: str) -> str:
+def noun_for_audience(noun: str) -> str:
     """Return the customer's word for one of our nouns in the portal, and the noun elsewhere."""
     if not is_portal():
         return noun
-    theirs = _WORDS.get(noun.lower(), noun)
+    theirs = _PORTAL_VOCABULARY.get(noun.lower(), noun)
     return theirs[:1].upper() + theirs[1:] if noun[:1].isupper() else theirs
 
 
-def type_name(event_type: str) -> str:
+def event_type_display_name(event_type: str) -> str:
     """Return an event type's display name. The portal uses the name that customers are sent."""
     return runtime().settings.conventions.for_customer(event_type) if is_portal() else event_type
 
 
-def reword(message: str) -> str:
+def reword_for_portal(message: str) -> str:
     """Replace our nouns in a message with the customer's words, except inside quotes."""
-    return _NOUNS.sub(lambda found: word(found[0]), message)
+    return _REWORDED_NOUNS_PATTERN.sub(lambda found: noun_for_audience(found[0]), message)
 
 
 def cookie_prefix() -> str:
@@ -146,7 +148,8 @@ def cookie_options() -> dict[str, Any]:
     """Return the attributes of login cookies, whose path hides them from other apps on the host.
 
     A cross-site frame keeps only partitioned cookies, which must be ``Secure``. Over plain HTTP,
-    browsers accept that only from localhost, and WebKit never does: see ``add_plain_cookies``.
+    browsers accept that only from localhost, and WebKit never does: see
+    ``add_unpartitioned_cookies``.
     """
     is_partitioned = is_portal() and (request.is_secure or _is_framed_locally())
     return {
@@ -157,7 +160,7 @@ def cookie_options() -> dict[str, Any]:
     }
 
 
-def add_plain_cookies(_app: Flask, response: Response) -> None:
+def add_unpartitioned_cookies(_app: Flask, response: Response) -> None:
     """Over plain HTTP, repeat each partitioned cookie as an ordinary one, which WebKit accepts.
 
     A request does not show which kind its browser accepts. A browser that accepts both just stores
@@ -168,21 +171,23 @@ def add_plain_cookies(_app: Flask, response: Response) -> None:
     for cookie in response.headers.getlist("Set-Cookie"):
         parts = cookie.split("; ")
         if "Partitioned" in parts:
-            kept = [part for part in parts if part not in _CROSS_SITE_ATTRIBUTES]
+            kept = [part for part in parts if part not in _CROSS_SITE_COOKIE_FLAGS]
             response.headers.add("Set-Cookie", "; ".join([*kept, "SameSite=Lax"]))
 
 
 def _is_framed_locally() -> bool:
-    return bool(runtime().settings.portal_origins and _LOOPBACK.fullmatch(request.host))
+    return bool(
+        runtime().settings.portal_origins and _LOOPBACK_HOST_PATTERN.fullmatch(request.host)
+    )
 
 
-def is_below(path: str, prefix: str) -> bool:
+def is_path_under(path: str, prefix: str) -> bool:
     """Return whether ``path`` is ``prefix`` or a path under it."""
     return f"{path}/".startswith(f"{prefix}/")
 
 
 @dataclass(eq=False, slots=True)
-class _Group(Generic[T]):
+class _CoalescedCall(Generic[T]):
     """The callers waiting for one key."""
 
     waiters: int = 0
@@ -200,12 +205,12 @@ class Coalescer(Generic[T]):
     def __init__(self, delay: Callable[[], float]) -> None:
         self._delay: Final = delay
         self._lock: Final = threading.Lock()
-        self._groups: Final[dict[Hashable, _Group[T]]] = {}
+        self._groups: Final[dict[Hashable, _CoalescedCall[T]]] = {}
 
     def ask(self, key: Hashable, work: Callable[[], T]) -> T:
         """Return the result, or raise the error, of a ``work()`` that starts after this call."""
         with self._lock:
-            group = self._groups.setdefault(key, _Group())
+            group = self._groups.setdefault(key, _CoalescedCall())
             group.waiters += 1
             is_first = group.pending is None
             future = group.pending = group.pending or Future()
@@ -219,7 +224,7 @@ class Coalescer(Generic[T]):
                 if not group.waiters:
                     del self._groups[key]
 
-    def _run(self, group: _Group[T], future: Future[T], work: Callable[[], T]) -> None:
+    def _run(self, group: _CoalescedCall[T], future: Future[T], work: Callable[[], T]) -> None:
         threading.Event().wait(self._delay())
         with group.running:
             with self._lock:

@@ -22,24 +22,24 @@ from fencepost.access.accounts import SESSION_SECONDS
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.runtime import (
-    PORTAL,
-    add_plain_cookies,
+    PORTAL_PATH,
+    add_unpartitioned_cookies,
     cookie_name,
     cookie_options,
-    is_below,
+    is_path_under,
     is_portal,
     is_public_docs,
     runtime,
 )
 from fencepost.dashboard.ui.branding import logo_origin
-from fencepost.dashboard.ui.errors import entrance, error_page
+from fencepost.dashboard.ui.errors import error_page, portal_logged_out_page
 from fencepost.dashboard.ui.htmx import is_htmx
 
 csrf = CSRFProtect()
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _ALLOWED_FETCH_SITES: Final = frozenset({"same-origin", "none"})
-_PREFIX: Final = re.compile(r"(/(?!\.\.?(/|$))[\w.~:@+=-]+)+", re.ASCII)
+_SAFE_PATH_PREFIX_PATTERN: Final = re.compile(r"(/(?!\.\.?(/|$))[\w.~:@+=-]+)+", re.ASCII)
 """A path that needs no quoting in a link or a cookie, and cannot name another site."""
 CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:;"
@@ -48,7 +48,7 @@ CONTENT_SECURITY_POLICY: Final = (
 )
 
 
-class FormCookie(SecureCookieSessionInterface):
+class CsrfCookie(SecureCookieSessionInterface):
     """The signed cookie that CSRF tokens are checked against. It is separate from the login."""
 
     def get_cookie_name(self, app: Flask) -> str:  # noqa: ARG002
@@ -74,19 +74,19 @@ class FormCookie(SecureCookieSessionInterface):
 
 def protect_forms(app: Flask) -> None:
     """Check the origin and then the token of every request that changes something."""
-    app.session_interface = FormCookie()
+    app.session_interface = CsrfCookie()
     app.config.update(
         SESSION_COOKIE_HTTPONLY=True,
-        WTF_CSRF_CHECK_DEFAULT=False,  # see _check_token
+        WTF_CSRF_CHECK_DEFAULT=False,  # see _check_csrf_token
         WTF_CSRF_TIME_LIMIT=SESSION_SECONDS,  # a login lasts no longer
         WTF_CSRF_SSL_STRICT=False,  # the origin check below is stricter and needs no Referer
     )
     app.before_request(refuse_foreign_origins)
     csrf.init_app(app)
-    app.jinja_env.globals["csrf_token"] = _form_token
-    app.context_processor(lambda: {"csrf_token": _form_token})
-    app.before_request(_check_token)
-    app.register_error_handler(CSRFError, refuse_token)
+    app.jinja_env.globals["csrf_token"] = _csrf_token
+    app.context_processor(lambda: {"csrf_token": _csrf_token})
+    app.before_request(_check_csrf_token)
+    app.register_error_handler(CSRFError, csrf_failure_response)
 
 
 def refuse_foreign_origins() -> None:
@@ -110,7 +110,7 @@ def _is_same_origin(origin: str) -> bool:
     return (theirs.scheme, theirs.netloc) == (ours.scheme, ours.netloc)
 
 
-def _form_token() -> str:
+def _csrf_token() -> str:
     if is_portal():
         return tabs.form_token() or str(generate_csrf())
     # Reuse the token that Flask-WTF cached in g: a page may have a hundred forms.
@@ -122,14 +122,14 @@ def _form_token() -> str:
     return str(generate_csrf())
 
 
-def _check_token() -> None:
+def _check_csrf_token() -> None:
     """Refuse writes without a valid CSRF token, and htmx reads from a page of another login."""
     if request.endpoint is None or request.blueprint == "api":
         return
     if _uses_portal_link():
         # A portal link is itself secret, so only check that cookies work. A CSRF token would fail
         # when several frames load at once and overwrite each other's.
-        if not session or auth.has_lost_probe():
+        if not session or auth.has_lost_test_cookie():
             raise CSRFError
         return
     token = request.headers.get("X-CSRF-Token", "")
@@ -149,23 +149,23 @@ def _uses_portal_link() -> bool:
     return is_portal() and request.endpoint == "session.use_link" and request.method == "POST"
 
 
-def refuse_token(_error: CSRFError) -> Response:
+def csrf_failure_response(_error: CSRFError) -> Response:
     """Respond to a request whose CSRF token is missing, or belongs to another login."""
     if _uses_portal_link():
-        return entrance("blocked", 403, link=auth.page_url())
+        return portal_logged_out_page("blocked", 403, link=auth.page_url())
     if is_portal() or request.method in _SAFE_METHODS:
         return error_page(403, "This page is from an earlier login, so nothing changed. Reload it.")
     return error_page(403, "This form is out of date, so nothing changed. Go back and reload it.")
 
 
-def add_headers(app: Flask) -> None:
+def install_security_headers(app: Flask) -> None:
     """Add security headers to every response, including errors."""
     app.after_request(_add_security_headers)
     # This signal fires after Flask sets the form cookie.
-    request_finished.connect(add_plain_cookies, app)
+    request_finished.connect(add_unpartitioned_cookies, app)
 
 
-def _policy() -> str:
+def _content_security_policy() -> str:
     policy = CONTENT_SECURITY_POLICY
     settings = runtime().settings
     if is_portal() and settings.portal_origins:
@@ -176,7 +176,7 @@ def _policy() -> str:
 
 
 def _add_security_headers(response: Response) -> Response:
-    response.headers["Content-Security-Policy"] = _policy()
+    response.headers["Content-Security-Policy"] = _content_security_policy()
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers["Referrer-Policy"] = "same-origin"
     if not is_public_docs():
@@ -212,8 +212,8 @@ def mount_portal(app: Flask, cookie_prefix: str) -> None:
     inner = app.wsgi_app
 
     def mounted(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        if is_below(environ.get("PATH_INFO", ""), PORTAL):
-            environ = tabs.mount(environ, cookie_prefix)
+        if is_path_under(environ.get("PATH_INFO", ""), PORTAL_PATH):
+            environ = tabs.mount_login_prefix(environ, cookie_prefix)
         return inner(environ, start_response)
 
     app.wsgi_app = mounted  # type: ignore[method-assign]
@@ -232,15 +232,15 @@ def trust_proxies(app: Flask, hops: int) -> None:
         # than there are hops.
         trusted = environ.get("HTTP_X_FORWARDED_PREFIX", "").split(",")[-hops:]
         prefix = trusted[0].strip().rstrip("/")
-        if _PREFIX.fullmatch(prefix):
+        if _SAFE_PATH_PREFIX_PATTERN.fullmatch(prefix):
             environ["SCRIPT_NAME"] = prefix
             path = environ.get("PATH_INFO", "")
             # Strip the prefix if the proxy left it in the path. Never strip it from a portal path,
             # or a forged header could reach routes outside the portal.
             if (
-                is_below(path, prefix)
-                and not is_below(path, PORTAL)
-                and not any(is_below(rule.rule, prefix) for rule in app.url_map.iter_rules())
+                is_path_under(path, prefix)
+                and not is_path_under(path, PORTAL_PATH)
+                and not any(is_path_under(rule.rule, prefix) for rule in app.url_map.iter_rules())
             ):
                 environ["PATH_INFO"] = path.removeprefix(prefix) or "/"
         return inner(environ, start_response)

@@ -24,7 +24,7 @@ from fencepost.errors import (
 )
 
 if TYPE_CHECKING:
-    from fencepost.publish import apublish, publish  # noqa: TC004 - see _Package
+    from fencepost.publish import apublish, publish  # noqa: TC004 - see _LazyImportModule
 
 __all__ = [
     "ConflictError",
@@ -46,7 +46,7 @@ __all__ = [
 ]
 
 
-class _Package(ModuleType):
+class _LazyImportModule(ModuleType):
     """Imports ``publish`` on first use, which saves receivers and supervising processes 25 MB."""
 
     def __getattr__(self, name: str) -> object:
@@ -63,4 +63,4 @@ class _Package(ModuleType):
         return sorted({*vars(self), *__all__})
 
 
-sys.modules[__name__].__class__ = _Package
+sys.modules[__name__].__class__ = _LazyImportModule

@@ -19,51 +19,53 @@ from uuid import UUID
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
-from fencepost.text import one_line
+from fencepost.text import escape_to_one_line
 
 Id: TypeAlias = str | int | UUID | Enum
 """An id from the producer's own tables."""
 
-JSON: Final = "application/json"
-MAX_DEPTH: Final = 64
-_TOO_DEEP: Final = f"JSON may be nested {MAX_DEPTH} deep at most"
+JSON_CONTENT_TYPE: Final = "application/json"
+MAX_JSON_DEPTH: Final = 64
+_TOO_DEEP_MESSAGE: Final = f"JSON may be nested {MAX_JSON_DEPTH} deep at most"
 
-EVENT_TYPE: Final = r"^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$"
-MAX_EVENT_TYPE: Final = 128
-KEY: Final = r"^[!-~]{1,255}$"
-GLOB: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
-MAX_GLOB_LENGTH: Final = MAX_EVENT_TYPE  # characters in a glob
-HEADER: Final = "traceparent"
-MAX_TENANT: Final = 128
+EVENT_TYPE_PATTERN: Final = r"^[A-Za-z0-9_:-]+([./][A-Za-z0-9_:-]+)*$"
+MAX_EVENT_TYPE_LENGTH: Final = 128
+IDEMPOTENCY_KEY_PATTERN: Final = r"^[!-~]{1,255}$"
+TYPE_GLOB_PATTERN: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
+MAX_GLOB_LENGTH: Final = MAX_EVENT_TYPE_LENGTH  # characters in a glob
+TRACEPARENT_HEADER: Final = "traceparent"
+MAX_TENANT_LENGTH: Final = 128
 EVERY_TENANT: Final = "*"
 MAX_REFS: Final = 10
-REF_NAME: Final = r"^[A-Za-z0-9_.-]{1,64}$"
-MAX_REF_VALUE: Final = 128
+REF_NAME_PATTERN: Final = r"^[A-Za-z0-9_.-]{1,64}$"
+MAX_REF_VALUE_LENGTH: Final = 128
 TEST_EVENT_TYPE: Final = "fencepost.test"
-TEST_PREFIX: Final = f"{TEST_EVENT_TYPE}."
+TEST_TYPE_PREFIX: Final = f"{TEST_EVENT_TYPE}."
 """Prefix of the stored type of a test event, which keeps it out of statistics and alerts."""
 
-_EVENT_TYPE: Final = re.compile(EVENT_TYPE)
-_KEY: Final = re.compile(KEY)
-_GLOB: Final = re.compile(GLOB)
-_REF_NAME: Final = re.compile(REF_NAME)
-_RESERVED_PREFIX: Final = "fencepost."
+_EVENT_TYPE_REGEX: Final = re.compile(EVENT_TYPE_PATTERN)
+_IDEMPOTENCY_KEY_REGEX: Final = re.compile(IDEMPOTENCY_KEY_PATTERN)
+_TYPE_GLOB_REGEX: Final = re.compile(TYPE_GLOB_PATTERN)
+_REF_NAME_REGEX: Final = re.compile(REF_NAME_PATTERN)
+_RESERVED_TYPE_PREFIX: Final = "fencepost."
 
-_TOKEN: Final = r"[A-Za-z0-9!#$&^_.+-]+"  # noqa: S105  # as in RFC 9110, not a secret
-_MEDIA_TYPE: Final = re.compile(
-    rf'{_TOKEN}/{_TOKEN}( *; *{_TOKEN}=({_TOKEN}|"[ !#-\[\]-~]*"))*'  # also checked by the database
+_MIME_TOKEN_PATTERN: Final = r"[A-Za-z0-9!#$&^_.+-]+"  # noqa: S105  # as in RFC 9110, not a secret
+_MEDIA_TYPE_REGEX: Final = re.compile(
+    # Also checked by the database.
+    rf"{_MIME_TOKEN_PATTERN}/{_MIME_TOKEN_PATTERN}"
+    rf'( *; *{_MIME_TOKEN_PATTERN}=({_MIME_TOKEN_PATTERN}|"[ !#-\[\]-~]*"))*'
 )
-_MAX_CONTENT_TYPE: Final = 255
-_CHARSET: Final = re.compile(r'; *charset="?([^;"]*)', re.IGNORECASE)
+_MAX_CONTENT_TYPE_LENGTH: Final = 255
+_CHARSET_REGEX: Final = re.compile(r'; *charset="?([^;"]*)', re.IGNORECASE)
 
 
 # An unterminated string matches up to the end of the input, so no byte is scanned twice.
-_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)', re.DOTALL)
-_NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
-_STEP: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
+_JSON_STRING_REGEX: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)', re.DOTALL)
+_NON_BRACKET_BYTES: Final = bytes(set(range(256)) - set(b"[]{}"))
+_DEPTH_CHANGE_BY_BRACKET: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 
 _TRACEPARENT_LENGTH: Final = 55
-_TRACEPARENT: Final = re.compile(
+_TRACEPARENT_REGEX: Final = re.compile(
     # Version 00 ends after the flags. Fields that later versions append are ignored.
     r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|\Z)"
 )
@@ -88,37 +90,49 @@ def require_text(name: str, value: object) -> str:
 
 def check_event_type(event_type: str) -> None:
     """Raise InvalidInputError if the event type is malformed or reserved."""
-    if len(event_type) > MAX_EVENT_TYPE or not _EVENT_TYPE.fullmatch(event_type):
+    if len(event_type) > MAX_EVENT_TYPE_LENGTH or not _EVENT_TYPE_REGEX.fullmatch(event_type):
         raise InvalidInputError(
             "event_type",
             "an event type must be words of letters, digits, _, - and : with dots or slashes"
-            f" between, at most {MAX_EVENT_TYPE} characters",
+            f" between, at most {MAX_EVENT_TYPE_LENGTH} characters",
         )
-    if event_type.startswith(_RESERVED_PREFIX):
-        raise InvalidInputError("event_type", f"event types under {_RESERVED_PREFIX} are reserved")
+    if event_type.startswith(_RESERVED_TYPE_PREFIX):
+        raise InvalidInputError(
+            "event_type", f"event types under {_RESERVED_TYPE_PREFIX} are reserved"
+        )
 
 
-def tested_type(event_type: str) -> str | None:
+def type_of_test_event(event_type: str) -> str | None:
     """Return the type that a test event is sent as, or None for any other event."""
-    return event_type.removeprefix(TEST_PREFIX) if event_type.startswith(TEST_EVENT_TYPE) else None
+    return (
+        event_type.removeprefix(TEST_TYPE_PREFIX)
+        if event_type.startswith(TEST_EVENT_TYPE)
+        else None
+    )
 
 
 def check_content_type(content_type: str, *, is_utf8: bool = False) -> None:
     """Raise InvalidInputError unless this is a media type, with optional parameters."""
-    if len(content_type) > _MAX_CONTENT_TYPE or not _MEDIA_TYPE.fullmatch(content_type):
+    if len(content_type) > _MAX_CONTENT_TYPE_LENGTH or not _MEDIA_TYPE_REGEX.fullmatch(
+        content_type
+    ):
         raise InvalidInputError(
             "content_type",
             "a content type must be a media type such as application/json,"
-            f" at most {_MAX_CONTENT_TYPE} characters",
+            f" at most {_MAX_CONTENT_TYPE_LENGTH} characters",
         )
-    charset = _CHARSET.search(content_type) if is_utf8 or claims_json(content_type) else None
+    charset = (
+        _CHARSET_REGEX.search(content_type)
+        if is_utf8 or is_any_json_media_type(content_type)
+        else None
+    )
     if charset and charset[1].strip().lower() not in {"utf-8", "utf8"}:
         raise InvalidInputError("content_type", "JSON must be UTF-8; other charsets are refused")
 
 
 def check_idempotency_key(key: str) -> None:
     """Raise InvalidInputError unless the key is 1 to 255 visible ASCII characters."""
-    if not _KEY.fullmatch(key):
+    if not _IDEMPOTENCY_KEY_REGEX.fullmatch(key):
         raise InvalidInputError(
             "idempotency_key",
             "an idempotency key must be 1 to 255 visible ASCII characters, without spaces",
@@ -143,7 +157,7 @@ def _is_lazy_text(value: object) -> bool:
     return hasattr(type(value), "__mod__") and hasattr(value, "casefold")
 
 
-def as_text(id_: object) -> object:
+def id_as_text(id_: object) -> object:
     """Like ``plain``, but also convert an integer or a UUID to the text that PostgreSQL would."""
     match value := plain(id_):
         case str() | bool():
@@ -157,13 +171,13 @@ def as_text(id_: object) -> object:
 
 
 def with_ids_as_text(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply ``as_text`` to the fields of an API call that hold the application's own ids."""
+    """Apply ``id_as_text`` to the fields of an API call that hold the application's own ids."""
     converted = dict(fields)
     for name in fields.keys() & {"tenant", "user"}:
         if isinstance(fields[name], list | tuple):
-            converted[name] = [as_text(each) for each in fields[name]]
+            converted[name] = [id_as_text(each) for each in fields[name]]
         else:
-            converted[name] = as_text(fields[name])
+            converted[name] = id_as_text(fields[name])
     if isinstance(fields.get("filter"), Mapping):
         converted["filter"] = with_ids_as_text(fields["filter"])
     return converted
@@ -174,14 +188,15 @@ def check_tenant(tenant: object) -> str:
 
     The id is never trimmed or case-folded, because that could merge two customers.
     """
-    tenant = as_text(tenant)
+    tenant = id_as_text(tenant)
     if not isinstance(tenant, str):
         raise InvalidInputError(
             "tenant", f"tenant must be text or a whole number, not {type(tenant).__name__}"
         )
-    if not _is_short_text(tenant, MAX_TENANT):
+    if not _is_short_text(tenant, MAX_TENANT_LENGTH):
         raise InvalidInputError(
-            "tenant", f"tenant must be 1 to {MAX_TENANT} characters, without control characters"
+            "tenant",
+            f"tenant must be 1 to {MAX_TENANT_LENGTH} characters, without control characters",
         )
     if tenant == EVERY_TENANT:
         raise InvalidInputError("tenant", "tenant must name one tenant; * is for subscriptions")
@@ -195,15 +210,15 @@ def check_refs(refs: object) -> dict[str, str]:
     checked = {}
     for given_name, given_value in refs.items():
         name = plain(given_name)
-        value = as_text(given_value)
-        if not isinstance(name, str) or not _REF_NAME.fullmatch(name):
+        value = id_as_text(given_value)
+        if not isinstance(name, str) or not _REF_NAME_REGEX.fullmatch(name):
             raise InvalidInputError(
                 "refs", "refs must have names of 1 to 64 letters, digits, _, - and dots"
             )
-        if not isinstance(value, str) or not _is_short_text(value, MAX_REF_VALUE):
+        if not isinstance(value, str) or not _is_short_text(value, MAX_REF_VALUE_LENGTH):
             raise InvalidInputError(
                 "refs",
-                f"refs must have whole numbers or strings of 1 to {MAX_REF_VALUE} characters"
+                f"refs must have whole numbers or strings of 1 to {MAX_REF_VALUE_LENGTH} characters"
                 " as values, without control characters",
             )
         checked[name] = value
@@ -226,7 +241,7 @@ def parse_refs(pairs: Iterable[str]) -> dict[str, str]:
         raise InvalidInputError("ref", str(error)) from None
 
 
-def check_subscription(subscription: object) -> UUID:
+def check_subscription_id(subscription: object) -> UUID:
     """Return the id of the subscription that an event names, given as a UUID or as text."""
     if isinstance(subscription, UUID | str):
         with suppress(ValueError):
@@ -235,15 +250,15 @@ def check_subscription(subscription: object) -> UUID:
 
 
 def _is_short_text(text: str, longest: int) -> bool:
-    return bool(text.strip(" ")) and len(text) <= longest and one_line(text) == text
+    return bool(text.strip(" ")) and len(text) <= longest and escape_to_one_line(text) == text
 
 
 def is_json(content_type: str) -> bool:
     """Return whether this is ``application/json``."""
-    return content_type.partition(";")[0].strip().lower() == JSON
+    return content_type.partition(";")[0].strip().lower() == JSON_CONTENT_TYPE
 
 
-def claims_json(content_type: str) -> bool:
+def is_any_json_media_type(content_type: str) -> bool:
     """Return whether payloads of this type must be JSON: ``application/json`` and ``…+json``."""
     return is_json(content_type) or content_type.partition(";")[0].strip().lower().endswith("+json")
 
@@ -270,7 +285,7 @@ def check_payload(payload: bytes, content_type: str, *, max_bytes: int) -> objec
         raise PayloadTooLargeError(
             "payload", f"the payload has {len(payload)} bytes, the limit is {max_bytes}"
         )
-    return parse_json(payload) if claims_json(content_type) else None
+    return parse_json(payload) if is_any_json_media_type(content_type) else None
 
 
 def encode(payload: object, content_type: str) -> bytes:
@@ -283,9 +298,11 @@ def encode(payload: object, content_type: str) -> bytes:
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
     content_type = require_text("content_type", content_type)
-    if not claims_json(content_type):
+    if not is_any_json_media_type(content_type):
         advice = "; call .encode() on the text" if isinstance(payload, str) else ""
-        raise InvalidInputError("payload", f"a payload must be bytes, unless it is {JSON}{advice}")
+        raise InvalidInputError(
+            "payload", f"a payload must be bytes, unless it is {JSON_CONTENT_TYPE}{advice}"
+        )
     if isinstance(payload, str) and _is_serialized_json(payload):
         warnings.warn(
             "This payload is a str that holds JSON, so receivers get one quoted string."
@@ -294,10 +311,14 @@ def encode(payload: object, content_type: str) -> bytes:
         )
     try:
         text = json.dumps(
-            payload, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_json_value
+            payload,
+            ensure_ascii=False,
+            allow_nan=False,
+            separators=(",", ":"),
+            default=_to_json_value,
         )
     except RecursionError:
-        raise InvalidInputError("payload", _TOO_DEEP) from None
+        raise InvalidInputError("payload", _TOO_DEEP_MESSAGE) from None
     except (TypeError, ValueError) as error:
         # Keep the part of Python's message that does not quote the value.
         reason = str(error).partition(":")[0]
@@ -315,7 +336,7 @@ def _is_serialized_json(text: str) -> bool:
     return False
 
 
-def _json_value(value: object) -> object:
+def _to_json_value(value: object) -> object:
     if isinstance(value, UUID | Decimal) or _is_lazy_text(value):
         return str(value)
     if isinstance(value, date | time):
@@ -325,10 +346,10 @@ def _json_value(value: object) -> object:
         return f"{'-' if value.days < 0 else ''}PT{seconds}S"
     if isinstance(value, Enum):
         return value.value
-    return _json_object(value)
+    return _model_to_dict(value)
 
 
-def _json_object(value: Any) -> object:  # noqa: ANN401 - the value may be of any library's class
+def _model_to_dict(value: Any) -> object:  # noqa: ANN401 - the value may be of any library's class
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
     if isinstance(value, Mapping):
@@ -342,17 +363,19 @@ def _json_object(value: Any) -> object:  # noqa: ANN401 - the value may be of an
 
 def fingerprint(keyring: Keyring, *, event_type: str, content_type: str, payload: bytes) -> bytes:
     """Return the MAC that detects reuse of an idempotency key for a different event."""
-    return keyring.mac(*_parts(event_type, content_type, payload))
+    return keyring.mac(*_fingerprint_inputs(event_type, content_type, payload))
 
 
 def matches_fingerprint(
     keyring: Keyring, mac: bytes, *, event_type: str, content_type: str, payload: bytes
 ) -> bool:
     """Return whether ``mac`` is this event's fingerprint. Raises like ``Keyring.verify_mac``."""
-    return keyring.verify_mac(mac, *_parts(event_type, content_type, payload))
+    return keyring.verify_mac(mac, *_fingerprint_inputs(event_type, content_type, payload))
 
 
-def _parts(event_type: str, content_type: str, payload: bytes) -> tuple[str | bytes, ...]:
+def _fingerprint_inputs(
+    event_type: str, content_type: str, payload: bytes
+) -> tuple[str | bytes, ...]:
     return "fencepost.idempotency.v1", event_type, content_type, payload
 
 
@@ -369,13 +392,13 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
             "payload", "JSON must not begin with a byte order mark: save it as UTF-8 without one"
         )
     # Check the depth first, because the parser is recursive.
-    if _nesting_depth(payload) > MAX_DEPTH:
-        raise InvalidJsonError("payload", _TOO_DEEP)
+    if _nesting_depth(payload) > MAX_JSON_DEPTH:
+        raise InvalidJsonError("payload", _TOO_DEEP_MESSAGE)
     if not exact:
         with suppress(ValueError):  # also raised for an integer of more than 4,300 digits
-            return _DECODER.decode(text)
+            return _JSON_DECODER.decode(text)
     try:
-        return _EXACT_DECODER.decode(text)
+        return _DECIMAL_JSON_DECODER.decode(text)
     except json.JSONDecodeError as error:
         raise InvalidJsonError(
             "payload", f"this is not JSON: {error.msg} at character {error.pos + 1}"
@@ -385,13 +408,13 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
 def _nesting_depth(payload: bytes) -> int:
     """Return the nesting depth, or a cheap upper bound if that is within the limit."""
     opened = payload.count(b"[") + payload.count(b"{")
-    if opened <= MAX_DEPTH:
+    if opened <= MAX_JSON_DEPTH:
         return opened
-    brackets = _STRING.sub(b"", payload).translate(None, delete=_NOT_BRACKETS)
-    return max(accumulate(map(_STEP.__getitem__, brackets)), default=0)
+    brackets = _JSON_STRING_REGEX.sub(b"", payload).translate(None, delete=_NON_BRACKET_BYTES)
+    return max(accumulate(map(_DEPTH_CHANGE_BY_BRACKET.__getitem__, brackets)), default=0)
 
 
-def _refuse_constant(_name: str) -> NoReturn:
+def _refuse_nan_or_infinity(_name: str) -> NoReturn:
     # Python's parser accepts NaN and Infinity, but RFC 8259 does not.
     raise InvalidJsonError("payload", "NaN and Infinity are not JSON")
 
@@ -402,16 +425,16 @@ _decimal: Final = Context(
 ).create_decimal
 
 
-def _integer(digits: str) -> int | Decimal:
+def _parse_json_integer(digits: str) -> int | Decimal:
     try:
         return int(digits)
     except ValueError:
         return _decimal(digits)
 
 
-_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant)
-_EXACT_DECODER: Final = json.JSONDecoder(
-    parse_constant=_refuse_constant, parse_float=_decimal, parse_int=_integer
+_JSON_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_nan_or_infinity)
+_DECIMAL_JSON_DECODER: Final = json.JSONDecoder(
+    parse_constant=_refuse_nan_or_infinity, parse_float=_decimal, parse_int=_parse_json_integer
 )
 
 
@@ -423,7 +446,11 @@ def check_globs(values: Sequence[object], *, field: str, maximum: int) -> tuple[
     if len(values) > maximum:
         raise InvalidInputError(field, f"{field}: at most {maximum} event types")
     for value in values:
-        if not isinstance(value, str) or len(value) > MAX_GLOB_LENGTH or not _GLOB.fullmatch(value):
+        if (
+            not isinstance(value, str)
+            or len(value) > MAX_GLOB_LENGTH
+            or not _TYPE_GLOB_REGEX.fullmatch(value)
+        ):
             raise InvalidInputError(
                 field,
                 f"{field}: each must be an event type such as invoice.paid, at most"
@@ -433,7 +460,7 @@ def check_globs(values: Sequence[object], *, field: str, maximum: int) -> tuple[
     return tuple(dict.fromkeys(str(value) for value in values))
 
 
-def to_like(glob: str) -> str:
+def glob_to_sql_like(glob: str) -> str:
     r"""Convert a glob to a LIKE pattern: ``a_b.*`` becomes ``a\_b.%``.
 
     The fan-out query, not the pattern, stops ``*`` from matching ``fencepost.*`` events.
@@ -443,7 +470,7 @@ def to_like(glob: str) -> str:
 
 def is_traceparent(value: str) -> bool:
     """Return whether a header value is valid (W3C Trace Context, level 1, section 3.2)."""
-    return _TRACEPARENT.match(value) is not None
+    return _TRACEPARENT_REGEX.match(value) is not None
 
 
 def read_traceparent(value: str | None) -> str | None:
@@ -455,7 +482,7 @@ def check_traceparent(value: str) -> None:
     """Raise InvalidInputError unless the value is a valid ``traceparent``."""
     if not is_traceparent(value):
         raise InvalidInputError(
-            HEADER, "traceparent must be 00-traceid-parentid-flags (W3C Trace Context)"
+            TRACEPARENT_HEADER, "traceparent must be 00-traceid-parentid-flags (W3C Trace Context)"
         )
 
 
@@ -469,7 +496,7 @@ def current_traceparent() -> str | None:
 
     headers: dict[str, str] = {}
     TraceContextTextMapPropagator().inject(headers)
-    return headers.get(HEADER)
+    return headers.get(TRACEPARENT_HEADER)
 
 
 def trace_id(traceparent: str) -> str:

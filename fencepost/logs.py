@@ -17,15 +17,15 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Final
 
-_STRUCTURED_MESSAGE: Final = re.compile(r"[\w.%]+( \w+=\S+)+")
-_NEEDS_NO_QUOTES: Final = re.compile(r'[^ ="\\]+')
+_KEY_VALUE_MESSAGE_PATTERN: Final = re.compile(r"[\w.%]+( \w+=\S+)+")
+_UNQUOTED_VALUE_PATTERN: Final = re.compile(r'[^ ="\\]+')
 _SYSLOG_PRIORITIES: Final = (
     (logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6)
 )  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
-class Lines:
+class LineBatch:
     """Many lines with one format string, logged as one record. No value may need quoting."""
 
     template: str
@@ -36,7 +36,7 @@ class Lines:
 
 
 class LineFormatter(logging.Formatter):
-    """Formats a record as one line, traceback included, and ``Lines`` as one line each."""
+    """Formats a record as one line, traceback included, and ``LineBatch`` as one line each."""
 
     def __init__(self, log_format: str = "logfmt") -> None:
         super().__init__()
@@ -46,22 +46,25 @@ class LineFormatter(logging.Formatter):
         """Return ``time``, ``level`` and ``msg``, followed by the record's own fields."""
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         head = {"time": at.replace("+00:00", "Z"), "level": record.levelname.lower()}
-        write: Callable[..., str] = json.dumps if self.log_format == "json" else _logfmt
+        write: Callable[..., str] = json.dumps if self.log_format == "json" else _format_logfmt
         message = record.msg
         args = record.args
-        if isinstance(message, Lines):
-            if write is _logfmt:  # fast path: a busy worker logs thousands of lines a second
-                return str(Lines(f"{write(head)} msg={message.template}", message.rows))
+        if isinstance(message, LineBatch):
+            if write is _format_logfmt:  # fast path: a busy worker logs thousands of lines a second
+                return str(LineBatch(f"{write(head)} msg={message.template}", message.rows))
             return "\n".join(
-                [write({**head, **_fields(message.template, row)}) for row in message.rows]
+                [
+                    write({**head, **_extract_message_fields(message.template, row)})
+                    for row in message.rows
+                ]
             )
         if (
             isinstance(message, str)
             and isinstance(args, tuple)
-            and _STRUCTURED_MESSAGE.fullmatch(message)
+            and _KEY_VALUE_MESSAGE_PATTERN.fullmatch(message)
             and message.count("%") == len(args)
         ):
-            fields = _fields(message, args)
+            fields = _extract_message_fields(message, args)
         else:
             fields = {"msg": record.getMessage(), "logger": record.name}
         if record.exc_info:
@@ -72,21 +75,21 @@ class LineFormatter(logging.Formatter):
 _FORMATTER: Final = LineFormatter()
 
 
-class _Handler(logging.StreamHandler):  # type: ignore[type-arg]
+class _SyslogPriorityHandler(logging.StreamHandler):  # type: ignore[type-arg]
     def format(self, record: logging.LogRecord) -> str:
-        return prioritized(super().format(record), record.levelno)
+        return with_syslog_priority(super().format(record), record.levelno)
 
 
-def prioritized(text: str, level: int) -> str:
+def with_syslog_priority(text: str, level: int) -> str:
     """If stderr is systemd's journal, prefix each line with its syslog priority."""
-    if not _is_journal():
+    if not _is_stderr_journald():
         return text
     prefix = f"<{next((number for least, number in _SYSLOG_PRIORITIES if level >= least), 7)}>"
     return prefix + text.replace("\n", f"\n{prefix}")
 
 
 @cache
-def _is_journal() -> bool:
+def _is_stderr_journald() -> bool:
     """Return whether stderr is the journal. JOURNAL_STREAM is inherited even after a redirect."""
     try:
         status = os.fstat(2)
@@ -95,9 +98,9 @@ def _is_journal() -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
-def install(level: int) -> None:
+def install_stderr_logging(level: int) -> None:
     """Send this process's log and warnings to stderr. Library code must not call this."""
-    handler = _Handler()
+    handler = _SyslogPriorityHandler()
     handler.setFormatter(_FORMATTER)
     logging.basicConfig(level=level, handlers=[handler])
     logging.captureWarnings(capture=True)
@@ -108,13 +111,13 @@ def set_format(log_format: str) -> None:
     _FORMATTER.log_format = log_format
 
 
-def warn_of_settings(warnings: Sequence[str]) -> None:
+def log_settings_warnings(warnings: Sequence[str]) -> None:
     """Log the settings' warnings, which ``fencepost doctor`` may miss if run as another user."""
     for warning in warnings:
         logging.getLogger("fencepost.settings").warning("settings.doubtful warning=%s", warning)
 
 
-def _fields(template: str, args: tuple[object, ...]) -> dict[str, object]:
+def _extract_message_fields(template: str, args: tuple[object, ...]) -> dict[str, object]:
     fields: dict[str, object] = {}
     for pair in f"msg={template}".split():
         name, _, pattern = pair.partition("=")
@@ -132,11 +135,11 @@ def _is_json_scalar(value: object) -> bool:
     return value is None or isinstance(value, str | int)
 
 
-def _logfmt(fields: Mapping[str, object]) -> str:
-    return " ".join(f"{name}={_quoted(str(value))}" for name, value in fields.items())
+def _format_logfmt(fields: Mapping[str, object]) -> str:
+    return " ".join(f"{name}={_quote_if_needed(str(value))}" for name, value in fields.items())
 
 
-def _quoted(text: str) -> str:
+def _quote_if_needed(text: str) -> str:
     if not text.isprintable():
         return json.dumps(text)
-    return text if _NEEDS_NO_QUOTES.fullmatch(text) else json.dumps(text, ensure_ascii=False)
+    return text if _UNQUOTED_VALUE_PATTERN.fullmatch(text) else json.dumps(text, ensure_ascii=False)

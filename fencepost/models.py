@@ -11,25 +11,25 @@ from typing import Any, ClassVar, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
-from fencepost.subscriptions.options import Terms
+from fencepost.subscriptions.options import SubscriptionOptions
 
-MAX_BODY_KEPT: Final = 4 * 1024  # bytes of a response body that are stored
-COUNT_CAP: Final = 10_000
+MAX_STORED_RESPONSE_BYTES: Final = 4 * 1024  # bytes of a response body that are stored
+MAX_ROWS_COUNTED: Final = 10_000
 """Queries stop counting rows here, to keep pages fast. A higher count means "more than this"."""
 
-SILENT_AFTER: Final = timedelta(seconds=30)
+WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
 """A worker whose last heartbeat is older counts as gone."""
 
-CERTIFICATE_WARNING: Final = timedelta(days=30)
+CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=30)
 """How long before a client certificate expires the warnings begin."""
 
 MAX_CONTACTS: Final = 10
-MAX_FEATURES: Final = 100
+MAX_TENANT_FEATURES: Final = 100
 
 MAX_REPLAY_RATE: Final = 1_000_000.0
 """The highest replay rate, per subscription and second. No database can requeue this fast."""
 
-CLOSED_EARLY: Final = "closed_early"
+CLOSED_EARLY_REASON: Final = "closed_early"
 """The ``detail.reason`` of a success whose receiver hung up before it had the whole request."""
 
 
@@ -87,7 +87,7 @@ class FailureCode(StrEnum):
     ABORTED = "aborted"
 
 
-class Routing(StrEnum):
+class EventRoutingStatus(StrEnum):
     """Whether an event has deliveries, and if not, why."""
 
     PENDING = "pending"
@@ -102,12 +102,12 @@ class Routing(StrEnum):
     def why(self) -> str | None:
         """Why the event has no delivery, worded for customers."""
         return {
-            Routing.PENDING: "It is about to be sent",
-            Routing.FILTERED: "The filter of each endpoint for this type left it out",
-            Routing.NOT_SUBSCRIBED: "No endpoint had chosen this type",
-            Routing.NO_ENDPOINT: "There was no endpoint at the time",
-            Routing.PRIVATE_TYPE: "This type was not open to the tenant",
-            Routing.TURNED_OFF: "The endpoint for this type was turned off",
+            EventRoutingStatus.PENDING: "It is about to be sent",
+            EventRoutingStatus.FILTERED: "The filter of each endpoint for this type left it out",
+            EventRoutingStatus.NOT_SUBSCRIBED: "No endpoint had chosen this type",
+            EventRoutingStatus.NO_ENDPOINT: "There was no endpoint at the time",
+            EventRoutingStatus.PRIVATE_TYPE: "This type was not open to the tenant",
+            EventRoutingStatus.TURNED_OFF: "The endpoint for this type was turned off",
         }.get(self)
 
 
@@ -120,7 +120,7 @@ class Lease(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Slowdown:
+class EndpointSlowdown:
     """Why workers send fewer requests at a time to an endpoint, and since when."""
 
     subscription_id: UUID
@@ -152,7 +152,7 @@ class Outgoing:
 
 
 @dataclass(slots=True)
-class Reply:
+class AttemptResult:
     """The result of a request, which always has a status or an error class.
 
     All text is safe to store: no NUL, no lone surrogate, bounded length.
@@ -171,7 +171,7 @@ class Reply:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Subscription(Terms):
+class Subscription(SubscriptionOptions):
     """A subscription, without its secrets. The fields are columns of its table."""
 
     id: UUID
@@ -196,9 +196,11 @@ class Subscription(Terms):
         return "off" if self.off_at else self.state
 
     @property
-    def terms(self) -> Terms:
+    def terms(self) -> SubscriptionOptions:
         """The subscription's name, tenant and options."""
-        return Terms(**{each.name: getattr(self, each.name) for each in fields(Terms)})
+        return SubscriptionOptions(
+            **{each.name: getattr(self, each.name) for each in fields(SubscriptionOptions)}
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,11 +234,11 @@ class TenantActivity:
     """Health figures for a tenant's endpoints."""
 
     endpoints: int
-    backlog: int  # unfinished deliveries; see COUNT_CAP
+    backlog: int  # unfinished deliveries; see MAX_ROWS_COUNTED
     dead_letters: int
     failing_since: datetime | None  # of the endpoint that has failed longest without a success
     last_success_at: datetime | None
-    events_to_erase: int | None = None  # only after a removal; see COUNT_CAP
+    events_to_erase: int | None = None  # only after a removal; see MAX_ROWS_COUNTED
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,7 +286,7 @@ class TrailRow:
     @property
     def is_closed_early(self) -> bool:
         """Whether the receiver responded and hung up before it had the whole request."""
-        return (self.detail or {}).get("reason") == CLOSED_EARLY
+        return (self.detail or {}).get("reason") == CLOSED_EARLY_REASON
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,14 +301,14 @@ class FencedWrite:
     detail: Mapping[str, object] | None
 
 
-OUTBOX_OF: Final = "outbox of "
+SOURCE_NODE_PREFIX: Final = "outbox of "
 """Prefix of a relayed event's ``node``. The source's name follows."""
 
 
-def source_of(node: object) -> str | None:
+def source_name_from_node(node: object) -> str | None:
     """Return the source that an event's ``node`` names, if any."""
-    is_relayed = isinstance(node, str) and node.startswith(OUTBOX_OF)
-    return str(node).removeprefix(OUTBOX_OF) if is_relayed else None
+    is_relayed = isinstance(node, str) and node.startswith(SOURCE_NODE_PREFIX)
+    return str(node).removeprefix(SOURCE_NODE_PREFIX) if is_relayed else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -425,7 +427,7 @@ class Replay(BulkAction):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplayPart:
+class SubscriptionReplayProgress:
     """A bulk replay's progress for one subscription."""
 
     subscription_id: UUID
@@ -450,7 +452,7 @@ class Discard(BulkAction):
 
 
 @dataclass(frozen=True, slots=True)
-class Action:
+class AuditEntry:
     """An audit log entry."""
 
     id: int
@@ -531,15 +533,15 @@ class Worker:
 
 
 @dataclass(frozen=True, slots=True)
-class Keyless:
+class DeliveriesMissingKey:
     """Deliveries that wait for the same missing encryption key."""
 
     why: str  # what is missing and how to fix it
-    count: int  # estimated above COUNT_CAP
+    count: int  # estimated above MAX_ROWS_COUNTED
     since: datetime  # when a worker first released one of these deliveries
 
 
-def phase_of(delivery: Delivery, now: datetime) -> Phase | None:
+def delivery_phase(delivery: Delivery, now: datetime) -> Phase | None:
     """Return a delivery's phase at database time ``now``, or None if it is delivered.
 
     The ``phase`` filter applies the same rule in SQL.

@@ -18,13 +18,13 @@ from fencepost.errors import InvalidInputError
 
 MAX_LINES: Final = 1000
 _MAX_ID_LENGTH: Final = 255
-_OTHER_FIELDS_BYTES: Final = 32_768
-FIELDS: Final = frozenset(
+_MAX_NON_PAYLOAD_BYTES: Final = 32_768
+ALLOWED_FIELDS: Final = frozenset(
     {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
     | {"tenant", "refs", "subscription"}
 )
-_SPACE = re.compile(r"[ \t\r\n]*")
-_BLANK = re.compile(rb"[ \t\r\n]*")
+_WHITESPACE_PATTERN = re.compile(r"[ \t\r\n]*")
+_BLANK_LINE_PATTERN = re.compile(rb"[ \t\r\n]*")
 
 
 class LineError(InvalidInputError):
@@ -47,7 +47,7 @@ class TooManyLinesError(InvalidInputError):
     """The batch has more lines than one request may carry; split it."""
 
 
-class Address(NamedTuple):
+class EventEnvelope(NamedTuple):
     """An event's tenant, references and target subscription."""
 
     tenant: str | None = None
@@ -55,17 +55,17 @@ class Address(NamedTuple):
     subscription: UUID | None = None
 
 
-def read_address(tenant: object, refs: object, subscription: object) -> Address:
+def parse_event_envelope(tenant: object, refs: object, subscription: object) -> EventEnvelope:
     """Validate an event's tenant, references and subscription, each of which may be None."""
-    return Address(
+    return EventEnvelope(
         None if tenant is None else payloads.check_tenant(tenant),
         None if refs is None else payloads.check_refs(refs),
-        None if subscription is None else payloads.check_subscription(subscription),
+        None if subscription is None else payloads.check_subscription_id(subscription),
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class EventLine:
     """One parsed line of a batch. Only its structure has been validated."""
 
     line: int
@@ -74,11 +74,11 @@ class Entry:
     payload: bytes = field(repr=False)
     """The source bytes of ``payload``, or the decoded ``payload_base64``."""
     idempotency_key: str | None = None
-    address: Address = field(default=Address(), repr=False)
+    address: EventEnvelope = field(default=EventEnvelope(), repr=False)
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class JsonMember:
     """A JSON object member's value and its offsets in the text."""
 
     value: object
@@ -86,22 +86,22 @@ class Member:
     end: int
 
 
-def read_entries(
+def parse_event_lines(
     body: bytes, max_payload_bytes: int = 262_144, max_lines: int = MAX_LINES
-) -> list[Entry]:
+) -> list[EventLine]:
     """Parse a batch, or raise ``LineError`` or ``TooManyLinesError``.
 
     Lines end with LF or CRLF, which is optional on the last one. Blank lines are skipped, but count
     as lines unless they are trailing. A leading byte order mark is ignored.
     """
-    entries: list[Entry] = []
+    entries: list[EventLine] = []
     body = body.removeprefix(codecs.BOM_UTF8)
-    longest = 3 * max_payload_bytes + _OTHER_FIELDS_BYTES  # fits base64 with escaped slashes
+    longest = 3 * max_payload_bytes + _MAX_NON_PAYLOAD_BYTES  # fits base64 with escaped slashes
     for number, line in enumerate(io.BytesIO(body.rstrip()), start=1):
         if number > max_lines:
             message = f"A batch has at most {max_lines} lines; split it into several."
             raise TooManyLinesError("body", message)
-        if _BLANK.fullmatch(line):
+        if _BLANK_LINE_PATTERN.fullmatch(line):
             continue
         # Check the length first: parsed JSON takes up to 35 times the memory of its text. An array
         # is exempt, because _entry rejects it without parsing and with a better message.
@@ -110,11 +110,11 @@ def read_entries(
                 f"it has {len(line)} bytes, and the limit for a payload is {max_payload_bytes}."
             )
             raise LongLineError(number, "payload", message)
-        entries.append(_entry(number, line))
+        entries.append(_parse_line(number, line))
     return entries
 
 
-def _entry(number: int, line: bytes) -> Entry:
+def _parse_line(number: int, line: bytes) -> EventLine:
     if line.lstrip().startswith(b"["):
         message = "this is a JSON array; send one object a line, as `jq -c '.[]'` prints them."
         raise LineError(number, "body", message, parses=False)
@@ -126,7 +126,7 @@ def _entry(number: int, line: bytes) -> Entry:
         raise LineError(number, "body", message, parses=False)
     try:
         text = line.decode("utf-8")
-        members = scan_object(text)
+        members = parse_object_members(text)
     except UnicodeDecodeError:
         raise LineError(number, "body", "this is not UTF-8.", parses=False) from None
     except RecursionError:
@@ -136,25 +136,27 @@ def _entry(number: int, line: bytes) -> Entry:
         raise LineError(number, "body", message, parses=False) from None
     except DuplicateKeyError as error:
         raise LineError(number, error.key, "this field appears twice.") from None
-    if unknown := sorted(members.keys() - FIELDS):
-        message = f"there is no such field; use {', '.join(sorted(FIELDS))}."
+    if unknown := sorted(members.keys() - ALLOWED_FIELDS):
+        message = f"there is no such field; use {', '.join(sorted(ALLOWED_FIELDS))}."
         raise LineError(number, unknown[0], message)
     values = {name: member.value for name, member in members.items()}
     try:
-        address = read_address(*map(values.get, Address._fields))
+        address = parse_event_envelope(*map(values.get, EventEnvelope._fields))
     except InvalidInputError as error:
         raise LineError(number, error.field, str(error)) from None
-    return Entry(
+    return EventLine(
         line=number,
-        event_type=_text(number, members, "event_type"),
-        content_type=_text(number, members, "content_type", default=payloads.JSON),
-        payload=_payload(number, members, text),
-        idempotency_key=_key(number, members),
+        event_type=_read_string_field(number, members, "event_type"),
+        content_type=_read_string_field(
+            number, members, "content_type", default=payloads.JSON_CONTENT_TYPE
+        ),
+        payload=_read_payload(number, members, text),
+        idempotency_key=_read_idempotency_key(number, members),
         address=address,
     )
 
 
-def _payload(number: int, members: Mapping[str, Member], text: str) -> bytes:
+def _read_payload(number: int, members: Mapping[str, JsonMember], text: str) -> bytes:
     member = members.get("payload")
     encoded = members.get("payload_base64")
     if (member is None) == (encoded is None):
@@ -164,13 +166,17 @@ def _payload(number: int, members: Mapping[str, Member], text: str) -> bytes:
         # Strict decoding loses nothing, so encoding the slice again gives its source bytes.
         return text[member.start : member.end].encode("utf-8")
     try:
-        return base64.b64decode(_text(number, members, "payload_base64"), validate=True)
+        return base64.b64decode(
+            _read_string_field(number, members, "payload_base64"), validate=True
+        )
     except (binascii.Error, ValueError):
         message = "this is not base64 (the standard alphabet, padded)."
         raise LineError(number, "payload_base64", message) from None
 
 
-def _text(number: int, members: Mapping[str, Member], name: str, default: str | None = None) -> str:
+def _read_string_field(
+    number: int, members: Mapping[str, JsonMember], name: str, default: str | None = None
+) -> str:
     if name not in members:
         if default is None:
             raise LineError(number, name, "this field is missing.")
@@ -181,11 +187,11 @@ def _text(number: int, members: Mapping[str, Member], name: str, default: str | 
     return value
 
 
-def _key(number: int, members: Mapping[str, Member]) -> str | None:
+def _read_idempotency_key(number: int, members: Mapping[str, JsonMember]) -> str | None:
     member = members.get("idempotency_key")
     if member is None or member.value is None:
         return None
-    key = payloads.as_text(member.value)
+    key = payloads.id_as_text(member.value)
     if not isinstance(key, str):
         raise LineError(number, "idempotency_key", "this must be a string or a whole number.")
     return key
@@ -199,13 +205,13 @@ class DuplicateKeyError(Exception):
         self.key = key
 
 
-def scan_object(text: str) -> dict[str, Member]:
+def parse_object_members(text: str) -> dict[str, JsonMember]:
     """Parse exactly one JSON object and return its members with their offsets.
 
     ``json`` parses the keys and values; only the punctuation between them is handled here. Raises
     ``JSONDecodeError``, ``DuplicateKeyError`` or, for deep nesting, ``RecursionError``.
     """
-    members: dict[str, Member] = {}
+    members: dict[str, JsonMember] = {}
     for key, member in _iter_members(text):
         if key in members:
             raise DuplicateKeyError(key)
@@ -213,8 +219,8 @@ def scan_object(text: str) -> dict[str, Member]:
     return members
 
 
-def _iter_members(text: str) -> Iterator[tuple[str, Member]]:
-    at = _expect(text, _skip_whitespace(text, 0), "{", "Expected an object")
+def _iter_members(text: str) -> Iterator[tuple[str, JsonMember]]:
+    at = _skip_expected_char(text, _skip_whitespace(text, 0), "{", "Expected an object")
     if text[at : at + 1] == "}":
         at += 1
     else:
@@ -222,32 +228,32 @@ def _iter_members(text: str) -> Iterator[tuple[str, Member]]:
             if text[at : at + 1] != '"':
                 raise json.JSONDecodeError("Expected a name in double quotes", text, at)
             key, at = _DECODER.raw_decode(text, at)
-            start = _expect(text, _skip_whitespace(text, at), ":", "Expected a colon")
-            value, end = _value(text, start)
-            yield key, Member(value, start, end)
+            start = _skip_expected_char(text, _skip_whitespace(text, at), ":", "Expected a colon")
+            value, end = _decode_value_at(text, start)
+            yield key, JsonMember(value, start, end)
             at = _skip_whitespace(text, end)
             if text[at : at + 1] == "}":
                 at += 1
                 break
-            at = _expect(text, at, ",", "Expected a comma or the end of the object")
+            at = _skip_expected_char(text, at, ",", "Expected a comma or the end of the object")
     at = _skip_whitespace(text, at)
     if at != len(text):
         raise json.JSONDecodeError("Expected the end of the line", text, at)
 
 
 def _skip_whitespace(text: str, at: int) -> int:
-    space = _SPACE.match(text, at)
+    space = _WHITESPACE_PATTERN.match(text, at)
     return space.end() if space else at
 
 
-def _expect(text: str, at: int, mark: str, message: str) -> int:
+def _skip_expected_char(text: str, at: int, mark: str, message: str) -> int:
     """Skip ``mark`` and any whitespace after it."""
     if text[at : at + 1] != mark:
         raise json.JSONDecodeError(message, text, at)
     return _skip_whitespace(text, at + 1)
 
 
-def _value(text: str, at: int) -> tuple[object, int]:
+def _decode_value_at(text: str, at: int) -> tuple[object, int]:
     try:
         return _DECODER.raw_decode(text, at)
     except _NonFiniteNumberError:
@@ -259,16 +265,18 @@ class _NonFiniteNumberError(Exception):
     """NaN or Infinity, which Python accepts but RFC 8259 does not."""
 
 
-def _refuse_constant(_name: str) -> NoReturn:
+def _refuse_nan_or_infinity(_name: str) -> NoReturn:
     raise _NonFiniteNumberError
 
 
-def _integer(digits: str) -> float:
+def _parse_json_integer(digits: str) -> float:
     return int(digits) if len(digits) <= _MAX_ID_LENGTH else 0.0
 
 
 # Parsed numbers are only used as ids, so floats and very long integers are not converted. That
 # keeps a number with 5,000 digits cheap and safe to parse.
 _DECODER: Final = json.JSONDecoder(
-    parse_constant=_refuse_constant, parse_int=_integer, parse_float=lambda _digits: 0.0
+    parse_constant=_refuse_nan_or_infinity,
+    parse_int=_parse_json_integer,
+    parse_float=lambda _digits: 0.0,
 )

@@ -31,11 +31,11 @@ from fencepost.errors import (
     SchemaError,
     SettingsError,
 )
-from fencepost.events import JSON, encode
+from fencepost.events import JSON_CONTENT_TYPE, encode
 from fencepost.relay import rows as outbox_rows
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_for_producer
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
 if TYPE_CHECKING:
     from jsonschema_rs import Validator
@@ -44,8 +44,8 @@ log = logging.getLogger(__name__)
 
 TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
-_SQL: Final = load("publishing/publish.sql")
-_OUTBOX_SQL: Final = load("relay/outbox.sql")
+_SQL: Final = load_sql_file("publishing/publish.sql")
+_OUTBOX_SQL: Final = load_sql_file("relay/outbox.sql")
 _MAX_BATCH_SIZE: Final = 1000
 _KEY_CACHE_NANOSECONDS: Final = 60_000_000_000  # reread, because workers may get new keys
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
@@ -63,7 +63,7 @@ def publish(
     event_type: str | Enum,
     payload: object,
     *,
-    content_type: str = JSON,
+    content_type: str = JSON_CONTENT_TYPE,
     idempotency_key: events.Id | None = None,
     tenant: events.Id | None = None,
     refs: Mapping[str, events.Id] | None = None,
@@ -116,7 +116,7 @@ def publish(
         TypeError: The connection is unsupported. The message names the SQL function to use instead.
     """
     producer = producer or _producer_of_this_process()
-    run = _join(connection, producer)
+    run = _join_transaction(connection, producer)
     body = encode(payload, content_type)
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
@@ -135,7 +135,7 @@ async def apublish(
     event_type: str | Enum,
     payload: object,
     *,
-    content_type: str = JSON,
+    content_type: str = JSON_CONTENT_TYPE,
     idempotency_key: events.Id | None = None,
     tenant: events.Id | None = None,
     refs: Mapping[str, events.Id] | None = None,
@@ -152,7 +152,7 @@ async def apublish(
         The event id, which receivers see as ``webhook-id``.
     """
     producer = producer or _producer_of_this_process()
-    run = await _join_async(connection, producer)
+    run = await _join_transaction_async(connection, producer)
     body = encode(payload, content_type)
     event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
@@ -160,7 +160,7 @@ async def apublish(
     if producer.to_outbox:
         return await connections.follow_async(_write_to_outbox(event, producer, trace), run)
     if producer.needs_keys:
-        rows = await run(_in_schema(_SQL.read_payload_keys, producer.schema), {})
+        rows = await run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
         await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_of(connection)
     producer = await connections.follow_async(_producer_for_database(producer, database), run)
@@ -187,46 +187,51 @@ def publish_sealed_many(
         InvalidInputError: An event is invalid. Nothing was published.
     """
     producer = producer or _producer_of_this_process()
-    run = _join(connection, producer)
+    run = _join_transaction(connection, producer)
     if producer.to_outbox:
-        _check_each(events, producer, run)
+        _validate_events(events, producer, run)
         steps = (_write_to_outbox(event, producer, traceparent) for event in events)
         return [Published(connections.follow(each, run), duplicate=False) for each in steps]
     producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
-    _check_each(events, producer, run)
+    _validate_events(events, producer, run)
     are_plain = all(map(_fits_basic_publish, events))
     # A batch this large takes several statements, so check all its recipients before writing any
     # event.
     if not are_plain and len(events) > _MAX_BATCH_SIZE:
-        for row in run(_in_schema(_SQL.find_refusal, producer.schema), _recipients(events)):
-            _raise_refusal(row, total=len(events))
-    statement = _in_schema(
+        for row in run(
+            _qualify_sql_with_schema(_SQL.find_refusal, producer.schema),
+            _recipient_sql_params(events),
+        ):
+            _raise_if_event_refused(row, total=len(events))
+    statement = _qualify_sql_with_schema(
         _SQL.publish_sealed_many if are_plain else _SQL.publish_sealed_many_for, producer.schema
     )
     published: list[Published] = []
     for start in range(0, len(events), _MAX_BATCH_SIZE):
         batch = [producer.seal(event) for event in events[start : start + _MAX_BATCH_SIZE]]
-        results = run(statement, _parameters_of_many(batch, producer, traceparent))
-        _raise_refusal(results[0], start=start, total=len(events))
+        results = run(statement, _sql_params_for_batch(batch, producer, traceparent))
+        _raise_if_event_refused(results[0], start=start, total=len(events))
         for sealed, row in zip(batch, results, strict=True):
             try:
                 published.append(producer.read_result(sealed.event, row))
             except IdempotencyConflictError as error:
                 position = len(published) + 1
                 raise IdempotencyConflictError(
-                    _with_position(error, position, len(events))
+                    _error_text_with_position(error, position, len(events))
                 ) from None
     return published
 
 
-def _check_each(events: Sequence[NewEvent], producer: Producer, run: connections.Run) -> None:
+def _validate_events(events: Sequence[NewEvent], producer: Producer, run: connections.Run) -> None:
     for position, event in enumerate(events, start=1):
         try:
             document = producer.check(event)
             if not producer.catalogue.accepts(event, document):
                 connections.follow(producer.catalogue.check(event), run)
         except InvalidInputError as error:
-            raise type(error)(error.field, _with_position(error, position, len(events))) from None
+            raise type(error)(
+                error.field, _error_text_with_position(error, position, len(events))
+            ) from None
 
 
 def seal_each(
@@ -263,18 +268,20 @@ def publish_test(
 
     Requires the dashboard's database role.
     """
-    run = _join(connection, producer)
-    stored_type = TEST_EVENT_TYPE if event_type is None else events.TEST_PREFIX + event_type
-    if len(stored_type) > events.MAX_EVENT_TYPE:
-        longest = events.MAX_EVENT_TYPE - len(events.TEST_PREFIX)
+    run = _join_transaction(connection, producer)
+    stored_type = TEST_EVENT_TYPE if event_type is None else events.TEST_TYPE_PREFIX + event_type
+    if len(stored_type) > events.MAX_EVENT_TYPE_LENGTH:
+        longest = events.MAX_EVENT_TYPE_LENGTH - len(events.TEST_TYPE_PREFIX)
         raise InvalidInputError(
             "event_type", f"a test's event type has at most {longest} characters"
         )
-    event = NewEvent(stored_type, encode(payload, JSON))
-    events.check_payload(event.payload, JSON, max_bytes=producer.max_payload_bytes)
+    event = NewEvent(stored_type, encode(payload, JSON_CONTENT_TYPE))
+    events.check_payload(event.payload, JSON_CONTENT_TYPE, max_bytes=producer.max_payload_bytes)
     producer = _producer_with_worker_keys(producer, run, connections.database_of(connection))
-    parameters = dict(_parameters(producer.seal(event), producer), subscription_id=subscription_id)
-    ((event_id,),) = run(_in_schema(_SQL.publish_test, producer.schema), parameters)
+    parameters = dict(
+        _sql_params_for_event(producer.seal(event), producer), subscription_id=subscription_id
+    )
+    ((event_id,),) = run(_qualify_sql_with_schema(_SQL.publish_test, producer.schema), parameters)
     return UUID(str(event_id))
 
 
@@ -285,9 +292,13 @@ def publish_own(
 
     Only subscriptions that explicitly list ``fencepost.`` types receive them; ``*`` does not match.
     """
-    new = [NewEvent(event_type, encode(payload, JSON)) for event_type, payload in events]
-    parameters = _parameters_of_many([producer.seal(event) for event in new], producer)
-    _join(connection, producer)(_in_schema(_SQL.publish_own, producer.schema), parameters)
+    new = [
+        NewEvent(event_type, encode(payload, JSON_CONTENT_TYPE)) for event_type, payload in events
+    ]
+    parameters = _sql_params_for_batch([producer.seal(event) for event in new], producer)
+    _join_transaction(connection, producer)(
+        _qualify_sql_with_schema(_SQL.publish_own, producer.schema), parameters
+    )
 
 
 def _write_to_outbox(event: NewEvent, producer: Producer, traceparent: str | None) -> Steps[UUID]:
@@ -315,11 +326,11 @@ def _write_to_outbox(event: NewEvent, producer: Producer, traceparent: str | Non
         "traceparent": traceparent,
         "encrypted": outbox_rows.encrypt(row, producer.keyring),
     }
-    yield _in_schema(_OUTBOX_SQL.insert, producer.schema), parameters
+    yield _qualify_sql_with_schema(_OUTBOX_SQL.insert, producer.schema), parameters
     return row.event_id
 
 
-def _join(connection: AnyConnection, producer: Producer) -> connections.Run:
+def _join_transaction(connection: AnyConnection, producer: Producer) -> connections.Run:
     run = connections.join(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     def run_translated(statement: str, parameters: connections.Parameters) -> connections.Rows:
@@ -329,7 +340,9 @@ def _join(connection: AnyConnection, producer: Producer) -> connections.Run:
     return run_translated
 
 
-async def _join_async(connection: AnyConnection, producer: Producer) -> connections.AsyncRun:
+async def _join_transaction_async(
+    connection: AnyConnection, producer: Producer
+) -> connections.AsyncRun:
     run = await connections.join_async(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     async def run_translated(
@@ -389,7 +402,9 @@ def _producer_with_worker_keys(
     producer: Producer, run: connections.Run, database: object
 ) -> Producer:
     if producer.needs_keys:
-        producer.load_keys(run(_in_schema(_SQL.read_payload_keys, producer.schema), {}))
+        producer.load_keys(
+            run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
+        )
     return connections.follow(_producer_for_database(producer, database), run)
 
 
@@ -417,13 +432,13 @@ def _read_keys_and_catalogue(producer: Producer, database: object) -> Steps[Prod
         keys=_SQL.worker_keys if can_read_keys else "NULL",
         version=_SQL.catalogue_version if can_read_schemas else "NULL",
     )
-    ((keys, version),) = yield _in_schema(statement, schema), {}
-    catalogue = _Catalogue(schema, version, producer.clock() if can_read_schemas else None)
+    ((keys, version),) = yield _qualify_sql_with_schema(statement, schema), {}
+    catalogue = _JsonSchemaCache(schema, version, producer.clock() if can_read_schemas else None)
     return producer.cache_for(database, json.loads(keys or "[]"), catalogue)
 
 
 @dataclass(slots=True)
-class _Catalogue:
+class _JsonSchemaCache:
     """A cache of the JSON Schemas that one database enforces, each read on first use."""
 
     schema: str = ""  # the PostgreSQL schema, not a JSON Schema
@@ -456,7 +471,10 @@ class _Catalogue:
             return
         if event.idempotency_key:
             parameters = {"key": event.idempotency_key, "tenant": event.tenant}
-            ((is_used,),) = yield _in_schema(_SQL.is_key_used, self.schema), parameters
+            ((is_used,),) = yield (
+                _qualify_sql_with_schema(_SQL.is_key_used, self.schema),
+                parameters,
+            )
             if is_used:
                 # An idempotent retry returns the original id, even if the schema has changed since.
                 return
@@ -466,10 +484,13 @@ class _Catalogue:
 
     def read(self, event_type: str | None) -> Steps[Validator | None]:
         """Read the catalogue's version. Return the type's validator if its schema is enforced."""
-        ((version, text),) = yield _in_schema(_SQL.read_schema, self.schema), {"type": event_type}
+        ((version, text),) = yield (
+            _qualify_sql_with_schema(_SQL.read_schema, self.schema),
+            {"type": event_type},
+        )
         validator = None
         try:
-            validator = None if text is None else json_schemas.compile_text(text)
+            validator = None if text is None else json_schemas.compile_stored_schema(text)
         except ImportError:
             log.warning("Payloads of %s are not refused: install fencepost[schemas]", event_type)
         except InvalidInputError as error:
@@ -487,7 +508,7 @@ def _producer_of_this_process() -> Producer:
 
 
 @cache
-def _in_schema(statement: str, schema: str) -> str:
+def _qualify_sql_with_schema(statement: str, schema: str) -> str:
     quoted = '"' + schema.replace('"', '""').replace("%", "%%") + '"'
     return statement.replace("{node}", _SQL.node).replace("{schema}", quoted)
 
@@ -501,16 +522,16 @@ def _publish_statement(
     event: NewEvent, producer: Producer, traceparent: str | None
 ) -> tuple[str, connections.Parameters]:
     statement = _SQL.publish_sealed if _fits_basic_publish(event) else _SQL.publish_sealed_for
-    parameters = _parameters(producer.seal(event), producer, traceparent)
-    return _in_schema(statement, producer.schema), parameters
+    parameters = _sql_params_for_event(producer.seal(event), producer, traceparent)
+    return _qualify_sql_with_schema(statement, producer.schema), parameters
 
 
-def _raise_refusal(row: Sequence[Any], *, start: int = 0, total: int = 1) -> None:
+def _raise_if_event_refused(row: Sequence[Any], *, start: int = 0, total: int = 1) -> None:
     """Raise InvalidInputError if a result row ends in an event's position and an error message."""
     match tuple(row):
         case [*_, int(place), str(refusal)]:
             name = refusal.partition(" ")[0]
-            raise InvalidInputError(name, _with_position(refusal, start + place, total))
+            raise InvalidInputError(name, _error_text_with_position(refusal, start + place, total))
         case _:
             pass
 
@@ -523,7 +544,7 @@ def _resolve_traceparent(traceparent: str | None) -> str | None:
     return traceparent
 
 
-def _parameters(
+def _sql_params_for_event(
     sealed: Sealed, producer: Producer, traceparent: str | None = None
 ) -> Mapping[str, object]:
     return {
@@ -543,7 +564,7 @@ def _parameters(
     }
 
 
-def _parameters_of_many(
+def _sql_params_for_batch(
     batch: Sequence[Sealed], producer: Producer, traceparent: str | None = None
 ) -> Mapping[str, object]:
     return {
@@ -556,20 +577,20 @@ def _parameters_of_many(
         "sealed": [sealed.sealed for sealed in batch],
         "macs": [sealed.mac or b"" for sealed in batch],
         "refs": [sealed.refs or b"" for sealed in batch],
-        **_recipients([sealed.event for sealed in batch]),
+        **_recipient_sql_params([sealed.event for sealed in batch]),
         "node": producer.node,
         "traceparent": traceparent,
     }
 
 
-def _recipients(batch: Sequence[NewEvent]) -> Mapping[str, object]:
+def _recipient_sql_params(batch: Sequence[NewEvent]) -> Mapping[str, object]:
     return {
         "tenants": [event.tenant or "" for event in batch],
         "subscriptions": [str(event.subscription or "") for event in batch],
     }
 
 
-def _with_position(error: Exception | str, position: int, total: int) -> str:
+def _error_text_with_position(error: Exception | str, position: int, total: int) -> str:
     return str(error) if total == 1 else f"event {position}: {error}"
 
 
@@ -579,7 +600,7 @@ class NewEvent:
 
     event_type: str
     payload: bytes = field(repr=False)
-    content_type: str = JSON
+    content_type: str = JSON_CONTENT_TYPE
     idempotency_key: str | None = None
     tenant: str | None = None
     refs: Mapping[str, str] | None = field(default=None, repr=False, hash=False)
@@ -589,7 +610,7 @@ class NewEvent:
         for name in ("event_type", "content_type"):
             object.__setattr__(self, name, events.require_text(name, getattr(self, name)))
         if self.idempotency_key is not None:
-            key = events.require_text("idempotency_key", events.as_text(self.idempotency_key))
+            key = events.require_text("idempotency_key", events.id_as_text(self.idempotency_key))
             object.__setattr__(self, "idempotency_key", key)
         if not isinstance(self.payload, bytes | bytearray | memoryview):
             raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
@@ -598,7 +619,9 @@ class NewEvent:
         if self.refs is not None:  # copied, in case the caller reuses the mapping
             object.__setattr__(self, "refs", events.check_refs(self.refs))
         if self.subscription is not None:
-            object.__setattr__(self, "subscription", events.check_subscription(self.subscription))
+            object.__setattr__(
+                self, "subscription", events.check_subscription_id(self.subscription)
+            )
 
 
 new_event: Final[Callable[..., NewEvent]] = NewEvent
@@ -639,7 +662,7 @@ class Producer:
 
     In an id, a wrong time only harms index locality.
     """
-    catalogue: _Catalogue = field(default_factory=_Catalogue, repr=False, compare=False)
+    catalogue: _JsonSchemaCache = field(default_factory=_JsonSchemaCache, repr=False, compare=False)
     """Internal: set by ``cache_for``."""
     to_outbox: bool = False
     """Whether events go to the table ``fencepost_outbox``, from which a worker relays them."""
@@ -687,13 +710,16 @@ class Producer:
         return cached if self.clock() < read_again_at else None
 
     def cache_for(
-        self, database: object, rows: Sequence[Sequence[Any]], catalogue: _Catalogue | None = None
+        self,
+        database: object,
+        rows: Sequence[Sequence[Any]],
+        catalogue: _JsonSchemaCache | None = None,
     ) -> Producer:
         """Cache and return a producer whose key the workers have, or raise KeyUnavailableError."""
         cached = replace(
             self,
-            keyring=self.keyring.for_workers(rows, "payloads"),
-            catalogue=catalogue or _Catalogue(),
+            keyring=self.keyring.preferring_worker_keys(rows, "payloads"),
+            catalogue=catalogue or _JsonSchemaCache(),
         )
         self._by_database[database] = self.clock() + _KEY_CACHE_NANOSECONDS, cached
         return cached
@@ -728,7 +754,7 @@ class Producer:
         Only the type, content type and length are compared if the original event has no fingerprint
         (it came from the SQL function and is not fanned out yet) or the fingerprint's key is gone.
         """
-        _raise_refusal(row)
+        _raise_if_event_refused(row)
         event_id, is_duplicate, is_alike, mac = row[:4]
         if is_duplicate:
             self.check_same_event(event, mac, is_alike=is_alike)

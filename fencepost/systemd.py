@@ -13,7 +13,7 @@ from fencepost import logs
 log = logging.getLogger(__name__)
 
 
-class Service:
+class ServiceNotifier:
     """Notifies systemd, if it is listening. See sd_notify(3) and sd_watchdog_enabled(3)."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
@@ -49,5 +49,5 @@ class Service:
 
     def fail(self, message: str) -> None:
         """Report why the program ends, on stderr and in its status."""
-        sys.stderr.write(logs.prioritized(message, logging.ERROR) + "\n")
+        sys.stderr.write(logs.with_syslog_priority(message, logging.ERROR) + "\n")
         self.show(message)

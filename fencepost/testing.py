@@ -14,24 +14,24 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from fencepost import connections
-from fencepost.connections.on_django import STRICT
+from fencepost.connections.on_django import STRICT_TESTS_ENV_VAR
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import open_refs
 from fencepost.errors import SchemaError
-from fencepost.events import JSON, Id, check_refs, check_tenant, is_json
-from fencepost.publish import Producer, _in_schema, _producer_of_this_process
+from fencepost.events import JSON_CONTENT_TYPE, Id, check_refs, check_tenant, is_json
+from fencepost.publish import Producer, _producer_of_this_process, _qualify_sql_with_schema
 from fencepost.relay.rows import Row, decrypt
 from fencepost.settings.producing import load_for_producer
 from fencepost.store.publishing import testing as store
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
 __all__ = ["KEYS", "PublishedEvent", "apublished", "install", "published", "reset"]
 
 KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
 """The value that ``install`` sets ``FENCEPOST_KEYS`` to. This key is public."""
 
-_SQL: Final = load("publishing/publish.sql")
-_OUTBOX_SQL: Final = load("relay/outbox.sql")
+_SQL: Final = load_sql_file("publishing/publish.sql")
+_OUTBOX_SQL: Final = load_sql_file("relay/outbox.sql")
 
 
 class _TypeAndPayload(NamedTuple):
@@ -67,7 +67,7 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
     url = connections.address(connection)
     os.environ.pop("FENCEPOST_KEYS_FILE", None)
     os.environ["FENCEPOST_KEYS"] = KEYS
-    os.environ[STRICT] = "1" if strict else ""
+    os.environ[STRICT_TESTS_ENV_VAR] = "1" if strict else ""
     _producer_of_this_process.cache_clear()
     settings = load_for_producer()
     if not settings.outbox and find_spec("alembic") is None:
@@ -129,13 +129,16 @@ def _read_published(
     producer = producer or _producer_of_this_process()
     parameters = {"tenant": None if tenant is None else check_tenant(tenant)}
     if producer.to_outbox:
-        rows = yield _in_schema(_OUTBOX_SQL.list_published, producer.schema), parameters
-        return [_open_outbox_row(row, producer.keyring) for row in rows]
-    rows = yield _in_schema(_SQL.read_published, producer.schema), parameters
-    return [_open(row, producer.keyring) for row in rows]
+        rows = yield (
+            _qualify_sql_with_schema(_OUTBOX_SQL.list_published, producer.schema),
+            parameters,
+        )
+        return [_decrypt_outbox_row(row, producer.keyring) for row in rows]
+    rows = yield _qualify_sql_with_schema(_SQL.read_published, producer.schema), parameters
+    return [_decrypt_event_row(row, producer.keyring) for row in rows]
 
 
-def _open(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
+def _decrypt_event_row(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
     event_type, content_type, id_, clear, sealed, refs, sealed_refs, tenant, subscription = row
     event_id = UUID(id_)
     if sealed is None:
@@ -154,7 +157,7 @@ def _open(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
     return event
 
 
-def _open_outbox_row(columns: Sequence[Any], keyring: Keyring) -> PublishedEvent:
+def _decrypt_outbox_row(columns: Sequence[Any], keyring: Keyring) -> PublishedEvent:
     id_, event_type, tenant, content_type, refs, subscription, *bodies = columns
     payload, binary_payload, encrypted = (None if body is None else bytes(body) for body in bodies)
     stored = Row(
@@ -170,7 +173,9 @@ def _open_outbox_row(columns: Sequence[Any], keyring: Keyring) -> PublishedEvent
     )
     row = decrypt(stored, keyring)
     body = row.body or b""
-    event = PublishedEvent(event_type, json.loads(body) if is_json(content_type or JSON) else body)
+    event = PublishedEvent(
+        event_type, json.loads(body) if is_json(content_type or JSON_CONTENT_TYPE) else body
+    )
     event.tenant = tenant
     event.subscription = None if subscription is None else UUID(subscription)
     event.refs = check_refs(json.loads(row.refs or "{}") or {})

@@ -12,54 +12,56 @@ from urllib.parse import quote
 from fencepost.errors import InvalidInputError
 
 MAX_REASON_LENGTH: Final = 300
-_MAX_ADDRESS_LENGTH: Final = 254
-_ADDRESS: Final = re.compile(
+_MAX_EMAIL_LENGTH: Final = 254
+_EMAIL_PATTERN: Final = re.compile(
     r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[a-z0-9-]+(\.[a-z0-9-]+)+", re.ASCII
 )
 
 # Control characters, line and paragraph separators, direction controls and lone surrogates.
-_UNSAFE: Final = re.compile(
+_UNSAFE_CHARACTER_PATTERN: Final = re.compile(
     "[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]"
 )
-_UNSAFE_EXCEPT_WHITESPACE: Final = re.compile(f"(?![\t\n\r]){_UNSAFE.pattern}")
+_UNSAFE_NON_SPACE_PATTERN: Final = re.compile(f"(?![\t\n\r]){_UNSAFE_CHARACTER_PATTERN.pattern}")
 _SHORT_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r"}
 _BIDI_CONTROLS: Final = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
 """Unicode's bidirectional controls, which can make text display misleadingly."""
-_ANY_URL: Final = re.compile(r"([^:/?#]+:)?(?://([^/?#]*))?([^?#]*)(.*)", re.DOTALL)
+_URL_PARTS_PATTERN: Final = re.compile(r"([^:/?#]+:)?(?://([^/?#]*))?([^?#]*)(.*)", re.DOTALL)
 """Scheme, authority, path and the rest: RFC 3986 appendix B."""
 
 
-def one_line(text: str) -> str:
+def escape_to_one_line(text: str) -> str:
     r"""Escape characters that are unsafe to display, such as ``\n``, ``\u001b`` and ``\u202e``.
 
     Accents, right-to-left scripts, joined emoji and wide spaces are kept. Escapes are valid JSON.
     """
-    return text if text.isprintable() else _UNSAFE.sub(_escape, text)
+    return text if text.isprintable() else _UNSAFE_CHARACTER_PATTERN.sub(_escape_character, text)
 
 
-def keep_lines(text: str) -> str:
-    """Like ``one_line``, but keep tabs and line breaks."""
-    return text if text.isprintable() else _UNSAFE_EXCEPT_WHITESPACE.sub(_escape, text)
+def escape_keeping_lines(text: str) -> str:
+    """Like ``escape_to_one_line``, but keep tabs and line breaks."""
+    return text if text.isprintable() else _UNSAFE_NON_SPACE_PATTERN.sub(_escape_character, text)
 
 
-def _escape(match: re.Match[str]) -> str:
+def _escape_character(match: re.Match[str]) -> str:
     return _SHORT_ESCAPES.get(match[0]) or f"\\u{ord(match[0]):04x}"
 
 
 def mask_path(path: str) -> str:
     """Mask every path segment that could be a token, erring on the side of masking."""
-    return "/".join("***" if _may_be_token(segment) else segment for segment in path.split("/"))
+    return "/".join(
+        "***" if _looks_like_secret(segment) else segment for segment in path.split("/")
+    )
 
 
 def mask_url(text: str) -> str:
     """Mask possible secrets in an untrusted URL, which may be relative or malformed."""
-    parts: tuple[str, str, str, str] = _ANY_URL.findall(text)[0]
+    parts: tuple[str, str, str, str] = _URL_PARTS_PATTERN.findall(text)[0]
     scheme, authority, path, more = parts
     host = authority.rpartition("@")[2]
     return scheme + ("//" + host if host else "") + mask_path(path) + ("?***" if more else "")
 
 
-def _may_be_token(segment: str) -> bool:
+def _looks_like_secret(segment: str) -> bool:
     words = re.split(r"[-_.]", segment)
     has_digit = any(letter.isdigit() for letter in segment)
     mixes_case = segment.lower() != segment != segment.upper()
@@ -87,13 +89,13 @@ def check_line(value: object, *, field: str, longest: int) -> str:
     return line
 
 
-def format_moment(moment: datetime) -> str:
+def format_timestamp(moment: datetime) -> str:
     """Format an aware datetime in UTC as ``2026-11-30 16:53:20.123Z`` (RFC 3339 with a space)."""
     text = moment.astimezone(UTC).isoformat(sep=" ", timespec="milliseconds")
     return text.replace("+00:00", "Z")
 
 
-def path_segment(tenant: str) -> str:
+def tenant_path_segment(tenant: str) -> str:
     """Quote a tenant's id for a URL's path.
 
     Browsers and proxies rewrite slashes and dots even when quoted, so such ids go as ``*/HEX``.
@@ -102,16 +104,16 @@ def path_segment(tenant: str) -> str:
     return f"*/{raw.hex()}" if "/" in tenant or not tenant.strip(".") else quote(raw, safe="")
 
 
-def check_address(value: object, *, field: str) -> str:
+def check_email_address(value: object, *, field: str) -> str:
     """Validate a bare e-mail address, and return it with its domain in lower-case ASCII."""
     local, _, domain = value.strip(" ").rpartition("@") if isinstance(value, str) else ("", "", "")
     with suppress(UnicodeError):
         address = f"{local}@{domain.encode('idna').decode().lower()}"
         if (
-            len(address) <= _MAX_ADDRESS_LENGTH
-            and _ADDRESS.fullmatch(address)
+            len(address) <= _MAX_EMAIL_LENGTH
+            and _EMAIL_PATTERN.fullmatch(address)
             and "=?" not in local
         ):
             return address
-    shown = one_line(repr(value))[:80]
+    shown = escape_to_one_line(repr(value))[:80]
     raise InvalidInputError(field, f"{field}: {shown} is not one address like ops@example.com")

@@ -19,8 +19,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from fencepost.expressions.checking import check
-from fencepost.expressions.programs import evaluate, read
+from fencepost.expressions.checking import check_statically
+from fencepost.expressions.programs import evaluate, parse_expression
 from fencepost.expressions.syntax import ExpressionError
 
 Message = dict[str, list[Any]]
@@ -101,14 +101,16 @@ def cases(file: Path) -> Iterator[tuple[str, str | None]]:
 def judge(text: str, expected: str | None) -> str:
     """Return ``right``, ``refused``, ``error`` or ``WRONG``."""
     try:
-        check("filter", f"[{text}\n].size() == 1")
+        check_statically("filter", f"[{text}\n].size() == 1")
     except ExpressionError:
         return "right" if expected is None else "refused"
     try:
-        found = evaluate(read(f"[[{text}\n], type({text}\n)]"), {})
+        found = evaluate(parse_expression(f"[[{text}\n], type({text}\n)]"), {})
     except ExpressionError:
         return "right" if expected is None else "error"
-    is_right = expected and _same(found, evaluate(read(f"[[{expected}], type({expected})]"), {}))
+    is_right = expected and _same(
+        found, evaluate(parse_expression(f"[[{expected}], type({expected})]"), {})
+    )
     return "right" if is_right else "WRONG"
 
 

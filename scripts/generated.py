@@ -29,12 +29,12 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.views.probes import Numbers
+from fencepost.dashboard.views.probes import MetricsCollector
 from fencepost.deliveries import reasons, states
 from fencepost.local.postgres import database
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from fencepost.subscriptions.options import options_as_markdown
 from fencepost.worker import metrics as worker_metrics
 
@@ -50,8 +50,8 @@ def _from_dashboard() -> tuple[list[Metric], dict[str, Any]]:
     ):
         prepare(config)
         with (app := create_app(config)).test_request_context():
-            g.now = read_clock(connection())
-            dashboard = list(Numbers().collect())
+            g.now = read_database_time(connection())
+            dashboard = list(MetricsCollector().collect())
             db.session.remove()
             db.engine.dispose()
     return dashboard, describe_api(app)

@@ -13,7 +13,7 @@ import click
 
 from fencepost.cli.root import cli
 from fencepost.client import Fencepost
-from fencepost.settings import SETTINGS
+from fencepost.settings import SETTING_DEFINITIONS
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 SNAPSHOT: Final = ROOT / "tests/public_interface.txt"
@@ -28,7 +28,7 @@ def promised() -> set[str]:
 def current(openapi: Mapping[str, Any]) -> set[str]:
     """Return the lines that today's code fulfils."""
     root = click.Context(cli, info_name="fencepost")
-    settings = (f"setting {each.name}" for each in SETTINGS)
+    settings = (f"setting {each.name}" for each in SETTING_DEFINITIONS)
     return {*_python(), *_commands(root), *_routes(openapi), *settings}
 
 

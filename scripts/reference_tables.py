@@ -110,12 +110,12 @@ _CODES: Final = {
     "tenant_moving": "The tenant is moving to another node",
     "too_slow": "The query took too long; narrow its filters",
 }  # fmt: skip
-_IN_SOURCE: Final = re.compile(r'(?:code ?= ?|_unavailable\(|Problem\(\d+, )"([a-z_]+)"')
+_IN_SOURCE: Final = re.compile(r'(?:code ?= ?|_unavailable_problem\(|Problem\(\d+, )"([a-z_]+)"')
 
 
 def codes() -> str:
     """Return the API's error codes. Raise ValueError unless exactly those of the source are listed."""
-    statuses = {code: status for status, code in errors.CODES.items()}
+    statuses = {code: status for status, code in errors.ERROR_CODES_BY_STATUS.items()}
     statuses |= {code: status for _, status, code in errors._STATUS_BY_ERROR}
     source = "".join(path.read_text("utf-8") for path in Path(errors.__file__).parent.glob("*.py"))
     if differing := {*statuses, *_IN_SOURCE.findall(source)} ^ _CODES.keys():
@@ -176,7 +176,7 @@ def notice_events() -> str:
     """Return what tenants are told about their endpoints."""
     rows = (
         (f"`fencepost.endpoint.{kind}`", f"`{reason}`", words)
-        for (kind, reason), words in notices.EVENTS.items()
+        for (kind, reason), words in notices.NOTICES_SENT_AS_EVENTS.items()
     )
     return table(("Event", "`reason`", "Your endpoint…"), rows)
 
@@ -209,12 +209,14 @@ def limits() -> str:
     groups: dict[str, dict[str, object]] = {
         "Event": {
             "Payload": setting("max_payload_bytes"),
-            "Levels of nesting in JSON": events.MAX_DEPTH,
-            "Characters in its type": events.MAX_EVENT_TYPE,
-            "Characters in a tenant's id": events.MAX_TENANT,
-            "Characters in an idempotency key": re.findall(r"\d+", events.KEY)[-1],
+            "Levels of nesting in JSON": events.MAX_JSON_DEPTH,
+            "Characters in its type": events.MAX_EVENT_TYPE_LENGTH,
+            "Characters in a tenant's id": events.MAX_TENANT_LENGTH,
+            "Characters in an idempotency key": re.findall(r"\d+", events.IDEMPOTENCY_KEY_PATTERN)[
+                -1
+            ],
             "References": events.MAX_REFS,
-            "Characters in a reference": events.MAX_REF_VALUE,
+            "Characters in a reference": events.MAX_REF_VALUE_LENGTH,
         },
         "Subscription": {
             "Characters in its name": options.MAX_NAME_LENGTH,
@@ -223,48 +225,50 @@ def limits() -> str:
             "Custom headers": headers.MAX_HEADERS,
             "Size of custom headers": _size(headers.MAX_HEADER_BYTES),
             "Header templates": headers.MAX_HEADERS,
-            "Characters in a header template": templates.MAX_LENGTH,
+            "Characters in a header template": templates.MAX_TEMPLATE_LENGTH,
             "Characters in a secret": signing.MAX_SECRET_LENGTH,
-            "Overlap of two secrets": _time(signing.MAX_OVERLAP),
+            "Overlap of two secrets": _time(signing.MAX_ROTATION_OVERLAP),
             "A certificate or key": _size(options.MAX_PEM_LENGTH),
-            "OAuth2 parameters": credentials.MAX_PARAMETERS,
+            "OAuth2 parameters": credentials.MAX_OAUTH2_PARAMETERS,
             "Attempts": options.MAX_ATTEMPTS,
-            "Wait between attempts": _time(options.MAX_WAIT),
+            "Wait between attempts": _time(options.MAX_WAIT_SECONDS),
             "Requests in flight": options.MAX_IN_FLIGHT,
-            "Deadline": _time(options.MAX_DEADLINE),
+            "Deadline": _time(options.MAX_DEADLINE_SECONDS),
         },
         "Response": {
-            "Body that is read, besides twice the size of the request": _size(call.MAX_BODY_READ),
+            "Body that is read, besides twice the size of the request": _size(
+                call.MAX_BODY_READ_BYTES
+            ),
             "Headers": str(head.MAX_HEADERS),
             "One header": _size(head.MAX_LINE_BYTES),
-            "Body that is kept": _size(models.MAX_BODY_KEPT),
+            "Body that is kept": _size(models.MAX_STORED_RESPONSE_BYTES),
             "`Retry-After` that is obeyed": _time(retry.MAX_RETRY_AFTER),
         },
         "Expression": {
-            "Characters": saving.MAX_LENGTH,
-            "Processor time for one event": _time(sandbox.SECONDS),
-            "Memory, enforced on Linux": _size(sandbox.MEMORY_BYTES),
-            "Transformed body": _size(sandbox.RESULT_BYTES),
+            "Characters": saving.MAX_EXPRESSION_LENGTH,
+            "Processor time for one event": _time(sandbox.MAX_CPU_SECONDS),
+            "Memory, enforced on Linux": _size(sandbox.MAX_MEMORY_BYTES),
+            "Transformed body": _size(sandbox.MAX_RESULT_BYTES),
         },
         "Tenant": {
             "Contacts": models.MAX_CONTACTS,
-            "Features": models.MAX_FEATURES,
+            "Features": models.MAX_TENANT_FEATURES,
             "Life of a portal link": _time(accounts.MAX_LINK_SECONDS),
         },
         "Customer": {
             "Endpoints; then 409": setting("tenant_max_endpoints"),
             "Replays and backfills an hour; then 429": setting("tenant_replays_per_hour"),
-            "Test events a minute; then 429": subscriptions.TESTS_PER_MINUTE,
+            "Test events a minute; then 429": subscriptions.MAX_TEST_EVENTS_PER_MINUTE,
             "API tokens": own_tokens.MAX_TOKENS,
-            "Deadline": _time(spec.MAX_CUSTOMER_DEADLINE),
-            "Overlap of two secrets": _time(subscriptions.MAX_CUSTOMER_OVERLAP),
+            "Deadline": _time(spec.MAX_CUSTOMER_DEADLINE_SECONDS),
+            "Overlap of two secrets": _time(subscriptions.MAX_CUSTOMER_SECRET_OVERLAP),
         },
         "API": {
             "Lines in a batch": ndjson.MAX_LINES,
             "Size of a batch": setting("max_batch_bytes"),
             "Other bodies, apart from event types": _size(requests.MAX_BODY_BYTES),
             "Items on a page": shapes.MAX_LIMIT,
-            "Values of one filter": filters.MAX_VALUES,
+            "Values of one filter": filters.MAX_VALUES_PER_FILTER,
             "Characters in a reason": text.MAX_REASON_LENGTH,
             "Life of a token, if it has one": _time(timedelta(accounts.MAX_TOKEN_DAYS)),
         },
@@ -275,15 +279,15 @@ def limits() -> str:
             "Files of an import": _size(importing.MAX_BYTES),
         },
         "Commands": {
-            "File of `apply`": _size(reading.MAX_BYTES),
-            "File of `import csv`": _size(csv.MAX_BYTES),
-            "Lines of `publish --ndjson`, within the size of a batch": event_commands._MAX_LINES,
+            "File of `apply`": _size(reading.MAX_CONFIG_FILE_BYTES),
+            "File of `import csv`": _size(csv.MAX_FILE_BYTES),
+            "Lines of `publish --ndjson`, within the size of a batch": event_commands._MAX_BATCH_LINES,
         },
         "Dashboard": {
-            "Rows in a CSV export": lists.MAX_ROWS,
-            "Events searched for a part of a key or type": deliveries.EVENTS_SEARCHED,
-            "Events searched at a time for a type": event_log.SCAN_LIMIT,
-            "Deliveries counted in each part of an incident's account": story.MAX_COUNTED,
+            "Rows in a CSV export": lists.MAX_EXPORT_ROWS,
+            "Events searched for a part of a key or type": deliveries.MAX_EVENTS_SEARCHED,
+            "Events searched at a time for a type": event_log.TYPE_FILTER_SCAN_LIMIT,
+            "Deliveries counted in each part of an incident's account": story.MAX_DELIVERIES_COUNTED,
         },
     }
     rows = (

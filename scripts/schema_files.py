@@ -15,9 +15,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from fencepost.local.postgres import Embedded, packaged_bin_dir
+from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 from fencepost.store.connections import views_of
-from fencepost.store.fleet.membership import Joining, join
+from fencepost.store.fleet.membership import JoiningNode, join
 from fencepost.store.schema import migrate
 
 FOLDER: Final = Path(__file__).resolve().parent.parent / "migrations" / "schema"
@@ -114,18 +114,18 @@ def _dump_databases() -> tuple[list[Entry], list[Entry], list[Entry]]:
     quick = {"fsync": "off", "wal_level": "logical"}
     with (
         TemporaryDirectory(prefix="fencepost-") as folder,
-        Embedded(Path(folder, "owner"), configuration=quick) as owner,
-        Embedded(Path(folder, "node"), configuration=quick) as node,
+        EmbeddedServer(Path(folder, "owner"), configuration=quick) as owner,
+        EmbeddedServer(Path(folder, "node"), configuration=quick) as node,
     ):
         migrate(owner.url())
         migrate(node.url())
         single = _dump(owner)
-        joining = Joining("second", node.superuser_url(), owner.superuser_url())
+        joining = JoiningNode("second", node.superuser_url(), owner.superuser_url())
         join(joining, in_schema="public", actor="make docs")
         return single, _dump(owner), _dump(node)
 
 
-def _dump(server: Embedded) -> list[Entry]:
+def _dump(server: EmbeddedServer) -> list[Entry]:
     command = [
         str(packaged_bin_dir() / "pg_dump"),
         "--schema-only",

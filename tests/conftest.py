@@ -35,9 +35,9 @@ from psycopg import Connection, sql
 from werkzeug.routing import Rule
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
-from fencepost.settings.secrets import DATA_FOLDER
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from fencepost.store.schema import migrate
 from support import cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright
@@ -254,7 +254,7 @@ def _memory_folder():
 
 
 @pytest.fixture(scope="session")
-def server() -> Iterator[Embedded]:
+def server() -> Iterator[EmbeddedServer]:
     """One server for each process that runs tests; gone with it, however it ends.
 
     No fsync: tests kill processes, not the machine.
@@ -262,9 +262,11 @@ def server() -> Iterator[Embedded]:
     home = Path(tempfile.mkdtemp(prefix="fencepost-test-", dir=_memory_folder()))
     if cluster := os.environ.get("TEST_CLUSTER"):
         (home / "home").mkdir(mode=0o711)
-        subprocess.run(["cp", "-a", cluster, home / "home" / DATA_FOLDER], check=True)  # and owners
+        subprocess.run(
+            ["cp", "-a", cluster, home / "home" / POSTGRES_DATA_FOLDER], check=True
+        )  # and owners
     bin_dir = os.environ.get("TEST_PG_BIN")
-    chosen = Embedded(
+    chosen = EmbeddedServer(
         home / "home",
         Path(bin_dir) if bin_dir else None,
         configuration={
@@ -280,7 +282,7 @@ def server() -> Iterator[Embedded]:
 
 
 @pytest.fixture(scope="session")
-def template(server: Embedded) -> str:
+def template(server: EmbeddedServer) -> str:
     """A database with the schema of today, to be cloned."""
     if "TEST_CLUSTER" not in os.environ:
         _create(server, TEMPLATE, "template0")
@@ -289,14 +291,16 @@ def template(server: Embedded) -> str:
 
 
 @pytest.fixture(scope="session")
-def shared_database(server: Embedded, template: str) -> str:
+def shared_database(server: EmbeddedServer, template: str) -> str:
     """One clone for all tests that roll back what they do."""
     _create(server, "fencepost_shared", template)
     return "fencepost_shared"
 
 
 @pytest.fixture(scope="session")
-def fresh_database(server: Embedded, template: str) -> Callable[..., AbstractContextManager[str]]:
+def fresh_database(
+    server: EmbeddedServer, template: str
+) -> Callable[..., AbstractContextManager[str]]:
     """Databases such as ``db_url``, for tests that need one after the other.
 
     ``fresh_database("template0")`` has nothing in it.
@@ -320,14 +324,14 @@ def db_url(fresh_database: Callable[..., AbstractContextManager[str]]) -> Iterat
 
 
 @pytest.fixture(scope="session")
-def receivers_database(server: Embedded) -> str:
+def receivers_database(server: EmbeddedServer) -> str:
     """One database for all tests with a receiver that keeps something."""
     _create(server, "receiver", "template0")
     return "receiver"
 
 
 @pytest.fixture
-def receivers_url(server: Embedded, receivers_database: str) -> str:
+def receivers_url(server: EmbeddedServer, receivers_database: str) -> str:
     """An empty database, such as a receiver has for itself."""
     url = _url(server, receivers_database)
     with psycopg.connect(url) as connection:
@@ -336,20 +340,20 @@ def receivers_url(server: Embedded, receivers_database: str) -> str:
 
 
 @pytest.fixture
-def superuser_url(server: Embedded, db_url: str) -> str:
+def superuser_url(server: EmbeddedServer, db_url: str) -> str:
     """The same database as ``db_url``, for its superuser."""
     name = psycopg.conninfo.conninfo_to_dict(db_url)["dbname"]
     return server.superuser_url(str(name))
 
 
 @pytest.fixture
-def conn(server: Embedded, shared_database: str) -> Iterator[Connection[Any]]:
+def conn(server: EmbeddedServer, shared_database: str) -> Iterator[Connection[Any]]:
     """A connection as Fencepost's login; whatever the test does is rolled back."""
     yield from _rolled_back(_url(server, shared_database))
 
 
 @pytest.fixture
-def superuser(server: Embedded, shared_database: str) -> Iterator[Connection[Any]]:
+def superuser(server: EmbeddedServer, shared_database: str) -> Iterator[Connection[Any]]:
     """A connection as superuser; whatever the test does is rolled back."""
     yield from _rolled_back(server.superuser_url(shared_database))
 
@@ -363,17 +367,17 @@ def _rolled_back(url: str) -> Iterator[Connection[Any]]:
         connection.close()
 
 
-def _url(server: Embedded, name: str) -> str:
+def _url(server: EmbeddedServer, name: str) -> str:
     return server.url().replace("/fencepost?", f"/{name}?")
 
 
-def _create(server: Embedded, name: str, template: str) -> None:
+def _create(server: EmbeddedServer, name: str, template: str) -> None:
     """Clone a database; copying its files is faster than logging them, and is done at once."""
     statement = sql.SQL("CREATE DATABASE {} TEMPLATE {} OWNER fencepost STRATEGY FILE_COPY")
     _execute(server, statement.format(sql.Identifier(name), sql.Identifier(template)))
 
 
-def _execute(server: Embedded, statement: sql.Composed) -> None:
+def _execute(server: EmbeddedServer, statement: sql.Composed) -> None:
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as connection:
         connection.execute(statement)
 

@@ -26,7 +26,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.store.schema import migrate
 from support.example_receivers import ExampleReceiver
@@ -127,7 +127,7 @@ def soak(
     """
     keys, endpoint_keys = Keyring.generate(), Keyring.generate()
     with ExitStack() as stack:
-        server = stack.enter_context(Embedded(folder / "home"))
+        server = stack.enter_context(EmbeddedServer(folder / "home"))
         migrate(server.url())
         environ = environ_of(server.url(), keys, endpoint_keys, folder)
         flaky = stack.enter_context(flaky_receiver(folder, seed))
@@ -168,7 +168,7 @@ def flaky_receiver(folder: Path, seed: int) -> Iterator[tuple[str, Running]]:
 
 
 @contextmanager
-def _payer(server: Embedded, folder: Path) -> Iterator[ExampleReceiver]:
+def _payer(server: EmbeddedServer, folder: Path) -> Iterator[ExampleReceiver]:
     with psycopg.connect(server.superuser_url(), autocommit=True) as conn:
         conn.execute("CREATE DATABASE receivers OWNER fencepost")
     url = server.url().replace("/fencepost?", "/receivers?")

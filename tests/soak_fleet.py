@@ -436,10 +436,12 @@ def _connect(node, role="owner"):
 
 def _catch_up(servers):
     with _connect(servers.a) as conn:
-        mark = fleet.mark_copies(conn)
+        mark = fleet.write_replication_mark(conn)
     for node in servers:
         with _connect(node) as conn:
-            assert fleet.wait_for_mark(conn, mark, seconds=PATIENCE), f"node {node.name} is behind"
+            assert fleet.wait_for_replication(conn, mark, seconds=PATIENCE), (
+                f"node {node.name} is behind"
+            )
 
 
 def _grouped(items, key):

@@ -16,7 +16,7 @@ from fencepost.local import memory, processes
 from fencepost.local.postgres import database
 from fencepost.local.signals import on_hang_up
 from fencepost.settings import Settings
-from fencepost.systemd import Service
+from fencepost.systemd import ServiceNotifier
 from fencepost.worker.worker import Worker
 
 
@@ -25,18 +25,18 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="fencepost worker", description=__doc__)
     parser.add_argument("--name", help="prefix of the worker id (default: the node name)")
     options = parser.parse_args(arguments)
-    logs.install(logging.INFO)
-    memory.tune()
+    logs.install_stderr_logging(logging.INFO)
+    memory.tune_malloc_and_gc()
     stop = threading.Event()
     stop_on_signal(stop)
     try:
         settings = Settings.load(require=("keys", "endpoint_keys"), program="worker")
         logs.set_format(settings.log_format)
-        logs.warn_of_settings(settings.warnings)
+        logs.log_settings_warnings(settings.warnings)
         with database(settings) as connected:
             return Worker(connected, name=options.name).run(stop)
     except FencepostError as error:
-        Service().fail(str(error))
+        ServiceNotifier().fail(str(error))
         return 2 if isinstance(error, SettingsError) else 1
     finally:
         processes.leave()

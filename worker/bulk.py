@@ -17,39 +17,39 @@ from psycopg import Connection
 
 from fencepost.errors import FencepostError
 from fencepost.models import BulkAction
-from fencepost.store.connections import begin_batch, limit_statements
+from fencepost.store.connections import set_statement_timeout, set_timeout_and_async_commit
 from fencepost.store.sending import bulk
 from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
+from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
 
 log = logging.getLogger(__name__)
 
-IDLE_SECONDS: Final = 1.0
+IDLE_POLL_SECONDS: Final = 1.0
 """Polling interval for newly started actions. A pause or cancel takes effect at the next batch."""
 
-STATEMENT_LIMIT: Final = timedelta(minutes=2)
+STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 """A long statement timeout, because a list filter that matches few rows can force a full scan."""
 
-FOLD_SECONDS = 0.5
+COUNT_OUTCOMES_SECONDS = 0.5
 """How often the outcomes of requeued deliveries are counted."""
 
-PAUSE_RATIO = 0.2
+PAUSE_TO_BATCH_TIME_RATIO = 0.2
 """Pause after a full-speed batch, as a fraction of its duration, to make room for live traffic."""
 
 B = TypeVar("B", bound=BulkAction)
 
 
-def make_batch(conn: Connection[Any], before: B, make: Callable[[Connection[Any], B], B]) -> B:
+def run_next_batch(conn: Connection[Any], before: B, make: Callable[[Connection[Any], B], B]) -> B:
     """Run the next batch of a locked bulk action, or mark the action FAILED if it cannot run."""
     try:
         with conn.transaction():
             return make(conn, before)
-    except (psycopg.OperationalError, *NEEDS_RECONNECT):  # transient: retried on the next turn
+    except (psycopg.OperationalError, *RECONNECT_ERRORS):  # transient: retried on the next turn
         raise
     except (FencepostError, psycopg.Error) as error:
         failure = " ".join(str(error).split())[:300]
         log.exception("%s.failed id=%s", before.thing, before.id)
-        bulk.fail(conn, before, failure)
+        bulk.mark_failed(conn, before, failure)
         return replace(before, state="FAILED", failure=failure)
 
 
@@ -75,21 +75,21 @@ class ReplayStep:
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
         with self._db.use() as conn:
-            work = bulk.read_work(conn)
-            if work.has_outcomes and self._clock() - self._folded_at >= FOLD_SECONDS:
+            work = bulk.read_pending_replay_work(conn)
+            if work.has_outcomes and self._clock() - self._folded_at >= COUNT_OUTCOMES_SECONDS:
                 self._count_outcomes(conn)
             if work.due_in is None:
                 self._throttle.end()
-                return IDLE_SECONDS
+                return IDLE_POLL_SECONDS
             if work.due_in > 0:
-                return min(work.due_in, IDLE_SECONDS)
+                return min(work.due_in, IDLE_POLL_SECONDS)
             began = self._clock()
             with conn.transaction():
-                begin_batch(conn, STATEMENT_LIMIT)
-                before = bulk.take_due(conn)
+                set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
+                before = bulk.lock_due_replay(conn)
                 if before is None:  # another worker is running this batch
-                    return IDLE_SECONDS
-                after = make_batch(conn, before, bulk.requeue_batch)
+                    return IDLE_POLL_SECONDS
+                after = run_next_batch(conn, before, bulk.requeue_batch)
         if after.state == "RUNNING" and after.rate_per_second is None:
             self._throttle.begin()
         else:
@@ -100,14 +100,18 @@ class ReplayStep:
             log.info(
                 "replay.done id=%s requeued=%d skipped=%d", after.id, after.requeued, after.skipped
             )
-        return PAUSE_RATIO * (self._clock() - began) if after.rate_per_second is None else 0.0
+        return (
+            PAUSE_TO_BATCH_TIME_RATIO * (self._clock() - began)
+            if after.rate_per_second is None
+            else 0.0
+        )
 
     def _count_outcomes(self, conn: Connection[Any]) -> None:
         """Count outcomes, and pause replays whose receivers are still failing."""
         self._folded_at = self._clock()
         with conn.transaction():
-            bulk.fold_outcomes(conn)
-            paused = bulk.pause_failing(conn, worker_id=self._worker_id)
+            bulk.update_replay_counters(conn)
+            paused = bulk.pause_failing_replays(conn, worker_id=self._worker_id)
         for id_, reason in paused:
             log.warning("replay.paused id=%s reason=%s", id_, reason)
 
@@ -121,17 +125,17 @@ class DiscardStep:
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
         with self._db.use() as conn:
-            if not bulk.is_any_running(conn):
-                return IDLE_SECONDS
+            if not bulk.is_any_discard_running(conn):
+                return IDLE_POLL_SECONDS
             with conn.transaction():
-                limit_statements(conn, STATEMENT_LIMIT)
-                before = bulk.take_running(conn)
+                set_statement_timeout(conn, STATEMENT_TIMEOUT)
+                before = bulk.lock_running_discard(conn)
                 if before is None:  # another worker is running this batch
-                    return IDLE_SECONDS
-                after = make_batch(conn, before, bulk.discard_batch)
+                    return IDLE_POLL_SECONDS
+                after = run_next_batch(conn, before, bulk.discard_batch)
         if after.state == "DONE":
             log.info(
                 "discard.done id=%s discarded=%d skipped=%d",
                 after.id, after.discarded, after.skipped,
             )  # fmt: skip
-        return IDLE_SECONDS if after == before else 0.0
+        return IDLE_POLL_SECONDS if after == before else 0.0

@@ -19,67 +19,71 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.store.sending.fanout import FannedOut, Leasing
+from fencepost.store.sending.fanout import FanOutResult, LeaseAllowance
 from fencepost.store.sending.leases import (
-    FIRST,
-    Claimed,
-    Claims,
+    START_CURSOR,
+    BacklogEnd,
+    ClaimedDelivery,
+    ClaimResult,
     Cursor,
-    LiveStart,
-    Room,
-    claim_due,
-    find_live,
+    FreeCapacity,
+    claim_due_deliveries,
+    find_backlog_ends,
 )
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.start import Starter
+from fencepost.worker.start import DeliveryStarter
 
-LOOK_SECONDS, MAX_IDLE_SECONDS = 0.4, 2.0
-"""The wait after a pass that found nothing: LOOK_SECONDS per claim in it, up to the maximum.
+IDLE_SECONDS_PER_CLAIM, MAX_IDLE_SECONDS = 0.4, 2.0
+"""The wait after a pass that found nothing grows with each claim in it, up to the maximum.
 
 Thousands of idle subscriptions thus put little load on the database. A fan-out in this worker or an
 upcoming due time ends the wait early.
 """
 
-FULL_SECONDS = 0.5
+NO_FREE_SLOT_WAIT_SECONDS = 0.5
 """Wait when no slot is free. A freed slot ends it early."""
 
-SOONEST_SECONDS = 0.02
+MIN_WAIT_SECONDS = 0.02
 """Minimum wait for a due time or a rate-limit token, so that deliveries are claimed in batches."""
 
 MAX_BATCH_SIZE = 400
 
-TURN_SECONDS = 0.1
+FAN_OUT_LOCK_WAIT_SECONDS = 0.1
 """How long the fan-out waits for a claim to end before it goes on without leasing."""
 
-MIN_VISITS, VISITS, IDLE_VISITS = 16, 200, 1000
+MIN_SUBSCRIPTIONS_PER_CLAIM, SUBSCRIPTIONS_PER_CLAIM, SUBSCRIPTIONS_PER_IDLE_CLAIM = 16, 200, 1000
 """Subscriptions visited per statement: more when idle, fewer when the first few fill all slots."""
 
-SEARCH_SECONDS, SEARCHED_SUBSCRIPTIONS = 0.25, 100
+BACKLOG_SEARCH_SECONDS, BACKLOGS_PER_SEARCH = 0.25, 100
 """How often backlogs are searched for live deliveries, and how many of them each time."""
 
-ABSENCE_SECONDS = 10.0
+BACKLOG_AFTER_GAP_SECONDS = 10.0
 """A worker that could not claim for this long treats what has piled up as a backlog."""
 
-SAMPLE_SIZE: Final = 50
-SAMPLE_SECONDS: Final = 1.0
-"""While replays are throttled, at most SAMPLE_SIZE of them are claimed every SAMPLE_SECONDS.
+THROTTLED_REPLAYS_PER_CLAIM: Final = 50
+THROTTLED_INTERVAL_SECONDS: Final = 1.0
+"""While replays are throttled, at most this many of them are claimed in each such interval.
 
 That shows whether receivers have recovered, and hardly delays live deliveries.
 """
 
-THROTTLE_SECONDS: Final = 5.0
+THROTTLE_DURATION_SECONDS: Final = 5.0
 """How long a replay batch keeps the throttle on. Other background work may delay the next batch."""
 
-_NO_ROOM: Final = Room(slots=0, share=0)
+_NO_CAPACITY: Final = FreeCapacity(slots=0, share=0)
 
 
-def visits_after(claims: Claims) -> int:
+def next_subscription_limit(claims: ClaimResult) -> int:
     """Return how many subscriptions the next claim visits: twice as many as this one needed."""
-    return VISITS if claims.needed is None else min(VISITS, max(MIN_VISITS, 2 * claims.needed))
+    return (
+        SUBSCRIPTIONS_PER_CLAIM
+        if claims.needed is None
+        else min(SUBSCRIPTIONS_PER_CLAIM, max(MIN_SUBSCRIPTIONS_PER_CLAIM, 2 * claims.needed))
+    )
 
 
-def _has_reached_limit(room: Room) -> bool:
+def _has_reached_limit(room: FreeCapacity) -> bool:
     """Return whether some limit is reached, so that any finished request may allow a new claim."""
     return not room.may_take_suspect or 0 in room.shares.values() or 0 in room.tenant_rooms.values()
 
@@ -93,39 +97,39 @@ class Backlogs:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._starts: dict[UUID, LiveStart] = {}
-        self._live: dict[UUID, LiveStart] = {}
+        self._starts: dict[UUID, BacklogEnd] = {}
+        self._live: dict[UUID, BacklogEnd] = {}
         self._since: datetime | None = None
         self._present_at = self._search_at = -math.inf
 
-    def note_presence(self) -> None:
+    def note_able_to_claim(self) -> None:
         """Record that the worker is able to claim, even if it has no free slot right now."""
         now = self._clock()
-        if now - self._present_at > ABSENCE_SECONDS:
+        if now - self._present_at > BACKLOG_AFTER_GAP_SECONDS:
             self._since = None
             self._live = {}
         self._present_at = now
 
-    def note_claim(self, claims: Claims) -> None:
+    def note_claim(self, claims: ClaimResult) -> None:
         """Record which subscriptions a claim found to be behind."""
-        self.note_presence()
+        self.note_able_to_claim()
         self._since = self._since or claims.now
         for id_ in claims.behind:
-            self._starts.setdefault(id_, LiveStart())
+            self._starts.setdefault(id_, BacklogEnd())
 
-    def live(self, conn: Connection[Any]) -> Mapping[UUID, LiveStart]:
+    def live(self, conn: Connection[Any]) -> Mapping[UUID, BacklogEnd]:
         """Return where each backlogged subscription's live deliveries start, searching if due."""
         if self._starts and self._since and self._clock() >= self._search_at:
             # Subscriptions that are still behind move to the end, so that all get searched.
-            ids = list(islice(self._starts, SEARCHED_SUBSCRIPTIONS))
+            ids = list(islice(self._starts, BACKLOGS_PER_SEARCH))
             starts = {id_: self._starts.pop(id_) for id_ in ids}
-            self._starts |= find_live(conn, starts, since=self._since)
+            self._starts |= find_backlog_ends(conn, starts, since=self._since)
             self._live = {id_: at for id_, at in self._starts.items() if at.position is not None}
-            self._search_at = self._clock() + SEARCH_SECONDS
+            self._search_at = self._clock() + BACKLOG_SEARCH_SECONDS
         return self._live
 
 
-class Claim:
+class ClaimStep:
     """Leases a batch of due deliveries and starts it.
 
     The fan-out's thread also leases deliveries, through ``direct``. A lock lets only one of the two
@@ -142,7 +146,7 @@ class Claim:
         worker_id: str,
         lease: timedelta,
         in_flight: InFlight,
-        starter: Starter,
+        starter: DeliveryStarter,
         throttle: ReplayThrottle,
         may_claim: Callable[[], bool],
         clock: Callable[[], float],
@@ -160,13 +164,13 @@ class Claim:
         self._clock = clock
         self._rng = rng
         self._backlogs = Backlogs(clock)
-        self._cursor: Cursor = FIRST
+        self._cursor: Cursor = START_CURSOR
         self._is_new_pass = True
         self._has_tenants = False
         self._pass_is_idle = True
         self._looks = 0
         # The key is True while the cursor is among the tenants.
-        self._visits = {False: VISITS, True: VISITS}
+        self._visits = {False: SUBSCRIPTIONS_PER_CLAIM, True: SUBSCRIPTIONS_PER_CLAIM}
         self._due_at = math.inf
         self._turn = threading.Lock()
         self._next_turn = threading.Lock()
@@ -182,32 +186,34 @@ class Claim:
             self._is_satisfied = False
             self._starter.resume(self._db)
             if not self._may_claim():
-                return FULL_SECONDS
+                return NO_FREE_SLOT_WAIT_SECONDS
             with self._db.use() as conn:
                 live = self._backlogs.live(conn)
-                with self._take_turn():
+                with self._hold_claim_lock():
                     taken, wait = self._claim(conn, live)
                 if taken:
                     self._starter.start(conn, taken)
             return wait
 
-    def direct(self, conn: Connection[Any], fan_out: Callable[[Leasing], FannedOut]) -> FannedOut:
+    def direct(
+        self, conn: Connection[Any], fan_out: Callable[[LeaseAllowance], FanOutResult]
+    ) -> FanOutResult:
         """Run a fan-out that also leases deliveries for the free slots, and send those."""
         with self._directing:
-            with self._take_turn(TURN_SECONDS) as has_turn:
-                room = self._direct_room() if has_turn else _NO_ROOM
-                made = fan_out(Leasing(room, self._lease, self._environment))
+            with self._hold_claim_lock(FAN_OUT_LOCK_WAIT_SECONDS) as has_turn:
+                room = self._direct_room() if has_turn else _NO_CAPACITY
+                made = fan_out(LeaseAllowance(room, self._lease, self._environment))
                 if not made.claimed:
                     return made
                 # No wait reasons are recorded here: if deliveries were left unleased, the next
                 # claim records why.
-                claims = Claims(tuple(made.claimed), made.now, 0, FIRST, {}, None, None)
+                claims = ClaimResult(tuple(made.claimed), made.now, 0, START_CURSOR, {}, None, None)
                 taken = self._in_flight.hold(claims, until=self._starter.until)
             self._starter.start(conn, taken, made)
             return made
 
     @contextmanager
-    def _take_turn(self, within: float = -1) -> Iterator[bool]:
+    def _hold_claim_lock(self, within: float = -1) -> Iterator[bool]:
         # Python's locks are not fair. Without this second lock, a busy thread could retake _turn
         # forever and starve the other thread.
         with self._next_turn:
@@ -218,16 +224,20 @@ class Claim:
             if has_turn:
                 self._turn.release()
 
-    def _direct_room(self) -> Room:
-        if self._starter.is_interrupted or self._starter.is_stopping() or not self._may_claim():
-            return _NO_ROOM
+    def _direct_room(self) -> FreeCapacity:
+        if (
+            self._starter.has_interrupted_batch
+            or self._starter.is_stopping()
+            or not self._may_claim()
+        ):
+            return _NO_CAPACITY
         room = self._free_capacity(MAX_BATCH_SIZE)
         # Leave half of the slots to the claim step if older deliveries may be waiting for them.
         slots = room.slots if self._is_satisfied else room.slots // 2
         # Cap the total, because the fan-out's SQL limits neither all tenants together nor the
         # subscriptions without a tenant.
         if self._has_tenants:
-            slots = min(slots, self._in_flight.common_slots)
+            slots = min(slots, self._in_flight.free_slots_without_tenant)
         return replace(room, slots=slots)
 
     @property
@@ -237,36 +247,36 @@ class Claim:
         return is_due_soon or self._is_rate_limited or not self._pass_is_idle
 
     @property
-    def wants_room(self) -> bool:
+    def is_waiting_for_capacity(self) -> bool:
         """Whether a free slot or a written outcome could give the next claim something to do."""
         is_eager = self._in_flight.has_eased or self._clock() < self._eager_until
         return is_eager or not self._is_satisfied
 
     def _claim(
-        self, conn: Connection[Any], live: Mapping[UUID, LiveStart]
-    ) -> tuple[Sequence[Claimed], float]:
+        self, conn: Connection[Any], live: Mapping[UUID, BacklogEnd]
+    ) -> tuple[Sequence[ClaimedDelivery], float]:
         """Run one claim. Return the leased deliveries and the seconds until the next claim."""
-        limit = self._throttle.next_limit()
-        self._in_flight.watch_full(is_new_pass=self._is_new_pass)
+        limit = self._throttle.next_claim_limit()
+        self._in_flight.note_subscriptions_at_limit(is_new_pass=self._is_new_pass)
         room = self._free_capacity(limit or MAX_BATCH_SIZE, takes_replays=limit != 0)
         if room.slots == 0:
-            self._backlogs.note_presence()
-            return (), FULL_SECONDS
+            self._backlogs.note_able_to_claim()
+            return (), NO_FREE_SLOT_WAIT_SECONDS
         # While subscriptions without a tenant have no room, the claim skips them and the cursor
         # keeps its position among them.
         is_stuck = self._has_tenants and room.common_room == 0
         if self._is_new_pass:
-            self._begin_pass(is_stuck=is_stuck)
+            self._begin_subscription_scan(is_stuck=is_stuck)
         self._pass_is_tight |= is_stuck
         is_among_tenants = not isinstance(self._cursor, UUID)
         is_searching = self._looks > 0 and self._pass_is_idle
-        claims = claim_due(
+        claims = claim_due_deliveries(
             conn,
             worker_id=self._worker_id,
             lease=self._lease,
             room=room,
             cursor=self._cursor,
-            visits=IDLE_VISITS if is_searching else self._visits[is_among_tenants],
+            visits=SUBSCRIPTIONS_PER_IDLE_CLAIM if is_searching else self._visits[is_among_tenants],
             turn=self._rng.randrange(5),
             live=live,
             has_tenants=self._has_tenants,
@@ -274,14 +284,16 @@ class Claim:
         )
         self._backlogs.note_claim(claims)
         self._cursor, self._has_tenants = claims.cursor, claims.has_tenants
-        self._is_new_pass = claims.cursor == FIRST or (is_stuck and isinstance(claims.cursor, UUID))
+        self._is_new_pass = claims.cursor == START_CURSOR or (
+            is_stuck and isinstance(claims.cursor, UUID)
+        )
         self._looks += 1
         self._is_rate_limited |= claims.ready_in is not None
         if claims.kept_back or (claims.claimed and self._in_flight.was_limited_lately):
             # For a while, claim again after every outcome. A claim does not report a limit whose
             # flow row another worker has locked, and could wrongly look idle.
-            self._eager_until = self._clock() + LOOK_SECONDS
-        self._visits[is_among_tenants] = visits_after(claims)
+            self._eager_until = self._clock() + IDLE_SECONDS_PER_CLAIM
+        self._visits[is_among_tenants] = next_subscription_limit(claims)
         if claims.due_in is not None:
             self._due_at = min(self._due_at, self._clock() + claims.due_in)
         if not claims.claimed:
@@ -289,37 +301,37 @@ class Claim:
         self._pass_is_idle = False
         return self._in_flight.take(claims, until=self._starter.until), self._next_wait(claims, 0)
 
-    def _begin_pass(self, *, is_stuck: bool) -> None:
+    def _begin_subscription_scan(self, *, is_stuck: bool) -> None:
         """Reset the state that describes one pass over all subscriptions and tenants."""
         self._looks = 0
         self._due_at = math.inf
         self._pass_is_tight = False
         self._is_rate_limited = False
-        self._pass_is_idle = self._cursor == FIRST or is_stuck
+        self._pass_is_idle = self._cursor == START_CURSOR or is_stuck
 
-    def _wait_after_empty_claim(self, claims: Claims, room: Room) -> float:
+    def _wait_after_empty_claim(self, claims: ClaimResult, room: FreeCapacity) -> float:
         """Return the seconds until the next claim. Only a whole empty pass lets the worker idle."""
         is_over = self._is_new_pass and self._pass_is_idle
         self._pass_is_tight |= bool(claims.kept_back) or _has_reached_limit(room)
         self._is_satisfied = is_over and not self._pass_is_tight
         self._in_flight.take(claims, until=0)
-        idle = min(MAX_IDLE_SECONDS, self._looks * LOOK_SECONDS)
+        idle = min(MAX_IDLE_SECONDS, self._looks * IDLE_SECONDS_PER_CLAIM)
         return self._next_wait(claims, idle if is_over else 0)
 
-    def _free_capacity(self, at_most: int, *, takes_replays: bool = True) -> Room:
+    def _free_capacity(self, at_most: int, *, takes_replays: bool = True) -> FreeCapacity:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""
         room = self._in_flight.room(at_most, takes_replays=takes_replays)
-        if waiting := self._starter.short_of_memory():
+        if waiting := self._starter.subscriptions_awaiting_memory():
             room = replace(room, shares={**room.shares, **dict.fromkeys(waiting, 0)})
         return room
 
-    def _next_wait(self, claims: Claims, otherwise: float) -> float:
+    def _next_wait(self, claims: ClaimResult, otherwise: float) -> float:
         """Return the wait until the next rate-limit token or due time, or else ``otherwise``."""
         wait = otherwise
         if claims.ready_in is not None and self._is_new_pass:
-            wait = min(MAX_IDLE_SECONDS, max(SOONEST_SECONDS, claims.ready_in))
+            wait = min(MAX_IDLE_SECONDS, max(MIN_WAIT_SECONDS, claims.ready_in))
         if wait > 0:
-            wait = min(wait, max(SOONEST_SECONDS, self._due_at - self._clock()))
+            wait = min(wait, max(MIN_WAIT_SECONDS, self._due_at - self._clock()))
         return wait
 
     def finish(self) -> float:
@@ -327,7 +339,7 @@ class Claim:
         with self._claiming, self._directing:
             self._starter.give_up(self._db)
         self.is_finished.set()
-        return FULL_SECONDS
+        return NO_FREE_SLOT_WAIT_SECONDS
 
     @property
     def is_done(self) -> bool:
@@ -348,7 +360,7 @@ class ReplayThrottle:
 
     def begin(self) -> None:
         """Throttle replays, because another full-speed batch is about to follow."""
-        self._until = self._clock() + THROTTLE_SECONDS
+        self._until = self._clock() + THROTTLE_DURATION_SECONDS
 
     def end(self) -> None:
         """Stop throttling."""
@@ -360,12 +372,12 @@ class ReplayThrottle:
         now = self._clock()
         return now >= self._until or now >= self._next_at
 
-    def next_limit(self) -> int | None:
+    def next_claim_limit(self) -> int | None:
         """Return the size limit of the next claim: None for no limit, 0 for no replays."""
         now = self._clock()
         if now >= self._until:
             return None
         if now < self._next_at:
             return 0
-        self._next_at = now + SAMPLE_SECONDS
-        return SAMPLE_SIZE
+        self._next_at = now + THROTTLED_INTERVAL_SECONDS
+        return THROTTLED_REPLAYS_PER_CLAIM

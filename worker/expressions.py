@@ -15,50 +15,57 @@ from typing import Any, Final
 import psycopg
 from psycopg import Connection
 
-from fencepost.deliveries.retry import clean_text
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.expressions.lanes import Lanes, Task
-from fencepost.expressions.sandbox import Body, Failed, Postponed, Rejected
+from fencepost.expressions.lanes import Lanes, QueuedJob
+from fencepost.expressions.sandbox import Failed, Postponed, Rejected, TransformedBody
 from fencepost.models import ErrorClass
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import read_endpoints
 from fencepost.store.sending.refused_rows import is_transient
-from fencepost.store.sending.settlements import Settlement
+from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
-from fencepost.worker.prepare import POSTPONED, Prepared, filtered, refusal, release, timed_out
+from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
+from fencepost.worker.prepare import (
+    EXPRESSION_POSTPONED_REASON,
+    PreparedDelivery,
+    filtered_out_settlement,
+    lock_timeout_settlement,
+    release_settlement,
+    unsendable_settlement,
+)
 
 log = logging.getLogger(__name__)
 
-STALE_SECONDS: Final = 0.1
+CHECK_EDITS_AFTER_SECONDS: Final = 0.1
 """After waiting this long for expressions, a delivery is released if its subscription changed."""
 
-CROWDED_SECONDS: Final = 1.0
+SLOW_DOWN_AFTER_SECONDS: Final = 1.0
 """A wait this long halves the subscription's share, so that waiting deliveries use few slots."""
 
-MAX_SECONDS: Final = 30.0
+MAX_QUEUE_WAIT_SECONDS: Final = 30.0
 """After a wait this long a delivery is released. Its lease is renewed for four times as long."""
 
-RETRY_SECONDS: Final = 0.02
-LOCKED_SECONDS: Final = 0.5
+LOCKED_ROW_RETRY_SECONDS: Final = 0.02
+LOCKED_ROW_TIMEOUT_SECONDS: Final = 0.5
 """How often to retry storing a locked delivery's body, and when to release the delivery instead.
 
 Such locks are normal: a claim that loses the race for a row keeps it locked until it commits.
 """
 
-IDLE_SECONDS: Final = 60.0
+IDLE_POLL_SECONDS: Final = 60.0
 
 
 @dataclass(slots=True)
 class _WaitingDelivery:
     """A delivery that waits for the result of its current expression."""
 
-    prepared: Prepared
+    prepared: PreparedDelivery
     since: float
 
 
-class Expressions:
+class ExpressionQueue:
     """Holds deliveries until their filters and transformations have been evaluated.
 
     Args:
@@ -83,10 +90,10 @@ class Expressions:
         self._on_done = on_done
         self._clock = clock
         # The thread that removes an entry becomes responsible for its delivery.
-        self._held: dict[Task, _WaitingDelivery] = {}
+        self._held: dict[QueuedJob, _WaitingDelivery] = {}
         # Tasks whose body must be stored again because the row was locked, by is_slow.
-        self._locked: dict[bool, list[Task]] = {False: [], True: []}
-        self._done: list[Prepared | Settlement] = []
+        self._locked: dict[bool, list[QueuedJob]] = {False: [], True: []}
+        self._done: list[PreparedDelivery | LeaseOutcome] = []
         self._lock = threading.Lock()
 
     @property
@@ -100,7 +107,9 @@ class Expressions:
         with self._lock:
             return not (self._held or self._done)
 
-    def admit(self, batch: Sequence[Prepared] = ()) -> tuple[list[Prepared], list[Settlement]]:
+    def admit(
+        self, batch: Sequence[PreparedDelivery] = ()
+    ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
         """Return the deliveries that need no more evaluation, and settlements for those that ended.
 
         Deliveries that still have expressions to evaluate are kept, and returned by a later call.
@@ -111,24 +120,29 @@ class Expressions:
         now = self._clock()
         held = [_WaitingDelivery(one, now) for one in batch if one.jobs]
         for one in held:
-            self._in_flight.extend(one.prepared.claimed.lease, until=now + 4 * MAX_SECONDS)
+            self._in_flight.extend(
+                one.prepared.claimed.lease, until=now + 4 * MAX_QUEUE_WAIT_SECONDS
+            )
         with self._lock:
             self._submit(held)
             done = self._done
             self._done = []
         self._wake_lanes()
-        ready += (one for one in done if isinstance(one, Prepared))
-        return ready, [one for one in done if isinstance(one, Settlement)]
+        ready += (one for one in done if isinstance(one, PreparedDelivery))
+        return ready, [one for one in done if isinstance(one, LeaseOutcome)]
 
-    def give_up(self) -> list[Settlement]:
+    def give_up(self) -> list[LeaseOutcome]:
         """Release the deliveries that are held, because the worker is stopping."""
         with self._lock:
-            self._lanes.withdraw(self._held)
+            self._lanes.withdraw_waiting_tasks(self._held)
             left = [*self._done, *(held.prepared for held in self._held.values())]
             self._held = {}
             self._done = []
         return [
-            release(one.claimed, "draining") if isinstance(one, Prepared) else one for one in left
+            release_settlement(one.claimed, "draining")
+            if isinstance(one, PreparedDelivery)
+            else one
+            for one in left
         ]
 
     def step(self, db: StepConnection, *, is_slow: bool) -> float:
@@ -145,10 +159,10 @@ class Expressions:
             self._on_done()
         if self._lanes.has_tasks(is_slow=is_slow):
             return 0
-        return RETRY_SECONDS if self._locked[is_slow] else IDLE_SECONDS
+        return LOCKED_ROW_RETRY_SECONDS if self._locked[is_slow] else IDLE_POLL_SECONDS
 
     def _submit(self, held: Sequence[_WaitingDelivery]) -> None:
-        tasks = {Task(one.prepared.jobs.pop(0)): one for one in held}
+        tasks = {QueuedJob(one.prepared.jobs.pop(0)): one for one in held}
         self._held |= tasks
         self._lanes.submit(tasks)
 
@@ -157,42 +171,50 @@ class Expressions:
             if self._lanes.has_tasks(is_slow=is_slow):
                 self._wake(is_slow)
 
-    def _advance(self, tasks: Sequence[Task]) -> dict[Task, _WaitingDelivery]:
+    def _advance(self, tasks: Sequence[QueuedJob]) -> dict[QueuedJob, _WaitingDelivery]:
         """Submit the transformation of each delivery that passed its filter. Return the rest."""
         finished = {}
         for task in tasks:
             if (held := self._held.get(task)) is None:
                 continue
-            if held.prepared.jobs and _ending(task, held) is None:
+            if held.prepared.jobs and _settlement_if_not_sent(task, held) is None:
                 self._submit([self._held.pop(task)])
             else:
                 finished[task] = held
         return finished
 
-    def _withdraw_overdue(self) -> dict[Task, _WaitingDelivery]:
-        limit = self._clock() - MAX_SECONDS
-        tasks = self._lanes.withdraw([t for t, held in self._held.items() if held.since < limit])
+    def _withdraw_overdue(self) -> dict[QueuedJob, _WaitingDelivery]:
+        limit = self._clock() - MAX_QUEUE_WAIT_SECONDS
+        tasks = self._lanes.withdraw_waiting_tasks(
+            [t for t, held in self._held.items() if held.since < limit]
+        )
         for task in tasks:
             task.result = Postponed("slow expressions have used their share of the worker's time")
         return {task: self._held[task] for task in tasks}
 
     def _outcomes_of(
-        self, db: StepConnection, finished: dict[Task, _WaitingDelivery]
-    ) -> dict[Task, Prepared | Settlement]:
+        self, db: StepConnection, finished: dict[QueuedJob, _WaitingDelivery]
+    ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Return each task's sendable delivery or its settlement. Omit tasks with a locked row."""
         now = self._clock()
-        made = {task: held for task, held in finished.items() if isinstance(task.result, Body)}
+        made = {
+            task: held
+            for task, held in finished.items()
+            if isinstance(task.result, TransformedBody)
+        }
         outcomes = {
-            task: _ending(task, held) or held.prepared
+            task: _settlement_if_not_sent(task, held) or held.prepared
             for task, held in finished.items()
             if task not in made
         }
         for held in finished.values():
-            if now - held.since > CROWDED_SECONDS:
+            if now - held.since > SLOW_DOWN_AFTER_SECONDS:
                 claimed = held.prepared.claimed
-                self._in_flight.slow_down(claimed.subscription_id, tenant=claimed.tenant)
+                self._in_flight.reduce_concurrency(claimed.subscription_id, tenant=claimed.tenant)
         stale = {
-            t: held.prepared for t, held in finished.items() if now - held.since > STALE_SECONDS
+            t: held.prepared
+            for t, held in finished.items()
+            if now - held.since > CHECK_EDITS_AFTER_SECONDS
         }
         if stale or made:
             outcomes |= self._recheck_and_store(db, finished, stale, made)
@@ -201,14 +223,14 @@ class Expressions:
     def _recheck_and_store(
         self,
         db: StepConnection,
-        finished: dict[Task, _WaitingDelivery],
-        stale: dict[Task, Prepared],
-        made: dict[Task, _WaitingDelivery],
-    ) -> dict[Task, Prepared | Settlement]:
+        finished: dict[QueuedJob, _WaitingDelivery],
+        stale: dict[QueuedJob, PreparedDelivery],
+        made: dict[QueuedJob, _WaitingDelivery],
+    ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Release the deliveries whose subscription has changed, and store transformed bodies."""
         try:
             with db.use() as conn:
-                changed = _changed(conn, stale) if stale else {}
+                changed = _releases_if_edited(conn, stale) if stale else {}
                 made = {task: one for task, one in made.items() if task not in changed}
                 return {**changed, **self._store(conn, made)}
         except Exception as error:
@@ -220,57 +242,68 @@ class Expressions:
             }
 
     def _store(
-        self, conn: Connection[Any], made: dict[Task, _WaitingDelivery]
-    ) -> dict[Task, Prepared | Settlement]:
+        self, conn: Connection[Any], made: dict[QueuedJob, _WaitingDelivery]
+    ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Store transformed bodies and attach them. Omit locked deliveries, which are retried."""
         pairs = []
         for task, held in made.items():
-            if isinstance(body := task.result, Body):
+            if isinstance(body := task.result, TransformedBody):
                 held.prepared.content_type = body.content_type
                 held.prepared.body = body.data
                 pairs.append((held.prepared.claimed, body))
         stored, errors = bodies.store_bodies(conn, self._keyring, pairs)
-        outcomes: dict[Task, Prepared | Settlement] = {}
+        outcomes: dict[QueuedJob, PreparedDelivery | LeaseOutcome] = {}
         for task, held in made.items():
             claimed = held.prepared.claimed
             if claimed.lease.delivery_id in stored:
                 outcomes[task] = held.prepared
             elif error := errors.get(claimed.lease.delivery_id):
                 outcomes[task] = _release_after_store_error(held.prepared, error)
-            elif self._clock() - held.since > LOCKED_SECONDS:
+            elif self._clock() - held.since > LOCKED_ROW_TIMEOUT_SECONDS:
                 # No delay is needed: the release can only be written once the row is unlocked.
-                outcomes[task] = release(claimed, "locked", delay=timedelta())
+                outcomes[task] = release_settlement(claimed, "locked", delay=timedelta())
         return outcomes
 
 
-def _release_after_store_error(one: Prepared, error: Exception) -> Settlement:
+def _release_after_store_error(one: PreparedDelivery, error: Exception) -> LeaseOutcome:
     """Return the release for a body that could not be stored, with a delay to suit the error."""
-    if isinstance(error, (DatabaseUnavailableError, *NEEDS_RECONNECT)):
-        return release(one.claimed, "unstored", "the database went away", timedelta(seconds=1))
+    if isinstance(error, (DatabaseUnavailableError, *RECONNECT_ERRORS)):
+        return release_settlement(
+            one.claimed, "unstored", "the database went away", timedelta(seconds=1)
+        )
     if isinstance(error, psycopg.Error) and is_transient(error):
-        return timed_out(one.claimed)
-    return release(one.claimed, "unstored", "its body could not be stored")
+        return lock_timeout_settlement(one.claimed)
+    return release_settlement(one.claimed, "unstored", "its body could not be stored")
 
 
-def _ending(task: Task, held: _WaitingDelivery) -> Settlement | None:
+def _settlement_if_not_sent(task: QueuedJob, held: _WaitingDelivery) -> LeaseOutcome | None:
     """Return the settlement for a result after which the delivery is not sent."""
     claimed = held.prepared.claimed
     match task.result:
         case Rejected(condition):
-            return filtered(claimed, condition)
+            return filtered_out_settlement(claimed, condition)
         case Failed(message):
-            return refusal(claimed, ErrorClass(f"{task.job.purpose}_failed"), clean_text(message))
+            return unsendable_settlement(
+                claimed, ErrorClass(f"{task.job.purpose}_failed"), escape_and_truncate(message)
+            )
         case Postponed(why, delay):
-            return release(claimed, POSTPONED, why, delay)
+            return release_settlement(claimed, EXPRESSION_POSTPONED_REASON, why, delay)
         case _:
             return None
 
 
-def _changed(conn: Connection[Any], waited: dict[Task, Prepared]) -> dict[Task, Settlement]:
+def _releases_if_edited(
+    conn: Connection[Any], waited: dict[QueuedJob, PreparedDelivery]
+) -> dict[QueuedJob, LeaseOutcome]:
     """Return releases for the deliveries whose subscription was edited meanwhile."""
     endpoints = read_endpoints(conn, {one.claimed.subscription_id for one in waited.values()})
     return {
-        task: release(one.claimed, POSTPONED, "its subscription was edited meanwhile", timedelta())
+        task: release_settlement(
+            one.claimed,
+            EXPRESSION_POSTPONED_REASON,
+            "its subscription was edited meanwhile",
+            timedelta(),
+        )
         for task, one in waited.items()
         if endpoints.get(one.claimed.subscription_id) != one.endpoint.sealed
     }

@@ -16,51 +16,58 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import fingerprint
 from fencepost.expressions.lanes import Lanes
-from fencepost.expressions.sandbox import Job, Rejected, Subject
-from fencepost.expressions.source import read_source, reads_refs
+from fencepost.expressions.sandbox import InputEvent, Job, Rejected
+from fencepost.expressions.source import find_fields_used, reads_refs
 from fencepost.store.connections import is_through_pooler
-from fencepost.store.history.events import HashKey, RefsIndex, get_hash_key
+from fencepost.store.history.events import RefHashKey, RefsIndex, get_hash_key
 from fencepost.store.sending import fanout, refused_rows
-from fencepost.store.sending.fanout import FannedOut, Filtered, Leasing, Look, OutboxRow, Sealed
+from fencepost.store.sending.fanout import (
+    FanOutResult,
+    FilteredOutEvent,
+    LeaseAllowance,
+    NewlySealedPayload,
+    OutboxPoll,
+    OutboxRow,
+)
 from fencepost.worker import hooks
-from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
+from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
 
 log = logging.getLogger(__name__)
 
 MAX_BATCH_SIZE = 400
-MAX_DELIVERIES = 20_000
-YIELD_SECONDS = 0.02
+MAX_DELIVERIES_PER_BATCH = 20_000
+BUSY_POLL_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
 
-BUSY_RATE, BURST = 250, 30
-"""Above BUSY_RATE events a second, after a burst of BURST more, polling replaces notifications."""
+BUSY_EVENTS_PER_SECOND, BUSY_BURST_EVENTS = 250, 30
+"""Above this many events a second, after a burst of BURST more, polling replaces notifications."""
 
-STANDBY_SECONDS = 2.0
+IGNORE_NOTIFY_SECONDS = 2.0
 """How long a worker ignores notifications after another worker won the fan-out."""
 
-KEYLESS_SECONDS = 0.5
+MISSING_KEY_POLL_SECONDS = 0.5
 """Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
 
-IDLE_SECONDS, SLEEPING_SECONDS = 0.12, 1.0
+NO_NOTIFY_POLL_SECONDS, FALLBACK_POLL_SECONDS = 0.12, 1.0
 """Polling intervals while idle: when notifications do not work, and as a fallback when they do."""
 
-QUIET_SECONDS: Final = 2.0
-"""The fallback polling interval while the worker is quiet (see ``idle.Quiet``)."""
+LONG_IDLE_POLL_SECONDS: Final = 2.0
+"""The fallback polling interval while the worker is quiet (see ``idle.IdleDetector``)."""
 
-MARK_SECONDS: Final = 30
+NOTIFY_REQUEST_TTL_SECONDS: Final = 30
 """Lifetime of the sleep mark (see ``IdleWait``), so that producers stop notifying a dead worker."""
 
-MIN_SECONDS: Final = 0.001
-_STOP_SECONDS: Final = 0.2  # how soon a listener notices that the worker stops
-PROOF_SECONDS = 30.0
+MIN_POLL_SECONDS: Final = 0.001
+_STOP_CHECK_SECONDS: Final = 0.2  # how soon a listener notices that the worker stops
+NOTIFY_SELF_TEST_SECONDS = 30.0
 """How often the listener sends itself a test notification."""
 
 
-_BatchWriter = Callable[[Leasing], FannedOut]
+_BatchWriter = Callable[[LeaseAllowance], FanOutResult]
 
 
-def _write_without_leasing(_: Connection[Any], write: _BatchWriter) -> FannedOut:
-    return write(Leasing(fanout.NO_LEASING.room))
+def _write_without_leasing(_: Connection[Any], write: _BatchWriter) -> FanOutResult:
+    return write(LeaseAllowance(fanout.NO_LEASE_ALLOWANCE.room))
 
 
 class FanOut:
@@ -83,7 +90,7 @@ class FanOut:
         worker_id: str,
         on_new: Callable[[], None],
         idle_wait: IdleWait,
-        direct: Callable[[Connection[Any], _BatchWriter], FannedOut] = _write_without_leasing,
+        direct: Callable[[Connection[Any], _BatchWriter], FanOutResult] = _write_without_leasing,
         lanes: Lanes | None = None,
         on_unchecked: Callable[[], None] = lambda: None,
     ) -> None:
@@ -95,8 +102,8 @@ class FanOut:
         self._direct = direct
         self._lanes = lanes or Lanes()
         self._on_unchecked = on_unchecked
-        self._seen: Look | None = None
-        self._hash_key: HashKey | None = None
+        self._seen: OutboxPoll | None = None
+        self._hash_key: RefHashKey | None = None
         self._is_heavy = False  # the last batch had too many deliveries to lease any
         self._opened = 0
         self._last_tenant = ""
@@ -110,103 +117,116 @@ class FanOut:
                 self._seen = None
             # After a notification, skip the poll and reuse its last result. A stale result can only
             # delay the next sleep.
-            seen = self._seen if self._idle_wait.take_ring() else None
+            seen = self._seen if self._idle_wait.consume_notification() else None
             if seen is None:
-                seen = self._seen = fanout.look(conn)
+                seen = self._seen = fanout.poll_outbox(conn)
                 if not seen.is_waiting:
                     return self._idle_wait.rest(conn, seen)
             if not self._keyring.can_seal:
-                return KEYLESS_SECONDS
+                return MISSING_KEY_POLL_SECONDS
             try:
-                if (wait := self._fan_out_whole(conn, seen)) is not None:
+                if (wait := self._fan_out_in_one_write(conn, seen)) is not None:
                     return wait
             except psycopg.Error as error:
                 # Wake the claim step, which resumes any deliveries that were already leased.
                 self._on_new()
-                if refused_rows.is_about_no_row(conn, error) or isinstance(error, NEEDS_RECONNECT):
+                if refused_rows.is_server_or_network_error(conn, error) or isinstance(
+                    error, RECONNECT_ERRORS
+                ):
                     raise
-                log.warning("outbox.batch_failed error=%r", refused_rows.reason_of(error))
+                log.warning("outbox.batch_failed error=%r", refused_rows.first_line_of_error(error))
             return self._fan_out_in_parts(conn)
 
-    def _fan_out_whole(self, conn: Connection[Any], seen: Look) -> float | None:
+    def _fan_out_in_one_write(self, conn: Connection[Any], seen: OutboxPoll) -> float | None:
         """Fan out a batch in one write, and return the wait. Return None if it must be split."""
         rows, is_all = self._read(conn, lock=False)
         if any(row.was_refused for row in rows):
             return None
         if not rows:
-            return self._after_batch(conn, seen, rows, is_all=is_all)
-        write = self._prepare(conn, rows)
-        made = write(fanout.NO_LEASING) if self._is_heavy else self._direct(conn, write)
+            return self._finish_batch(conn, seen, rows, is_all=is_all)
+        write = self._prepare_batch_writer(conn, rows)
+        made = write(fanout.NO_LEASE_ALLOWANCE) if self._is_heavy else self._direct(conn, write)
         match made.outcome:
             case "taken":
-                return self._idle_wait.stand_by()
+                return self._idle_wait.defer_to_lock_holder()
             case "locked":
                 return None
             case "too_many":
                 self._is_heavy = True
-                return self._fan_out_whole(conn, seen)
+                return self._fan_out_in_one_write(conn, seen)
             case "done":
-                self._is_heavy &= made.deliveries > fanout.TENANT_SHARE or not is_all
+                self._is_heavy &= made.deliveries > fanout.MAX_DELIVERIES_PER_TENANT or not is_all
         if made.deliveries > len(made.claimed):
             self._on_new()
         seen = self._seen = replace(seen, last_silent=made.last_silent)
-        return self._after_batch(conn, seen, rows, is_all=is_all)
+        return self._finish_batch(conn, seen, rows, is_all=is_all)
 
     def _fan_out_in_parts(self, conn: Connection[Any]) -> float:
         """Fan out a batch in a transaction, skipping locked events and those that fail."""
 
-        def write(part: Sequence[OutboxRow]) -> list[FannedOut]:
+        def write(part: Sequence[OutboxRow]) -> list[FanOutResult]:
             # Reread the hash key: the cached one may have caused the failure, or been rolled back
             # with a failed part.
             self._hash_key = None
             retried = [row.event_id for row in part if row.was_refused]
-            refused_rows.clear_refused(conn, "fan-out", retried)
-            return [self._prepare(conn, part)(fanout.NO_LEASING)]
+            refused_rows.clear_written_rows(conn, "fan-out", retried)
+            return [self._prepare_batch_writer(conn, part)(fanout.NO_LEASE_ALLOWANCE)]
 
         # Poll again, in case a producer has skipped its NOTIFY since the last poll.
-        seen = self._seen = fanout.look(conn)
+        seen = self._seen = fanout.poll_outbox(conn)
         with conn.transaction():
-            if not fanout.take_fan_out(conn):
-                return self._idle_wait.stand_by()
+            if not fanout.try_lock_fan_out(conn):
+                return self._idle_wait.defer_to_lock_holder()
             rows, is_all = self._read(conn, lock=True)
             refused_rows.limit_lock_waits(conn)
-            parts, errors = refused_rows.write_batch(conn, rows, write)
-            refused_rows.note_refused(
+            parts, errors = refused_rows.write_batch_bisecting(conn, rows, write)
+            refused_rows.record_refused_rows(
                 conn, "fan-out", {row.event_id: error for row, error in errors}
             )
         if any(part.deliveries for part in parts):
             self._on_new()
-        return self._after_batch(conn, seen, rows, is_all=is_all)
+        return self._finish_batch(conn, seen, rows, is_all=is_all)
 
-    def _after_batch(
-        self, conn: Connection[Any], seen: Look, rows: Sequence[OutboxRow], *, is_all: bool
+    def _finish_batch(
+        self, conn: Connection[Any], seen: OutboxPoll, rows: Sequence[OutboxRow], *, is_all: bool
     ) -> float:
         if any(row.is_checked for row in rows):
             self._on_unchecked()
         newest = rows[-1].id if rows else None
-        wait = self._idle_wait.after_batch(conn, seen, events=len(rows), newest=newest)
+        wait = self._idle_wait.wait_seconds_after_batch(conn, seen, events=len(rows), newest=newest)
         return wait if is_all else 0
 
     def _read(self, conn: Connection[Any], *, lock: bool) -> tuple[Sequence[OutboxRow], bool]:
         """Return the next batch of outbox rows, and whether it empties the outbox."""
-        found = fanout.read_outbox(conn, MAX_BATCH_SIZE, max_bytes=fanout.ROW_BYTES, lock=lock)
+        found = fanout.read_outbox(
+            conn, MAX_BATCH_SIZE, max_bytes=fanout.MAX_INLINE_PAYLOAD_BYTES, lock=lock
+        )
         if len(found) == MAX_BATCH_SIZE:
-            found, self._last_tenant = fanout.add_turns(
-                conn, found, after=self._last_tenant, max_bytes=fanout.ROW_BYTES, lock=lock
+            found, self._last_tenant = fanout.add_other_tenants_rows(
+                conn,
+                found,
+                after=self._last_tenant,
+                max_bytes=fanout.MAX_INLINE_PAYLOAD_BYTES,
+                lock=lock,
             )
         rows: Sequence[OutboxRow] = found
-        if lock or self._is_heavy or any(row.needs_large_read for row in found):
-            rows = fanout.with_payloads(conn, fanout.within(conn, found, maximum=MAX_DELIVERIES))
+        if lock or self._is_heavy or any(row.needs_large_payload for row in found):
+            rows = fanout.load_large_payloads(
+                conn,
+                fanout.rows_within_delivery_limit(conn, found, maximum=MAX_DELIVERIES_PER_BATCH),
+            )
         return rows, len(rows) == len(found) < MAX_BATCH_SIZE
 
-    def _prepare(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> _BatchWriter:
+    def _prepare_batch_writer(
+        self, conn: Connection[Any], rows: Sequence[OutboxRow]
+    ) -> _BatchWriter:
         """Encrypt payloads, hash references and apply filters. Return a function for the write."""
-        sealed = [self._seal(row) for row in rows]
+        sealed = [self._seal_payload(row) for row in rows]
         refs = self._index_refs(conn, rows)
         open_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
-        filtered = self._filter(conn, open_rows) if open_rows else []
+        filtered = self._find_filtered_out(conn, open_rows) if open_rows else []
 
-        def write(leasing: Leasing) -> FannedOut:
+        def write(leasing: LeaseAllowance) -> FanOutResult:
             made = fanout.fan_out(
                 conn,
                 sealed,
@@ -228,30 +248,32 @@ class FanOut:
         self._hash_key = self._hash_key or get_hash_key(conn, self._keyring)
         return RefsIndex.of(stored, self._keyring, self._hash_key)
 
-    def _filter(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> list[Filtered]:
+    def _find_filtered_out(
+        self, conn: Connection[Any], rows: Sequence[OutboxRow]
+    ) -> list[FilteredOutEvent]:
         """Return the event and subscription pairs that a quickly evaluated filter rejects.
 
         Every other pair gets a delivery, whose filter is evaluated before the first attempt.
         """
         jobs = []
         subscriptions = []
-        for row, filters in fanout.list_filters(conn, rows):
+        for row, filters in fanout.list_filters_by_event(conn, rows):
             texts = [one.text for one in filters]
-            is_read = any(read_source(text).reads_payload for text in texts)
+            is_read = any(find_fields_used(text).reads_payload for text in texts)
             try:
                 payload = self._open(row) if is_read else b""
                 refs = row.refs.open(self._keyring) if row.refs and reads_refs(*texts) else {}
             except (KeyUnavailableError, UndecryptableError):
                 continue
-            subject = Subject(
+            subject = InputEvent(
                 row.event_id, row.event_type, row.tenant, row.created_at, payload, refs
             )
             for id_, tenant, text in filters:
                 jobs.append(Job("filter", text, subject, tenant))
                 subscriptions.append(id_)
-        results = self._lanes.try_quickly(jobs)
+        results = self._lanes.evaluate_quick_jobs(jobs)
         return [
-            Filtered(job.subject.id, id_, result.condition)
+            FilteredOutEvent(job.subject.id, id_, result.condition)
             for job, id_, result in zip(jobs, subscriptions, results, strict=True)
             if isinstance(result, Rejected)
         ]
@@ -266,7 +288,7 @@ class FanOut:
             event_type=row.event_type,
         )
 
-    def _seal(self, row: OutboxRow) -> tuple[OutboxRow, Sealed | None]:
+    def _seal_payload(self, row: OutboxRow) -> tuple[OutboxRow, NewlySealedPayload | None]:
         if row.payload is None:
             return row, None
         key_id, sealed = self._keyring.seal_payload(
@@ -283,7 +305,7 @@ class FanOut:
                 content_type=row.content_type,
                 payload=row.payload,
             )
-        return row, Sealed(key_id, sealed, mac)
+        return row, NewlySealedPayload(key_id, sealed, mac)
 
 
 class IdleWait:
@@ -304,10 +326,10 @@ class IdleWait:
     while another is notifying skips its own NOTIFY, and records that in a second sequence. The
     worker that wakes sees that sequence change, and repeats both steps.
 
-    The mark stays while events are few. Above ``BUSY_RATE`` the worker that fans out clears it and
-    polls, and repeats both steps before it sleeps again. A worker that loses the fan-out lock stops
-    listening for a while, so that an event wakes only one. If that one dies, or notifications
-    silently fail, others find the event in ``SLEEPING_SECONDS``.
+    The mark stays while events are few. Above ``BUSY_EVENTS_PER_SECOND`` the worker that fans out
+    clears it and polls, and repeats both steps before it sleeps again. A worker that loses the
+    fan-out lock stops listening for a while, so that an event wakes only one. If that one dies, or
+    notifications silently fail, others find the event in ``FALLBACK_POLL_SECONDS``.
     """
 
     def __init__(
@@ -325,91 +347,93 @@ class IdleWait:
         self._clock = clock
         self._fell_asleep: int | None = None
         self._marked_at = 0.0
-        self._pause = MIN_SECONDS
+        self._pause = MIN_POLL_SECONDS
         self._was_rung = False
         self._newest: int | None = None
         self._standby_until = -math.inf
-        # A leaky bucket: the time at which the events so far would have drained at BUSY_RATE.
+        # A leaky bucket: when the events so far would have drained at BUSY_EVENTS_PER_SECOND.
         self._empty_at = self._counted_at = clock()
 
     @property
-    def wants_rings(self) -> bool:
+    def wants_notifications(self) -> bool:
         """Whether a notification should end the wait."""
         return self._clock() >= self._standby_until and not self._is_busy
 
     @property
     def _is_busy(self) -> bool:
-        return self._empty_at - self._clock() > BURST / BUSY_RATE
+        return self._empty_at - self._clock() > BUSY_BURST_EVENTS / BUSY_EVENTS_PER_SECOND
 
     def ring(self) -> None:
         """Record a notification."""
         self._was_rung = True
         self._on_work()
 
-    def take_ring(self) -> bool:
+    def consume_notification(self) -> bool:
         """Return whether there was a notification since the last call."""
         was_rung = self._was_rung
         self._was_rung = False
         return was_rung
 
-    def stand_by(self) -> float:
+    def defer_to_lock_holder(self) -> float:
         """Leave notifications to the holder of the fan-out lock, and return the wait."""
         self._on_work()
-        self._standby_until = self._clock() + STANDBY_SECONDS
-        return IDLE_SECONDS
+        self._standby_until = self._clock() + IGNORE_NOTIFY_SECONDS
+        return NO_NOTIFY_POLL_SECONDS
 
-    def after_batch(
-        self, conn: Connection[Any], seen: Look, *, events: int, newest: int | None
+    def wait_seconds_after_batch(
+        self, conn: Connection[Any], seen: OutboxPoll, *, events: int, newest: int | None
     ) -> float:
         """Return the wait after fanning out all that was waiting, up to outbox id ``newest``."""
         self._on_work()
         self._standby_until = -math.inf
         if newest is None:  # the events are locked, or an earlier batch took them
-            return YIELD_SECONDS
+            return BUSY_POLL_SECONDS
         # Outbox ids also count the events that other workers took.
         published = max(events, newest - (self._newest or newest))
         self._newest = newest
         now = self._clock()
-        empty_at = max(self._empty_at, self._counted_at) + published / BUSY_RATE
-        self._empty_at = min(empty_at, now + 2 * BURST / BUSY_RATE)
+        empty_at = max(self._empty_at, self._counted_at) + published / BUSY_EVENTS_PER_SECOND
+        self._empty_at = min(empty_at, now + 2 * BUSY_BURST_EVENTS / BUSY_EVENTS_PER_SECOND)
         self._counted_at = now
         if self._is_busy:
             self.wake(conn, seen)
             # Wait longer if other workers took some of the events, so that adding workers does not
             # shrink the batches.
-            return min(IDLE_SECONDS, YIELD_SECONDS * published / events)
-        return self.rest(conn, seen) if self._is_listening() else YIELD_SECONDS
+            return min(NO_NOTIFY_POLL_SECONDS, BUSY_POLL_SECONDS * published / events)
+        return self.rest(conn, seen) if self._is_listening() else BUSY_POLL_SECONDS
 
-    def rest(self, conn: Connection[Any], seen: Look) -> float:
+    def rest(self, conn: Connection[Any], seen: OutboxPoll) -> float:
         """Return the wait after a poll that found nothing. ``conn`` must be in autocommit."""
         if self._is_busy:
-            return YIELD_SECONDS
+            return BUSY_POLL_SECONDS
         if not self._is_listening():
             self.reset()
-            return IDLE_SECONDS
+            return NO_NOTIFY_POLL_SECONDS
         now = self._clock()
-        if not seen.is_marked and now - self._marked_at >= SLEEPING_SECONDS:
+        if not seen.is_marked and now - self._marked_at >= FALLBACK_POLL_SECONDS:
             self._on_work()  # a busy worker has cleared the mark
             self.reset()
         if self._fell_asleep is None or seen.last_silent != self._last_silent:
             self._last_silent = seen.last_silent
-            self._fell_asleep = fanout.fall_asleep(conn, seconds=MARK_SECONDS)
+            self._fell_asleep = fanout.request_notifications(
+                conn, seconds=NOTIFY_REQUEST_TTL_SECONDS
+            )
             self._marked_at = now
-            self._pause = MIN_SECONDS
+            self._pause = MIN_POLL_SECONDS
             return 0
-        if now - self._marked_at >= MARK_SECONDS / 2:
-            fanout.stay_asleep(conn, seconds=MARK_SECONDS)
+        if now - self._marked_at >= NOTIFY_REQUEST_TTL_SECONDS / 2:
+            fanout.renew_notification_request(conn, seconds=NOTIFY_REQUEST_TTL_SECONDS)
             self._marked_at = now
         if seen.oldest_running > self._fell_asleep:
-            return QUIET_SECONDS if self._is_quiet() else SLEEPING_SECONDS
-        self._pause = min(SLEEPING_SECONDS, 2 * self._pause)
+            return LONG_IDLE_POLL_SECONDS if self._is_quiet() else FALLBACK_POLL_SECONDS
+        self._pause = min(FALLBACK_POLL_SECONDS, 2 * self._pause)
         return self._pause
 
-    def wake(self, conn: Connection[Any], seen: Look) -> None:
+    def wake(self, conn: Connection[Any], seen: OutboxPoll) -> None:
         """Clear the sleep mark, so that producers stop notifying."""
         self.reset()
         if seen.is_marked:
-            fanout.wake_up(conn)
+            fanout.cancel_notification_request(conn)
 
     def reset(self) -> None:
         """Make the next wait set the sleep mark again (step 1 in the class docstring)."""
@@ -445,7 +469,7 @@ class NotifyListener:
     @property
     def works(self) -> bool:
         """Whether a test notification arrived recently."""
-        return self._clock() - self._heard_at < 2 * PROOF_SECONDS
+        return self._clock() - self._heard_at < 2 * NOTIFY_SELF_TEST_SECONDS
 
     def wait(self, seconds: float, *, is_wanted: bool = True) -> float:
         """Wait up to ``seconds`` for a notification and return 0.
@@ -457,12 +481,12 @@ class NotifyListener:
                 if self._db.opened != self._begun:
                     self._begin(conn)
                 if self._listens != (is_wanted and self._may_listen):
-                    (fanout.unlisten if self._listens else fanout.listen)(conn)
+                    (fanout.unlisten if self._listens else fanout.listen_for_notifications)(conn)
                     # Events committed before LISTEN need a poll.
                     self._has_news = self._listens = not self._listens
                 if not self._listens:
                     return seconds
-                self._self_test()
+                self._send_test_notify_if_due()
                 self._receive(conn, seconds)
         except Exception:
             self._heard_at = -math.inf
@@ -489,11 +513,11 @@ class NotifyListener:
         poll = select.poll()
         poll.register(conn.fileno(), select.POLLIN)
         while seconds >= 0 and not self._has_news and not self._is_stopping():
-            if poll.poll(1000 * min(seconds, _STOP_SECONDS)):
+            if poll.poll(1000 * min(seconds, _STOP_CHECK_SECONDS)):
                 conn.pgconn.consume_input()
                 self._read(conn)
                 return
-            seconds -= _STOP_SECONDS
+            seconds -= _STOP_CHECK_SECONDS
 
     def _read(self, conn: Connection[Any]) -> None:
         while notice := conn.pgconn.notifies():
@@ -506,11 +530,11 @@ class NotifyListener:
             self._has_news = True
             self._on_notify()
 
-    def _self_test(self) -> None:
+    def _send_test_notify_if_due(self) -> None:
         now = self._clock()
-        if now - self._tested_at >= PROOF_SECONDS:
+        if now - self._tested_at >= NOTIFY_SELF_TEST_SECONDS:
             # Set before the test, so that a failing test is not repeated at once and does not keep
             # the fan-out in backoff.
             self._tested_at = now
             with self._notifier.use() as other:
-                fanout.ring(other)
+                fanout.send_test_notification(other)

@@ -12,20 +12,20 @@ from psycopg.errors import UndefinedTable
 
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store import fleet
-from fencepost.store.connections import connect, errors_as_ours
+from fencepost.store.connections import connect, translate_database_errors
 from fencepost.store.fleet import edits, missed, moves
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
-REPORT_SECONDS: Final = 2.0
-ALONE_SECONDS: Final = 15.0
+REPORT_INTERVAL_SECONDS: Final = 2.0
+MEMBERSHIP_CHECK_SECONDS: Final = 15.0
 """How often a database that is not in a fleet checks whether it has joined one."""
-MOVE_SECONDS: Final = 5.0
+TENANT_MOVE_CHECK_SECONDS: Final = 5.0
 """How often to check for interrupted moves."""
 
 
-class Report:
+class ReportToOwnerStep:
     """Reports this node's changes to copied rows to the owner, and checks the copy for lag.
 
     It writes a mark on the owner, whose arrival here shows that the copy is current. If the copy
@@ -46,23 +46,23 @@ class Report:
         with self._db.use() as conn:
             nodes = fleet.read_fleet(conn)
             if not nodes:
-                return ALONE_SECONDS
+                return MEMBERSHIP_CHECK_SECONDS
             if nodes.here.is_owner:
-                return REPORT_SECONDS
-            pause = 0.0 if missed.make_up(conn) else REPORT_SECONDS
-            if not fleet.is_report_due(conn):
+                return REPORT_INTERVAL_SECONDS
+            pause = 0.0 if missed.create_missed_deliveries(conn) else REPORT_INTERVAL_SECONDS
+            if not fleet.is_report_to_owner_due(conn):
                 return pause
             url = nodes.owner.url(self._url)
             name = "fencepost worker reports"
             try:
                 with (
-                    errors_as_ours(),
+                    translate_database_errors(),
                     connect(url, role="worker", schema=self._schema, name=name) as owner,
                 ):
-                    sent = fleet.send_reports(conn, owner)
+                    sent = fleet.report_changes_to_owner(conn, owner)
                     # The owner is upgraded last, so it may not have the table yet.
                     with suppress(UndefinedTable):
-                        edits.hold_lacking(conn, owner)
+                        edits.hold_work_for_missing_edits(conn, owner)
             except DatabaseUnavailableError as error:
                 if not self._is_away and not conn.broken:
                     log.warning("owner.away node=%s error=%r", nodes.owner.name, str(error))
@@ -71,10 +71,10 @@ class Report:
         if self._is_away:
             log.info("owner.back node=%s", nodes.owner.name)
             self._is_away = False
-        return 0.0 if sent == fleet.MAX_REPORTS else pause
+        return 0.0 if sent == fleet.MAX_CHANGE_REPORTS else pause
 
 
-class EndMoves:
+class RecoverTenantMovesStep:
     """Finishes or undoes the tenant moves whose command was interrupted.
 
     The worker's login needs the role ``fencepost_owner``. A move can take minutes, so it runs in
@@ -94,24 +94,26 @@ class EndMoves:
         """Look for interrupted moves if this node knows of any move."""
         with self._db.use() as conn:
             if not fleet.read_fleet(conn):
-                return ALONE_SECONDS
-            if not moves.has_unfinished(conn):
+                return MEMBERSHIP_CHECK_SECONDS
+            if not moves.has_unfinished_move(conn):
                 self._interrupted = set()
                 self._last_error = ""
             elif not (self._thread and self._thread.is_alive()):
                 self._thread = threading.Thread(target=self._run, name="moves", daemon=True)
                 self._thread.start()
-        return MOVE_SECONDS
+        return TENANT_MOVE_CHECK_SECONDS
 
     def _run(self) -> None:
         actor = f"worker {self._worker_id}"
         try:
-            with closing(moves.Mover(self._url, in_schema=self._schema, actor=actor)) as mover:
+            with closing(
+                moves.TenantMover(self._url, in_schema=self._schema, actor=actor)
+            ) as mover:
                 self._end_all(mover)
         except (FencepostError, psycopg.Error) as error:
             self._note(error)
 
-    def _end_all(self, mover: moves.Mover) -> None:
+    def _end_all(self, mover: moves.TenantMover) -> None:
         """End the moves that were already interrupted at the previous check.
 
         The delay gives an operator time to resume a move.
@@ -120,7 +122,7 @@ class EndMoves:
         self._interrupted = {m.tenant for m in moves.list_moves(mover.owner) if not m.is_running}
         for tenant in sorted(before & self._interrupted):
             try:
-                for _ in mover.end_interrupted(tenant):
+                for _ in mover.resolve_interrupted_move(tenant):
                     pass
             except (FencepostError, psycopg.Error) as error:
                 self._note(error)

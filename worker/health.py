@@ -11,36 +11,36 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
-from fencepost.health.alerts import Reading
+from fencepost.health.alerts import Measurement
 from fencepost.health.incidents import PauseCause
 from fencepost.health.messages import describe_alert
 from fencepost.health.notices import Notice
 from fencepost.publish import Producer, publish_own
-from fencepost.store.connections import connect, errors_as_ours, give_way
+from fencepost.store.connections import connect, set_short_lock_timeout, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import reach
 from fencepost.store.health import alerts, mail, notices, tracking
-from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
-TRACK_SECONDS: Final = 2.0
-VISIT_LIMIT: Final = timedelta(seconds=5)
+INCIDENT_POLL_SECONDS: Final = 2.0
+NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=5)
 
 
-def _visit(node: Node, url: str, schema: str) -> Connection[Any]:
+def _connect_to_node(node: Node, url: str, schema: str) -> Connection[Any]:
     """Connect to another node of the fleet with the login of ``url``."""
     return connect(
         node.url(url),
         role="worker",
         schema=schema,
         name="fencepost worker alerts",
-        statement_limit=VISIT_LIMIT,
+        statement_limit=NODE_STATEMENT_TIMEOUT,
     )
 
 
-class Incidents:
+class TrackIncidentsStep:
     """Brings the incidents up to date with the trail."""
 
     def __init__(self, db: StepConnection, *, worker_id: str) -> None:
@@ -51,15 +51,15 @@ class Incidents:
         """Apply one batch, unless another worker is doing so."""
         with self._db.use() as conn:
             is_behind = self.track(conn) is False
-        return 0 if is_behind else TRACK_SECONDS
+        return 0 if is_behind else INCIDENT_POLL_SECONDS
 
     def track(self, conn: Connection[Any]) -> bool | None:
         """Apply one batch. Return whether incidents are current, or None if the lock is taken."""
         with conn.transaction():
-            give_way(conn)
-            if not tracking.take_incidents(conn):
+            set_short_lock_timeout(conn)
+            if not tracking.try_lock_incidents(conn):
                 return None
-            tracked = tracking.track(conn, worker_id=self._worker_id)
+            tracked = tracking.update_incidents(conn, worker_id=self._worker_id)
         for step in tracked.steps:
             log.info("incident.%s incident=%s cause=%s", step.kind, step.incident_id, step.note)
         for subscription_id in tracked.paused:
@@ -67,7 +67,7 @@ class Incidents:
         return tracked.is_caught_up
 
 
-class Alerts:
+class UpdateAlertsStep:
     """Opens and closes alerts, each in the same transaction as the event that announces it."""
 
     def __init__(
@@ -76,7 +76,7 @@ class Alerts:
         *,
         producer: Producer,
         keep: timedelta,
-        incidents: Incidents,
+        incidents: TrackIncidentsStep,
         url: str = "",
         emails: Sequence[str] = (),
     ) -> None:
@@ -90,37 +90,41 @@ class Alerts:
     def __call__(self) -> float:
         """Evaluate the alerts if that is due and no other worker is doing it."""
         with self._db.use() as conn:
-            if self._producer.keyring.can_seal and alerts.is_due(conn):
+            if self._producer.keyring.can_seal and alerts.is_evaluation_due(conn):
                 self._incidents.track(conn)
                 # Reading other nodes can take seconds, so do it before locking.
-                of_nodes = self._read_nodes(conn)
+                of_nodes = self._read_node_problems(conn)
                 with conn.transaction():
-                    give_way(conn)
-                    if not alerts.take_alerts(conn):
-                        return alerts.INTERVAL.total_seconds()
-                    changed = alerts.follow(conn, [*alerts.read_wrong(conn), *of_nodes])
-                    alerts.forget_alerts(conn, keep=self._keep)
+                    set_short_lock_timeout(conn)
+                    if not alerts.try_lock_for_evaluation(conn):
+                        return alerts.EVALUATION_INTERVAL.total_seconds()
+                    changed = alerts.open_and_close_alerts(
+                        conn, [*alerts.read_threshold_breaches(conn), *of_nodes]
+                    )
+                    alerts.delete_old_alerts(conn, keep=self._keep)
                     if changed:
                         from fencepost.shapes.convert import alert_json  # noqa: PLC0415 - uses 2 MB
 
                         events = [(one.kind.event_type, alert_json(one)) for one in changed]
                         publish_own(conn, events, producer=self._producer)
-                        mail.tell_operators(conn, self._emails, [*map(describe_alert, changed)])
+                        mail.queue_for_operators(
+                            conn, self._emails, [*map(describe_alert, changed)]
+                        )
                 for one in changed:
                     state = "closed" if one.closed_at else "opened"
                     log.warning("alert.%s kind=%s summary=%r", state, one.kind, one.summary)
-        return alerts.INTERVAL.total_seconds()
+        return alerts.EVALUATION_INTERVAL.total_seconds()
 
-    def _read_nodes(self, conn: Connection[Any]) -> Sequence[Reading]:
+    def _read_node_problems(self, conn: Connection[Any]) -> Sequence[Measurement]:
         if not (fleet := read_fleet(conn)):
             return ()
         with reach(
-            fleet, conn, lambda node: _visit(node, self._url, self._producer.schema)
+            fleet, conn, lambda node: _connect_to_node(node, self._url, self._producer.schema)
         ) as reached:
-            return alerts.read_wrong_nodes(reached)
+            return alerts.read_node_problems(reached)
 
 
-class Notices:
+class SendNoticesStep:
     """Sends notices: of incidents and pauses to customers, and of expiring certificates to all.
 
     Args:
@@ -132,10 +136,10 @@ class Notices:
         db: StepConnection,
         producer: Producer,
         *,
-        incidents: Incidents,
+        incidents: TrackIncidentsStep,
         url: str = "",
         operators: Sequence[str] | None = None,
-        conventions: Conventions = USUAL,
+        conventions: Conventions = DEFAULT_CONVENTIONS,
     ) -> None:
         self._conventions = conventions
         self._incidents = incidents
@@ -150,23 +154,23 @@ class Notices:
         Incidents are updated first, so that no notice reports trouble that has already ended.
         """
         if not self._producer.keyring.can_seal:
-            return alerts.INTERVAL.total_seconds()
+            return alerts.EVALUATION_INTERVAL.total_seconds()
         # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
         # new node sends that tenant's notices.
-        with suppress(WrongNodeError), errors_as_ours(), self._db.use() as conn:
+        with suppress(WrongNodeError), translate_database_errors(), self._db.use() as conn:
             if not self._incidents.track(conn):
-                return TRACK_SECONDS
+                return INCIDENT_POLL_SECONDS
             with conn.transaction():
-                give_way(conn)
-                if not tracking.take_incidents(conn):
-                    return TRACK_SECONDS
+                set_short_lock_timeout(conn)
+                if not tracking.try_lock_incidents(conn):
+                    return INCIDENT_POLL_SECONDS
                 self._tell(conn)
-        return alerts.INTERVAL.total_seconds()
+        return alerts.EVALUATION_INTERVAL.total_seconds()
 
     def _tell(self, conn: Connection[Any]) -> None:
         if due := self._without_pauses_by_customers(conn, notices.claim_notices(conn)):
             notices.publish_notices(conn, due, self._producer, self._conventions)
-        news = [*notices.take_over_news(conn), *due]
+        news = [*notices.claim_legacy_notices(conn), *due]
         if news and self._operators is not None:
             notices.mail_notices(conn, news, self._operators)
         for one in due:
@@ -190,9 +194,12 @@ class Notices:
             return due
         ids = [one.subscription_id for one in manual]
         try:
-            with errors_as_ours(), _visit(fleet.owner, self._url, self._producer.schema) as owner:
+            with (
+                translate_database_errors(),
+                _connect_to_node(fleet.owner, self._url, self._producer.schema) as owner,
+            ):
                 untold = notices.list_paused_by_customers(owner, ids)
         except DatabaseUnavailableError:
             untold = ids
-            notices.put_off_pauses(conn, ids)
+            notices.unclaim_pause_notices(conn, ids)
         return [one for one in due if one not in manual or one.subscription_id not in untold]

@@ -13,22 +13,22 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from fencepost.models import SILENT_AFTER, Lease
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Lease
 from fencepost.store.connections import is_outage
 from fencepost.store.sending.leases import read_server_start, reap_expired, renew_many
-from fencepost.store.sending.refused_rows import note_refused, write_batch
-from fencepost.store.sending.workers import Beat, Slowed, beat, write_slowdowns
+from fencepost.store.sending.refused_rows import record_refused_rows, write_batch_bisecting
+from fencepost.store.sending.workers import Beat, SlowdownReport, record_heartbeat, write_slowdowns
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
+from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
 
 log = logging.getLogger(__name__)
 
 MAX_BATCH_SIZE = 200
-REPORT_SECONDS = 2.0
+SLOWDOWN_REPORT_SECONDS = 2.0
 
-_LATE = -1
-"""Stored in ``Reaper._seen`` after late heartbeats, to force a new grace period."""
+_LATE_HEARTBEAT_MARKER = -1
+"""Stored in ``ExpiredLeaseReaper._seen`` after late heartbeats, to force a new grace period."""
 
 
 class Heartbeat:
@@ -73,11 +73,11 @@ class Heartbeat:
         began = self._clock()
         with self._db.use() as conn:
             self._report(conn)
-            leases = self._in_flight.to_renew()
+            leases = self._in_flight.leases_to_renew()
             for first in range(0, len(leases), MAX_BATCH_SIZE):
-                gone = self._renew(conn, leases[first : first + MAX_BATCH_SIZE])
+                gone = self._renew_leases(conn, leases[first : first + MAX_BATCH_SIZE])
                 for lease in self._in_flight.lose(gone):
-                    metrics.LEASES_LOST.inc()
+                    metrics.LOST_LEASES_COUNTER.inc()
                     log.warning(
                         "lease.lost delivery=%s token=%d", lease.delivery_id, lease.fencing_token
                     )
@@ -85,29 +85,29 @@ class Heartbeat:
         self._beaten_at = began
         hooks.reach("beat", None)
         # Two beats may fail before a lease expires or the worker counts as gone.
-        return min(self._lease, SILENT_AFTER).total_seconds() / 3
+        return min(self._lease, WORKER_HEARTBEAT_TIMEOUT).total_seconds() / 3
 
-    def _renew(self, conn: Connection[Any], leases: Sequence[Lease]) -> list[Lease]:
+    def _renew_leases(self, conn: Connection[Any], leases: Sequence[Lease]) -> list[Lease]:
         """Renew leases and return the lost ones.
 
         A lease expires if the database refuses to renew it, but other workers do not reap it while
         this worker sends heartbeats.
         """
         renew = partial(renew_many, conn, worker_id=self._worker_id, lease=self._lease)
-        lost, refused = write_batch(conn, leases, renew)
-        note_refused(conn, "renew", {lease.delivery_id: error for lease, error in refused})
+        lost, refused = write_batch_bisecting(conn, leases, renew)
+        record_refused_rows(conn, "renew", {lease.delivery_id: error for lease, error in refused})
         return lost
 
     def _report(self, conn: Connection[Any]) -> None:
         try:
-            self._on_environments(beat(conn, self._describe()))
+            self._on_environments(record_heartbeat(conn, self._describe()))
         except psycopg.Error as error:
-            if is_outage(error) or isinstance(error, NEEDS_RECONNECT):
+            if is_outage(error) or isinstance(error, RECONNECT_ERRORS):
                 raise
             log.warning("registry.refused error=%s", error.diag.message_primary)
 
 
-class ReportSlowdowns:
+class ReportThrottlingStep:
     """Records the subscriptions that this worker has slowed down, for the dashboard to show."""
 
     def __init__(
@@ -117,7 +117,7 @@ class ReportSlowdowns:
         self._worker_id = worker_id
         self._in_flight = in_flight
         self._clock = clock
-        self._written: dict[UUID, Slowed] | None = {}
+        self._written: dict[UUID, SlowdownReport] | None = {}
 
     def __call__(self) -> float:
         """Write the slowdowns that changed since the last call, and return the wait."""
@@ -132,10 +132,10 @@ class ReportSlowdowns:
                     conn, changed, current=current, worker_id=self._worker_id, now=self._clock()
                 )
             self._written = current
-        return REPORT_SECONDS
+        return SLOWDOWN_REPORT_SECONDS
 
 
-class Reaper:
+class ExpiredLeaseReaper:
     """Reclaims the expired leases of silent workers, skipping locked rows.
 
     After a server restart, a reconnect or late heartbeats it waits one lease period, so that
@@ -173,7 +173,7 @@ class Reaper:
         """Reap one batch and return the seconds until the next."""
         with self._db.use() as conn:
             if not self._may_reap():
-                self._seen = _LATE
+                self._seen = _LATE_HEARTBEAT_MARKER
                 return self._interval
             if self._db.opened != self._seen or self._holds_until is not None:
                 started_at, now = read_server_start(conn)
@@ -193,7 +193,7 @@ class Reaper:
                 rng=self._rng,
             )
         for row in reaped:
-            metrics.EXPIRED.inc()
+            metrics.EXPIRED_LEASES_COUNTER.inc()
             log.warning(
                 "lease.expired delivery=%s holder=%s state=%s now=%s",
                 row.id, row.holder, row.from_state, row.current_state,

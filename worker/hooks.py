@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-MOMENTS: Final = frozenset(
+HOOK_POINTS: Final = frozenset(
     {"fanned_out", "claimed", "attempted", "answered", "settled", "beat", "reaped"}
 )
 """The hook points. Each is reached right after its statement commits or its response is read."""
@@ -14,9 +14,9 @@ Listener = Callable[[object], None]
 _listeners: dict[str, Listener] = {}
 
 
-def listen(moment: str, listener: Listener) -> None:
+def add_listener(moment: str, listener: Listener) -> None:
     """Call ``listener`` whenever the worker reaches ``moment``, in the thread that reaches it."""
-    if moment not in MOMENTS:
+    if moment not in HOOK_POINTS:
         raise ValueError(f"unknown moment {moment!r}")
     _listeners[moment] = listener
 

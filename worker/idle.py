@@ -9,17 +9,17 @@ from typing import Final
 from fencepost.store.sending.workers import has_work
 from fencepost.worker.loop import Step, StepConnection
 
-AFTER_SECONDS: Final = 5.0
+IDLE_AFTER_SECONDS: Final = 5.0
 """Time without work before a worker becomes quiet."""
 
-CHECK_SECONDS: Final = 10.0
+IDLE_WORK_POLL_SECONDS: Final = 10.0
 """How often a quiet worker looks for work that no notification announces."""
 
-RARE_SECONDS: Final = 300.0
+IDLE_STEP_INTERVAL_SECONDS: Final = 300.0
 _TICK_SECONDS: Final = 1.0
 
 
-class Quiet:
+class IdleDetector:
     """A step that decides whether the worker is quiet, that is, has had no work for a while.
 
     New work starts with an event or an edit, which both send a notification, or at a due time that
@@ -52,7 +52,9 @@ class Quiet:
         now = self._clock()
         if not self.is_notified():
             self.end()
-        elif now >= max(self._active_at + AFTER_SECONDS, self._found_idle_at + CHECK_SECONDS):
+        elif now >= max(
+            self._active_at + IDLE_AFTER_SECONDS, self._found_idle_at + IDLE_WORK_POLL_SECONDS
+        ):
             with self._db.use() as conn:
                 if has_work(conn):
                     self.end()
@@ -62,7 +64,9 @@ class Quiet:
             self._while_quiet()
         return _TICK_SECONDS
 
-    def relax(self, step: Step, seconds: float = RARE_SECONDS) -> Step:
+    def run_less_often_when_idle(
+        self, step: Step, seconds: float = IDLE_STEP_INTERVAL_SECONDS
+    ) -> Step:
         """Wrap a step so that it runs only every ``seconds`` while the worker is quiet.
 
         Calls are skipped only after the step has run once in this quiet period and returned a

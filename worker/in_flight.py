@@ -15,63 +15,63 @@ from datetime import datetime, timedelta
 from typing import Final, TypeVar
 from uuid import UUID
 
-from fencepost.caches import remember
-from fencepost.deliveries.crashes import ALONE_FROM
-from fencepost.events import tested_type
+from fencepost.caches import put_with_eviction
+from fencepost.deliveries.crashes import EXPIRIES_UNTIL_ISOLATED
+from fencepost.events import type_of_test_event
 from fencepost.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
-from fencepost.store.sending.leases import Claimed, Claims, Party, Room
-from fencepost.store.sending.workers import Failure, Slowed
+from fencepost.store.sending.leases import ClaimedDelivery, ClaimResult, FreeCapacity, Party
+from fencepost.store.sending.workers import SlowdownCause, SlowdownReport
 
-WAIT_MEMORY = timedelta(minutes=10)
+LIMIT_HIT_RETENTION = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these records to SQL."""
 
-BUSY = 32
+BUSY_OPEN_REQUESTS = 32
 """With this many open requests, a batch of outcomes fills quickly, so failures wait for it too."""
 
-MAX_DEFERRED = 10_000
+MAX_DEFERRED_OUTCOMES = 10_000
 """How many outcomes may wait on locked or refused rows before they count as a backlog."""
 
-LIMITED_SECONDS = 60.0
+RECENTLY_LIMITED_SECONDS = 60.0
 """How long to remember that a limit or ordering made deliveries wait for an outcome."""
 
-SUSPECT_SECONDS = 0.5
+CRASH_SUSPECT_GAP_SECONDS = 0.5
 """How long after claiming suspects (deliveries that may crash workers) no more are claimed.
 
 Their outcomes end the wait early. A suspect that must run alone blocks other suspects until its
 outcome, because one more crash may send it to the DLQ.
 """
 
-LONG_TURN, SHORT_TURN, SHORT_TURN_SECONDS = 400, 16, 2.0
+TENANT_CLAIM_LIMIT, REDUCED_CLAIM_LIMIT, REDUCED_CLAIM_LIMIT_SECONDS = 400, 16, 2.0
 """How many deliveries a tenant may start in one claim.
 
-Long turns are cheaper but delay other tenants, so turns are short for ``SHORT_TURN_SECONDS`` after
-another tenant was served.
+Long turns are cheaper but delay other tenants, so turns are short for
+``REDUCED_CLAIM_LIMIT_SECONDS`` after another tenant was served.
 """
 
-COMMON_TURN_SECONDS = 60.0
+TENANT_PRIORITY_SECONDS = 60.0
 """For this long after any tenant's delivery, subscriptions without a tenant get short turns."""
 
-FIRST_SHARE, USUAL_SHARE, MAX_SHARE = 2, 32, 400
+INITIAL_CONCURRENCY, USUAL_CONCURRENCY, MAX_BOOSTED_CONCURRENCY = 2, 32, 400
 """Open requests per subscription: initially, after enough successes, and at most with a boost."""
 
-SLOWER, SLACK_MS = 1.25, 50
-"""A response slower than best latency * SLOWER + SLACK_MS shows that the receiver is queueing."""
+QUEUEING_LATENCY_FACTOR, LATENCY_SLACK_MS = 1.25, 50
+"""A response slower than the best latency times SLOWER, plus the slack, shows a queue."""
 
-BOOST_SECONDS = 10.0
+BOOST_IDLE_EXPIRY_SECONDS = 10.0
 """A boost ends after this long without a claim, since the receiver may have scaled down."""
 
-MAX_REMEMBERED = 2000
+MAX_TRACKED_SUBSCRIPTIONS = 2000
 """How many subscriptions are tracked. The least recently used one is evicted."""
 
-RECENT_SHARES = 256
+MAX_IDLE_RAISED_LIMITS = 256
 """How many recently used subscriptions keep an increased share while they have no open request."""
 
-CALM_SECONDS = 300.0
+SLOWDOWN_EXPIRY_SECONDS = 300.0
 """A slowdown ends this long after its last failure, even if the share has not recovered."""
 
-SPAN_SECONDS: Final = 300.0
-_SLICE_SECONDS: Final = 10.0
+THROUGHPUT_WINDOW_SECONDS: Final = 300.0
+_THROUGHPUT_SLICE_SECONDS: Final = 10.0
 """The window over which throughput is measured, and its resolution."""
 
 _K = TypeVar("_K")
@@ -81,7 +81,7 @@ _K = TypeVar("_K")
 class HeldLease:
     """A delivery that this process has leased."""
 
-    claimed: Claimed
+    claimed: ClaimedDelivery
     until: float
     """Local time after which the lease is no longer renewed, unless its outcome is known."""
     is_lost: bool = False
@@ -93,7 +93,7 @@ class HeldLease:
 class _SlowdownState:
     share_before: int
     since: float
-    failure: Failure
+    failure: SlowdownCause
     failed_at: float
 
 
@@ -102,7 +102,7 @@ class InFlight:
 
     Args:
         concurrency: maximum number of open requests.
-        share: maximum number of open requests per subscription, or None to allow ``Boosts``.
+        share: maximum number of open requests per subscription, or None to allow boosts.
         backlog: number of unwritten outcomes above which claiming stops.
     """
 
@@ -111,9 +111,9 @@ class InFlight:
     ) -> None:
         self._concurrency = concurrency
         # A hanging receiver must leave room for others, however few slots there are.
-        maximum = min(share or USUAL_SHARE, concurrency - concurrency // 4)
+        maximum = min(share or USUAL_CONCURRENCY, concurrency - concurrency // 4)
         self._shares = AdaptiveLimits(maximum=maximum, concurrency=concurrency)
-        self._boosts = Boosts(slots=0 if share else concurrency // 2, clock=clock)
+        self._boosts = ConcurrencyBoosts(slots=0 if share else concurrency // 2, clock=clock)
         self._backlog = backlog
         self._clock = clock
         self._held: dict[Lease, HeldLease] = {}
@@ -133,11 +133,11 @@ class InFlight:
         self._held_back: dict[UUID, float] = {}
         self._full: set[UUID] = set()
         self.has_eased = False
-        """Whether a slot was freed for a subscription that ``watch_full`` found at its limit."""
+        """Whether a slot was freed for a subscription that a claim found at its limit."""
         self._lock = threading.Lock()
         self._dropped = threading.Condition(self._lock)
 
-    def room(self, at_most: int, *, takes_replays: bool = True) -> Room:
+    def room(self, at_most: int, *, takes_replays: bool = True) -> FreeCapacity:
         """Return the free capacity, which is zero while too many outcomes are unwritten."""
         with self._lock:
             running = self._in_flight
@@ -149,7 +149,7 @@ class InFlight:
             if self._held_back:
                 self._held_back = {id_: at for id_, at in self._held_back.items() if at > now}
                 shares |= dict.fromkeys(self._held_back, 0)
-            return Room(
+            return FreeCapacity(
                 slots=0 if is_behind else min(at_most, free),
                 share=self._shares.first,
                 shares=shares,
@@ -159,14 +159,15 @@ class InFlight:
                 takes_replays=takes_replays,
                 may_take_suspect=all(until <= now for until in self._suspects.values()),
                 free=free,
-                tenant_room=self._tenant_room(held=0),
-                tenant_rooms=self._tenant_rooms(),
+                tenant_room=self._tenant_claim_limit(held=0),
+                tenant_rooms=self._claim_limits_by_tenant(),
                 common_room=min(
-                    self._part(self._open_without_tenant), self._turn_without_tenant(boosted)
+                    self._free_slots_for_tenant(self._requests_without_tenant),
+                    self._claim_limit_without_tenant(boosted),
                 ),
             )
 
-    def watch_full(self, *, is_new_pass: bool) -> None:
+    def note_subscriptions_at_limit(self, *, is_new_pass: bool) -> None:
         """Record the subscriptions that are at their limit. A new claim pass resets the record."""
         with self._lock:
             if is_new_pass:
@@ -179,25 +180,27 @@ class InFlight:
         """Whether a limit or ordering has made deliveries wait for an outcome lately."""
         return bool(self._pressed)
 
-    def take(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
+    def take(self, claims: ClaimResult, *, until: float) -> Sequence[ClaimedDelivery]:
         """Like ``hold``, but also record which subscriptions and tenants hit a limit, and why."""
         taken = self.hold(claims, until=until)
         with self._lock:
-            cutoff = claims.now - WAIT_MEMORY
+            cutoff = claims.now - LIMIT_HIT_RETENTION
             self._waited = {id_: wait for id_, wait in self._waited.items() if wait[1] > cutoff}
             boosted = self._boosts.shares(self._running)
             for subscription_id, held in self._running.items():
                 if held >= (boosted.get(subscription_id) or self._shares.of(subscription_id)):
-                    self._note_wait(subscription_id, "slot", claims.now)
-            for tenant, room in self._tenant_rooms().items():
+                    self._note_wait_reason(subscription_id, "slot", claims.now)
+            for tenant, room in self._claim_limits_by_tenant().items():
                 if room == 0:
-                    self._note_wait(tenant, "slot", claims.now)
+                    self._note_wait_reason(tenant, "slot", claims.now)
             for party, reason in claims.kept_back.items():
-                self._note_wait(party, reason, claims.now)
-            self._note_limited(id_ for id_, reason in claims.kept_back.items() if reason != "rate")
+                self._note_wait_reason(party, reason, claims.now)
+            self._mark_recently_limited(
+                id_ for id_, reason in claims.kept_back.items() if reason != "rate"
+            )
             return taken
 
-    def hold(self, claims: Claims, *, until: float) -> Sequence[Claimed]:
+    def hold(self, claims: ClaimResult, *, until: float) -> Sequence[ClaimedDelivery]:
         """Register a committed claim and return the deliveries that may be sent.
 
         Their leases are renewed up to the local time ``until``. A failover that loses commits can
@@ -205,7 +208,7 @@ class InFlight:
         """
         with self._lock:
             taken = [one for one in claims.claimed if one.lease not in self._held]
-            self._hold(taken, claims.behind, until)
+            self._register_leases(taken, claims.behind, until)
             if self._in_flight >= self._concurrency:
                 self._slots_full_at = claims.now
             return taken
@@ -213,7 +216,7 @@ class InFlight:
     def learn(
         self,
         subscription_id: UUID,
-        failure: Failure | None,
+        failure: SlowdownCause | None,
         *,
         tenant: str | None = None,
         latency_ms: int | None = None,
@@ -232,41 +235,41 @@ class InFlight:
             if setback:
                 setback.failure = failure
                 setback.failed_at = now
-            elif len(self._setbacks) < MAX_REMEMBERED:
+            elif len(self._setbacks) < MAX_TRACKED_SUBSCRIPTIONS:
                 share = self._shares.of(subscription_id)
                 self._setbacks[subscription_id] = _SlowdownState(share, now, failure, now)
             timed_out = failure.error == ErrorClass.TIMEOUT
             self._shares.failed(subscription_id, timed_out=timed_out, tenant=tenant)
             self._boosts.failed(subscription_id)
 
-    def slow_down(self, subscription_id: UUID, *, tenant: str | None = None) -> None:
+    def reduce_concurrency(self, subscription_id: UUID, *, tenant: str | None = None) -> None:
         """Reduce a subscription's share as after a timeout, although its receiver did not fail."""
         with self._lock:
             self._shares.failed(subscription_id, timed_out=True, tenant=tenant)
             self._boosts.failed(subscription_id)
 
-    def hold_back(self, subscription_id: UUID, seconds: float) -> None:
+    def pause_claims_for(self, subscription_id: UUID, seconds: float) -> None:
         """Claim nothing for a subscription for ``seconds``, because its requests cannot be sent."""
         with self._lock:
             self._held_back[subscription_id] = self._clock() + seconds
 
-    def slowdowns(self) -> dict[UUID, Slowed]:
+    def slowdowns(self) -> dict[UUID, SlowdownReport]:
         """Return the subscriptions that failed recently and have not regained their share."""
         with self._lock:
-            calm = self._clock() - CALM_SECONDS
+            calm = self._clock() - SLOWDOWN_EXPIRY_SECONDS
             self._setbacks = {id_: s for id_, s in self._setbacks.items() if s.failed_at > calm}
             return {
-                id_: Slowed(setback.since, self._shares.of(id_), setback.failure)
+                id_: SlowdownReport(setback.since, self._shares.of(id_), setback.failure)
                 for id_, setback in self._setbacks.items()
             }
 
-    def hand_over(self, lease: Lease) -> bool:
+    def free_slot(self, lease: Lease) -> bool:
         """Free the slot of a finished delivery and return whether its lease was lost."""
         with self._lock:
             held = self._held[lease]
             if not held.is_settling:
                 held.is_settling = True
-                self._release(held.claimed)
+                self._decrement_open_requests(held.claimed)
             return held.is_lost
 
     def has_enough_in_flight(self, subscription_id: UUID) -> bool:
@@ -276,10 +279,10 @@ class InFlight:
                 subscription_id, self._running.get(subscription_id, 0)
             )
 
-    def set_deferred(self, count: int) -> None:
+    def set_deferred_outcome_count(self, count: int) -> None:
         """Record how many outcomes wait on locked or refused rows. These do not block claiming."""
         with self._lock:
-            self._deferred = min(count, MAX_DEFERRED)
+            self._deferred = min(count, MAX_DEFERRED_OUTCOMES)
 
     def can_wait(self, lease: Lease, *, is_delivered: bool = False) -> bool:
         """Return whether an outcome can wait to be batched with others.
@@ -292,7 +295,7 @@ class InFlight:
         if is_delivered and not self._pressed:
             return True
         with self._lock:
-            if self._in_flight < BUSY and not is_delivered:
+            if self._in_flight < BUSY_OPEN_REQUESTS and not is_delivered:
                 return False
             if (held := self._held.get(lease)) is None:
                 return False
@@ -308,10 +311,10 @@ class InFlight:
                 held = self._held.pop(lease, None)
                 if self._suspects:
                     self._suspects.pop(lease, None)
-                is_real = held is not None and not tested_type(held.claimed.event_type)
+                is_real = held is not None and not type_of_test_event(held.claimed.event_type)
                 owners.append(held.claimed.subscription_id if held and is_real else None)
                 if held is not None and not held.is_settling:
-                    self._release(held.claimed)
+                    self._decrement_open_requests(held.claimed)
             self._dropped.notify_all()
         return owners
 
@@ -343,7 +346,7 @@ class InFlight:
                 held.is_lost = True
             return [held.claimed.lease for held in lost]
 
-    def to_renew(self) -> list[Lease]:
+    def leases_to_renew(self) -> list[Lease]:
         """Return the leases that the heartbeat should renew.
 
         An open request is renewed until its deadline. A known outcome is renewed until it is
@@ -364,12 +367,12 @@ class InFlight:
             return self._in_flight
 
     @property
-    def common_slots(self) -> int:
+    def free_slots_without_tenant(self) -> int:
         """How many more requests all subscriptions without a tenant may open, if tenants exist."""
         with self._lock:
-            return self._part(self._open_without_tenant)
+            return self._free_slots_for_tenant(self._requests_without_tenant)
 
-    def longest_wait(self) -> float:
+    def seconds_to_last_deadline(self) -> float:
         """Return the seconds until the lease of the last open request is no longer renewed."""
         now = self._clock()
         with self._lock:
@@ -381,13 +384,17 @@ class InFlight:
         with self._lock:
             return self._dropped.wait_for(lambda: not self._held, timeout)
 
-    def _hold(self, taken: Sequence[Claimed], behind: frozenset[UUID], until: float) -> None:
+    def _register_leases(
+        self, taken: Sequence[ClaimedDelivery], behind: frozenset[UUID], until: float
+    ) -> None:
         now = self._clock()
         for one in taken:
             self._held[one.lease] = HeldLease(one, until)
             if one.is_suspect:
-                is_alone = one.expiries >= ALONE_FROM
-                self._suspects[one.lease] = math.inf if is_alone else now + SUSPECT_SECONDS
+                is_alone = one.expiries >= EXPIRIES_UNTIL_ISOLATED
+                self._suspects[one.lease] = (
+                    math.inf if is_alone else now + CRASH_SUSPECT_GAP_SECONDS
+                )
             if one.tenant is not None:
                 self._tenants[one.tenant] += 1
                 self._tenant_served_at = now
@@ -395,7 +402,7 @@ class InFlight:
                 self._last_common = one.subscription_id
             if one.tenant != self._last_tenant:
                 self._last_tenant = one.tenant
-                self._short_turns_until = self._served_at + SHORT_TURN_SECONDS
+                self._short_turns_until = self._served_at + REDUCED_CLAIM_LIMIT_SECONDS
             self._served_at = now
         for id_, count in Counter([one.subscription_id for one in taken]).items():
             self._running[id_] += count
@@ -403,23 +410,23 @@ class InFlight:
         self._in_flight += len(taken)
 
     @property
-    def _open_without_tenant(self) -> int:
+    def _requests_without_tenant(self) -> int:
         """The number of open requests of subscriptions without a tenant."""
         return self._in_flight - self._tenants.total()
 
-    def _turn_without_tenant(self, boosted: Mapping[UUID, int]) -> int:
+    def _claim_limit_without_tenant(self, boosted: Mapping[UUID, int]) -> int:
         """Return how many deliveries the subscriptions without a tenant may start in one claim.
 
         A short turn is at least the share of the last such subscription, so that one subscription
         that receives all tenants' events can keep up.
         """
-        if self._clock() > self._tenant_served_at + COMMON_TURN_SECONDS:
-            return LONG_TURN
+        if self._clock() > self._tenant_served_at + TENANT_PRIORITY_SECONDS:
+            return TENANT_CLAIM_LIMIT
         if (last := self._last_common) is None:
-            return SHORT_TURN
-        return max(SHORT_TURN, boosted.get(last) or self._shares.of(last))
+            return REDUCED_CLAIM_LIMIT
+        return max(REDUCED_CLAIM_LIMIT, boosted.get(last) or self._shares.of(last))
 
-    def _part(self, held: int) -> int:
+    def _free_slots_for_tenant(self, held: int) -> int:
         """Return how many more requests a tenant that has ``held`` open may start.
 
         A tenant uses at most twice as many slots as remain free. All subscriptions without a tenant
@@ -427,31 +434,33 @@ class InFlight:
         """
         return max(0 if held else 1, (2 * (self._concurrency - self._in_flight) - held) // 3)
 
-    def _tenant_room(self, held: int) -> int:
-        turn = SHORT_TURN if self._clock() < self._short_turns_until else LONG_TURN
-        return min(turn, self._part(held))
+    def _tenant_claim_limit(self, held: int) -> int:
+        turn = (
+            REDUCED_CLAIM_LIMIT if self._clock() < self._short_turns_until else TENANT_CLAIM_LIMIT
+        )
+        return min(turn, self._free_slots_for_tenant(held))
 
-    def _tenant_rooms(self) -> dict[str, int]:
-        rooms = {held: self._tenant_room(held) for held in set(self._tenants.values())}
+    def _claim_limits_by_tenant(self) -> dict[str, int]:
+        rooms = {held: self._tenant_claim_limit(held) for held in set(self._tenants.values())}
         return {tenant: rooms[held] for tenant, held in self._tenants.items()}
 
-    def _note_wait(self, party: Party, reason: str, now: datetime) -> None:
-        remember(self._waited, party, (reason, now), limit=MAX_REMEMBERED)
+    def _note_wait_reason(self, party: Party, reason: str, now: datetime) -> None:
+        put_with_eviction(self._waited, party, (reason, now), limit=MAX_TRACKED_SUBSCRIPTIONS)
 
-    def _note_limited(self, parties: Iterable[Party]) -> None:
+    def _mark_recently_limited(self, parties: Iterable[Party]) -> None:
         now = self._clock()
         recent = {id_: until for id_, until in self._pressed.items() if until > now}
-        self._pressed = recent | dict.fromkeys(parties, now + LIMITED_SECONDS)
+        self._pressed = recent | dict.fromkeys(parties, now + RECENTLY_LIMITED_SECONDS)
 
-    def _release(self, claimed: Claimed) -> None:
+    def _decrement_open_requests(self, claimed: ClaimedDelivery) -> None:
         self._in_flight -= 1
         self.has_eased |= claimed.subscription_id in self._full
-        _count_down(self._running, claimed.subscription_id)
+        _decrement_or_remove(self._running, claimed.subscription_id)
         if claimed.tenant is not None:
-            _count_down(self._tenants, claimed.tenant)
+            _decrement_or_remove(self._tenants, claimed.tenant)
 
 
-def _count_down(counts: Counter[_K], key: _K) -> None:
+def _decrement_or_remove(counts: Counter[_K], key: _K) -> None:
     if left := counts.pop(key) - 1:
         counts[key] = left
 
@@ -478,11 +487,11 @@ class AdaptiveLimits:
         # The subscriptions whose last attempt failed.
         self._failed: OrderedDict[UUID, _AdaptiveLimit] = OrderedDict()
         self._grown: dict[UUID, int] = {}  # the recent shares above ``first``, oldest first
-        self.first = min(FIRST_SHARE, maximum)
+        self.first = min(INITIAL_CONCURRENCY, maximum)
 
     def succeeded(self, subscription_id: UUID) -> int:
         """Increase the share by one, and return it."""
-        known = self._of(subscription_id)
+        known = self._get_or_create_limit(subscription_id)
         if known.share < self._most:
             known.share += 1
         known.is_slow = False
@@ -492,7 +501,7 @@ class AdaptiveLimits:
 
     def failed(self, subscription_id: UUID, *, timed_out: bool, tenant: str | None = None) -> None:
         """Halve the share, to a minimum of one."""
-        known = self._of(subscription_id)
+        known = self._get_or_create_limit(subscription_id)
         known.share = max(1, known.share // 2)
         known.is_slow = timed_out
         known.tenant = tenant
@@ -516,7 +525,7 @@ class AdaptiveLimits:
         }
         shares |= {id_: share for id_ in held if (share := self.of(id_)) > self.first}
         shares |= self._grown
-        slow = self._timed_out_round_robin()
+        slow = self._interleave_timed_out_ids()
         left = self._half - sum(held.get(id_, 0) for id_ in slow)
         each = -(-left // len(slow)) if slow and left > 0 else 0
         for id_ in slow:
@@ -532,9 +541,9 @@ class AdaptiveLimits:
     def _note(self, subscription_id: UUID, share: int) -> None:
         self._grown.pop(subscription_id, None)
         if share > self.first:
-            remember(self._grown, subscription_id, share, limit=RECENT_SHARES)
+            put_with_eviction(self._grown, subscription_id, share, limit=MAX_IDLE_RAISED_LIMITS)
 
-    def _timed_out_round_robin(self) -> list[UUID]:
+    def _interleave_timed_out_ids(self) -> list[UUID]:
         by_party: dict[Party, list[UUID]] = {}
         for id_, known in self._failed.items():
             if known.is_slow:
@@ -542,11 +551,11 @@ class AdaptiveLimits:
         places = {id_: place for ids in by_party.values() for place, id_ in enumerate(ids)}
         return sorted(places, key=places.__getitem__)
 
-    def _of(self, subscription_id: UUID) -> _AdaptiveLimit:
+    def _get_or_create_limit(self, subscription_id: UUID) -> _AdaptiveLimit:
         known = self._known.get(subscription_id)
         if known is None:
             known = self._known[subscription_id] = _AdaptiveLimit(self.first)
-            if len(self._known) > MAX_REMEMBERED:
+            if len(self._known) > MAX_TRACKED_SUBSCRIPTIONS:
                 oldest, _ = self._known.popitem(last=False)
                 self._failed.pop(oldest, None)
                 self._grown.pop(oldest, None)
@@ -555,8 +564,8 @@ class AdaptiveLimits:
 
 
 @dataclass(slots=True)
-class _Boost:
-    share: float = USUAL_SHARE
+class _ConcurrencyBoost:
+    share: float = USUAL_CONCURRENCY
     best_ms: float = math.inf
     used: int = 0  # open requests after the last claim
     is_behind: bool = False
@@ -564,31 +573,31 @@ class _Boost:
     barred_until: float = -math.inf
 
 
-class Boosts:
-    """Shares above ``USUAL_SHARE``, for receivers that keep up. The caller must hold a lock.
+class ConcurrencyBoosts:
+    """Shares above ``USUAL_CONCURRENCY``, for receivers that keep up. The caller must hold a lock.
 
     A fully used share grows with each fast response, and shrinks by half a slot with each response
-    that the receiver has queued. A failure ends the boost for ``CALM_SECONDS``. Boosted
+    that the receiver has queued. A failure ends the boost for ``SLOWDOWN_EXPIRY_SECONDS``. Boosted
     subscriptions divide ``slots`` between them, so others have room even if all of them hang.
     """
 
     def __init__(self, *, slots: int, clock: Callable[[], float]) -> None:
         self._slots = slots
         self._clock = clock
-        self._known: dict[UUID, _Boost] = {}  # least recently claimed first
-        # The subscriptions that recently used all of USUAL_SHARE.
-        self._busy: dict[UUID, _Boost] = {}
+        self._known: dict[UUID, _ConcurrencyBoost] = {}  # least recently claimed first
+        # The subscriptions that recently used all of USUAL_CONCURRENCY.
+        self._busy: dict[UUID, _ConcurrencyBoost] = {}
 
     def claimed(self, subscription_id: UUID, held: int, now: float, *, is_behind: bool) -> None:
         """Record how many requests a subscription has open after a claim."""
         known = self._known.pop(subscription_id, None)
-        boost = self._known[subscription_id] = known or _Boost()
+        boost = self._known[subscription_id] = known or _ConcurrencyBoost()
         boost.used = held
         boost.claimed_at = now
         boost.is_behind = is_behind
-        if held >= USUAL_SHARE:
+        if held >= USUAL_CONCURRENCY:
             self._busy[subscription_id] = boost
-        if len(self._known) > MAX_REMEMBERED:
+        if len(self._known) > MAX_TRACKED_SUBSCRIPTIONS:
             del self._known[oldest := next(iter(self._known))]
             self._busy.pop(oldest, None)
 
@@ -597,52 +606,52 @@ class Boosts:
         if (boost := self._known.get(subscription_id)) is None:
             return
         boost.best_ms = min(boost.best_ms, latency_ms)
-        limit = boost.best_ms * SLOWER + SLACK_MS
+        limit = boost.best_ms * QUEUEING_LATENCY_FACTOR + LATENCY_SLACK_MS
         if latency_ms > limit or boost.share > 2 * boost.used:
-            boost.share = max(USUAL_SHARE, boost.share - 0.5)
-        elif boost.used >= USUAL_SHARE and boost.claimed_at >= boost.barred_until:
+            boost.share = max(USUAL_CONCURRENCY, boost.share - 0.5)
+        elif boost.used >= USUAL_CONCURRENCY and boost.claimed_at >= boost.barred_until:
             # Twice the latency would still be within the limit.
             may_double = 2 * latency_ms <= limit
-            boost.share = min(MAX_SHARE, boost.share + (1 if may_double else 0.25))
+            boost.share = min(MAX_BOOSTED_CONCURRENCY, boost.share + (1 if may_double else 0.25))
 
     def failed(self, subscription_id: UUID) -> None:
-        """End a boost, and allow no new one for ``CALM_SECONDS``.
+        """End a boost, and allow no new one for ``SLOWDOWN_EXPIRY_SECONDS``.
 
         Otherwise a receiver with a connection limit would fail every time the share regrows.
         """
         if boost := self._known.get(subscription_id):
-            boost.share = USUAL_SHARE
-            boost.barred_until = self._clock() + CALM_SECONDS
+            boost.share = USUAL_CONCURRENCY
+            boost.barred_until = self._clock() + SLOWDOWN_EXPIRY_SECONDS
 
     def has_enough_in_flight(self, subscription_id: UUID, held: int) -> bool:
         """Return whether claims should skip a boosted subscription until half its share is free.
 
         Its backlog is then claimed in fewer, larger batches.
         """
-        boost = self._busy.get(subscription_id) if held > USUAL_SHARE else None
-        return boost is not None and boost.is_behind and USUAL_SHARE < boost.share < 2 * held
+        boost = self._busy.get(subscription_id) if held > USUAL_CONCURRENCY else None
+        return boost is not None and boost.is_behind and USUAL_CONCURRENCY < boost.share < 2 * held
 
     def shares(self, held: Mapping[UUID, int]) -> dict[UUID, int]:
         """Return the boosted shares, given each subscription's open requests."""
-        cutoff = self._clock() - BOOST_SECONDS
+        cutoff = self._clock() - BOOST_IDLE_EXPIRY_SECONDS
         wanted = {}
         for id_, boost in list(self._busy.items()):
             if boost.claimed_at < cutoff:
-                boost.share = USUAL_SHARE
+                boost.share = USUAL_CONCURRENCY
                 boost.used = 0
-            if boost.share > USUAL_SHARE:
+            if boost.share > USUAL_CONCURRENCY:
                 here = held.get(id_, 0)
                 wanted[id_] = here if self.has_enough_in_flight(id_, here) else int(boost.share)
-            elif boost.used < USUAL_SHARE:
+            elif boost.used < USUAL_CONCURRENCY:
                 del self._busy[id_]
-        if not wanted or (each := self._slots // len(wanted)) <= USUAL_SHARE:
+        if not wanted or (each := self._slots // len(wanted)) <= USUAL_CONCURRENCY:
             return {}
-        above = {id_: count for id_, count in held.items() if count > USUAL_SHARE}
+        above = {id_: count for id_, count in held.items() if count > USUAL_CONCURRENCY}
         left = max(0, self._slots - sum(above.values()))
         shares = {}
         for id_, maximum in wanted.items():
             here = above.get(id_, 0)
-            if (share := min(maximum, each, here + left)) > USUAL_SHARE:
+            if (share := min(maximum, each, here + left)) > USUAL_CONCURRENCY:
                 shares[id_] = share
                 left -= max(0, share - here)
         return shares
@@ -662,7 +671,7 @@ class Throughput:
         more = Histogram.of(latencies_ms)
         now = self._clock()
         with self._lock:
-            if self._slices and now - self._slices[-1][0] < _SLICE_SECONDS:
+            if self._slices and now - self._slices[-1][0] < _THROUGHPUT_SLICE_SECONDS:
                 since, known = self._slices.pop()
                 self._slices.append((since, known + more))
             else:
@@ -675,9 +684,9 @@ class Throughput:
             now = self._clock()
             self._drop_old_slices(now)
             window = sum((each for _, each in self._slices), start=Histogram())
-        seconds = min(SPAN_SECONDS, now - self._began)
+        seconds = min(THROUGHPUT_WINDOW_SECONDS, now - self._began)
         return (window.total * 60 / seconds if seconds > 0 else 0.0), window.percentile(0.95)
 
     def _drop_old_slices(self, now: float) -> None:
-        while self._slices and now - self._slices[0][0] >= SPAN_SECONDS:
+        while self._slices and now - self._slices[0][0] >= THROUGHPUT_WINDOW_SECONDS:
             self._slices.popleft()

@@ -9,19 +9,19 @@ from typing import Final
 import psycopg
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.installation.environment import ADVICE, explain_mismatch
-from fencepost.store.sending.refused_rows import reason_of
+from fencepost.store.installation.environment import MISMATCH_ADVICE, explain_mismatch
+from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import Step
 
 log = logging.getLogger(__name__)
 
-REPORTED_FROM: Final = 3
+FAILURES_BEFORE_REPORT: Final = 3
 """A job is reported as failing after this many consecutive failures."""
 
 _ON_HOLD_POLL_SECONDS: Final = 1.0
 
 
-class Jobs:
+class JobSupervisor:
     """Supervises a worker's named steps."""
 
     def __init__(self, environment: str) -> None:
@@ -31,11 +31,11 @@ class Jobs:
         """The last error of each job that keeps failing."""
         self._environment = environment
 
-    def note_environments(self, names: Sequence[str]) -> None:
+    def hold_if_wrong_environment(self, names: Sequence[str]) -> None:
         """Put all jobs on hold unless the database lists this worker's environment in ``names``."""
         hold = None if self._environment in names else explain_mismatch(self._environment, names)
         if hold and hold != self.hold:
-            log.error("worker.held reason=%r advice=%r", hold, ADVICE)
+            log.error("worker.held reason=%r advice=%r", hold, MISMATCH_ADVICE)
             self.failing.clear()  # jobs on hold do not run, so they could never clear their errors
         elif self.hold and not hold:
             log.info("worker.released")
@@ -53,8 +53,8 @@ class Jobs:
                 raise
             except Exception as error:
                 failures += 1
-                if failures >= REPORTED_FROM:
-                    self.failing[name] = _describe(error)
+                if failures >= FAILURES_BEFORE_REPORT:
+                    self.failing[name] = _describe_error(error)
                 raise
             failures = 0
             self.failing.pop(name, None)
@@ -68,6 +68,10 @@ class Jobs:
         return lambda: _ON_HOLD_POLL_SECONDS if self.hold else watched()
 
 
-def _describe(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Return a database error's reason, or else only the type: a message could quote a payload."""
-    return reason_of(error)[:300] if isinstance(error, psycopg.Error) else type(error).__name__
+    return (
+        first_line_of_error(error)[:300]
+        if isinstance(error, psycopg.Error)
+        else type(error).__name__
+    )

@@ -19,19 +19,19 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.connections import STATEMENT_LIMIT, Role, connect, is_outage, prefer_indexes
+from fencepost.store.connections import STATEMENT_TIMEOUT, Role, connect, is_outage, prefer_indexes
 
 log = logging.getLogger(__name__)
 
 Step = Callable[[], float]
 
-FIRST_PAUSE, MAX_PAUSE = 0.2, 10.0
+FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.2, 10.0
 """Bounds of the exponential backoff after a step fails, in seconds."""
 
-ASIDE_SECONDS: Final = 5.0
+SKIP_FAILED_STEP_SECONDS: Final = 5.0
 """How long ``RoundRobin`` skips a step that failed."""
 
-NEEDS_RECONNECT = (
+RECONNECT_ERRORS = (
     # "cached plan must not change result type": a migration broke a prepared statement.
     psycopg.errors.FeatureNotSupported,
     # The primary has become a standby. A new connection may reach the new primary.
@@ -40,9 +40,11 @@ NEEDS_RECONNECT = (
 """Errors that only a reconnect can fix."""
 
 
-def pause_after(failures: int, rng: random.Random, *, longest: float = MAX_PAUSE) -> float:
+def backoff_seconds(
+    failures: int, rng: random.Random, *, longest: float = MAX_BACKOFF_SECONDS
+) -> float:
     """Return the jittered backoff in seconds after one or more consecutive failures."""
-    return min(longest, FIRST_PAUSE * 2.0 ** min(failures - 1, 10)) * rng.uniform(0.5, 1)
+    return min(longest, FIRST_BACKOFF_SECONDS * 2.0 ** min(failures - 1, 10)) * rng.uniform(0.5, 1)
 
 
 class Loop:
@@ -52,7 +54,12 @@ class Loop:
     """
 
     def __init__(
-        self, name: str, step: Step, *, rng: random.Random, longest_pause: float = MAX_PAUSE
+        self,
+        name: str,
+        step: Step,
+        *,
+        rng: random.Random,
+        longest_pause: float = MAX_BACKOFF_SECONDS,
     ) -> None:
         self.name = name
         self.listen: Callable[[float], float] = lambda pause: pause
@@ -100,7 +107,7 @@ class Loop:
                 pause = self.listen(self._step())
             except Exception as error:  # noqa: BLE001 - a failing step must not stop the worker
                 failures += 1
-                pause = pause_after(failures, self._rng, longest=self._longest_pause)
+                pause = backoff_seconds(failures, self._rng, longest=self._longest_pause)
                 self._report(error, failures, pause)
             else:
                 if failures:
@@ -137,7 +144,7 @@ class RoundRobin:
         """Call the steps that are due and return the seconds until the next one is."""
         for step in sorted(self._due, key=self._due.__getitem__):
             if self._due[step] <= (now := self._clock()):
-                self._due[step] = now + ASIDE_SECONDS  # applies if the step raises
+                self._due[step] = now + SKIP_FAILED_STEP_SECONDS  # applies if the step raises
                 try:
                     self._due[step] = now + step()
                 except DatabaseUnavailableError:  # not this step's fault, so it is not skipped
@@ -159,7 +166,7 @@ class StepConnection:
         role: Role = "worker",
         schema: str = "public",
         name: str,
-        statement_limit: timedelta = STATEMENT_LIMIT,
+        statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,
         patience: float = 0,
     ) -> None:
@@ -183,7 +190,7 @@ class StepConnection:
             DatabaseUnavailableError: connecting failed or the connection broke. A commit in
                 progress may have succeeded.
         """
-        kept = self._take()
+        kept = self._take_idle_connection()
         conn = kept or self._connect()
         try:
             if kept is None and self._prefers_indexes:
@@ -194,11 +201,11 @@ class StepConnection:
                 conn.close()
                 text = " ".join(str(error).split())
                 raise DatabaseUnavailableError(f"The database went away: {text}") from error
-            if isinstance(error, NEEDS_RECONNECT):
+            if isinstance(error, RECONNECT_ERRORS):
                 conn.close()
             raise
         finally:
-            self._give_back(conn)
+            self._return_connection(conn)
 
     def close(self, *, keep: int = 0) -> None:
         """Close all but ``keep`` idle connections. A later use reconnects."""
@@ -207,7 +214,7 @@ class StepConnection:
             while len(self._idle) > keep:
                 self._idle.pop(0).close()
 
-    def _take(self) -> Connection[Any] | None:
+    def _take_idle_connection(self) -> Connection[Any] | None:
         with self._returned:
             if self._is_connected:
                 self._returned.wait_for(lambda: self._idle, self._patience)
@@ -221,7 +228,7 @@ class StepConnection:
             self._is_connected = True
         return conn
 
-    def _give_back(self, conn: Connection[Any]) -> None:
+    def _return_connection(self, conn: Connection[Any]) -> None:
         with self._returned:
             self._idle.append(conn)
             if conn.closed or not self._is_connected:

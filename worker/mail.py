@@ -12,23 +12,23 @@ from urllib.parse import quote
 
 from jinja2 import Environment, FileSystemLoader, select_autoescape
 
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.health import mail
 from fencepost.store.health.mail import Mail
-from fencepost.text import one_line
+from fencepost.text import escape_to_one_line
 from fencepost.worker import smtp
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
-IDLE_SECONDS: Final = 5.0
-_MAX_SHOWN: Final = 50
+IDLE_POLL_SECONDS: Final = 5.0
+_MAX_ITEMS_PER_MESSAGE: Final = 50
 _MAX_SUBJECT_LENGTH: Final = 200
-_ACCENT: Final = "#0b5fd0"
+_DEFAULT_ACCENT_COLOR: Final = "#0b5fd0"
 
 _templates: Final = Environment(
-    loader=FileSystemLoader(resource("templates") / "mail"),
+    loader=FileSystemLoader(resource_path("templates") / "mail"),
     autoescape=select_autoescape(),
     trim_blocks=True,
     lstrip_blocks=True,
@@ -49,9 +49,9 @@ class SendMail:
         """Send the next message that is due."""
         with self._db.use() as conn:
             if (one := mail.claim(conn, self._environment)) is None:
-                return IDLE_SECONDS
-            if not self._is_wanted(one):
-                mail.drop(conn, one)
+                return IDLE_POLL_SECONDS
+            if not self._is_recipient_subscribed(one):
+                mail.delete_message(conn, one)
                 return 0
         settings = self._settings
         domain = settings.mail_from.rpartition("@")[2]
@@ -61,9 +61,9 @@ class SendMail:
             log.warning("mail.failed id=%s attempt=%d error=%r", one.id, one.attempts, error)
         with self._db.use() as conn:
             mail.settle(conn, one, error, is_final=is_final)
-        return 0 if is_final else IDLE_SECONDS
+        return 0 if is_final else IDLE_POLL_SECONDS
 
-    def _is_wanted(self, one: Mail) -> bool:
+    def _is_recipient_subscribed(self, one: Mail) -> bool:
         if one.tenant or one.is_test:
             return one.is_wanted
         return one.recipient in self._settings.alert_emails
@@ -73,12 +73,12 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
     """Write a message in plain text and HTML. A retry has the same Message-ID."""
     name = settings.portal_name if one.tenant else f"Fencepost {settings.environment}".strip()
     first = min(one.items, key=lambda item: item["is_good"])
-    subject = one_line(first["title"])[:_MAX_SUBJECT_LENGTH]
+    subject = escape_to_one_line(first["title"])[:_MAX_SUBJECT_LENGTH]
     if one.tenant:  # name the tenant, since one person may be the contact of several
-        subject = f"[{one_line(one.tenant)}] {subject}"
+        subject = f"[{escape_to_one_line(one.tenant)}] {subject}"
     subject += f" (and {len(one.items) - 1} more)" if one.items[1:] else ""
     message = EmailMessage(SMTP.clone(cte_type="7bit"))
-    message["From"] = Address(one_line(name), addr_spec=settings.mail_from)
+    message["From"] = Address(escape_to_one_line(name), addr_spec=settings.mail_from)
     message["To"] = one.recipient
     # Break up "=?", which would be decoded as an RFC 2047 encoded word and could inject line
     # breaks.
@@ -90,11 +90,11 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
         "name": name,
         "account": one.tenant,
         "is_test": one.is_test,
-        "items": one.items[-_MAX_SHOWN:],
-        "more": len(one.items[:-_MAX_SHOWN]),
+        "items": one.items[-_MAX_ITEMS_PER_MESSAGE:],
+        "more": len(one.items[:-_MAX_ITEMS_PER_MESSAGE]),
         "link": one.tenant and settings.portal_page.replace("{tenant}", quote(one.tenant, safe="")),
         "logo": one.tenant and "://" in settings.portal_logo and settings.portal_logo,
-        "accent": (one.tenant and settings.portal_accent) or _ACCENT,
+        "accent": (one.tenant and settings.portal_accent) or _DEFAULT_ACCENT_COLOR,
     }
     message.set_content(_templates.get_template("message.txt").render(context))
     message.add_alternative(_templates.get_template("message.html").render(context), "html")

@@ -16,12 +16,18 @@ from fencepost.errors import SettingsError
 
 log = logging.getLogger(__name__)
 
-SETTLED = Counter("fencepost_settled", "Leases whose end was written.")
-FENCED_OUT = Counter("fencepost_fenced_out", "Writes that fencing refused.")
-LEASES_LOST = Counter("fencepost_leases_lost", "Leases found lost while their request was open.")
-EXPIRED = Counter("fencepost_leases_expired", "Expired leases that this worker took back.")
-IN_FLIGHT = Gauge("fencepost_in_flight", "Slots in use.")
-READY = Gauge("fencepost_worker_ready", "1 if this worker can renew leases and write outcomes.")
+SETTLED_LEASES_COUNTER = Counter("fencepost_settled", "Leases whose end was written.")
+FENCED_WRITES_COUNTER = Counter("fencepost_fenced_out", "Writes that fencing refused.")
+LOST_LEASES_COUNTER = Counter(
+    "fencepost_leases_lost", "Leases found lost while their request was open."
+)
+EXPIRED_LEASES_COUNTER = Counter(
+    "fencepost_leases_expired", "Expired leases that this worker took back."
+)
+IN_FLIGHT_GAUGE = Gauge("fencepost_in_flight", "Slots in use.")
+WORKER_READY_GAUGE = Gauge(
+    "fencepost_worker_ready", "1 if this worker can renew leases and write outcomes."
+)
 
 
 class _Server(ThreadingMixIn, WSGIServer):
@@ -40,7 +46,7 @@ class _IPv6Server(_Server):
     address_family = socket.AF_INET6
 
 
-class _Quiet(WSGIRequestHandler):
+class _SilentRequestHandler(WSGIRequestHandler):
     timeout = 5.0  # seconds before an idle connection is closed
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - inherited name
@@ -49,7 +55,7 @@ class _Quiet(WSGIRequestHandler):
 
 def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer:
     """Serve in a daemon thread. Raise SettingsError if the address cannot be bound."""
-    READY.set_function(is_healthy)
+    WORKER_READY_GAUGE.set_function(is_healthy)
     metrics = make_wsgi_app()
 
     def app(environ: dict[str, str], start_response: Callable[..., object]) -> Iterable[bytes]:
@@ -66,7 +72,7 @@ def serve(host: str, port: int, *, is_healthy: Callable[[], bool]) -> WSGIServer
 
     try:
         server_class = _IPv6Server if ":" in host else _Server
-        server = make_server(host, port, app, server_class, _Quiet)
+        server = make_server(host, port, app, server_class, _SilentRequestHandler)
     except OSError as error:
         raise SettingsError(
             f"FENCEPOST_WORKER_BIND: {host}:{port}: {error.strerror}; each worker needs its own"

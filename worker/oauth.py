@@ -20,18 +20,23 @@ from functools import partial
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode, urlsplit
 
-from fencepost.caches import remember
-from fencepost.deliveries.retry import SUCCESSES, clean_text, header, parse_retry_after
-from fencepost.events import tested_type
-from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
-from fencepost.store.sending.settlements import Settlement
+from fencepost.caches import put_with_eviction
+from fencepost.deliveries.retry import (
+    SUCCESS_STATUSES,
+    escape_and_truncate,
+    header,
+    parse_retry_after,
+)
+from fencepost.events import type_of_test_event
+from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, Outgoing
+from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.subscriptions.request import user_agent
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.prepare import MAX_OPENED, Prepared, release
-from fencepost.worker.send import certificate_of
+from fencepost.worker.prepare import MAX_CACHED_ENDPOINTS, PreparedDelivery, release_settlement
+from fencepost.worker.send import client_certificate_and_key
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import MAX_BODY_READ, Inspected
+from fencepost.worker.transport.call import MAX_BODY_READ_BYTES, LongResponseRequest
 
 log = logging.getLogger(__name__)
 
@@ -41,36 +46,38 @@ MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 60.0
 During the wait, attempts fail with the last token request's error.
 """
 
-URGENT_SECONDS: Final = 10.0
+MAX_URGENT_RETRY_SECONDS: Final = 10.0
 """The longest wait between token requests for a test, a replay or a last attempt."""
 
-MAX_RETRY_AFTER: Final = 3600.0
+MAX_RETRY_AFTER_SECONDS: Final = 3600.0
 
-REPLACE_SECONDS, MAX_KEPT = 10.0, 6 * 3600.0
+MIN_KEEP_REJECTED_SECONDS, MAX_KEEP_REJECTED_SECONDS = 10.0, 6 * 3600.0
 """Bounds of how long a token is kept although an endpoint has rejected it.
 
 The first rejected token is replaced at once. If the replacements are rejected too, each is kept
 twice as long as the last, because providers count and charge for tokens.
 """
 
-FRESH_SECONDS: Final = 300.0
+LIKELY_EXPIRED_AGE_SECONDS: Final = 300.0
 """A token first rejected after this age has probably expired, so it is replaced without backoff."""
 
-USUAL_LIFE, MAX_LIFE = 600.0, 86_400.0
+DEFAULT_LIFETIME_SECONDS, MAX_LIFETIME_SECONDS = 600.0, 86_400.0
 """A token's lifetime in seconds: the default without a usable ``expires_in``, and the maximum."""
 
-RENEWED_AT, USED_UNTIL = 0.75, 0.9
+RENEW_AT_LIFETIME_FRACTION, USABLE_LIFETIME_FRACTION = 0.75, 0.9
 """Fractions of a token's lifetime at which it is renewed, and at which it is no longer sent.
 
 The remainder leaves time for a request to reach the endpoint.
 """
 
-_TOKEN: Final = re.compile(r"[!-~]{1,32768}")
-_ERROR_CODE: Final = re.compile(r"[A-Za-z_.-]{1,60}")
+_ACCESS_TOKEN_PATTERN: Final = re.compile(r"[!-~]{1,32768}")
+_ERROR_CODE_PATTERN: Final = re.compile(r"[A-Za-z_.-]{1,60}")
 _MAX_DESCRIPTION_LENGTH: Final = 300
-_PIECE: Final = 8  # text with this many consecutive characters of a secret counts as leaking it
+_SECRET_FRAGMENT_LENGTH: Final = (
+    8  # text with this many consecutive characters of a secret counts as leaking it
+)
 
-_NOT_BEARER: Final = frozenset({"dpop", "pop", "mac", "n_a"})
+_NON_BEARER_TOKEN_TYPES: Final = frozenset({"dpop", "pop", "mac", "n_a"})
 """Token types that need a proof with each request, or are not access tokens.
 
 This is a deny list because servers call bearer tokens many things, such as ``jwt-bearer``.
@@ -105,11 +112,11 @@ class _TokenState:
     is_refused: bool = False  # an endpoint has rejected the token
     kept_for: float = 0.0  # the minimum age at which a rejected token is replaced
 
-    failure: Reply | None = None  # of the latest token request
+    failure: AttemptResult | None = None  # of the latest token request
     failing_since: float | None = None
 
 
-class Tokens:
+class TokenCache:
     """One worker's tokens. Subscriptions of a tenant with equal credentials share one.
 
     A token is requested only for a delivery. ``on_answer`` is called from the transport's thread.
@@ -129,9 +136,11 @@ class Tokens:
         self._clock = clock
         self._grants: dict[object, _TokenState] = {}  # least recently used first
         self._lock = threading.RLock()  # reentrant: a closed transport may call back in this thread
-        self.waiting: list[tuple[Prepared, float]] = []  # with the time when each began to wait
+        self.waiting: list[
+            tuple[PreparedDelivery, float]
+        ] = []  # with the time when each began to wait
 
-    def admit(self, batch: Sequence[Prepared] = ()) -> list[Prepared]:
+    def admit(self, batch: Sequence[PreparedDelivery] = ()) -> list[PreparedDelivery]:
         """Return the deliveries whose attempt can begin.
 
         A returned delivery that needs a token has it in its headers, or has ``failure`` set.
@@ -156,16 +165,16 @@ class Tokens:
                 elif grant.failure and (has_failed or not grant.is_asking):
                     ready.append(replace(one, failure=grant.failure))
                 else:
-                    self._hold(one, since, now)
+                    self._queue_until_token_arrives(one, since, now)
         return ready
 
-    def give_up(self) -> list[Settlement]:
+    def give_up(self) -> list[LeaseOutcome]:
         """Release the waiting deliveries, because the worker is stopping."""
         waiting = self.waiting
         self.waiting = []
-        return [release(one.claimed, "draining") for one, _ in waiting]
+        return [release_settlement(one.claimed, "draining") for one, _ in waiting]
 
-    def drop(self, failed: Prepared) -> timedelta:
+    def drop(self, failed: PreparedDelivery) -> timedelta:
         """Record that an attempt's token was missing or rejected. Return the wait for a new one.
 
         If the new token is more than ``MAX_RETRY_SECONDS`` away, a rejected attempt does not wait
@@ -184,24 +193,26 @@ class Tokens:
             return timedelta(seconds=wait if 0 < wait <= MAX_RETRY_SECONDS else 0)
 
     def _refuse(self, grant: _TokenState, now: float) -> None:
-        if now - grant.issued_at > FRESH_SECONDS:
+        if now - grant.issued_at > LIKELY_EXPIRED_AGE_SECONDS:
             grant.kept_for = 0
         grant.usable_until = min(grant.usable_until, max(now, grant.issued_at + grant.kept_for))
         if grant.failure is None:
             grant.asks_at = min(grant.asks_at, grant.usable_until)
-            grant.urgent_at = grant.issued_at + URGENT_SECONDS
+            grant.urgent_at = grant.issued_at + MAX_URGENT_RETRY_SECONDS
         grant.is_refused = True
-        grant.kept_for = min(MAX_KEPT, max(REPLACE_SECONDS, 2 * grant.kept_for))
+        grant.kept_for = min(
+            MAX_KEEP_REJECTED_SECONDS, max(MIN_KEEP_REJECTED_SECONDS, 2 * grant.kept_for)
+        )
 
-    def _token_state_for(self, one: Prepared) -> _TokenState:
+    def _token_state_for(self, one: PreparedDelivery) -> _TokenState:
         to = one.endpoint
         trust = to.sealed.certificate_authority and _token_server_ca(one)
         key = to.oauth2, to.certificate, trust, to.sealed.deadline_seconds, one.claimed.tenant
         grant = self._grants.get(key, _TokenState())
-        remember(self._grants, key, grant, limit=MAX_OPENED)
+        put_with_eviction(self._grants, key, grant, limit=MAX_CACHED_ENDPOINTS)
         return grant
 
-    def _hold(self, one: Prepared, since: float, now: float) -> None:
+    def _queue_until_token_arrives(self, one: PreparedDelivery, since: float, now: float) -> None:
         """Queue a delivery until the token request ends, and keep its lease renewed meanwhile."""
         if since > now:
             longest = self._transport.deadline + (one.endpoint.sealed.deadline_seconds or 0)
@@ -209,18 +220,27 @@ class Tokens:
         one.has_waited = True
         self.waiting.append((one, min(since, now)))
 
-    def _request_token_if_due(self, one: Prepared, grant: _TokenState, now: float) -> None:
+    def _request_token_if_due(self, one: PreparedDelivery, grant: _TokenState, now: float) -> None:
         if grant.is_asking:
             return
-        is_urgent = now >= grant.urgent_at and _is_urgent(one, has_no_token=bool(grant.failure))
+        is_urgent = now >= grant.urgent_at and _needs_token_urgently(
+            one, has_no_token=bool(grant.failure)
+        )
         if is_urgent and grant.is_refused:
             grant.usable_until = -math.inf
         if is_urgent or now >= grant.asks_at:
             grant.is_asking = True
-            self._transport.send(token_request(one), partial(self._on_response, one, grant, now))
+            self._transport.send(
+                token_request(one), partial(self._on_token_response, one, grant, now)
+            )
 
-    def _on_response(
-        self, one: Prepared, grant: _TokenState, asked_at: float, _request: Outgoing, reply: Reply
+    def _on_token_response(
+        self,
+        one: PreparedDelivery,
+        grant: _TokenState,
+        asked_at: float,
+        _request: Outgoing,
+        reply: AttemptResult,
     ) -> None:
         with self._lock:
             now = grant.answered_at = self._clock()
@@ -228,7 +248,7 @@ class Tokens:
             try:
                 token, life = read_token(reply, cast("OAuth2Client", one.endpoint.oauth2))
             except NoTokenError as error:
-                failure = _failure(reply, str(error))
+                failure = _reply_for_missing_token(reply, str(error))
                 if grant.failure is None or grant.failure.detail != failure.detail:
                     id_ = one.claimed.subscription_id
                     log.warning("token.unavailable subscription=%s reason=%r", id_, str(error))
@@ -238,13 +258,17 @@ class Tokens:
                 asked = _retry_after_seconds(reply)
                 grant.failure = failure
                 grant.asks_at = now + max(asked, min(MAX_RETRY_SECONDS, backoff))
-                grant.urgent_at = now + max(asked, min(URGENT_SECONDS, backoff))
+                grant.urgent_at = now + max(asked, min(MAX_URGENT_RETRY_SECONDS, backoff))
             else:
                 if not grant.is_refused:
                     grant.kept_for = 0
                 grant.header = "Authorization", f"Bearer {token}"
-                grant.usable_until = max(asked_at + life * USED_UNTIL, now + MIN_RETRY_SECONDS)
-                grant.asks_at = max(asked_at + life * RENEWED_AT, now + MIN_RETRY_SECONDS)
+                grant.usable_until = max(
+                    asked_at + life * USABLE_LIFETIME_FRACTION, now + MIN_RETRY_SECONDS
+                )
+                grant.asks_at = max(
+                    asked_at + life * RENEW_AT_LIFETIME_FRACTION, now + MIN_RETRY_SECONDS
+                )
                 grant.issued_at = now
                 grant.urgent_at = math.inf
                 grant.is_refused = False
@@ -252,7 +276,7 @@ class Tokens:
         self._on_answer()
 
 
-def _is_urgent(one: Prepared, *, has_no_token: bool) -> bool:
+def _needs_token_urgently(one: PreparedDelivery, *, has_no_token: bool) -> bool:
     """Return whether a delivery justifies requesting a token before the backoff ends.
 
     Replays and tests do, because somebody is checking a fix. So does a last attempt without a
@@ -261,29 +285,31 @@ def _is_urgent(one: Prepared, *, has_no_token: bool) -> bool:
     claimed = one.claimed
     is_replay = claimed.first_attempt_at is None and claimed.attempt_count > 0
     is_last = claimed.attempt_count - claimed.budget_start + 1 >= claimed.max_attempts
-    return is_replay or bool(tested_type(claimed.event_type)) or (is_last and has_no_token)
+    return is_replay or bool(type_of_test_event(claimed.event_type)) or (is_last and has_no_token)
 
 
-def _failure(reply: Reply, why: str) -> Reply:
+def _reply_for_missing_token(reply: AttemptResult, why: str) -> AttemptResult:
     """Return the outcome for attempts without a token. A local error remains a local error."""
     if reply.error is ErrorClass.LOCAL_ERROR:
         detail: dict[str, object] = {"proxy": True} if "proxy" in reply.detail else {}
-        return Reply(None, reply.error, reply.message, detail=detail)
+        return AttemptResult(None, reply.error, reply.message, detail=detail)
     detail = {"cause": reply.status or reply.error}
     # Tenants see only this summary, because the full message may name addresses.
     if reply.status is None:
         detail["summary"] = _describe_no_response(reply)
     else:
         detail["code"] = FailureCode.TOKEN_REFUSED
-    return Reply(None, ErrorClass.TOKEN_UNAVAILABLE, clean_text(why), detail=detail)
+    return AttemptResult(
+        None, ErrorClass.TOKEN_UNAVAILABLE, escape_and_truncate(why), detail=detail
+    )
 
 
-def _retry_after_seconds(reply: Reply) -> float:
+def _retry_after_seconds(reply: AttemptResult) -> float:
     wait = parse_retry_after(header(reply, "retry-after"), datetime.now(UTC))
-    return min(MAX_RETRY_AFTER, wait.total_seconds()) if wait else 0
+    return min(MAX_RETRY_AFTER_SECONDS, wait.total_seconds()) if wait else 0
 
 
-def token_request(one: Prepared) -> Outgoing:
+def token_request(one: PreparedDelivery) -> Outgoing:
     """Build the request of RFC 6749, section 4.4.2. It takes the same route as the delivery."""
     client = cast("OAuth2Client", one.endpoint.oauth2)
     sealed = one.endpoint.sealed
@@ -303,7 +329,7 @@ def token_request(one: Prepared) -> Outgoing:
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}
     else:
         headers["Authorization"] = f"Basic {_basic_credentials(client)}"
-    return Inspected(
+    return LongResponseRequest(
         # A dummy lease, so that losing a delivery's lease does not abort this request.
         Lease(sealed.id, "", 0),
         client.token_url,
@@ -311,13 +337,13 @@ def token_request(one: Prepared) -> Outgoing:
         urlencode({name: value for name, value in form.items() if value}).encode(),
         sealed.has_tenant,
         sealed.deadline_seconds,
-        certificate_of(one.endpoint),
+        client_certificate_and_key(one.endpoint),
         one.claimed.tenant if sealed.has_tenant else None,
         _token_server_ca(one),
     )
 
 
-def _token_server_ca(one: Prepared) -> str | None:
+def _token_server_ca(one: PreparedDelivery) -> str | None:
     """Return the endpoint's custom CA if the token server is on the same host, else None."""
     to = one.endpoint
     hosts = (urlsplit(url).hostname for url in (to.url, cast("OAuth2Client", to.oauth2).token_url))
@@ -329,11 +355,11 @@ def _basic_credentials(client: OAuth2Client) -> str:
     return base64.b64encode(pair.encode()).decode()
 
 
-def _describe_no_response(reply: Reply) -> str:
+def _describe_no_response(reply: AttemptResult) -> str:
     return f"the token server {_NO_RESPONSE_REASONS.get(reply.error, 'gave no HTTP answer')}"
 
 
-def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
+def read_token(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:
     """Return the access token and its life in seconds, or raise NoTokenError."""
     if reply.status is None:
         raise NoTokenError(f"{_describe_no_response(reply)}: {reply.message}")
@@ -343,44 +369,44 @@ def read_token(reply: Reply, client: OAuth2Client) -> tuple[str, float]:
     answered = f"the token server answered {reply.status}"
     if isinstance(fields, dict) and "access_token" not in fields and "error" in fields:
         raise NoTokenError(f"{answered} {_format_oauth_error(fields, client)}")
-    if reply.status not in SUCCESSES:
+    if reply.status not in SUCCESS_STATUSES:
         raise NoTokenError(answered)
     if not isinstance(fields, dict):
-        too_long = f"more than {MAX_BODY_READ // 1024} KiB"
-        what = too_long if len(reply.body) >= MAX_BODY_READ else "no JSON object"
+        too_long = f"more than {MAX_BODY_READ_BYTES // 1024} KiB"
+        what = too_long if len(reply.body) >= MAX_BODY_READ_BYTES else "no JSON object"
         raise NoTokenError(f"{answered} with {what}; {reply.message or 'check token_url'}")
     token = fields.get("access_token")
-    if not isinstance(token, str) or not _TOKEN.fullmatch(token):
+    if not isinstance(token, str) or not _ACCESS_TOKEN_PATTERN.fullmatch(token):
         raise NoTokenError(f"{answered} without an access_token that fits in a header")
-    if (kind := str(fields.get("token_type")).lower()) in _NOT_BEARER:
+    if (kind := str(fields.get("token_type")).lower()) in _NON_BEARER_TOKEN_TYPES:
         raise NoTokenError(f"{answered} with the token_type {kind}, but only Bearer is supported")
     with suppress(TypeError, ValueError, OverflowError):
         if (life := float(fields.get("expires_in", 0))) > 0:  # some servers send a string
-            return token, min(life, MAX_LIFE)
-    return token, USUAL_LIFE
+            return token, min(life, MAX_LIFETIME_SECONDS)
+    return token, DEFAULT_LIFETIME_SECONDS
 
 
 def _format_oauth_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
     """Return ``(error): error_description``, omitting either part if it echoes the secret."""
     code = str(fields["error"])
     description = fields.get("error_description")
-    if not _ERROR_CODE.fullmatch(code) or _reveals_secret(code, client):
+    if not _ERROR_CODE_PATTERN.fullmatch(code) or _reveals_secret(code, client):
         code = "an error"
     if not isinstance(description, str):
         return f"({code})"
     description = " ".join(description.split())
     if not description or _reveals_secret(description, client):
         return f"({code})"
-    return f"({code}): {clean_text(description, limit=_MAX_DESCRIPTION_LENGTH)}"
+    return f"({code}): {escape_and_truncate(description, limit=_MAX_DESCRIPTION_LENGTH)}"
 
 
 def _reveals_secret(text: str, client: OAuth2Client) -> bool:
     """Return whether a text has a piece of the secret, in any form in which it was sent."""
     secret = client.client_secret
-    shown = text[: _MAX_DESCRIPTION_LENGTH + _PIECE]
+    shown = text[: _MAX_DESCRIPTION_LENGTH + _SECRET_FRAGMENT_LENGTH]
     forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic_credentials(client)
     return any(
-        form[at : at + _PIECE] in shown
+        form[at : at + _SECRET_FRAGMENT_LENGTH] in shown
         for form in forms
-        for at in range(max(1, len(form) - _PIECE + 1))
+        for at in range(max(1, len(form) - _SECRET_FRAGMENT_LENGTH + 1))
     )

@@ -10,30 +10,30 @@ from typing import Final
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.expressions.sandbox import (
-    TOO_LARGE,
-    TOO_SLOW,
+    OUT_OF_MEMORY_RESULT,
+    TOO_SLOW_RESULT,
     Failed,
+    InputEvent,
     Job,
     Postponed,
     Rejected,
     Result,
     Sandbox,
-    Subject,
 )
 from fencepost.store.publishing import payload_checks
-from fencepost.store.publishing.payload_checks import Unchecked
+from fencepost.store.publishing.payload_checks import UncheckedEvent
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
-FIRST_SECONDS, CHECK_SECONDS = 0.02, 3.0
+FIRST_TRY_CPU_SECONDS, SECOND_TRY_CPU_SECONDS = 0.02, 3.0
 """CPU time limits for checking one event: on the first try, and on a second, slow try.
 
 Second tries run only when no other event waits.
 """
 
-BATCH: Final = 50
-IDLE_SECONDS: Final = 60.0
+BATCH_SIZE: Final = 50
+IDLE_POLL_SECONDS: Final = 60.0
 """How often to poll for checks that other workers queued. A local fan-out ends the wait early."""
 
 
@@ -49,16 +49,16 @@ class PayloadChecks:
         self._keyring = keyring
         self._clock = clock
         self._sandbox = Sandbox(is_gentle=True)
-        self._taken: list[tuple[Unchecked, Job]] = []
+        self._taken: list[tuple[UncheckedEvent, Job]] = []
         self._is_slow = False
         self._worked_at = -math.inf
 
     def __call__(self) -> float:
         """Check some events and return the seconds until the next call."""
-        if not self._taken and not self._take():
-            if self._clock() - self._worked_at >= IDLE_SECONDS:
+        if not self._taken and not self._claim_unchecked_events():
+            if self._clock() - self._worked_at >= IDLE_POLL_SECONDS:
                 self.close()
-            return IDLE_SECONDS
+            return IDLE_POLL_SECONDS
         self._worked_at = self._clock()
         if self._taken:
             self._check()
@@ -69,30 +69,32 @@ class PayloadChecks:
         self._sandbox.close()
 
     def _check(self) -> None:
-        limit = CHECK_SECONDS if self._is_slow else FIRST_SECONDS
+        limit = SECOND_TRY_CPU_SECONDS if self._is_slow else FIRST_TRY_CPU_SECONDS
         done = self._sandbox.run_some([job for _, job in self._taken], budget=0.25, limit=limit)
         checked = []
         slow = []
         for (event, _), (result, _) in zip(self._taken, done, strict=False):
-            if result is TOO_SLOW and not self._is_slow:
+            if result is TOO_SLOW_RESULT and not self._is_slow:
                 slow.append(event.id)
             elif not isinstance(result, Postponed):  # postponed checks stay queued and are retried
-                checked.append((event, _finding(result)))
+                checked.append((event, _describe_check_failure(result)))
         del self._taken[: len(done)]
         self._finish(checked)
         if slow:
             with self._db.use() as conn:
-                payload_checks.put_off_checks(conn, slow)
+                payload_checks.requeue_as_slow(conn, slow)
 
-    def _take(self) -> bool:
+    def _claim_unchecked_events(self) -> bool:
         """Take the next unchecked events and create their jobs. Return whether there were any."""
         with self._db.use() as conn:
-            events = payload_checks.take_checks(conn, BATCH, is_slow=False)
+            events = payload_checks.claim_unchecked_events(conn, BATCH_SIZE, is_slow=False)
             self._is_slow = not events
-            if not (events := events or payload_checks.take_checks(conn, 1, is_slow=True)):
+            if not (
+                events := events or payload_checks.claim_unchecked_events(conn, 1, is_slow=True)
+            ):
                 return False
             schemas = payload_checks.read_schemas(conn, {event.event_type for event in events})
-        skipped: list[tuple[Unchecked, str | None]] = []
+        skipped: list[tuple[UncheckedEvent, str | None]] = []
         for event in events:
             if event.sealed is None or event.event_type not in schemas:
                 skipped.append((event, None))
@@ -107,14 +109,14 @@ class PayloadChecks:
             except (KeyUnavailableError, UndecryptableError):
                 skipped.append((event, "not checked: the worker could not decrypt the payload"))
             else:
-                subject = Subject(
+                subject = InputEvent(
                     event.id, event.event_type, event.tenant, event.created_at, payload
                 )
                 self._taken.append((event, Job("schema", schemas[event.event_type], subject)))
         self._finish(skipped)
         return True
 
-    def _finish(self, checked: list[tuple[Unchecked, str | None]]) -> None:
+    def _finish(self, checked: list[tuple[UncheckedEvent, str | None]]) -> None:
         if checked:
             with self._db.use() as conn:
                 payload_checks.finish_checks(conn, checked)
@@ -122,8 +124,8 @@ class PayloadChecks:
             log.warning("schema.findings count=%d event=%s first=%r", len(findings), *findings[0])
 
 
-def _finding(result: Result) -> str | None:
-    if result in (TOO_SLOW, TOO_LARGE):
+def _describe_check_failure(result: Result) -> str | None:
+    if result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT):
         return "not checked: it took too much time or memory"
     if isinstance(result, Failed):
         return f"not checked: {result.message}"

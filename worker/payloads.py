@@ -11,19 +11,24 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.models import Lease
-from fencepost.store.sending.leases import Claimed, SealedEndpoint, SealedPayload, read_payloads
+from fencepost.store.sending.leases import (
+    ClaimedDelivery,
+    SealedEndpoint,
+    SealedPayload,
+    read_payloads,
+)
 from fencepost.worker.in_flight import InFlight
 
-SMALL_BYTES: Final = 16 * 1024
+MAX_SMALL_PAYLOAD_BYTES: Final = 16 * 1024
 """Payloads up to this size never wait, since the number of slots bounds their memory."""
 
-READ_BYTES: Final = 1024 * 1024
+MAX_BYTES_PER_QUERY: Final = 1024 * 1024
 """Bytes of large payloads read per query. The driver keeps its own copy of each result."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Need:
-    claimed: Claimed
+class _MemoryRequest:
+    claimed: ClaimedDelivery
     size: int
     has_own_body: bool  # the payload is transformed, and the result is assumed to be equally large
 
@@ -35,7 +40,7 @@ class _SharedPayload:
     payload: SealedPayload | None = None  # None until the payload has been read
 
 
-class Payloads:
+class PayloadMemoryBudget:
     """Lets deliveries with large payloads start as long as their bytes fit into ``budget``.
 
     Deliveries that do not fit stay leased and wait. A tenant uses at most twice as many bytes as
@@ -48,38 +53,40 @@ class Payloads:
         self._used = 0
         self._used_by: Counter[str | None] = Counter()
         self._copies: dict[UUID, _SharedPayload] = {}
-        self._started: dict[Lease, _Need] = {}
-        self.waiting: dict[Lease, _Need] = {}
+        self._started: dict[Lease, _MemoryRequest] = {}
+        self.waiting: dict[Lease, _MemoryRequest] = {}
 
     def admit(
         self,
         conn: Connection[Any],
-        claims: Sequence[Claimed],
+        claims: Sequence[ClaimedDelivery],
         payloads: dict[UUID, SealedPayload],
         endpoints: Mapping[UUID, SealedEndpoint],
-    ) -> Sequence[Claimed]:
+    ) -> Sequence[ClaimedDelivery]:
         """Return the deliveries that may start, and load their large payloads into ``payloads``."""
-        large = {id_: one.size for id_, one in payloads.items() if one.size > SMALL_BYTES}
+        large = {
+            id_: one.size for id_, one in payloads.items() if one.size > MAX_SMALL_PAYLOAD_BYTES
+        }
         if not large:
             return claims
-        self._forget_ended()
+        self._free_finished_deliveries()
         admitted = []
         for claimed in claims:
             endpoint = endpoints.get(claimed.subscription_id)
             size = large.get(claimed.event_id)
             if size and endpoint and claimed.lease not in self._started:
-                need = _Need(claimed, size, endpoint.keeps_bodies)
+                need = _MemoryRequest(claimed, size, endpoint.keeps_bodies)
                 if not self._start(need):
                     self.waiting[claimed.lease] = need
                     continue
             admitted.append(claimed)
-        self._share_copies(conn, admitted, large, payloads)
+        self._load_shared_payloads(conn, admitted, large, payloads)
         return admitted
 
-    def _share_copies(
+    def _load_shared_payloads(
         self,
         conn: Connection[Any],
-        admitted: Sequence[Claimed],
+        admitted: Sequence[ClaimedDelivery],
         large: Mapping[UUID, int],
         payloads: dict[UUID, SealedPayload],
     ) -> None:
@@ -87,14 +94,14 @@ class Payloads:
         copies = {id_: copy for id_ in large if (copy := self._copies.get(id_))}
         wanted = {claimed.event_id for claimed in admitted} & copies.keys()
         unread = {id_ for id_ in wanted if not copies[id_].payload and payloads[id_].sealed is None}
-        for part in _read_batches({id_: large[id_] for id_ in unread}):
+        for part in _batch_ids_by_size({id_: large[id_] for id_ in unread}):
             payloads |= read_payloads(conn, part)
         for id_ in wanted:
             copy = copies[id_]
             copy.payload = copy.payload or payloads[id_]
             payloads[id_] = copy.payload
 
-    def take_fitting(self, *, until: float) -> list[Claimed]:
+    def admit_deliveries_that_fit(self, *, until: float) -> list[ClaimedDelivery]:
         """Free finished deliveries' bytes, and return the waiting deliveries that now fit.
 
         Pass the result to ``admit``. The leases of all waiting deliveries are renewed up to the
@@ -102,19 +109,19 @@ class Payloads:
         """
         if not (self._started or self.waiting):
             return []
-        self._forget_ended()
+        self._free_finished_deliveries()
         for lease in self.waiting:
             self._in_flight.extend(lease, until=until)
         return [need.claimed for need in list(self.waiting.values()) if self._start(need)]
 
-    def give_up(self) -> list[Claimed]:
+    def give_up(self) -> list[ClaimedDelivery]:
         """Return the waiting deliveries, and forget them."""
-        self._forget_ended()
+        self._free_finished_deliveries()
         waiting = self.waiting
         self.waiting = {}
         return [need.claimed for need in waiting.values()]
 
-    def _start(self, need: _Need) -> bool:
+    def _start(self, need: _MemoryRequest) -> bool:
         """Reserve a delivery's bytes, and return whether they fit.
 
         A payload that exceeds the whole budget fits when nothing else is reserved.
@@ -134,7 +141,7 @@ class Payloads:
         self.waiting.pop(claimed.lease, None)
         return True
 
-    def _forget_ended(self) -> None:
+    def _free_finished_deliveries(self) -> None:
         for lease in self._in_flight.ended(self.waiting):
             del self.waiting[lease]
         for lease in self._in_flight.ended(self._started):
@@ -153,11 +160,11 @@ class Payloads:
             del self._used_by[tenant]
 
 
-def _read_batches(sizes: Mapping[UUID, int]) -> Iterator[list[UUID]]:
+def _batch_ids_by_size(sizes: Mapping[UUID, int]) -> Iterator[list[UUID]]:
     part: list[UUID] = []
     total = 0
     for id_, size in sizes.items():
-        if part and total + size > READ_BYTES:
+        if part and total + size > MAX_BYTES_PER_QUERY:
             yield part
             part = []
             total = 0

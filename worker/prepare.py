@@ -11,31 +11,35 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.caches import remember
-from fencepost.deliveries.retry import clean_text
+from fencepost.caches import put_with_eviction
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
-from fencepost.expressions.sandbox import Job, Subject
+from fencepost.expressions.sandbox import InputEvent, Job
 from fencepost.expressions.source import reads_refs
-from fencepost.models import ErrorClass, Lease, Reply
+from fencepost.models import AttemptResult, ErrorClass, Lease
 from fencepost.settings import Settings
 from fencepost.store.configuration.event_types import read_type_labels
-from fencepost.store.configuration.subscriptions import open_certificate, open_headers, open_oauth2
+from fencepost.store.configuration.subscriptions import (
+    unseal_certificate,
+    unseal_headers,
+    unseal_oauth2,
+)
 from fencepost.store.history.events import StoredRefs, read_stored_refs
-from fencepost.store.schema import head
+from fencepost.store.schema import head_revision
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import (
-    Claimed,
+    ClaimedDelivery,
     SealedEndpoint,
     SealedPayload,
     read_endpoints,
     read_payloads,
 )
-from fencepost.store.sending.refused_rows import wait_after_timeouts
-from fencepost.store.sending.settlements import Settlement
+from fencepost.store.sending.refused_rows import transient_retry_delay
+from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions import chat, templates
-from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
 from fencepost.subscriptions.options import OPTIONS
@@ -44,8 +48,8 @@ from fencepost.subscriptions.urls import check_url
 
 log = logging.getLogger(__name__)
 
-KEY_UNAVAILABLE = "key_unavailable"
-POSTPONED = "expression_postponed"
+KEY_UNAVAILABLE_REASON = "key_unavailable"
+EXPRESSION_POSTPONED_REASON = "expression_postponed"
 
 RELEASE_DELAYS = {
     "unsupported": timedelta(seconds=60),
@@ -54,20 +58,20 @@ RELEASE_DELAYS = {
     "unstored": timedelta(seconds=60),
     "draining": timedelta(),
 }
-"""Delay before a released delivery is due again. ``KeyWaits`` sets it for missing keys."""
+"""Delay before a released delivery is due again. ``MissingKeyBackoff`` sets it for missing keys."""
 
-MAX_OPENED = 10_000
+MAX_CACHED_ENDPOINTS = 10_000
 """Size of the cache of decrypted endpoints. The oldest entry is evicted."""
 
-MIN_KEY_DELAY: Final = timedelta(seconds=30)
-MAX_KEY_DELAY: Final = timedelta(minutes=10)
+MIN_MISSING_KEY_DELAY: Final = timedelta(seconds=30)
+MAX_MISSING_KEY_DELAY: Final = timedelta(minutes=10)
 """Bounds of the delay for a delivery whose key is missing."""
 
 UNSUPPORTED_MESSAGE = "this version cannot prepare it; see its log"
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class DecryptedEndpoint:
     """A subscription's decrypted URL, headers, signing secrets and credentials."""
 
     sealed: SealedEndpoint
@@ -76,23 +80,23 @@ class Endpoint:
     secrets: tuple[str, ...] = field(repr=False)
     oauth2: OAuth2Client | None = None
     certificate: ClientCertificate | None = None
-    conventions: Conventions = USUAL
+    conventions: Conventions = DEFAULT_CONVENTIONS
     signature: Signature = field(init=False)
     sends_secret: bool = field(init=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "signature", self.sealed.signature)
         object.__setattr__(
-            self, "sends_secret", templates.send_secret(self.sealed.header_templates)
+            self, "sends_secret", templates.sends_plain_secret(self.sealed.header_templates)
         )
 
 
 @dataclass(slots=True)
-class Prepared:
+class PreparedDelivery:
     """A delivery that is ready to send once its attempt is recorded."""
 
-    claimed: Claimed
-    endpoint: Endpoint
+    claimed: ClaimedDelivery
+    endpoint: DecryptedEndpoint
     content_type: str
     body: bytes = field(repr=False)
     traceparent: str | None = None
@@ -101,23 +105,28 @@ class Prepared:
     header_parts: Mapping[str, str] | None = field(default=None, repr=False)
     # The delivery waited for an OAuth2 token, so its subscription may have been edited since.
     has_waited: bool = False
-    failure: Reply | None = None  # set if the attempt fails before any request is sent
+    failure: AttemptResult | None = None  # set if the attempt fails before any request is sent
     jobs: list[Job] = field(default_factory=list, repr=False)
     """The filter and transformation that ``Expressions`` has yet to evaluate."""
 
 
-def refusal(claimed: Claimed, error: ErrorClass, message: str) -> Settlement:
+def unsendable_settlement(
+    claimed: ClaimedDelivery, error: ErrorClass, message: str
+) -> LeaseOutcome:
     """Return the settlement for a delivery that can never be sent as it is."""
-    return Settlement(
+    return LeaseOutcome(
         claimed.lease, State.LEASED, Cause.REFUSE, error=error, message=message, reason=error
     )
 
 
-def release(
-    claimed: Claimed, reason: str, message: str | None = None, delay: timedelta | None = None
-) -> Settlement:
+def release_settlement(
+    claimed: ClaimedDelivery,
+    reason: str,
+    message: str | None = None,
+    delay: timedelta | None = None,
+) -> LeaseOutcome:
     """Return the settlement for a delivery that cannot be sent yet. It uses up no attempt."""
-    return Settlement(
+    return LeaseOutcome(
         claimed.lease,
         State.LEASED,
         Cause.RELEASE,
@@ -127,19 +136,21 @@ def release(
     )
 
 
-def timed_out(claimed: Claimed) -> Settlement:
+def lock_timeout_settlement(claimed: ClaimedDelivery) -> LeaseOutcome:
     """Return the release of a delivery whose statement gave up waiting for a lock."""
     leases_without_attempt = claimed.lease.fencing_token - claimed.attempt_count
-    return release(claimed, "locked", delay=wait_after_timeouts(leases_without_attempt))
+    return release_settlement(
+        claimed, "locked", delay=transient_retry_delay(leases_without_attempt)
+    )
 
 
-def filtered(claimed: Claimed, condition: str) -> Settlement:
+def filtered_out_settlement(claimed: ClaimedDelivery, condition: str) -> LeaseOutcome:
     """Return the settlement for a delivery whose filter is false because of this condition."""
-    detail = {"operator": "Fencepost", "condition": clean_text(condition)}
-    return Settlement(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
+    detail = {"operator": "Fencepost", "condition": escape_and_truncate(condition)}
+    return LeaseOutcome(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
 
 
-def _needs_event_context(sealed: SealedEndpoint) -> object:
+def _endpoint_needs_event_data(sealed: SealedEndpoint) -> object:
     return (
         sealed.is_for_every_tenant
         or sealed.filter
@@ -148,21 +159,21 @@ def _needs_event_context(sealed: SealedEndpoint) -> object:
     )
 
 
-def _needs_context(one: Prepared) -> object:
+def _delivery_needs_event_data(one: PreparedDelivery) -> object:
     sealed = one.endpoint.sealed
-    return sealed.is_for_every_tenant or sealed.header_templates or _needs_jobs(one)
+    return sealed.is_for_every_tenant or sealed.header_templates or _needs_expression_jobs(one)
 
 
-def _needs_filter(one: Prepared) -> bool:
+def _needs_filter(one: PreparedDelivery) -> bool:
     return one.endpoint.sealed.filter is not None and one.claimed.attempt_count == 0
 
 
-def _needs_refs(one: Prepared) -> bool:
+def _needs_refs(one: PreparedDelivery) -> bool:
     sealed = one.endpoint.sealed
     return one.claimed.first_attempt_at is None and reads_refs(sealed.filter, sealed.transform)
 
 
-def _needs_jobs(one: Prepared) -> bool:
+def _needs_expression_jobs(one: PreparedDelivery) -> bool:
     return _needs_filter(one) or one.endpoint.sealed.keeps_bodies
 
 
@@ -182,61 +193,63 @@ class Preparer:
         self._tenant_rules = self._rules.for_customers()
         self._keyring = keyring
         self._endpoint_keyring = endpoint_keyring
-        self._key_waits = KeyWaits(clock)
-        self._opened: dict[UUID, Endpoint] = {}
+        self._key_waits = MissingKeyBackoff(clock)
+        self._opened: dict[UUID, DecryptedEndpoint] = {}
         # Stays small: one entry per missing key or unknown signature scheme.
         self._logged: set[tuple[str | None, str | None]] = set()
 
     def prepare(
-        self, conn: Connection[Any], claims: Sequence[Claimed]
-    ) -> tuple[list[Prepared], list[Settlement]]:
+        self, conn: Connection[Any], claims: Sequence[ClaimedDelivery]
+    ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
         """Return the deliveries that can be sent, and settlements for the rest."""
         payloads = read_payloads(conn, {claimed.event_id for claimed in claims})
         endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
-        return self.prepare_from(conn, claims, payloads, endpoints)
+        return self.prepare_from_rows(conn, claims, payloads, endpoints)
 
-    def prepare_from(
+    def prepare_from_rows(
         self,
         conn: Connection[Any],
-        claims: Sequence[Claimed],
+        claims: Sequence[ClaimedDelivery],
         payloads: Mapping[UUID, SealedPayload],
         endpoints: Mapping[UUID, SealedEndpoint],
-    ) -> tuple[list[Prepared], list[Settlement]]:
+    ) -> tuple[list[PreparedDelivery], list[LeaseOutcome]]:
         """Like ``prepare``, with rows that have already been read."""
         for id_, sealed in endpoints.items():
             if id_ in self._opened and self._opened[id_].sealed != sealed:
                 del self._opened[id_]  # the subscription has changed
-        ready: list[Prepared] = []
-        set_aside: list[Settlement] = []
+        ready: list[PreparedDelivery] = []
+        set_aside: list[LeaseOutcome] = []
         for claimed in claims:
             try:
-                one = self._prepare(
+                one = self._prepare_delivery(
                     claimed, payloads.get(claimed.event_id), endpoints.get(claimed.subscription_id)
                 )
             except Exception:  # one bad row must not fail the batch
                 log.exception("delivery.unprepared delivery=%s", claimed.lease.delivery_id)
-                one = release(claimed, "unsupported", UNSUPPORTED_MESSAGE)
-            if isinstance(one, Prepared):
+                one = release_settlement(claimed, "unsupported", UNSUPPORTED_MESSAGE)
+            if isinstance(one, PreparedDelivery):
                 ready.append(one)
             else:
                 set_aside.append(one)
-        if any(map(_needs_event_context, endpoints.values())):
-            ended = self._complete(conn, ready)
+        if any(map(_endpoint_needs_event_data, endpoints.values())):
+            ended = self._add_event_data(conn, ready)
             ready = [one for one in ready if one.claimed.lease not in ended]
             set_aside += ended.values()
         for settlement in set_aside:
-            self._log_once(settlement)
+            self._log_release_reason_once(settlement)
         return ready, set_aside
 
-    def _complete(
-        self, conn: Connection[Any], ready: Sequence[Prepared]
-    ) -> dict[Lease, Settlement]:
+    def _add_event_data(
+        self, conn: Connection[Any], ready: Sequence[PreparedDelivery]
+    ) -> dict[Lease, LeaseOutcome]:
         """Add the tenant, header values and expression jobs, which need more of the event's data.
 
         Return settlements for the deliveries that cannot be sent.
         """
-        chosen = {one.claimed.lease.delivery_id: one for one in ready if _needs_context(one)}
-        contexts = bodies.read_contexts(conn, chosen)
+        chosen = {
+            one.claimed.lease.delivery_id: one for one in ready if _delivery_needs_event_data(one)
+        }
+        contexts = bodies.read_expression_contexts(conn, chosen)
         ended = {}
         with_jobs = []
         with_templates = []
@@ -244,46 +257,48 @@ class Preparer:
             # A database crash has undone the delivery's fan-out. Fencing will refuse this release
             # too.
             if id_ not in contexts:
-                ended[one.claimed.lease] = release(one.claimed, "unsupported")
+                ended[one.claimed.lease] = release_settlement(one.claimed, "unsupported")
                 continue
             if one.endpoint.sealed.is_for_every_tenant:
                 one.named_tenant = contexts[id_].tenant
-            if _needs_jobs(one):
+            if _needs_expression_jobs(one):
                 with_jobs.append(one)
             if one.endpoint.sealed.header_templates:
                 with_templates.append(one)
-        ended |= self._add_header_parts(conn, with_templates, contexts)
-        return ended | self._add_jobs(conn, with_jobs, contexts)
+        ended |= self._add_header_template_values(conn, with_templates, contexts)
+        return ended | self._add_expression_jobs(conn, with_jobs, contexts)
 
-    def _add_header_parts(
+    def _add_header_template_values(
         self,
         conn: Connection[Any],
-        chosen: Sequence[Prepared],
-        contexts: Mapping[UUID, bodies.Context],
-    ) -> dict[Lease, Settlement]:
+        chosen: Sequence[PreparedDelivery],
+        contexts: Mapping[UUID, bodies.ExpressionContext],
+    ) -> dict[Lease, LeaseOutcome]:
         """Set the values for header templates. Return settlements for unsendable deliveries."""
 
-        def sent_type(one: Prepared) -> str:
+        def sent_type(one: PreparedDelivery) -> str:
             to_tenant = one.endpoint.sealed.has_tenant
-            return self._conventions.sent_type(one.claimed.event_type, to_tenant=to_tenant)
+            return self._conventions.event_type_as_sent(one.claimed.event_type, to_tenant=to_tenant)
 
-        def those_that(use: Callable[[Sequence[str]], bool]) -> list[Prepared]:
+        def those_that(use: Callable[[Sequence[str]], bool]) -> list[PreparedDelivery]:
             return [one for one in chosen if use(one.endpoint.sealed.header_templates)]
 
-        types = set(map(sent_type, those_that(templates.use_label)))
+        types = set(map(sent_type, those_that(templates.needs_event_type_label)))
         labels = read_type_labels(conn, types) if types else {}
-        refs = read_stored_refs(conn, {o.claimed.event_id for o in those_that(templates.use_refs)})
+        refs = read_stored_refs(
+            conn, {o.claimed.event_id for o in those_that(templates.needs_event_refs)}
+        )
         ended = {}
         for one in chosen:
             claimed = one.claimed
             lines = one.endpoint.sealed.header_templates
-            stored = refs.get(claimed.event_id) if templates.use_refs(lines) else None
+            stored = refs.get(claimed.event_id) if templates.needs_event_refs(lines) else None
             try:
                 opened = stored.open(self._keyring) if stored else {}
             except (KeyUnavailableError, UndecryptableError) as error:
                 ended[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
                 continue
-            one.header_parts = templates.values_of(
+            one.header_parts = templates.placeholder_values(
                 lines,
                 event_id=claimed.event_id,
                 event_type=sent_type(one),
@@ -294,12 +309,12 @@ class Preparer:
             )
         return ended
 
-    def _add_jobs(
+    def _add_expression_jobs(
         self,
         conn: Connection[Any],
-        chosen: Sequence[Prepared],
-        contexts: Mapping[UUID, bodies.Context],
-    ) -> dict[Lease, Settlement]:
+        chosen: Sequence[PreparedDelivery],
+        contexts: Mapping[UUID, bodies.ExpressionContext],
+    ) -> dict[Lease, LeaseOutcome]:
         """Attach expression jobs or stored bodies. Return settlements for unsendable deliveries.
 
         The filter runs before a delivery's first attempt, because the fan-out may have skipped it.
@@ -307,7 +322,7 @@ class Preparer:
         reuse it.
         """
         refs = read_stored_refs(conn, {one.claimed.event_id for one in chosen if _needs_refs(one)})
-        ended: dict[Lease, Settlement] = {}
+        ended: dict[Lease, LeaseOutcome] = {}
         dropped = []
         for one in chosen:
             claimed = one.claimed
@@ -316,9 +331,9 @@ class Preparer:
             stored = refs.get(claimed.event_id) if _needs_refs(one) else None
             is_retry = claimed.first_attempt_at is not None
             try:
-                subject = self._subject(one, event, stored)
+                subject = self._expression_input(one, event, stored)
                 if is_retry and event.sealed is not None:
-                    one.body = bodies.open_body(self._keyring, event.delivery_id, event.sealed)
+                    one.body = bodies.decrypt_body(self._keyring, event.delivery_id, event.sealed)
                     one.content_type = event.content_type
             except (KeyUnavailableError, UndecryptableError) as error:
                 ended[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
@@ -328,7 +343,7 @@ class Preparer:
             if is_retry:
                 continue
             if sealed.transform:
-                text = chat.expression(sealed.transform)
+                text = chat.transform_expression(sealed.transform)
                 named = sealed.transform_content_type
                 one.jobs.append(Job("transform", text, subject, claimed.tenant, named))
             elif event.sealed is not None:
@@ -337,13 +352,15 @@ class Preparer:
             bodies.drop_bodies(conn, dropped)
         return ended
 
-    def _subject(self, one: Prepared, event: bodies.Context, refs: StoredRefs | None) -> Subject:
+    def _expression_input(
+        self, one: PreparedDelivery, event: bodies.ExpressionContext, refs: StoredRefs | None
+    ) -> InputEvent:
         """Return the event as an expression sees it."""
         claimed = one.claimed
         to_tenant = one.endpoint.sealed.has_tenant
-        return Subject(
+        return InputEvent(
             claimed.event_id,
-            self._conventions.sent_type(claimed.event_type, to_tenant=to_tenant),
+            self._conventions.event_type_as_sent(claimed.event_type, to_tenant=to_tenant),
             event.tenant,
             event.created_at,
             one.body,
@@ -351,36 +368,46 @@ class Preparer:
         )
 
     def _settlement_for_decryption_error(
-        self, claimed: Claimed, error: KeyUnavailableError | UndecryptableError
-    ) -> Settlement:
+        self, claimed: ClaimedDelivery, error: KeyUnavailableError | UndecryptableError
+    ) -> LeaseOutcome:
         why = str(error)
         if isinstance(error, KeyUnavailableError):
-            return release(claimed, KEY_UNAVAILABLE, why, self._key_waits.after(why))
-        return refusal(claimed, ErrorClass.PAYLOAD_UNDECRYPTABLE, why)
+            return release_settlement(
+                claimed, KEY_UNAVAILABLE_REASON, why, self._key_waits.after(why)
+            )
+        return unsendable_settlement(claimed, ErrorClass.PAYLOAD_UNDECRYPTABLE, why)
 
-    def _log_once(self, settlement: Settlement) -> None:
+    def _log_release_reason_once(self, settlement: LeaseOutcome) -> None:
         """Log each reason for releasing deliveries only once."""
         what = settlement.reason, settlement.message
         if settlement.cause is Cause.RELEASE and settlement.message and what not in self._logged:
             self._logged.add(what)
             log.warning("delivery.given_back reason=%s message=%s", *what)
 
-    def _prepare(  # noqa: PLR0911 - one return per reason not to send
-        self, claimed: Claimed, payload: SealedPayload | None, sealed: SealedEndpoint | None
-    ) -> Prepared | Settlement:
+    def _prepare_delivery(  # noqa: PLR0911 - one return per reason not to send
+        self, claimed: ClaimedDelivery, payload: SealedPayload | None, sealed: SealedEndpoint | None
+    ) -> PreparedDelivery | LeaseOutcome:
         if sealed is None or sealed.is_removed:
-            return refusal(claimed, ErrorClass.SUBSCRIPTION_REMOVED, "the subscription was removed")
+            return unsendable_settlement(
+                claimed, ErrorClass.SUBSCRIPTION_REMOVED, "the subscription was removed"
+            )
         if payload is None or payload.sealed is None:
-            return refusal(claimed, ErrorClass.PAYLOAD_ERASED, "the payload was erased")
+            return unsendable_settlement(
+                claimed, ErrorClass.PAYLOAD_ERASED, "the payload was erased"
+            )
         if sealed.is_paused:
-            return release(claimed, "paused")
+            return release_settlement(claimed, "paused")
         if sealed.is_tenant_paused:
-            return release(claimed, "tenant_paused")
+            return release_settlement(claimed, "tenant_paused")
         # The subscription was edited since the claim.
-        if sealed.needs_revision and sealed.needs_revision > head():
-            return release(claimed, "unsupported", "one of its options needs a newer worker")
+        if sealed.needs_revision and sealed.needs_revision > head_revision():
+            return release_settlement(
+                claimed, "unsupported", "one of its options needs a newer worker"
+            )
         if sealed.signature_scheme not in SCHEMES:
-            return release(claimed, "unsupported", f"signature scheme {sealed.signature_scheme}")
+            return release_settlement(
+                claimed, "unsupported", f"signature scheme {sealed.signature_scheme}"
+            )
         try:
             endpoint = self._opened.get(sealed.id) or self._open(sealed)
             if payload.opened is None:
@@ -391,26 +418,26 @@ class Preparer:
                     event_type=claimed.event_type,
                 )
                 payload.sealed = b""
-            return Prepared(
+            return PreparedDelivery(
                 claimed, endpoint, payload.content_type, payload.opened, payload.traceparent
             )
         except (KeyUnavailableError, UndecryptableError) as error:
             return self._settlement_for_decryption_error(claimed, error)
         except InvalidInputError as error:
             kind = ErrorClass.INVALID_URL if error.field == "url" else ErrorClass.INVALID_HEADER
-            return refusal(claimed, kind, str(error))
+            return unsendable_settlement(claimed, kind, str(error))
 
-    def _open(self, sealed: SealedEndpoint) -> Endpoint:
+    def _open(self, sealed: SealedEndpoint) -> DecryptedEndpoint:
         """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
         ring = self._endpoint_keyring
         id_ = str(sealed.id)
         url = ring.open(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
         check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
         OPTIONS["http_method"].read(sealed.http_method)
-        templates.check(sealed.header_templates)
+        templates.check_templates(sealed.header_templates)
         headers: dict[str, str] = {}
         if sealed.headers_sealed is not None:
-            headers = open_headers(ring, sealed.id, sealed.headers_sealed)
+            headers = unseal_headers(ring, sealed.id, sealed.headers_sealed)
             check_headers(headers, ours=sealed.signature.names)
         secrets = tuple(
             ring.open(secret, context=("signing-secret", id_, str(secret_id))).decode()
@@ -418,17 +445,17 @@ class Preparer:
         )
         oauth2 = certificate = None
         if sealed.oauth2_sealed is not None:
-            oauth2 = open_oauth2(ring, sealed.id, sealed.oauth2_sealed)
+            oauth2 = unseal_oauth2(ring, sealed.id, sealed.oauth2_sealed)
         if sealed.certificate_sealed is not None:
-            certificate = open_certificate(ring, sealed.id, sealed.certificate_sealed)
-        opened = Endpoint(
+            certificate = unseal_certificate(ring, sealed.id, sealed.certificate_sealed)
+        opened = DecryptedEndpoint(
             sealed, url, tuple(headers.items()), secrets, oauth2, certificate, self._conventions
         )
-        remember(self._opened, sealed.id, opened, limit=MAX_OPENED)
+        put_with_eviction(self._opened, sealed.id, opened, limit=MAX_CACHED_ENDPOINTS)
         return opened
 
 
-class KeyWaits:
+class MissingKeyBackoff:
     """Backoff for missing keys: a quarter of the time that the key has been missing.
 
     Each retry adds three trail rows, and a missing key blocks everything it encrypted. Retrying a
@@ -443,7 +470,9 @@ class KeyWaits:
         """Record that the key named in ``why`` is missing, and return the delay."""
         now = self._clock()
         first, last = self._seen.get(why, (now, now))
-        if now - last > 2 * MAX_KEY_DELAY.total_seconds():
+        if now - last > 2 * MAX_MISSING_KEY_DELAY.total_seconds():
             first = now  # the key was available in between
         self._seen[why] = (first, now)
-        return max(MIN_KEY_DELAY, min(MAX_KEY_DELAY, timedelta(seconds=(now - first) / 4)))
+        return max(
+            MIN_MISSING_KEY_DELAY, min(MAX_MISSING_KEY_DELAY, timedelta(seconds=(now - first) / 4))
+        )

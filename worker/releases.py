@@ -8,15 +8,19 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.reasons import Source, reason_of
+from fencepost.deliveries.reasons import DetectionPoint, reason_for_code
 from fencepost.deliveries.states import Cause
 from fencepost.models import ErrorClass
-from fencepost.store.health.diagnoses import NOTE_EVERY, Released, note_releases
-from fencepost.store.sending.settlements import Settlement
+from fencepost.store.health.diagnoses import (
+    RELEASE_RECORD_INTERVAL,
+    ReleasedDelivery,
+    record_release_reasons,
+)
+from fencepost.store.sending.settlements import LeaseOutcome
 
 
-class ReleaseNotes:
-    """Writes at most one note for a subscription and reason within ``NOTE_EVERY``."""
+class ReleaseReasonRecorder:
+    """Writes at most one note for a subscription and reason within ``RELEASE_RECORD_INTERVAL``."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -24,12 +28,12 @@ class ReleaseNotes:
         self._until = 0.0
 
     def note(
-        self, conn: Connection[Any], done: Sequence[Settlement], owners: Sequence[UUID | None]
+        self, conn: Connection[Any], done: Sequence[LeaseOutcome], owners: Sequence[UUID | None]
     ) -> None:
         """Note the releases and local failures among settlements that were just written."""
         if (now := self._clock()) >= self._until:
             self._noted = set()
-            self._until = now + NOTE_EVERY.total_seconds()
+            self._until = now + RELEASE_RECORD_INTERVAL.total_seconds()
         releases = []
         for item, owner in zip(done, owners, strict=True):
             if not (item.is_ours or item.cause is Cause.RELEASE) or item.was_aborted or not owner:
@@ -38,8 +42,10 @@ class ReleaseNotes:
                 # Not worth a note: the row was locked only briefly, usually by another claim.
                 continue
             reason = item.reason or ErrorClass.LOCAL_ERROR
-            if (owner, reason) not in self._noted and reason_of(reason).source is not Source.PAUSE:
+            if (owner, reason) not in self._noted and reason_for_code(
+                reason
+            ).source is not DetectionPoint.PAUSE:
                 self._noted.add((owner, reason))
-                releases.append(Released(item.lease.delivery_id, reason, item.message))
+                releases.append(ReleasedDelivery(item.lease.delivery_id, reason, item.message))
         if releases:
-            note_releases(conn, releases)
+            record_release_reasons(conn, releases)

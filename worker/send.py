@@ -13,48 +13,53 @@ from http import HTTPStatus
 from typing import Final
 
 from fencepost.deliveries.retry import (
-    SUCCESSES,
+    SUCCESS_STATUSES,
     Outcome,
     RetryPolicy,
-    Success,
+    SuccessCriteria,
     Verdict,
-    classify,
+    classify_reply,
     parse_retry_after,
-    with_phrase,
+    status_with_phrase,
 )
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import tested_type, trace_id
-from fencepost.logs import Lines
-from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
+from fencepost.events import trace_id, type_of_test_event
+from fencepost.logs import LineBatch
+from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, Outgoing
 from fencepost.store.history.deliveries import seal_response
-from fencepost.store.sending.leases import Attempted, SealedEndpoint
-from fencepost.store.sending.settlements import Settlement
-from fencepost.store.sending.workers import Failure
+from fencepost.store.sending.leases import AttemptStartResult, SealedEndpoint
+from fencepost.store.sending.settlements import LeaseOutcome
+from fencepost.store.sending.workers import SlowdownCause
 from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.request import request_headers
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.prepare import Endpoint, KeyWaits, Prepared, release
+from fencepost.worker.prepare import (
+    DecryptedEndpoint,
+    MissingKeyBackoff,
+    PreparedDelivery,
+    release_settlement,
+)
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import Inspected
+from fencepost.worker.transport.call import LongResponseRequest
 
 log = logging.getLogger(__name__)
 
-REFUSED_DELAY = timedelta(minutes=1)
+DATABASE_REFUSAL_DELAY = timedelta(minutes=1)
 """Retry delay after the database refused to record an attempt."""
 
-UNDECIDED_DELAY = timedelta(minutes=1)
+INTERNAL_ERROR_RETRY_DELAY = timedelta(minutes=1)
 """Retry delay after a bug prevented deciding an attempt's outcome."""
 
-PROXY_PAUSE_SECONDS: Final = 5.0
+PROXY_FAILURE_PAUSE_SECONDS: Final = 5.0
 """How long a subscription is not claimed after a proxy failure, so that trails stay short."""
 
 
-TOKEN_REFUSED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+TOKEN_REJECTED_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 """Statuses with which endpoints reject an OAuth2 token. AWS API Gateway can use either."""
 
-_LOG_LINE: Final = (
+_ATTEMPT_LOG_FORMAT: Final = (
     "delivery.attempted delivery=%s event=%s type=%s subscription=%s attempt=%s token=%s"
     " cause=%s status=%s error=%s latency_ms=%s lost=%s trace_id=%s"
 )
@@ -64,11 +69,11 @@ _LOG_LINE: Final = (
 class SentRequest:
     """The context needed to decide the outcome of a request."""
 
-    prepared: Prepared
-    attempted: Attempted
+    prepared: PreparedDelivery
+    attempted: AttemptStartResult
 
 
-def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
+def outgoing(prepared: PreparedDelivery, attempted: AttemptStartResult) -> Outgoing:
     """Build and sign the request, with the timestamp of its ATTEMPTED row."""
     claimed, endpoint = prepared.claimed, prepared.endpoint
     timestamp = int(attempted.now.timestamp())
@@ -79,16 +84,16 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
     sealed = endpoint.sealed
     custom = endpoint.headers
     if sealed.header_templates:
-        signer = templates.Signer(endpoint.secrets, prepared.body)
+        signer = templates.SigningInputs(endpoint.secrets, prepared.body)
         values = prepared.header_parts or {}
         made = templates.render(sealed.header_templates, values, timestamp=timestamp, signer=signer)
         custom = (*custom, *made)
-    is_read = sealed.success_text or sealed.failure_text or sealed.transform in chat.TEMPLATES
+    is_read = sealed.success_text or sealed.failure_text or sealed.transform in chat.BODY_TEMPLATES
     # Ask Discord to confirm the message, with 200 instead of 204.
     confirms = sealed.transform == "discord" and not sealed.success_statuses
-    return (Inspected if is_read else Outgoing)(
+    return (LongResponseRequest if is_read else Outgoing)(
         lease=claimed.lease,
-        url=chat.confirming(endpoint.url) if confirms else endpoint.url,
+        url=chat.with_discord_wait_param(endpoint.url) if confirms else endpoint.url,
         headers=request_headers(
             sealed,
             endpoint.conventions,
@@ -107,7 +112,7 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
         body=prepared.body,
         is_to_tenant=endpoint.sealed.has_tenant,
         deadline=sealed.deadline_seconds,
-        certificate=certificate_of(endpoint),
+        certificate=client_certificate_and_key(endpoint),
         authority=sealed.certificate_authority,
         tenant=claimed.tenant if sealed.has_tenant else None,
         success_statuses=sealed.success_statuses,
@@ -115,7 +120,7 @@ def outgoing(prepared: Prepared, attempted: Attempted) -> Outgoing:
     )
 
 
-def certificate_of(endpoint: Endpoint) -> tuple[str, str] | None:
+def client_certificate_and_key(endpoint: DecryptedEndpoint) -> tuple[str, str] | None:
     """Return the client certificate and its key as the transport takes them."""
     own = endpoint.certificate
     return None if own is None else (own.certificate, own.key)
@@ -130,7 +135,7 @@ def _escaped_forms_pattern(character: str) -> str:
     return rf"(?i:\\u{code:04x}|%{code:02x}|&#?\w{{2,6}};|\\?{plain})"
 
 
-def without_secrets(reply: Reply, secrets: Sequence[str]) -> Reply:
+def without_secrets(reply: AttemptResult, secrets: Sequence[str]) -> AttemptResult:
     """Mask the secrets in a response that echoes the request's headers, as debug pages do."""
     pattern = re.compile(
         "|".join("".join(map(_escaped_forms_pattern, secret)) for secret in secrets)
@@ -147,9 +152,9 @@ def without_secrets(reply: Reply, secrets: Sequence[str]) -> Reply:
     )
 
 
-def unsent(prepared: Prepared, why: str) -> Settlement:
+def unsent_settlement(prepared: PreparedDelivery, why: str) -> LeaseOutcome:
     """Return the settlement for an attempt that was recorded but never sent."""
-    return Settlement(
+    return LeaseOutcome(
         prepared.claimed.lease,
         State.ATTEMPTED,
         Cause.RETRY,
@@ -178,15 +183,15 @@ class Sender:
         transport: Transport,
         *,
         in_flight: InFlight,
-        settle: Callable[[Settlement], None],
+        settle: Callable[[LeaseOutcome], None],
         endpoint_keyring: Keyring,
         keep_responses: str,
         rng: random.Random,
-        report: Callable[[SentRequest, Settlement], None],
+        report: Callable[[SentRequest, LeaseOutcome], None],
         on_free: Callable[[], None],
-        drop_token: Callable[[Prepared], timedelta],
+        drop_token: Callable[[PreparedDelivery], timedelta],
         clock: Callable[[], float],
-        excuse: Callable[[Settlement], Settlement] = lambda failure: failure,
+        excuse: Callable[[LeaseOutcome], LeaseOutcome] = lambda failure: failure,
     ) -> None:
         self._transport = transport
         self._in_flight = in_flight
@@ -198,12 +203,12 @@ class Sender:
         self._on_free = on_free
         self._drop_token = drop_token
         self._excuse = excuse
-        self._proxy_waits = KeyWaits(clock)
+        self._proxy_waits = MissingKeyBackoff(clock)
 
-    def send(self, prepared: Prepared, attempted: Attempted) -> None:
+    def send(self, prepared: PreparedDelivery, attempted: AttemptStartResult) -> None:
         """Send one request, unless its ATTEMPTED row could not be written."""
         if attempted.is_locked or attempted.is_refused:
-            self._release(prepared, attempted)
+            self._release_unrecorded_attempt(prepared, attempted)
             return
         sent = SentRequest(prepared, attempted)
         if prepared.failure:
@@ -214,48 +219,54 @@ class Sender:
             self._transport.send(request, lambda _, reply: self._on_reply(sent, reply))
         except Exception as error:  # a bug must not fail the rest of the batch
             log.exception("delivery.unsent delivery=%s", prepared.claimed.lease.delivery_id)
-            reply = Reply(
+            reply = AttemptResult(
                 None, ErrorClass.LOCAL_ERROR, f"could not be sent: {type(error).__name__}"
             )
             self._on_reply(sent, reply)
 
-    def _release(self, prepared: Prepared, attempted: Attempted) -> None:
+    def _release_unrecorded_attempt(
+        self, prepared: PreparedDelivery, attempted: AttemptStartResult
+    ) -> None:
         claimed = prepared.claimed
-        self._in_flight.hand_over(claimed.lease)
+        self._in_flight.free_slot(claimed.lease)
         # No delay is needed: the release can only be written once the row is unlocked.
         if attempted.is_locked:
-            self._settle(release(claimed, "locked", delay=timedelta()))
+            self._settle(release_settlement(claimed, "locked", delay=timedelta()))
         else:
-            self._settle(release(claimed, "refused", delay=REFUSED_DELAY))
+            self._settle(release_settlement(claimed, "refused", delay=DATABASE_REFUSAL_DELAY))
         self._on_free()
 
-    def _on_reply(self, sent: SentRequest, reply: Reply) -> None:
+    def _on_reply(self, sent: SentRequest, reply: AttemptResult) -> None:
         hooks.reach("answered", sent)
         if sent.prepared.endpoint.sends_secret:
             reply = without_secrets(reply, sent.prepared.endpoint.secrets)
-        was_lost = self._in_flight.hand_over(sent.prepared.claimed.lease)
+        was_lost = self._in_flight.free_slot(sent.prepared.claimed.lease)
         try:
-            settlement = decide(sent, reply, rng=self._rng, was_lost=was_lost)
+            settlement = decide_attempt_outcome(sent, reply, rng=self._rng, was_lost=was_lost)
         except Exception:  # a bug must not leave the lease held forever
             log.exception("delivery.unjudged delivery=%s", sent.attempted.id)
-            settlement = undecided(sent, reply)
+            settlement = internal_error_settlement(sent, reply)
         if settlement.error is not None:
             settlement = self._with_minimum_delay(sent.prepared, reply, self._excuse(settlement))
-        self._adjust_share(sent, settlement)
+        self._adjust_concurrency(sent, settlement)
         self._report(sent, settlement)
-        self._settle(self._with_response(sent, reply, settlement))
+        self._settle(self._attach_sealed_response(sent, reply, settlement))
         if not self._in_flight.has_enough_in_flight(sent.prepared.claimed.subscription_id):
             self._on_free()
 
     def _with_minimum_delay(
-        self, prepared: Prepared, reply: Reply, failure: Settlement
-    ) -> Settlement:
+        self, prepared: PreparedDelivery, reply: AttemptResult, failure: LeaseOutcome
+    ) -> LeaseOutcome:
         """Delay a retry until a new OAuth2 token can be fetched, or the proxy may be back."""
-        needs_token = reply.status in TOKEN_REFUSED or reply.error is ErrorClass.TOKEN_UNAVAILABLE
+        needs_token = (
+            reply.status in TOKEN_REJECTED_STATUSES or reply.error is ErrorClass.TOKEN_UNAVAILABLE
+        )
         if needs_token and prepared.endpoint.oauth2:
             least = self._drop_token(prepared)
         elif failure.is_ours and "proxy" in reply.detail:
-            self._in_flight.hold_back(prepared.claimed.subscription_id, PROXY_PAUSE_SECONDS)
+            self._in_flight.pause_claims_for(
+                prepared.claimed.subscription_id, PROXY_FAILURE_PAUSE_SECONDS
+            )
             least = self._proxy_waits.after("proxy")
         else:
             return failure
@@ -263,45 +274,47 @@ class Sender:
             return failure
         return replace(failure, delay=max(failure.delay, least))
 
-    def _adjust_share(self, sent: SentRequest, settlement: Settlement) -> None:
+    def _adjust_concurrency(self, sent: SentRequest, settlement: LeaseOutcome) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
         claimed = sent.prepared.claimed
         if settlement.error is None:
             self._in_flight.learn(claimed.subscription_id, None, latency_ms=settlement.latency_ms)
             return
-        if settlement.is_ours or settlement.was_aborted or tested_type(claimed.event_type):
+        if settlement.is_ours or settlement.was_aborted or type_of_test_event(claimed.event_type):
             return
         # A hanging token server or DNS server occupies slots too, so it counts as a timeout.
         timed_out = ErrorClass.TIMEOUT in (settlement.error, settlement.detail.get("cause"))
         failure = None
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
             error = ErrorClass.TIMEOUT if timed_out else settlement.error
-            failure = Failure(error, settlement.status, settlement.reason == "retry_after")
+            failure = SlowdownCause(error, settlement.status, settlement.reason == "retry_after")
         self._in_flight.learn(claimed.subscription_id, failure, tenant=claimed.tenant)
 
-    def _with_response(self, sent: SentRequest, reply: Reply, settlement: Settlement) -> Settlement:
+    def _attach_sealed_response(
+        self, sent: SentRequest, reply: AttemptResult, settlement: LeaseOutcome
+    ) -> LeaseOutcome:
         """Attach the encrypted response, if it is to be stored."""
         if reply.status is None or self._keep == "none":
             return settlement
         is_routine = settlement.cause is Cause.SUCCEED and self._keep != "all"
-        if is_routine and not tested_type(sent.prepared.claimed.event_type):
+        if is_routine and not type_of_test_event(sent.prepared.claimed.event_type):
             return settlement
         attempted = sent.attempted
         sealed = seal_response(self._keyring, attempted.id, attempted.attempt_count, reply)
         return replace(settlement, response=sealed)
 
 
-def decide(
-    sent: SentRequest, reply: Reply, *, rng: random.Random, was_lost: bool = False
-) -> Settlement:
+def decide_attempt_outcome(
+    sent: SentRequest, reply: AttemptResult, *, rng: random.Random, was_lost: bool = False
+) -> LeaseOutcome:
     """Decide an attempt's outcome from the response and the remaining attempts."""
     claimed = sent.prepared.claimed
     sealed = sent.prepared.endpoint.sealed
-    success = _success(sealed)
-    if success is None and reply.status in SUCCESSES:
-        return _delivered(claimed.lease, reply)
-    new_token = TOKEN_REFUSED if sent.prepared.endpoint.oauth2 else ()
-    outcome = classify(
+    success = _success_criteria(sealed)
+    if success is None and reply.status in SUCCESS_STATUSES:
+        return _delivered_settlement(claimed.lease, reply)
+    new_token = TOKEN_REJECTED_STATUSES if sent.prepared.endpoint.oauth2 else ()
+    outcome = classify_reply(
         reply,
         retry_statuses=[*sealed.retry_statuses, *new_token],
         no_retry_statuses=sealed.no_retry_statuses,
@@ -309,9 +322,9 @@ def decide(
         success=success,
     )
     if outcome.verdict is Verdict.DELIVERED:
-        return _delivered(claimed.lease, reply)
+        return _delivered_settlement(claimed.lease, reply)
     cause, delay, reason = _retry_decision(sent, reply, outcome, rng)
-    return Settlement(
+    return LeaseOutcome(
         lease=claimed.lease,
         state=State.ATTEMPTED,
         cause=cause,
@@ -320,50 +333,50 @@ def decide(
         latency_ms=None if sent.prepared.failure else reply.latency_ms,
         error=outcome.error,
         message=outcome.message,
-        detail=_detail_with_summary(reply, outcome.message),
+        detail=_failure_detail(reply, outcome.message),
         reason=reason,
         is_ours=outcome.error is ErrorClass.LOCAL_ERROR,
-        pauses=outcome.pauses and not tested_type(claimed.event_type),
+        pauses=outcome.pauses and not type_of_test_event(claimed.event_type),
         was_aborted=was_lost and reply.status is None,
     )
 
 
-def _success(sealed: SealedEndpoint) -> Success | None:
+def _success_criteria(sealed: SealedEndpoint) -> SuccessCriteria | None:
     if sealed.success_text or sealed.failure_text:
-        return Success(sealed.success_statuses, sealed.success_text, sealed.failure_text)
-    if sealed.transform in chat.TEMPLATES:
-        return Success(sealed.success_statuses, says_failed=chat.says_failed)
-    return Success(sealed.success_statuses) if sealed.success_statuses else None
+        return SuccessCriteria(sealed.success_statuses, sealed.success_text, sealed.failure_text)
+    if sealed.transform in chat.BODY_TEMPLATES:
+        return SuccessCriteria(sealed.success_statuses, says_failed=chat.body_reports_failure)
+    return SuccessCriteria(sealed.success_statuses) if sealed.success_statuses else None
 
 
-def _detail_with_summary(reply: Reply, message: str | None) -> Mapping[str, object]:
+def _failure_detail(reply: AttemptResult, message: str | None) -> Mapping[str, object]:
     """Return a failed response's details, marked with what a tenant may see.
 
     A tenant sees the status, but not a redirect's target or what else was wrong with the response.
     """
     if reply.status is None:
         return reply.detail
-    summary = with_phrase(reply.status)
+    summary = status_with_phrase(reply.status)
     return {
         **reply.detail,
         **({"code": FailureCode.STATUS} if message == summary else {"summary": summary}),
     }
 
 
-def _delivered(lease: Lease, reply: Reply) -> Settlement:
-    return Settlement(
+def _delivered_settlement(lease: Lease, reply: AttemptResult) -> LeaseOutcome:
+    return LeaseOutcome(
         lease, State.ATTEMPTED, Cause.SUCCEED, None, reply.status, reply.latency_ms, None,
         reply.message, reply.detail,
     )  # fmt: skip
 
 
-def undecided(sent: SentRequest, reply: Reply) -> Settlement:
+def internal_error_settlement(sent: SentRequest, reply: AttemptResult) -> LeaseOutcome:
     """Return the settlement for an attempt on which ``decide`` raised. It uses up no attempt."""
-    return Settlement(
+    return LeaseOutcome(
         sent.prepared.claimed.lease,
         State.ATTEMPTED,
         Cause.RETRY,
-        delay=UNDECIDED_DELAY,
+        delay=INTERNAL_ERROR_RETRY_DELAY,
         status=reply.status,
         latency_ms=reply.latency_ms,
         error=ErrorClass.LOCAL_ERROR,
@@ -374,7 +387,7 @@ def undecided(sent: SentRequest, reply: Reply) -> Settlement:
 
 
 def _retry_decision(
-    sent: SentRequest, reply: Reply, outcome: Outcome, rng: random.Random
+    sent: SentRequest, reply: AttemptResult, outcome: Outcome, rng: random.Random
 ) -> tuple[Cause, timedelta | None, str | None]:
     if outcome.verdict is Verdict.REJECT:
         return Cause.REJECT, None, "not_retryable"
@@ -388,14 +401,14 @@ def _retry_decision(
         preset=sealed.retry_preset,
     )
     ended_at = attempted.now + timedelta(milliseconds=reply.latency_ms)
-    floor = chat.asked_wait(sent.prepared.endpoint.url, sealed.transform, reply)
+    floor = chat.discord_retry_after(sent.prepared.endpoint.url, sealed.transform, reply)
     if floor is None:
         floor = parse_retry_after(outcome.retry_after_raw, now=ended_at)
     used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
         # Local errors do not use up an attempt.
         return Cause.RETRY, policy.delay(used, rng), "local_error"
-    delay = policy.next_attempt(
+    delay = policy.next_delay(
         used,
         first_attempt_at=attempted.first_attempt_at,
         now=ended_at,
@@ -413,7 +426,7 @@ class AttemptLog:
     def __init__(self) -> None:
         self._lines: Final[deque[tuple[object, ...]]] = deque()
 
-    def note(self, sent: SentRequest, settlement: Settlement) -> None:
+    def note(self, sent: SentRequest, settlement: LeaseOutcome) -> None:
         """Buffer a line until the next ``write``. It contains no URL path, payload or secret."""
         claimed = sent.prepared.claimed
         lease = claimed.lease
@@ -441,4 +454,4 @@ class AttemptLog:
         while self._lines:
             lines.append(self._lines.popleft())
         if lines:
-            log.info(Lines(_LOG_LINE, lines))
+            log.info(LineBatch(_ATTEMPT_LOG_FORMAT, lines))

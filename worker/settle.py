@@ -18,46 +18,46 @@ from fencepost.deliveries.states import Cause
 from fencepost.models import Lease
 from fencepost.store.sending.refused_rows import (
     is_transient,
-    note_refused,
-    wait_after_timeouts,
-    write_batch,
+    record_refused_rows,
+    transient_retry_delay,
+    write_batch_bisecting,
 )
 from fencepost.store.sending.settlements import (
-    Settled,
-    Settlement,
-    note_keyless,
-    pause_gone,
-    settle_many,
+    LeaseOutcome,
+    SettleResult,
+    pause_after_410_gone,
+    record_lease_outcomes,
+    record_missing_keys,
 )
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.prepare import KEY_UNAVAILABLE
-from fencepost.worker.releases import ReleaseNotes
+from fencepost.worker.prepare import KEY_UNAVAILABLE_REASON
+from fencepost.worker.releases import ReleaseReasonRecorder
 
 log = logging.getLogger(__name__)
 
 MAX_BATCH_SIZE = 400
-IDLE_SECONDS = 0.5
+IDLE_WAIT_SECONDS = 0.5
 
-LOCKED_SECONDS, REFUSED_SECONDS = 0.1, 30.0
+LOCKED_ROW_RETRY_SECONDS, REFUSED_WRITE_RETRY_SECONDS = 0.1, 30.0
 """Retry delays for an outcome whose row is locked, and for one that the database refused."""
 
-ENOUGH, LINGER_SECONDS = 200, 0.04
-"""An outcome waits up to LINGER_SECONDS for a batch of ENOUGH. Larger batches save little."""
+TARGET_BATCH_SIZE, BATCH_LINGER_SECONDS = 200, 0.04
+"""An outcome waits up to BATCH_LINGER_SECONDS for a batch of ENOUGH. Larger batches save little."""
 
 _T = TypeVar("_T")
 
 
-class Deferred(NamedTuple):
+class DeferredOutcome(NamedTuple):
     """An outcome that could not be written with the rest of its batch."""
 
-    item: Settlement
+    item: LeaseOutcome
     retry_at: float
     errors: int  # consecutive times that the database has refused the write
 
 
-class Settle:
+class OutcomeWriter:
     """Accepts settlements from any thread and writes them.
 
     ``on_taken`` is called before each batch is written, and ``on_settled`` after it, with True if
@@ -82,15 +82,15 @@ class Settle:
         self._on_taken = on_taken
         self._on_settled = on_settled
         self._clock = clock
-        self._queue: BatchQueue[Settlement] = BatchQueue()
-        self._batch: Sequence[Settlement] = ()
-        self._deferred: dict[Lease, Deferred] = {}
-        self._releases = ReleaseNotes(clock)
+        self._queue: BatchQueue[LeaseOutcome] = BatchQueue()
+        self._batch: Sequence[LeaseOutcome] = ()
+        self._deferred: dict[Lease, DeferredOutcome] = {}
+        self._releases = ReleaseReasonRecorder(clock)
         self._still_to_pause: set[UUID] = set()
         self.is_well = True
         """Whether the last batch was written. Nothing is claimed while this is False."""
 
-    def put(self, settlement: Settlement) -> None:
+    def put(self, settlement: LeaseOutcome) -> None:
         """Queue a settlement without blocking. ``InFlight`` bounds the length of the queue."""
         is_delivered = settlement.cause is Cause.SUCCEED
         can_wait = self._in_flight.can_wait(settlement.lease, is_delivered=is_delivered)
@@ -104,7 +104,7 @@ class Settle:
         other, and its lease is renewed until it is written.
         """
         if not self._batch:
-            within = LOCKED_SECONDS if self._deferred else IDLE_SECONDS
+            within = LOCKED_ROW_RETRY_SECONDS if self._deferred else IDLE_WAIT_SECONDS
             self._batch = self._queue.take(maximum=MAX_BATCH_SIZE, within=within)
             self._on_taken()
         if self._batch:
@@ -118,12 +118,12 @@ class Settle:
                 self._write(due[:MAX_BATCH_SIZE])
         if self._still_to_pause:
             with self._db.use() as conn:
-                self._still_to_pause = pause_gone(
+                self._still_to_pause = pause_after_410_gone(
                     conn, self._still_to_pause, worker_id=self._worker_id
                 )
         return 0
 
-    def _write(self, batch: Sequence[Settlement]) -> None:
+    def _write(self, batch: Sequence[LeaseOutcome]) -> None:
         with self._db.use() as conn:
             settled, waits = self._settle(conn, batch)
             self._batch = ()
@@ -137,14 +137,14 @@ class Settle:
             if keyless := {
                 item.lease.delivery_id: item.message or ""
                 for item in done
-                if item.reason == KEY_UNAVAILABLE
+                if item.reason == KEY_UNAVAILABLE_REASON
             }:
-                note_keyless(conn, keyless)
+                record_missing_keys(conn, keyless)
             self._releases.note(conn, done, owners)
 
     def _settle(
-        self, conn: Connection[Any], batch: Sequence[Settlement]
-    ) -> tuple[list[Settled], dict[Lease, float]]:
+        self, conn: Connection[Any], batch: Sequence[LeaseOutcome]
+    ) -> tuple[list[SettleResult], dict[Lease, float]]:
         """Write a batch. Return the results, and the retry delay in seconds of each unwritten row.
 
         A refused row is tried once more without the receiver's response.
@@ -154,32 +154,37 @@ class Settle:
             more, still_refused = self._try(conn, bare)
             settled += more
             refused = [one for one in refused if is_transient(one[1])] + still_refused
-        waits = {item.lease: self._wait_after(item.lease, error) for item, error in refused}
+        waits = {
+            item.lease: self._retry_seconds_after_error(item.lease, error)
+            for item, error in refused
+        }
         for row in settled:
             if row.locked:
-                waits[Lease(row.id, self._worker_id, row.token)] = LOCKED_SECONDS
+                waits[Lease(row.id, self._worker_id, row.token)] = LOCKED_ROW_RETRY_SECONDS
         return settled, waits
 
-    def _wait_after(self, lease: Lease, error: psycopg.Error) -> float:
+    def _retry_seconds_after_error(self, lease: Lease, error: psycopg.Error) -> float:
         if is_transient(error):
-            return wait_after_timeouts(self._errors(lease) + 1).total_seconds()
-        return REFUSED_SECONDS
+            return transient_retry_delay(self._errors(lease) + 1).total_seconds()
+        return REFUSED_WRITE_RETRY_SECONDS
 
     def _errors(self, lease: Lease) -> int:
         earlier = self._deferred.get(lease)
         return earlier.errors if earlier else 0
 
     def _try(
-        self, conn: Connection[Any], batch: Sequence[Settlement]
-    ) -> tuple[list[Settled], list[tuple[Settlement, psycopg.Error]]]:
-        write = partial(settle_many, conn, worker_id=self._worker_id)
-        settled, refused = write_batch(conn, batch, write)
-        note_refused(conn, "settle", {item.lease.delivery_id: error for item, error in refused})
+        self, conn: Connection[Any], batch: Sequence[LeaseOutcome]
+    ) -> tuple[list[SettleResult], list[tuple[LeaseOutcome, psycopg.Error]]]:
+        write = partial(record_lease_outcomes, conn, worker_id=self._worker_id)
+        settled, refused = write_batch_bisecting(conn, batch, write)
+        record_refused_rows(
+            conn, "settle", {item.lease.delivery_id: error for item, error in refused}
+        )
         return settled, refused
 
     def _defer_unwritten(
-        self, batch: Sequence[Settlement], waits: Mapping[Lease, float]
-    ) -> Sequence[Settlement]:
+        self, batch: Sequence[LeaseOutcome], waits: Mapping[Lease, float]
+    ) -> Sequence[LeaseOutcome]:
         """Schedule the unwritten outcomes for a retry and return the written ones."""
         now = self._clock()
         done = []
@@ -189,22 +194,22 @@ class Settle:
             if (wait := waits.get(item.lease)) is None:
                 done.append(item)
             else:
-                errors = errors + 1 if wait > LOCKED_SECONDS else 0
-                self._deferred[item.lease] = Deferred(item, now + wait, errors)
-        self._in_flight.set_deferred(len(self._deferred))
+                errors = errors + 1 if wait > LOCKED_ROW_RETRY_SECONDS else 0
+                self._deferred[item.lease] = DeferredOutcome(item, now + wait, errors)
+        self._in_flight.set_deferred_outcome_count(len(self._deferred))
         return done
 
-    def _report(self, settled: Sequence[Settled]) -> None:
-        metrics.SETTLED.inc(sum(row.settled for row in settled))
+    def _report(self, settled: Sequence[SettleResult]) -> None:
+        metrics.SETTLED_LEASES_COUNTER.inc(sum(row.settled for row in settled))
         for row in settled:
             if row.fenced:
-                metrics.FENCED_OUT.inc()
+                metrics.FENCED_WRITES_COUNTER.inc()
                 log.warning("delivery.fenced_out delivery=%s", row.id)
             if row.paused:
                 log.warning("subscription.paused reason=410 delivery=%s", row.id)
 
 
-def _without_response(item: Settlement) -> Settlement:
+def _without_response(item: LeaseOutcome) -> LeaseOutcome:
     """Return the outcome without the receiver's response, message and details."""
     return replace(item, message="not recorded", detail={}, response=None)
 
@@ -216,7 +221,9 @@ class BatchQueue(Generic[_T]):
     waits up to ``linger`` seconds for ``enough`` items.
     """
 
-    def __init__(self, *, enough: int = ENOUGH, linger: float = LINGER_SECONDS) -> None:
+    def __init__(
+        self, *, enough: int = TARGET_BATCH_SIZE, linger: float = BATCH_LINGER_SECONDS
+    ) -> None:
         self._enough = enough
         self._linger = linger
         self._items: deque[_T] = deque()

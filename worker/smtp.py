@@ -10,13 +10,15 @@ from email.message import EmailMessage
 from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
-from fencepost.text import one_line
+from fencepost.text import escape_to_one_line
 from fencepost.trust import client_context
 
-_TIMEOUT: Final = 15.0  # seconds for each reply of the server
+_TIMEOUT_SECONDS: Final = 15.0  # seconds for each reply of the server
 _MAX_ERROR_LENGTH: Final = 300
-_HOST_NAME: Final = re.compile(r"(?!localhost\.)([a-z0-9-]+\.)+[a-z][a-z0-9-]*(?<!\.localdomain)")
-_ENHANCED_CODE: Final = re.compile(r"5\.\d{1,3}\.\d{1,3}\b")
+_FQDN_PATTERN: Final = re.compile(
+    r"(?!localhost\.)([a-z0-9-]+\.)+[a-z][a-z0-9-]*(?<!\.localdomain)"
+)
+_ENHANCED_STATUS_PATTERN: Final = re.compile(r"5\.\d{1,3}\.\d{1,3}\b")
 _BAD_RECIPIENT_CODES: Final = frozenset(
     {"5.1.1", "5.1.2", "5.1.3", "5.1.4", "5.1.6", "5.1.10", "5.2.1"}
 )
@@ -28,34 +30,36 @@ also mean that relaying is denied.
 """
 
 
-class Refusal(NamedTuple):
+class SendFailure(NamedTuple):
     """Why a message was not sent, and whether the failure is permanent."""
 
     error: str
     is_final: bool = False
 
 
-def send(url: str, message: EmailMessage, *, domain: str) -> Refusal | None:
+def send(url: str, message: EmailMessage, *, domain: str) -> SendFailure | None:
     """Send over verified TLS, unless the URL turns that off. ``domain`` is the sender's domain."""
     try:
-        _send(url, message, own_name(domain))
+        _send(url, message, ehlo_host_name(domain))
     except smtplib.SMTPRecipientsRefused as refused:
         ((code, text),) = refused.recipients.values()
-        return _judge(code, text, knows_recipient=True)
+        return _classify_rejection(code, text, knows_recipient=True)
     except smtplib.SMTPResponseException as refused:
         knows_recipient = isinstance(refused, smtplib.SMTPDataError)
-        return _judge(refused.smtp_code, refused.smtp_error, knows_recipient=knows_recipient)
+        return _classify_rejection(
+            refused.smtp_code, refused.smtp_error, knows_recipient=knows_recipient
+        )
     except smtplib.SMTPNotSupportedError as lacking:
-        return Refusal(_as_ascii(f"the mail server cannot be used: {lacking}"))
+        return SendFailure(_as_ascii(f"the mail server cannot be used: {lacking}"))
     except (OSError, UnicodeError) as fault:
-        return Refusal(_as_ascii(f"no connection to the mail server: {fault}"))
+        return SendFailure(_as_ascii(f"no connection to the mail server: {fault}"))
     return None
 
 
-def own_name(domain: str) -> str:
+def ehlo_host_name(domain: str) -> str:
     """Return the name for EHLO. Servers refuse one that is not fully qualified."""
     name = socket.getfqdn().lower()
-    return name if _HOST_NAME.fullmatch(name) and not name.endswith(".arpa") else domain
+    return name if _FQDN_PATTERN.fullmatch(name) and not name.endswith(".arpa") else domain
 
 
 def _send(url: str, message: EmailMessage, name: str) -> None:
@@ -64,9 +68,11 @@ def _send(url: str, message: EmailMessage, name: str) -> None:
     context = client_context(host)
     server: smtplib.SMTP
     if parts.scheme == "smtps":
-        server = smtplib.SMTP_SSL(host, parts.port or 465, name, timeout=_TIMEOUT, context=context)
+        server = smtplib.SMTP_SSL(
+            host, parts.port or 465, name, timeout=_TIMEOUT_SECONDS, context=context
+        )
     else:
-        server = smtplib.SMTP(host, parts.port or 587, name, timeout=_TIMEOUT)
+        server = smtplib.SMTP(host, parts.port or 587, name, timeout=_TIMEOUT_SECONDS)
     with closing(server):
         if parts.scheme == "smtp" and parts.query != "tls=off":
             server.starttls(context=context)
@@ -77,13 +83,13 @@ def _send(url: str, message: EmailMessage, name: str) -> None:
             server.quit()
 
 
-def _judge(code: int, reply: bytes | str, *, knows_recipient: bool) -> Refusal:
+def _classify_rejection(code: int, reply: bytes | str, *, knows_recipient: bool) -> SendFailure:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
-    enhanced = _ENHANCED_CODE.match(text)
+    enhanced = _ENHANCED_STATUS_PATTERN.match(text)
     is_bad_recipient = enhanced is not None and enhanced[0] in _BAD_RECIPIENT_CODES
     is_final = knows_recipient and is_bad_recipient and str(code).startswith("5")
-    return Refusal(_as_ascii(f"the mail server answered {code} {text}"), is_final)
+    return SendFailure(_as_ascii(f"the mail server answered {code} {text}"), is_final)
 
 
 def _as_ascii(text: str) -> str:
-    return one_line(text).encode("ascii", "replace").decode()[:_MAX_ERROR_LENGTH]
+    return escape_to_one_line(text).encode("ascii", "replace").decode()[:_MAX_ERROR_LENGTH]

@@ -9,14 +9,14 @@ from datetime import timedelta
 from typing import Final
 
 from fencepost.deliveries.states import Cause
-from fencepost.store.sending.settlements import Settlement
+from fencepost.store.sending.settlements import LeaseOutcome
 
 TICK_SECONDS: Final = 0.5
-STALL_SECONDS: Final = 3.0
+STALL_THRESHOLD_SECONDS: Final = 3.0
 """A longer time between two ticks means that the process was frozen, not merely busy."""
 
 
-class Stalls:
+class StallDetector:
     """A step that detects a stall as a gap between its own calls.
 
     A frozen worker keeps its leases if it wakes before another worker reaps them. By then its
@@ -31,18 +31,18 @@ class Stalls:
     def __call__(self) -> float:
         """Tick, and return the seconds until the next."""
         now = self._clock()
-        if now - self._ticked_at > STALL_SECONDS:
+        if now - self._ticked_at > STALL_THRESHOLD_SECONDS:
             self._woke_at = now
         self._ticked_at = now
         return TICK_SECONDS
 
-    def excuse(self, failure: Settlement) -> Settlement:
+    def blame_worker_if_stalled(self, failure: LeaseOutcome) -> LeaseOutcome:
         """Return a new failure, marked as the worker's fault if its request overlapped a stall."""
         now = self._clock()
         # A request may have been signed before the stall and started just after it.
         began_at = now - (failure.latency_ms or 0) / 1000 - TICK_SECONDS
         # Check the last tick too: after a stall, this thread may run before the ticking one.
-        has_stalled = now - self._ticked_at > STALL_SECONDS or self._woke_at >= began_at
+        has_stalled = now - self._ticked_at > STALL_THRESHOLD_SECONDS or self._woke_at >= began_at
         if failure.is_ours or not has_stalled:
             return failure
         return replace(

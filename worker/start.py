@@ -13,33 +13,33 @@ from uuid import UUID
 import psycopg
 from psycopg import Connection
 
-from fencepost.store.sending.fanout import FannedOut
+from fencepost.store.sending.fanout import FanOutResult
 from fencepost.store.sending.leases import (
-    Claimed,
+    ClaimedDelivery,
     SealedEndpoint,
-    attempt_many,
     read_endpoints,
     read_payloads,
+    record_attempt_starts,
 )
-from fencepost.store.sending.settlements import Settlement
+from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import hooks, metrics
-from fencepost.worker.expressions import Expressions
+from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.in_flight import InFlight
-from fencepost.worker.loop import NEEDS_RECONNECT, StepConnection
-from fencepost.worker.oauth import Tokens
-from fencepost.worker.payloads import SMALL_BYTES, Payloads
+from fencepost.worker.loop import RECONNECT_ERRORS, StepConnection
+from fencepost.worker.oauth import TokenCache
+from fencepost.worker.payloads import MAX_SMALL_PAYLOAD_BYTES, PayloadMemoryBudget
 from fencepost.worker.prepare import (
-    MAX_OPENED,
+    MAX_CACHED_ENDPOINTS,
     UNSUPPORTED_MESSAGE,
-    Prepared,
+    PreparedDelivery,
     Preparer,
-    release,
-    timed_out,
+    lock_timeout_settlement,
+    release_settlement,
 )
-from fencepost.worker.send import Sender, unsent
+from fencepost.worker.send import Sender, unsent_settlement
 
 
-class Endpoints:
+class SealedEndpointCache:
     """Caches sealed endpoints for as long as the database reports the same version."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Endpoints:
         """Return the endpoints by subscription id, each at least as new as its version."""
         found = {key[0]: known for key in versions.items() if (known := self._known.get(key))}
         if len(found) < len(versions):
-            if len(self._known) > MAX_OPENED:
+            if len(self._known) > MAX_CACHED_ENDPOINTS:
                 self._known.clear()
             for id_, sealed in read_endpoints(conn, versions.keys() - found.keys()).items():
                 found[id_] = sealed
@@ -62,15 +62,15 @@ class Endpoints:
 
 
 @dataclass(slots=True)
-class _Batch:
+class _DeliveryBatch:
     """Leased deliveries on their way to the sender. Only one thread uses a batch at a time."""
 
-    taken: Sequence[Claimed] = ()
-    ready: list[Prepared] = field(default_factory=list)
+    taken: Sequence[ClaimedDelivery] = ()
+    ready: list[PreparedDelivery] = field(default_factory=list)
     until: float = 0.0  # local time up to which the leases in ``taken`` are renewed
 
 
-class Starter:
+class DeliveryStarter:
     """Starts leased deliveries. The claim's and the fan-out's threads may call it concurrently.
 
     Args:
@@ -86,11 +86,11 @@ class Starter:
         lease: timedelta,
         in_flight: InFlight,
         preparer: Preparer,
-        payloads: Payloads,
-        expressions: Expressions,
-        tokens: Tokens,
+        payloads: PayloadMemoryBudget,
+        expressions: ExpressionQueue,
+        tokens: TokenCache,
         sender: Sender,
-        settle: Callable[[Settlement], None],
+        settle: Callable[[LeaseOutcome], None],
         is_stopping: Callable[[], bool],
         patience: float,
         clock: Callable[[], float],
@@ -107,8 +107,8 @@ class Starter:
         self.is_stopping = is_stopping
         self._patience = patience
         self._clock = clock
-        self._endpoints = Endpoints()
-        self._interrupted: deque[_Batch] = deque()
+        self._endpoints = SealedEndpointCache()
+        self._interrupted: deque[_DeliveryBatch] = deque()
         self._preparing = threading.Lock()  # guards the preparer, payloads, expressions and tokens
 
     @property
@@ -117,7 +117,7 @@ class Starter:
         return self._clock() + self._patience
 
     @property
-    def is_interrupted(self) -> bool:
+    def has_interrupted_batch(self) -> bool:
         """Whether a batch waits for ``resume``."""
         return bool(self._interrupted)
 
@@ -127,69 +127,78 @@ class Starter:
         is_waiting = self._interrupted or self._tokens.waiting or self._payloads.waiting
         return not is_waiting and self._expressions.is_empty
 
-    def short_of_memory(self) -> list[UUID]:
+    def subscriptions_awaiting_memory(self) -> list[UUID]:
         """Return the subscriptions whose payloads wait for memory."""
         return [need.claimed.subscription_id for need in self._payloads.waiting.copy().values()]
 
     def start(
-        self, conn: Connection[Any], taken: Sequence[Claimed], made: FannedOut | None = None
+        self,
+        conn: Connection[Any],
+        taken: Sequence[ClaimedDelivery],
+        made: FanOutResult | None = None,
     ) -> None:
         """Send the deliveries that are ready. After an error, ``resume`` continues with them."""
         hooks.reach("claimed", taken)
-        self._advance(conn, _Batch(taken, until=self.until), made)
+        self._prepare_and_send_batch(conn, _DeliveryBatch(taken, until=self.until), made)
 
     def resume(self, db: StepConnection) -> None:
         """Continue deliveries that waited for the database, a token, an expression or memory."""
-        self._finish_interrupted(db)
-        batch = _Batch(until=self.until)
+        self._finish_interrupted_batches(db)
+        batch = _DeliveryBatch(until=self.until)
         with self._preparing:
             if self._tokens.waiting or self._expressions.has_results:
-                batch.ready = self._admit(())
-            batch.taken = self._payloads.take_fitting(until=batch.until)
+                batch.ready = self._select_ready_to_send(())
+            batch.taken = self._payloads.admit_deliveries_that_fit(until=batch.until)
         if batch.taken or batch.ready:
             self._interrupted.append(batch)
-            self._finish_interrupted(db)
+            self._finish_interrupted_batches(db)
 
     def give_up(self, db: StepConnection) -> None:
         """Finish interrupted batches and release all other waiting deliveries, for shutdown."""
         self._end([*self._expressions.give_up(), *self._tokens.give_up()])
-        self._finish_interrupted(db)
-        self._end(release(claimed, "draining") for claimed in self._payloads.give_up())
+        self._finish_interrupted_batches(db)
+        self._end(release_settlement(claimed, "draining") for claimed in self._payloads.give_up())
 
-    def _finish_interrupted(self, db: StepConnection) -> None:
+    def _finish_interrupted_batches(self, db: StepConnection) -> None:
         while self._interrupted:
             with db.use() as conn:
-                self._advance(conn, self._interrupted.popleft())
+                self._prepare_and_send_batch(conn, self._interrupted.popleft())
 
-    def _advance(self, conn: Connection[Any], batch: _Batch, made: FannedOut | None = None) -> None:
+    def _prepare_and_send_batch(
+        self, conn: Connection[Any], batch: _DeliveryBatch, made: FanOutResult | None = None
+    ) -> None:
         try:
             if batch.taken:
-                self._prepare(conn, batch, made)
-            self._release_edited(conn, batch)
+                self._prepare_batch(conn, batch, made)
+            self._release_if_endpoint_edited(conn, batch)
             if batch.ready:
                 self._send(conn, batch)
         finally:
             if batch.taken or batch.ready:
                 self._interrupted.append(batch)
 
-    def _prepare(self, conn: Connection[Any], batch: _Batch, made: FannedOut | None) -> None:
+    def _prepare_batch(
+        self, conn: Connection[Any], batch: _DeliveryBatch, made: FanOutResult | None
+    ) -> None:
         claims = batch.taken
         batch.taken = ()
         if self.is_stopping():
-            self._end(release(claimed, "draining") for claimed in claims)
+            self._end(release_settlement(claimed, "draining") for claimed in claims)
             return
         try:
             if made is None:
                 events = {claimed.event_id for claimed in claims}
-                payloads = read_payloads(conn, events, max_bytes=SMALL_BYTES)
+                payloads = read_payloads(conn, events, max_bytes=MAX_SMALL_PAYLOAD_BYTES)
                 endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
             else:
                 payloads = made.payloads
                 endpoints = self._endpoints.read(conn, made.endpoint_versions)
             with self._preparing:
                 claims = self._payloads.admit(conn, claims, payloads, endpoints)
-                ready, set_aside = self._preparer.prepare_from(conn, claims, payloads, endpoints)
-        except (psycopg.OperationalError, *NEEDS_RECONNECT):
+                ready, set_aside = self._preparer.prepare_from_rows(
+                    conn, claims, payloads, endpoints
+                )
+        except (psycopg.OperationalError, *RECONNECT_ERRORS):
             # Transient: keep the batch and retry for as long as its leases are renewed.
             if self._clock() > batch.until:
                 self._in_flight.drop(claimed.lease for claimed in claims)
@@ -199,18 +208,21 @@ class Starter:
         except Exception:
             # Release the deliveries. If their leases expired instead, they would be suspected of
             # crashing workers.
-            self._end(release(claimed, "unsupported", UNSUPPORTED_MESSAGE) for claimed in claims)
+            self._end(
+                release_settlement(claimed, "unsupported", UNSUPPORTED_MESSAGE)
+                for claimed in claims
+            )
             raise
         self._end(set_aside)
         with self._preparing:
-            batch.ready += self._admit(ready)
+            batch.ready += self._select_ready_to_send(ready)
 
-    def _admit(self, prepared: Sequence[Prepared]) -> list[Prepared]:
+    def _select_ready_to_send(self, prepared: Sequence[PreparedDelivery]) -> list[PreparedDelivery]:
         evaluated, ended = self._expressions.admit(prepared)
         self._end(ended)
         return self._tokens.admit(evaluated)
 
-    def _release_edited(self, conn: Connection[Any], batch: _Batch) -> None:
+    def _release_if_endpoint_edited(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
         """Release the deliveries whose subscription changed while they waited for a token."""
         if not (waited := [one for one in batch.ready if one.has_waited]):
             return
@@ -218,9 +230,9 @@ class Starter:
         for one in waited:
             if current.get(one.claimed.subscription_id) != one.endpoint.sealed:
                 batch.ready.remove(one)
-                self._end([release(one.claimed, "edited", delay=timedelta())])
+                self._end([release_settlement(one.claimed, "edited", delay=timedelta())])
 
-    def _send(self, conn: Connection[Any], batch: _Batch) -> None:
+    def _send(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
         """Record the attempts, then send their requests.
 
         If the connection fails, the write may or may not have committed, so the batch is retried.
@@ -232,7 +244,9 @@ class Starter:
             sealed = one.endpoint.sealed
             target = sealed.endpoint_masked, sealed.config_version, sealed.http_method
             attempts.append((one.claimed.lease, *target))
-        attempted = attempt_many(conn, attempts, worker_id=self._worker_id, lease=self._lease)
+        attempted = record_attempt_starts(
+            conn, attempts, worker_id=self._worker_id, lease=self._lease
+        )
         hooks.reach("attempted", attempted)
         batch.ready = []
         now = self._clock()
@@ -241,20 +255,20 @@ class Starter:
         for one in ready:
             row = attempted.get(one.claimed.lease.delivery_id)
             if row is None:
-                metrics.FENCED_OUT.inc()
+                metrics.FENCED_WRITES_COUNTER.inc()
                 self._in_flight.drop([one.claimed.lease])  # the lease was lost
             elif row.is_repeat:
-                self._end([unsent(one, "the database went away")])
+                self._end([unsent_settlement(one, "the database went away")])
             elif row.has_timed_out:
-                self._end([timed_out(one.claimed)])
+                self._end([lock_timeout_settlement(one.claimed)])
             elif is_late:
-                self._end([unsent(one, "the lease ran out")])
+                self._end([unsent_settlement(one, "the lease ran out")])
             else:
                 patience = self._patience + (one.endpoint.sealed.deadline_seconds or 0)
                 self._in_flight.extend(one.claimed.lease, until=now + patience)
                 self._sender.send(one, row)
 
-    def _end(self, settlements: Iterable[Settlement]) -> None:
+    def _end(self, settlements: Iterable[LeaseOutcome]) -> None:
         for settlement in settlements:
-            self._in_flight.hand_over(settlement.lease)
+            self._in_flight.free_slot(settlement.lease)
             self._settle(settlement)

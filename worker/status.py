@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.systemd import Service
+from fencepost.systemd import ServiceNotifier
 from fencepost.worker.loop import Loop
 
 _UPDATE_INTERVAL_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class SystemdStatusStep:
     """A step that tells systemd whether the worker is delivering, or what it is waiting for."""
 
-    service: Service
+    service: ServiceNotifier
     worker_id: str
     loops: Sequence[Loop]
     keyrings: Sequence[Keyring]

@@ -14,41 +14,41 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.store.access.idempotency import delete_expired_keys
 from fencepost.store.configuration import tenants
 from fencepost.store.connections import (
-    begin_batch,
-    give_way,
-    limit_statements,
+    set_short_lock_timeout,
+    set_statement_timeout,
+    set_timeout_and_async_commit,
 )
 from fencepost.store.health import mail
-from fencepost.store.health.diagnoses import forget_releases
-from fencepost.store.health.tracking import forget_incidents
+from fencepost.store.health.diagnoses import delete_old_release_reasons
+from fencepost.store.health.tracking import delete_old_incidents
 from fencepost.store.history.events import index_refs
 from fencepost.store.history.retention import expire_events, expire_trail
 from fencepost.store.relay import refusals
 from fencepost.store.sending import workers
-from fencepost.store.sending.refused_rows import forget_refused
-from fencepost.store.sending.settlements import forget_keyless
+from fencepost.store.sending.refused_rows import delete_stale_refusals
+from fencepost.store.sending.settlements import prune_missing_key_records
 from fencepost.store.statistics import backlog, rollups
 from fencepost.store.statistics.rollups import Progress
 from fencepost.worker.loop import StepConnection
 
 log = logging.getLogger(__name__)
 
-IDLE_SECONDS: Final = 60.0
-RECOUNT_SECONDS: Final = 10.0
-ERASURE_SECONDS: Final = 5.0
-STATEMENT_LIMIT: Final = timedelta(minutes=2)
+IDLE_POLL_SECONDS: Final = 60.0
+DLQ_RECOUNT_SECONDS: Final = 10.0
+ERASURE_POLL_SECONDS: Final = 5.0
+STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 
-INTERVAL: Final = timedelta(seconds=5)
+ROLLUP_INTERVAL: Final = timedelta(seconds=5)
 """Time between rollups, across all workers."""
 
-MIN_BATCH_SIZE, FIRST_BATCH_SIZE = 16, 1024
+MIN_ROLLUP_TRANSACTIONS, FIRST_ROLLUP_TRANSACTIONS = 16, 1024
 """Minimum and initial number of transactions per rollup."""
 
-ENOUGH: Final = 50_000
+TARGET_ROWS_PER_ROLLUP: Final = 50_000
 """Target number of rows per rollup: about half a second's work."""
 
 
-class Upkeep:
+class DeleteStaleRecordsStep:
     """Deletes stale bookkeeping. Safe to run concurrently."""
 
     def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
@@ -59,16 +59,21 @@ class Upkeep:
         """Run every task. An error is raised only after the remaining tasks have run."""
         with self._db.use() as conn, ExitStack() as afterwards:
             afterwards.callback(delete_expired_keys, conn)
-            afterwards.callback(mail.forget_mail, conn, keep=self._keep)
-            afterwards.callback(forget_incidents, conn, keep=self._keep)
-            afterwards.callback(refusals.forget_discarded, conn, keep=self._keep)
-            afterwards.callback(refusals.erase_removed, conn)
-            for forget in (forget_refused, forget_keyless, forget_releases, workers.forget_workers):
+            afterwards.callback(mail.delete_old_mail, conn, keep=self._keep)
+            afterwards.callback(delete_old_incidents, conn, keep=self._keep)
+            afterwards.callback(refusals.delete_old_discarded, conn, keep=self._keep)
+            afterwards.callback(refusals.erase_for_removed_tenants, conn)
+            for forget in (
+                delete_stale_refusals,
+                prune_missing_key_records,
+                delete_old_release_reasons,
+                workers.delete_stale_workers,
+            ):
                 afterwards.callback(forget, conn)
-        return IDLE_SECONDS
+        return IDLE_POLL_SECONDS
 
 
-class MissedReferences:
+class IndexMissedReferencesStep:
     """Indexes the event references that a fan-out skipped because it lacked their key."""
 
     def __init__(self, db: StepConnection, keyring: Keyring) -> None:
@@ -78,10 +83,10 @@ class MissedReferences:
     def __call__(self) -> float:
         """Index one batch and return the seconds until the next."""
         if not self._keyring.can_seal:
-            return IDLE_SECONDS
+            return IDLE_POLL_SECONDS
         with self._db.use() as conn, conn.transaction():
             has_more = index_refs(conn, self._keyring)
-        return 0 if has_more else IDLE_SECONDS
+        return 0 if has_more else IDLE_POLL_SECONDS
 
 
 class RollupStep:
@@ -94,22 +99,22 @@ class RollupStep:
     def __init__(self, db: StepConnection, *, keep: timedelta) -> None:
         self._db = db
         self._keep = keep
-        self._transactions = FIRST_BATCH_SIZE
+        self._transactions = FIRST_ROLLUP_TRANSACTIONS
         self._is_behind = False
 
     def __call__(self) -> float:
         """Run one rollup and return the seconds until the next."""
         with self._db.use() as conn:
-            idle = rollups.read_idle_time(conn)
-            if not self._is_behind and timedelta() <= idle < INTERVAL:
-                return (INTERVAL - idle).total_seconds()
+            idle = rollups.read_time_since_last_run(conn)
+            if not self._is_behind and timedelta() <= idle < ROLLUP_INTERVAL:
+                return (ROLLUP_INTERVAL - idle).total_seconds()
             with conn.transaction():
-                begin_batch(conn, STATEMENT_LIMIT)
-                give_way(conn)
-                if not rollups.take_rollup(conn):
-                    return INTERVAL.total_seconds()
+                set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
+                set_short_lock_timeout(conn)
+                if not rollups.try_lock_rollups(conn):
+                    return ROLLUP_INTERVAL.total_seconds()
                 self._is_behind = self._run(conn)
-        return 0.0 if self._is_behind else INTERVAL.total_seconds()
+        return 0.0 if self._is_behind else ROLLUP_INTERVAL.total_seconds()
 
     def _run(self, conn: Connection[Any]) -> bool:
         """Run a rollup and, if caught up, compact old statistics. Return whether work remains."""
@@ -117,27 +122,29 @@ class RollupStep:
         try:
             rolled = rollups.roll_up(conn, transactions=self._transactions)
         except Exception:
-            self._transactions = max(MIN_BATCH_SIZE, self._transactions // 4)
+            self._transactions = max(MIN_ROLLUP_TRANSACTIONS, self._transactions // 4)
             raise
-        if rolled.rows > ENOUGH:
-            self._transactions = max(MIN_BATCH_SIZE, self._transactions // 2)
+        if rolled.rows > TARGET_ROWS_PER_ROLLUP:
+            self._transactions = max(MIN_ROLLUP_TRANSACTIONS, self._transactions // 2)
         if rolled.is_caught_up:
-            return self._tidy(conn, at)
-        if rolled.rows < ENOUGH // 2:
+            return self._compact_rollups(conn, at)
+        if rolled.rows < TARGET_ROWS_PER_ROLLUP // 2:
             self._transactions *= 2
         return True
 
-    def _tidy(self, conn: Connection[Any], at: Progress) -> bool:
+    def _compact_rollups(self, conn: Connection[Any], at: Progress) -> bool:
         if at.fold_before is not None:
-            return not rollups.fold(conn, before=at.fold_before, keep=self._keep)
+            return not rollups.compact_minutes_to_hours(
+                conn, before=at.fold_before, keep=self._keep
+            )
         if at.whole_day is not None:
-            rollups.sum_up(conn, at.whole_day)
+            rollups.write_day_and_longer_sums(conn, at.whole_day)
         elif at.has_whole_half:
-            rollups.sum_halves(conn)
+            rollups.write_half_hour_sums(conn)
         return at.whole_day is not None
 
 
-class Retention:
+class RetentionStep:
     """Deletes finished deliveries older than ``keep``, one batch and one worker at a time."""
 
     def __init__(self, db: StepConnection, *, keep: timedelta, clock: Callable[[], float]) -> None:
@@ -157,13 +164,13 @@ class Retention:
             if not expired.is_over:
                 return self._clock() - began  # leave half of the time to live traffic
             with conn.transaction():
-                limit_statements(conn, STATEMENT_LIMIT)
-                give_way(conn)
+                set_statement_timeout(conn, STATEMENT_TIMEOUT)
+                set_short_lock_timeout(conn)
                 has_more = expire_trail(conn, keep=self._keep)
-        return self._clock() - began if has_more else IDLE_SECONDS
+        return self._clock() - began if has_more else IDLE_POLL_SECONDS
 
 
-class Erasure:
+class TenantErasureStep:
     """Erases the data of removed tenants, one batch at a time."""
 
     def __init__(self, db: StepConnection, *, clock: Callable[[], float]) -> None:
@@ -174,14 +181,14 @@ class Erasure:
         """Erase one batch, if any is due."""
         began = self._clock()
         with self._db.use() as conn:
-            if (tenant := tenants.pick_to_erase(conn)) is None:
-                return ERASURE_SECONDS
+            if (tenant := tenants.next_tenant_to_erase(conn)) is None:
+                return ERASURE_POLL_SECONDS
             has_more = tenants.erase_batch(conn, tenant)
         # Leave half of the time to live traffic, and do not spin while another worker has the lock.
         return 2 * (self._clock() - began) if has_more else 0.5
 
 
-class CountDead:
+class CountDeadLettersStep:
     """Periodically counts dead letters by cause."""
 
     def __init__(self, db: StepConnection) -> None:
@@ -190,9 +197,9 @@ class CountDead:
     def __call__(self) -> float:
         """Recount, unless a worker has done so recently."""
         with self._db.use() as conn:
-            if backlog.is_due(conn):
+            if backlog.is_dlq_recount_due(conn):
                 with conn.transaction():
-                    limit_statements(conn, STATEMENT_LIMIT)
-                    give_way(conn)
-                    backlog.recount(conn)
-        return RECOUNT_SECONDS
+                    set_statement_timeout(conn, STATEMENT_TIMEOUT)
+                    set_short_lock_timeout(conn)
+                    backlog.recount_dead_letters(conn)
+        return DLQ_RECOUNT_SECONDS

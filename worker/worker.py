@@ -22,49 +22,56 @@ from fencepost.expressions.lanes import Lanes
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.connections import STATEMENT_LIMIT
+from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.installation import environment
 from fencepost.store.schema import check_revision
-from fencepost.store.sending.workers import Beat, beat
-from fencepost.systemd import Service
+from fencepost.store.sending.workers import Beat, record_heartbeat
+from fencepost.systemd import ServiceNotifier
 from fencepost.worker import health, metrics, upkeep
 from fencepost.worker.bulk import DiscardStep, ReplayStep
-from fencepost.worker.claim import Claim, ReplayThrottle
-from fencepost.worker.expressions import Expressions
+from fencepost.worker.claim import ClaimStep, ReplayThrottle
+from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.fanout import FanOut, IdleWait, NotifyListener
-from fencepost.worker.fleet import EndMoves, Report
-from fencepost.worker.heartbeat import Heartbeat, Reaper, ReportSlowdowns
-from fencepost.worker.idle import CHECK_SECONDS, Quiet
+from fencepost.worker.fleet import RecoverTenantMovesStep, ReportToOwnerStep
+from fencepost.worker.heartbeat import ExpiredLeaseReaper, Heartbeat, ReportThrottlingStep
+from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
 from fencepost.worker.in_flight import InFlight, Throughput
-from fencepost.worker.jobs import Jobs
-from fencepost.worker.loop import MAX_PAUSE, Loop, RoundRobin, Step, StepConnection, pause_after
-from fencepost.worker.oauth import Tokens
+from fencepost.worker.jobs import JobSupervisor
+from fencepost.worker.loop import (
+    MAX_BACKOFF_SECONDS,
+    Loop,
+    RoundRobin,
+    Step,
+    StepConnection,
+    backoff_seconds,
+)
+from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payload_checks import PayloadChecks
-from fencepost.worker.payloads import Payloads
+from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import Preparer
-from fencepost.worker.relay.intake import Installation
+from fencepost.worker.relay.intake import RelayContext
 from fencepost.worker.relay.leases import SourceLeases
 from fencepost.worker.send import AttemptLog, Sender
-from fencepost.worker.settle import Settle
-from fencepost.worker.stalls import Stalls
-from fencepost.worker.start import Starter
-from fencepost.worker.status import Status
+from fencepost.worker.settle import OutcomeWriter
+from fencepost.worker.stalls import StallDetector
+from fencepost.worker.start import DeliveryStarter
+from fencepost.worker.status import SystemdStatusStep
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
 
 log = logging.getLogger(__name__)
 
-DRAIN_MARGIN = 10.0
+DRAIN_MARGIN_SECONDS = 10.0
 """Seconds allowed after a request's deadline for writing its outcome."""
 
-QUIET_ROLLUP_SECONDS: Final = 25.0
+IDLE_ROLLUP_SECONDS: Final = 25.0
 """Interval between statistics rollups on an idle worker.
 
 Monitoring watches the age of the statistics, and this keeps it under half a minute.
 """
 
 # Linux's CLOCK_BOOTTIME keeps counting while the machine is suspended, as leases do.
-_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_MONOTONIC_CLOCK_ID: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class Worker:
@@ -87,37 +94,42 @@ class Worker:
         lease = timedelta(seconds=settings.lease_seconds)
         rng = self._rng = random.SystemRandom()
         self._connections: list[StepConnection] = []
-        self._claims = self._connect("claim", prefers_indexes=True)
-        self._upkeep = self._connect("upkeep", patience=0.1)
-        self._outcomes = self._connect("settle", prefers_indexes=True)
-        self._quiet = Quiet(self._upkeep, while_quiet=self._close_spare_connections, clock=elapsed)
-        self._jobs = Jobs(settings.environment)
+        self._claims = self._make_step_connection("claim", prefers_indexes=True)
+        self._upkeep = self._make_step_connection("upkeep", patience=0.1)
+        self._outcomes = self._make_step_connection("settle", prefers_indexes=True)
+        self._quiet = IdleDetector(
+            self._upkeep, while_quiet=self._close_spare_connections, clock=monotonic_seconds
+        )
+        self._jobs = JobSupervisor(settings.environment)
         self._state = "running"
         self._is_stopping = threading.Event()
-        self._patience = settings.deadline_seconds + DRAIN_MARGIN
+        self._patience = settings.deadline_seconds + DRAIN_MARGIN_SECONDS
         self._transport = transport or make_transport(settings)
         self.in_flight = InFlight(
             concurrency=settings.concurrency,
             share=settings.max_in_flight_per_subscription,
             backlog=4 * settings.concurrency,
-            clock=elapsed,
+            clock=monotonic_seconds,
         )
-        self._throughput = Throughput(elapsed)
+        self._throughput = Throughput(monotonic_seconds)
         self._attempt_log = AttemptLog()
         self._lanes = Lanes()
-        self._settle = Settle(
+        self._settle = OutcomeWriter(
             self._outcomes,
             worker_id=self.worker_id,
             in_flight=self.in_flight,
             throughput=self._throughput,
             on_taken=self._attempt_log.write,
-            on_settled=self._on_settled,
-            clock=elapsed,
+            on_settled=self._on_outcomes_written,
+            clock=monotonic_seconds,
         )
-        tokens = Tokens(
-            self._transport, in_flight=self.in_flight, on_answer=self._wake_claim, clock=elapsed
+        tokens = TokenCache(
+            self._transport,
+            in_flight=self.in_flight,
+            on_answer=self._wake_claim_loop,
+            clock=monotonic_seconds,
         )
-        stalls = Stalls(elapsed)
+        stalls = StallDetector(monotonic_seconds)
         self._stalls_loop = self._loop("stalls", stalls)
         sender = Sender(
             self._transport,
@@ -129,37 +141,40 @@ class Worker:
             report=self._attempt_log.note,
             on_free=self._on_slot_freed,
             drop_token=tokens.drop,
-            clock=elapsed,
-            excuse=stalls.excuse,
+            clock=monotonic_seconds,
+            excuse=stalls.blame_worker_if_stalled,
         )
         self._heartbeat = Heartbeat(
-            self._connect("heartbeat", statement_limit=lease / 3),
+            self._make_step_connection("heartbeat", statement_limit=lease / 3),
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
             abort=self._transport.abort,
             describe=self._describe,
-            on_environments=self._jobs.note_environments,
-            clock=elapsed,
+            on_environments=self._jobs.hold_if_wrong_environment,
+            clock=monotonic_seconds,
         )
-        throttle = ReplayThrottle(elapsed)
-        starter = Starter(
+        throttle = ReplayThrottle(monotonic_seconds)
+        starter = DeliveryStarter(
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
             preparer=Preparer(
-                settings, keyring=keyring, endpoint_keyring=endpoint_keyring, clock=elapsed
+                settings,
+                keyring=keyring,
+                endpoint_keyring=endpoint_keyring,
+                clock=monotonic_seconds,
             ),
-            payloads=Payloads(self.in_flight, budget=settings.max_bytes_in_flight),
-            expressions=self._make_expressions(keyring),
+            payloads=PayloadMemoryBudget(self.in_flight, budget=settings.max_bytes_in_flight),
+            expressions=self._make_expression_queue(keyring),
             tokens=tokens,
             sender=sender,
             settle=self._settle.put,
             is_stopping=self._is_stopping.is_set,
             patience=self._patience,
-            clock=elapsed,
+            clock=monotonic_seconds,
         )
-        self._claim = Claim(
+        self._claim = ClaimStep(
             self._claims,
             worker_id=self.worker_id,
             lease=lease,
@@ -168,67 +183,75 @@ class Worker:
             throttle=throttle,
             may_claim=self._may_claim,
             environment=settings.environment,
-            clock=elapsed,
+            clock=monotonic_seconds,
             rng=rng,
         )
-        reaper = Reaper(
+        reaper = ExpiredLeaseReaper(
             self._upkeep,
             worker_id=self.worker_id,
             lease=lease,
             may_reap=lambda: self._heartbeat.is_fresh,
-            kept=self.in_flight.to_renew,
-            on_new=self._wake_claim,
+            kept=self.in_flight.leases_to_renew,
+            on_new=self._wake_claim_loop,
             rng=rng,
         )
-        self._claim_loop = self._loop("claim", self._jobs.watch("claim", self._claim_step()))
+        self._claim_loop = self._loop("claim", self._jobs.watch("claim", self._make_claim_step()))
         self._settle_loop = self._loop("settle", self._jobs.watch("settle", self._settle))
         self._heartbeat_loop = self._loop("heartbeat", self._heartbeat)
-        self._service = Service()
+        self._service = ServiceNotifier()
         watched = (self._claim_loop, self._settle_loop, self._heartbeat_loop)
         self._watchdog_loop = self._loop(
-            "watchdog", Watchdog(self._service, watched, clock=elapsed)
+            "watchdog", Watchdog(self._service, watched, clock=monotonic_seconds)
         )
-        self._status = Status(
+        self._status = SystemdStatusStep(
             self._service, self.worker_id, watched, self._keyrings, lambda: self._jobs.hold
         )
-        self._checks = PayloadChecks(self._upkeep, keyring=keyring, clock=elapsed)
+        self._checks = PayloadChecks(self._upkeep, keyring=keyring, clock=monotonic_seconds)
         checks_loop = self._loop("checks", self._jobs.add("schema checks", self._checks))
         self._intake = [
             *([self._loop("status", self._status)] if self._service.is_managed else []),
             self._claim_loop,
-            self._fan_out_loop(keyring, on_unchecked=checks_loop.wake),
+            self._make_fan_out_loop(keyring, on_unchecked=checks_loop.wake),
             *self._lane_loops.values(),
             checks_loop,
-            self._loop("reaper", self._polling_job("reaper", reaper)),
+            self._loop("reaper", self._add_polling_job("reaper", reaper)),
             self._loop("background", self._heavy_jobs(throttle)),
             self._loop("upkeep", self._light_jobs(keyring)),
-            self._sources_loop(keyring, endpoint_keyring),
+            self._make_source_leases_loop(keyring, endpoint_keyring),
         ]
         if settings.smtp_url:
             from fencepost.worker.mail import SendMail  # noqa: PLC0415 - it loads Jinja
 
             send_mail = SendMail(self._upkeep, settings, environment=settings.environment)
-            self._intake.append(self._loop("mail", self._polling_job("mail", send_mail)))
+            self._intake.append(self._loop("mail", self._add_polling_job("mail", send_mail)))
 
-    def _polling_job(self, name: str, step: Step) -> Step:
-        return self._jobs.add(name, self._quiet.relax(step))
+    def _add_polling_job(self, name: str, step: Step) -> Step:
+        return self._jobs.add(name, self._quiet.run_less_often_when_idle(step))
 
     def _heavy_jobs(self, throttle: ReplayThrottle) -> RoundRobin:
         """Return the jobs with heavy statements. They take turns, leaving CPU for live traffic."""
         db = self._upkeep
         keep = timedelta(days=self._settings.retention_days)
         replays = ReplayStep(
-            db, worker_id=self.worker_id, throttle=throttle, on_new=self._wake_claim, clock=elapsed
+            db,
+            worker_id=self.worker_id,
+            throttle=throttle,
+            on_new=self._wake_claim_loop,
+            clock=monotonic_seconds,
         )
-        rollups = self._quiet.relax(upkeep.RollupStep(db, keep=keep), QUIET_ROLLUP_SECONDS)
+        rollups = self._quiet.run_less_often_when_idle(
+            upkeep.RollupStep(db, keep=keep), IDLE_ROLLUP_SECONDS
+        )
         return RoundRobin(
-            self._polling_job("replays", replays),
+            self._add_polling_job("replays", replays),
             self._jobs.add("statistics", rollups),
-            self._polling_job("discards", DiscardStep(db)),
-            self._polling_job("dead letter counts", upkeep.CountDead(db)),
-            self._polling_job("erasure", upkeep.Erasure(db, clock=elapsed)),
-            self._jobs.add("retention", upkeep.Retention(db, keep=keep, clock=elapsed)),
-            clock=elapsed,
+            self._add_polling_job("discards", DiscardStep(db)),
+            self._add_polling_job("dead letter counts", upkeep.CountDeadLettersStep(db)),
+            self._add_polling_job("erasure", upkeep.TenantErasureStep(db, clock=monotonic_seconds)),
+            self._jobs.add(
+                "retention", upkeep.RetentionStep(db, keep=keep, clock=monotonic_seconds)
+            ),
+            clock=monotonic_seconds,
         )
 
     def _light_jobs(self, keyring: Keyring) -> RoundRobin:
@@ -238,8 +261,8 @@ class Worker:
         producer = Producer(keyring, settings.schema, settings.node_name)
         keep = timedelta(days=settings.retention_days)
         url = settings.database_url or ""
-        incidents = health.Incidents(db, worker_id=self.worker_id)
-        alerts = health.Alerts(
+        incidents = health.TrackIncidentsStep(db, worker_id=self.worker_id)
+        alerts = health.UpdateAlertsStep(
             db,
             producer=producer,
             keep=keep,
@@ -247,7 +270,7 @@ class Worker:
             url=url,
             emails=settings.alert_emails,
         )
-        notices = health.Notices(
+        notices = health.SendNoticesStep(
             db,
             producer,
             incidents=incidents,
@@ -255,32 +278,36 @@ class Worker:
             operators=settings.alert_emails if settings.smtp_url else None,
             conventions=settings.conventions,
         )
-        slowdowns = ReportSlowdowns(
-            db, worker_id=self.worker_id, in_flight=self.in_flight, clock=elapsed
+        slowdowns = ReportThrottlingStep(
+            db, worker_id=self.worker_id, in_flight=self.in_flight, clock=monotonic_seconds
         )
-        moves = EndMoves(db, url=url, schema=settings.schema, worker_id=self.worker_id)
+        moves = RecoverTenantMovesStep(
+            db, url=url, schema=settings.schema, worker_id=self.worker_id
+        )
         return RoundRobin(
-            self._polling_job("upkeep", upkeep.Upkeep(db, keep=keep)),
-            self._polling_job("references", upkeep.MissedReferences(db, keyring)),
-            self._polling_job("incidents", incidents),
+            self._add_polling_job("upkeep", upkeep.DeleteStaleRecordsStep(db, keep=keep)),
+            self._add_polling_job("references", upkeep.IndexMissedReferencesStep(db, keyring)),
+            self._add_polling_job("incidents", incidents),
             self._jobs.add("alerts", alerts),
             self._jobs.add("notices", notices),
             self._jobs.add("slowdowns", slowdowns),
-            self._polling_job("fleet reports", Report(db, url=url, schema=settings.schema)),
-            self._polling_job("moves", moves),
+            self._add_polling_job(
+                "fleet reports", ReportToOwnerStep(db, url=url, schema=settings.schema)
+            ),
+            self._add_polling_job("moves", moves),
             self._jobs.watch("idle check", self._quiet),
-            clock=elapsed,
+            clock=monotonic_seconds,
         )
 
-    def _sources_loop(self, keyring: Keyring, endpoint_keyring: Keyring) -> Loop:
+    def _make_source_leases_loop(self, keyring: Keyring, endpoint_keyring: Keyring) -> Loop:
         settings = self._settings
-        installation = Installation(
-            db=self._connect("relay"),
+        installation = RelayContext(
+            db=self._make_step_connection("relay"),
             url=settings.database_url or "",
             producer=Producer(keyring, settings.schema),
             environment=settings.environment,
             retention=timedelta(days=settings.retention_days),
-            clock=elapsed,
+            clock=monotonic_seconds,
         )
         sources = self._sources = SourceLeases(
             self._upkeep,
@@ -290,7 +317,7 @@ class Worker:
             endpoint_keyring=endpoint_keyring,
             make_loop=self._loop,
         )
-        relaxed = self._quiet.relax(sources)
+        relaxed = self._quiet.run_less_often_when_idle(sources)
 
         def step() -> float:
             return sources() if sources.has_sources else relaxed()
@@ -299,8 +326,8 @@ class Worker:
         sources.wake = loop.wake
         return loop
 
-    def _claim_step(self) -> Step:
-        relaxed = self._quiet.relax(self._claim, CHECK_SECONDS)
+    def _make_claim_step(self) -> Step:
+        relaxed = self._quiet.run_less_often_when_idle(self._claim, IDLE_WORK_POLL_SECONDS)
 
         def step() -> float:
             if self._claim.expects_work:
@@ -314,14 +341,14 @@ class Worker:
         has_keys = all(ring.can_seal for ring in self._keyrings)
         return has_keys and self.is_well and not self._jobs.hold
 
-    def _make_expressions(self, keyring: Keyring) -> Expressions:
-        expressions = Expressions(
+    def _make_expression_queue(self, keyring: Keyring) -> ExpressionQueue:
+        expressions = ExpressionQueue(
             self._lanes,
             keyring=keyring,
             in_flight=self.in_flight,
             wake=lambda is_slow: self._lane_loops[is_slow].wake(),
-            on_done=self._wake_claim,
-            clock=elapsed,
+            on_done=self._wake_claim_loop,
+            clock=monotonic_seconds,
         )
         self._lane_loops: dict[bool, Loop] = {}
         for name, is_slow in (("quick_lane", False), ("slow_lane", True)):
@@ -329,12 +356,12 @@ class Worker:
             self._lane_loops[is_slow] = self._loop(name, step)
         return expressions
 
-    def _fan_out_loop(self, keyring: Keyring, *, on_unchecked: Callable[[], None]) -> Loop:
-        db = self._connect("fanout", prefers_indexes=True)
+    def _make_fan_out_loop(self, keyring: Keyring, *, on_unchecked: Callable[[], None]) -> Loop:
+        db = self._make_step_connection("fanout", prefers_indexes=True)
         listener: NotifyListener
         idle_wait = IdleWait(
             is_listening=lambda: listener.works,
-            clock=elapsed,
+            clock=monotonic_seconds,
             is_quiet=lambda: self._quiet.holds,
             on_work=self._quiet.end,
         )
@@ -342,7 +369,7 @@ class Worker:
             db,
             self._claims,
             on_notify=idle_wait.ring,
-            clock=elapsed,
+            clock=monotonic_seconds,
             is_stopping=self._is_stopping.is_set,
         )
         self._quiet.is_notified = lambda: listener.works
@@ -350,7 +377,7 @@ class Worker:
             db,
             keyring=keyring,
             worker_id=self.worker_id,
-            on_new=self._wake_claim,
+            on_new=self._wake_claim_loop,
             idle_wait=idle_wait,
             direct=self._claim.direct,
             lanes=self._lanes,
@@ -358,7 +385,9 @@ class Worker:
         )
         loop = self._loop("fanout", self._jobs.add("fan-out", fan_out))
         if self._settings.doorbell:
-            loop.listen = lambda pause: listener.wait(pause, is_wanted=idle_wait.wants_rings)
+            loop.listen = lambda pause: listener.wait(
+                pause, is_wanted=idle_wait.wants_notifications
+            )
         return loop
 
     def run(self, stop: threading.Event) -> int:
@@ -390,7 +419,7 @@ class Worker:
             at_exit.close()
 
     def _start(self, at_exit: ExitStack) -> None:
-        metrics.IN_FLIGHT.set_function(lambda: self.in_flight.slots_used)
+        metrics.IN_FLIGHT_GAUGE.set_function(lambda: self.in_flight.slots_used)
         if self._settings.worker_bind is not None:
             bind = self._settings.worker_bind
             server = metrics.serve(bind.host, bind.port, is_healthy=lambda: self.is_well)
@@ -419,13 +448,13 @@ class Worker:
                     # A standby is read-only. There, the first heartbeat after its promotion records
                     # the environment instead.
                     with suppress(ReadOnlySqlTransaction):
-                        names = environment.join(conn, self._settings.environment)
-                        self._jobs.note_environments(names)
+                        names = environment.register_if_accepted(conn, self._settings.environment)
+                        self._jobs.hold_if_wrong_environment(names)
             except DatabaseUnavailableError as error:
                 if reason != (reason := str(error)):
                     log.warning("database.away loop=start error=%s", reason)
                     self._service.show(f"Waiting: {reason}")
-                stop.wait(pause_after(failures := failures + 1, self._rng))
+                stop.wait(backoff_seconds(failures := failures + 1, self._rng))
             else:
                 return True
         return False
@@ -449,22 +478,24 @@ class Worker:
             finish.start()
             self._claim.is_finished.wait(self._patience)
             finish.stop()
-            finish.join(DRAIN_MARGIN)
+            finish.join(DRAIN_MARGIN_SECONDS)
         self._heartbeat_loop.wake()
-        is_empty = self.in_flight.wait_empty(max(self._patience, self.in_flight.longest_wait()))
+        is_empty = self.in_flight.wait_empty(
+            max(self._patience, self.in_flight.seconds_to_last_deadline())
+        )
         self._transport.close(wait=0)
         self._settle_loop.stop()
-        self._settle_loop.join(DRAIN_MARGIN)
+        self._settle_loop.join(DRAIN_MARGIN_SECONDS)
         self._attempt_log.write()
         self._heartbeat_loop.stop()
-        self._heartbeat_loop.join(DRAIN_MARGIN)
+        self._heartbeat_loop.join(DRAIN_MARGIN_SECONDS)
         self._state = "stopped"
         if not is_empty:
             log.error("worker.left_work worker=%s", self.worker_id)
             return 1
         try:
-            with self._connect("stop").use() as conn:
-                beat(conn, self._describe())
+            with self._make_step_connection("stop").use() as conn:
+                record_heartbeat(conn, self._describe())
         except DatabaseUnavailableError:  # harmless: every outcome is already written
             log.warning("database.away loop=stop")
         log.info("worker.stopped worker=%s", self.worker_id)
@@ -472,14 +503,14 @@ class Worker:
 
     def _loop(self, name: str, step: Step) -> Loop:
         # After an outage, outcomes and heartbeats must land within the reapers' grace period.
-        longest = min(MAX_PAUSE, self._settings.lease_seconds / 6)
+        longest = min(MAX_BACKOFF_SECONDS, self._settings.lease_seconds / 6)
         return Loop(name, step, rng=self._rng, longest_pause=longest)
 
-    def _connect(
+    def _make_step_connection(
         self,
         name: str,
         *,
-        statement_limit: timedelta = STATEMENT_LIMIT,
+        statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,
         patience: float = 0,
     ) -> StepConnection:
@@ -517,28 +548,28 @@ class Worker:
             or next((why for ring in self._keyrings if (why := ring.trouble)), None),
             clock=time.time(),
             key_checks=self._key_checks,
-            conventions=self._settings.conventions.of_workers,
+            conventions=self._settings.conventions.worker_overrides,
             environment=self._settings.environment,
             failing_jobs=dict(self._jobs.failing),
         )
 
-    def _on_settled(self, has_retries: bool) -> None:  # noqa: FBT001 - a callback
+    def _on_outcomes_written(self, has_retries: bool) -> None:  # noqa: FBT001 - a callback
         self._quiet.end()
-        if has_retries or self._claim.wants_room:
+        if has_retries or self._claim.is_waiting_for_capacity:
             self._claim_loop.wake()
 
     def _on_slot_freed(self) -> None:
-        if self._claim.wants_room:
+        if self._claim.is_waiting_for_capacity:
             self._claim_loop.wake()
 
-    def _wake_claim(self) -> None:
+    def _wake_claim_loop(self) -> None:
         self._quiet.end()
         self._claim_loop.wake()
 
 
-def elapsed() -> float:
+def monotonic_seconds() -> float:
     """Return monotonic seconds, for durations. The time of day comes from the database."""
-    return time.clock_gettime(_CLOCK)
+    return time.clock_gettime(_MONOTONIC_CLOCK_ID)
 
 
 class Watchdog:
@@ -548,7 +579,7 @@ class Watchdog:
     """
 
     def __init__(
-        self, service: Service, loops: Sequence[Loop], *, clock: Callable[[], float]
+        self, service: ServiceNotifier, loops: Sequence[Loop], *, clock: Callable[[], float]
     ) -> None:
         self._service = service
         self._clock = clock

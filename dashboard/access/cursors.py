@@ -11,35 +11,35 @@ from uuid import UUID
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from fencepost.deliveries.filters import Cursors, Position
+from fencepost.deliveries.filters import CursorCodec, KeysetPosition
 
 
-class TenantCursors(Cursors):
+class TenantCursors(CursorCodec):
     """Pagination cursors that hide installation-wide sequence numbers from a tenant."""
 
     def __init__(self, secret: bytes, tenant: str) -> None:
         super().__init__(secret, tenant)
         self._secret: Final = secret
 
-    def write(self, position: Position | None, *, scope: str) -> str | None:
+    def write(self, position: KeysetPosition | None, *, scope: str) -> str | None:
         """Encode a cursor, and encrypt it if its position is not a UUID, such as a counter."""
         text = super().write(position, scope=scope)
         is_counter = position is not None and not isinstance(position.id, UUID)
-        return hide(self._secret, text) if text and is_counter else text
+        return encrypt_cursor(self._secret, text) if text and is_counter else text
 
-    def read(self, text: str | None, *, scope: str, field: str) -> Position | None:
+    def read(self, text: str | None, *, scope: str, field: str) -> KeysetPosition | None:
         """Decode a cursor, whether it is encrypted or not."""
-        return super().read(text and show(self._secret, text), scope=scope, field=field)
+        return super().read(text and decrypt_cursor(self._secret, text), scope=scope, field=field)
 
 
-def hide(secret: bytes, text: str) -> str:
+def encrypt_cursor(secret: bytes, text: str) -> str:
     """Encrypt a signed cursor."""
     sealed = _cipher(secret).encrypt(text.encode(), None)
     return base64.urlsafe_b64encode(sealed).decode().rstrip("=")
 
 
-def show(secret: bytes, text: str) -> str:
-    """Decrypt a cursor made by ``hide``. Return other text unchanged, for the signature check."""
+def decrypt_cursor(secret: bytes, text: str) -> str:
+    """Decrypt an encrypted cursor. Return other text unchanged, for the signature check."""
     with suppress(InvalidTag, ValueError):
         return _cipher(secret).decrypt(base64.urlsafe_b64decode(f"{text}=="), None).decode()
     return text

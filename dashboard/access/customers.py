@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-ROUTES: Final[Mapping[str, str]] = {
+PORTAL_ROUTE_BY_API_ROUTE: Final[Mapping[str, str]] = {
     "api.list_subscriptions": "subscriptions.index",
     "api.read_subscription": "subscriptions.show",
     "api.create_subscription": "subscriptions.add",
@@ -49,7 +49,7 @@ ROUTES: Final[Mapping[str, str]] = {
 }
 """The API routes that a customer's token may use, each mapped to the equivalent portal route."""
 
-SCOPES: Final = ("deliveries", "replays", "subscriptions")
+PORTAL_LINK_SCOPES: Final = ("deliveries", "replays", "subscriptions")
 """The token scopes that a portal link effectively grants to its user."""
 
-NOT_YOURS: Final = "A customer's access does not include this."
+ACCESS_DENIED_MESSAGE: Final = "A customer's access does not include this."

@@ -13,7 +13,7 @@ from typing import Final
 
 from flask import has_app_context
 
-from fencepost.dashboard.db.database import sees_nodes
+from fencepost.dashboard.db.database import may_see_node_names
 from fencepost.dashboard.db.pools import OutageError
 from fencepost.dashboard.runtime import runtime
 from fencepost.errors import (
@@ -25,13 +25,13 @@ from fencepost.errors import (
 
 log = logging.getLogger(__name__)
 
-UNTRUSTED_HOST: Final = (
+UNTRUSTED_HOST_MESSAGE: Final = (
     "This server does not answer to that host name. It is not among its trusted hosts."
 )
-_AWAY: Final = "The database cannot be reached right now."
+_DATABASE_DOWN_MESSAGE: Final = "The database cannot be reached right now."
 _GENERIC_MESSAGES: Final[dict[type[Exception], str]] = {
-    DatabaseUnavailableError: _AWAY,
-    OutageError: _AWAY,
+    DatabaseUnavailableError: _DATABASE_DOWN_MESSAGE,
+    OutageError: _DATABASE_DOWN_MESSAGE,
     SchemaError: "The database's schema does not fit this version.",
     KeyUnavailableError: "An encryption key is missing right now.",
     SettingsError: "The server is not set up correctly. Its log says why.",
@@ -39,10 +39,10 @@ _GENERIC_MESSAGES: Final[dict[type[Exception], str]] = {
 """Generic messages by exact error type. Other subclasses already have messages safe to show."""
 
 
-def reason(error: Exception) -> str:
+def message_for_caller(error: Exception) -> str:
     """Return the error message that the current caller is allowed to see."""
     fixed = _GENERIC_MESSAGES.get(type(error))
-    if fixed is None or sees_nodes():
+    if fixed is None or may_see_node_names():
         return str(error)
     _log_once(str(error), int(time.monotonic() / 60))
     has_own_name = has_app_context() and runtime().settings.conventions.has_own_name

@@ -15,73 +15,73 @@ from wsgiref.types import WSGIEnvironment
 from flask import request
 from werkzeug.http import parse_cookie
 
-from fencepost.dashboard.runtime import IN_PORTAL, PORTAL, portal_root
+from fencepost.dashboard.runtime import PORTAL_ENVIRON_KEY, PORTAL_PATH, portal_root
 
-_COOKIE: Final = "fencepost.portal_cookie"  # a key of the WSGI environment
-_IS_KEYLESS: Final = "fencepost.portal_keyless"
-_KEY_LENGTH: Final = 16
-_KEY: Final = re.compile(rf"/s/[0-9a-f]{{{_KEY_LENGTH}}}(?=[/?#]|\Z)")
+_COOKIE_ENVIRON_KEY: Final = "fencepost.portal_cookie"  # a key of the WSGI environment
+_NO_PREFIX_ENVIRON_KEY: Final = "fencepost.portal_keyless"
+_LOGIN_KEY_LENGTH: Final = 16
+_LOGIN_PREFIX_PATTERN: Final = re.compile(rf"/s/[0-9a-f]{{{_LOGIN_KEY_LENGTH}}}(?=[/?#]|\Z)")
 # Login links start a new login, so their URLs get no key.
 _LOGIN_LINK_PATH: Final = re.compile("/login/.")
 
 
-def mount(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvironment:
+def mount_login_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WSGIEnvironment:
     """Return a portal request's WSGI environment, with the login's prefix in ``SCRIPT_NAME``."""
-    root = environ.get("SCRIPT_NAME", "") + PORTAL
-    key, path = _split(environ["PATH_INFO"].removeprefix(PORTAL))
+    root = environ.get("SCRIPT_NAME", "") + PORTAL_PATH
+    key, path = _split_login_prefix(environ["PATH_INFO"].removeprefix(PORTAL_PATH))
     prefix = "__Secure-" if environ["wsgi.url_scheme"] == "https" else ""
     cookies = parse_cookie(environ).getlist(f"{prefix}{cookie_prefix}session")
-    cookie = next((each for each in cookies if each and key in {"", _key(each)}), None)
+    cookie = next((each for each in cookies if each and key in {"", _login_prefix(each)}), None)
     is_keyless = not key and cookie is not None and not _LOGIN_LINK_PATH.match(path)
     return environ | {
-        IN_PORTAL: root,
-        _COOKIE: cookie,
-        _IS_KEYLESS: is_keyless,
-        "SCRIPT_NAME": root + (_key(cookie) if cookie and is_keyless else key),
+        PORTAL_ENVIRON_KEY: root,
+        _COOKIE_ENVIRON_KEY: cookie,
+        _NO_PREFIX_ENVIRON_KEY: is_keyless,
+        "SCRIPT_NAME": root + (_login_prefix(cookie) if cookie and is_keyless else key),
         "PATH_INFO": path or "/",
     }
 
 
-def cookie() -> str | None:
+def current_session_cookie() -> str | None:
     """Return the session cookie that matches the key in this request's URL."""
-    found: str | None = request.environ[_COOKIE]
+    found: str | None = request.environ[_COOKIE_ENVIRON_KEY]
     return found
 
 
-def is_keyless() -> bool:
+def lacks_login_prefix() -> bool:
     """Return whether the URL has no login key, so that the browser's latest login is used."""
-    return bool(request.environ.get(_IS_KEYLESS))
+    return bool(request.environ.get(_NO_PREFIX_ENVIRON_KEY))
 
 
-def root_of(session_cookie: str) -> str:
+def login_root_path(session_cookie: str) -> str:
     """Return the URL prefix of a login's pages."""
-    return portal_root() + _key(session_cookie)
+    return portal_root() + _login_prefix(session_cookie)
 
 
-def move(url: str, session_cookie: str) -> str:
+def with_login_prefix(url: str, session_cookie: str) -> str:
     """Rewrite a portal URL, with or without a login key, to use this session's key."""
-    return root_of(session_cookie) + _split(url.removeprefix(portal_root()))[1]
+    return login_root_path(session_cookie) + _split_login_prefix(url.removeprefix(portal_root()))[1]
 
 
 def form_token() -> str | None:
     """Return the CSRF token of this request's login. Logins in other tabs do not invalidate it."""
-    found = cookie()
+    found = current_session_cookie()
     return form_token_of(found) if found and request.script_root != portal_root() else None
 
 
 def form_token_of(session_cookie: str) -> str:
     """Return the CSRF token of a login."""
-    return _hash("form", session_cookie)
+    return _hash_session_cookie("form", session_cookie)
 
 
-def _split(path: str) -> tuple[str, str]:
-    found = _KEY.match(path)
+def _split_login_prefix(path: str) -> tuple[str, str]:
+    found = _LOGIN_PREFIX_PATTERN.match(path)
     return (found[0], path[found.end() :]) if found else ("", path)
 
 
-def _key(session_cookie: str) -> str:
-    return f"/s/{_hash('address', session_cookie)[:_KEY_LENGTH]}"
+def _login_prefix(session_cookie: str) -> str:
+    return f"/s/{_hash_session_cookie('address', session_cookie)[:_LOGIN_KEY_LENGTH]}"
 
 
-def _hash(purpose: str, session_cookie: str) -> str:
+def _hash_session_cookie(purpose: str, session_cookie: str) -> str:
     return hashlib.sha256(f"{purpose} {session_cookie}".encode(errors="replace")).hexdigest()

@@ -12,11 +12,11 @@ from flask import g, request, url_for
 from psycopg import Connection
 
 from fencepost import shapes
-from fencepost.access.accounts import hash_nothing
+from fencepost.access.accounts import hash_random_password
 from fencepost.dashboard.api.requests import accepts, takes
 from fencepost.dashboard.api.responses import Created, location
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import transaction
 from fencepost.dashboard.ui.names import read_id
@@ -27,7 +27,7 @@ from fencepost.store.access import accounts, logins
 
 
 @blueprint.get("/users")
-@requires("admin")
+@requires_role("admin")
 def list_users() -> shapes.Listing[shapes.User]:
     """List users by name, including disabled ones. Not paginated."""
     with transaction() as conn:
@@ -36,21 +36,21 @@ def list_users() -> shapes.Listing[shapes.User]:
 
 
 @blueprint.post("/users")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.NewUser)
 def add_user(body: dict[str, Any]) -> Created[shapes.UserWithLogin]:
     """Add a user. They set their password through the one-time ``login_url``."""
-    unusable_hash = hash_nothing()
+    unusable_hash = hash_random_password()
     with ctx.acting("user.add", asked=body) as (conn, actor):
         added = accounts.add_user(
             conn, body["name"], password_hash=unusable_hash, role=body["role"], actor=actor
         )
-        link = accounts.make_link(conn, added.id, actor=actor)
-    return _with_login(added, link), 201, location(f"/api/v1/users/{added.id}")
+        link = accounts.issue_login_link(conn, added.id, actor=actor)
+    return _user_with_login_url(added, link), 201, location(f"/api/v1/users/{added.id}")
 
 
 @blueprint.get("/users/<user_id>")
-@requires("admin")
+@requires_role("admin")
 def read_user(user_id: str) -> shapes.UserWithSessions:
     """Get a user and their open sessions."""
     id_ = read_id(user_id, "user")
@@ -61,44 +61,44 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
 
 
 @blueprint.post("/users/<user_id>/set-role")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.RoleChange)
 def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Change a user's role and end their sessions."""
     change = partial(accounts.set_role, role=body["role"])
-    return _change("user.set_role", user_id, change, asked=body)
+    return _change_user("user.set_role", user_id, change, asked=body)
 
 
 @blueprint.post("/users/<user_id>/disable")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Disable a user immediately. Their name and audit history are kept."""
-    return _change("user.disable", user_id, accounts.disable_user, asked=body)
+    return _change_user("user.disable", user_id, accounts.disable_user, asked=body)
 
 
 @blueprint.post("/users/<user_id>/enable")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Enable a disabled user."""
-    return _change("user.enable", user_id, accounts.enable_user, asked=body)
+    return _change_user("user.enable", user_id, accounts.enable_user, asked=body)
 
 
 @blueprint.post("/users/<user_id>/reset-password")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
     """Clear a user's password and end their sessions. They set a new one at ``login_url``."""
     id_ = read_id(user_id, "user")
-    unusable_hash = hash_nothing()
+    unusable_hash = hash_random_password()
     with ctx.acting("user.reset_password", id_, asked=body) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
-    return _with_login(user, link)
+    return _user_with_login_url(user, link)
 
 
 @blueprint.post("/users/<user_id>/end-sessions")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.SessionChoice)
 def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
     """End one or all of a user's sessions."""
@@ -112,10 +112,10 @@ def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
             logins.end_sessions(conn, id_, actor=actor)
         return user
 
-    return _change("user.end_sessions", user_id, change, asked=body)
+    return _change_user("user.end_sessions", user_id, change, asked=body)
 
 
-def _change(
+def _change_user(
     action: str, user_id: str, change: Callable[..., User], *, asked: dict[str, Any]
 ) -> shapes.User:
     id_ = read_id(user_id, "user")
@@ -124,12 +124,12 @@ def _change(
     return user_json(user)
 
 
-def _with_login(user: User, link: str) -> shapes.UserWithLogin:
+def _user_with_login_url(user: User, link: str) -> shapes.UserWithLogin:
     return {**user_json(user), "login_url": url_for("session.link", token=link, _external=True)}
 
 
 @blueprint.get("/tokens")
-@requires("admin")
+@requires_role("admin")
 @takes(shapes.TokenQuery)
 def list_tokens() -> shapes.Listing[shapes.Token]:
     """List tokens, newest first, including revoked and expired ones. Not paginated."""
@@ -139,7 +139,7 @@ def list_tokens() -> shapes.Listing[shapes.Token]:
 
 
 @blueprint.post("/tokens")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.TokenRequest)
 def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
     """Create a token. Its secret text is returned only once.
@@ -155,7 +155,7 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
                 role=body["role"],
                 scopes=body.get("scopes"),
                 life=None if days is None else timedelta(days=days),
-                tenant=own_tenant(body.get("tenant")),
+                tenant=resolve_acting_tenant(body.get("tenant")),
                 actor=actor,
                 parent=g.actor.token,
             )
@@ -167,12 +167,12 @@ def create_token(body: dict[str, Any]) -> Created[shapes.TokenWithText]:
 
 
 @blueprint.post("/tokens/<token_id>/revoke")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.RevokedToken:
     """Revoke a token immediately. The tokens that it has made stay valid, and are listed."""
     id_ = read_id(token_id, "token")
     with ctx.acting("token.revoke", id_, asked=body) as (conn, actor):
         token = accounts.revoke_token(conn, id_, actor=actor)
-        children = accounts.list_children(conn, id_)
+        children = accounts.list_descendant_tokens(conn, id_)
     return {**token_json(token), "children": [token_json(child) for child in children]}

@@ -8,9 +8,9 @@ from typing import Any
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Created, Listed, as_page, location, read_positions
+from fencepost.dashboard.api.responses import Created, Listed, as_page, decode_pagination, location
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.ui.names import read_id
@@ -21,26 +21,26 @@ from fencepost.store.sending import bulk
 
 
 @blueprint.get("/replays")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.Window)
 def list_replays() -> Listed[shapes.Replay]:
     """List replays, newest first, without drafts."""
-    window = read_positions("replays")
-    page = ops.bulk.list_started(
+    window = decode_pagination("replays")
+    page = ops.bulk.list_started_actions(
         ctx, Replay, limit=window.limit, after=window.after, before=window.before
     )
     return as_page(page, convert.replay_json, scope="replays")
 
 
 @blueprint.post("/replays")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.ReplayDraft)
 def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
     """Draft a replay and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
     draft = ops.bulk.draft_replay(
         ctx,
-        ops.deliveries.for_caller(ctx, scope),
+        ops.deliveries.list_filter_for_caller(ctx, scope),
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
         newest_first=bool(_is_newest_first(body)),
@@ -49,21 +49,21 @@ def draft_replay(body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
 
 
 @blueprint.post("/replays/<replay_id>/redraft")
-@requires("operator")
+@requires_role("operator")
 @accepts()
 def redraft_replay(replay_id: str, body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
     """Draft the deliveries that a cancelled or failed replay did not reach, on the same terms."""
     del body
-    return _draft_response(ops.bulk.redraft(ctx, read_id(replay_id, "replay")))
+    return _draft_response(ops.bulk.draft_rest_of_replay(ctx, read_id(replay_id, "replay")))
 
 
 def _draft_response(draft: Replay) -> Created[shapes.DetailedReplay]:
-    shown = convert.detailed_replay_json(draft, ops.bulk.list_parts(ctx, draft))
+    shown = convert.detailed_replay_json(draft, ops.bulk.list_replay_parts(ctx, draft))
     return shown, 201, location(f"/api/v1/replays/{draft.id}")
 
 
 @blueprint.post("/subscriptions/<subscription_id>/backfill")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Backfill)
 def draft_backfill(subscription_id: str, body: dict[str, Any]) -> Created[shapes.DetailedReplay]:
     """Draft a replay of the events that a subscription missed.
@@ -75,8 +75,8 @@ def draft_backfill(subscription_id: str, body: dict[str, Any]) -> Created[shapes
     draft = ops.bulk.draft_backfill(
         ctx,
         id_,
-        since=bulk.read_past(connection(), "since", body["since"]),
-        until=bulk.read_past(connection(), "until", body.get("until", "-0s")),
+        since=bulk.parse_past_time(connection(), "since", body["since"]),
+        until=bulk.parse_past_time(connection(), "until", body.get("until", "-0s")),
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
     )
@@ -84,15 +84,15 @@ def draft_backfill(subscription_id: str, body: dict[str, Any]) -> Created[shapes
 
 
 @blueprint.get("/replays/<replay_id>")
-@requires("viewer")
+@requires_role("viewer")
 def read_replay(replay_id: str) -> shapes.DetailedReplay:
     """Get a replay, its progress and its largest subscriptions."""
-    replay = ops.bulk.find(ctx, Replay, read_id(replay_id, "replay"))
-    return convert.detailed_replay_json(replay, ops.bulk.list_parts(ctx, replay))
+    replay = ops.bulk.find_action(ctx, Replay, read_id(replay_id, "replay"))
+    return convert.detailed_replay_json(replay, ops.bulk.list_replay_parts(ctx, replay))
 
 
 @blueprint.post("/replays/<replay_id>/start")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.ReplayStart)
 def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Start a drafted replay. Starting it again has no effect."""
@@ -109,27 +109,27 @@ def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
 
 
 @blueprint.post("/replays/<replay_id>/pause")
-@requires("operator")
+@requires_role("operator")
 @accepts()
 def pause_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Pause a replay. Deliveries that are already requeued are still sent."""
-    return _move("pause", replay_id, body)
+    return _change_replay_state("pause", replay_id, body)
 
 
 @blueprint.post("/replays/<replay_id>/resume")
-@requires("operator")
+@requires_role("operator")
 @accepts()
 def resume_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Resume a paused replay."""
-    return _move("resume", replay_id, body)
+    return _change_replay_state("resume", replay_id, body)
 
 
 @blueprint.post("/replays/<replay_id>/cancel")
-@requires("operator")
+@requires_role("operator")
 @accepts()
 def cancel_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Cancel a replay or its draft."""
-    return _move("cancel", replay_id, body)
+    return _change_replay_state("cancel", replay_id, body)
 
 
 def _is_newest_first(body: dict[str, Any]) -> bool | None:
@@ -137,44 +137,44 @@ def _is_newest_first(body: dict[str, Any]) -> bool | None:
     return None if order is None else order == "newest_first"
 
 
-def _move(verb: bulk.Move, replay_id: str, body: dict[str, Any]) -> shapes.Replay:
+def _change_replay_state(verb: bulk.Move, replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     id_ = read_id(replay_id, "replay")
-    return convert.replay_json(ops.bulk.move(ctx, Replay, id_, verb, asked=body))
+    return convert.replay_json(ops.bulk.change_action_state(ctx, Replay, id_, verb, asked=body))
 
 
 @blueprint.get("/discards")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.Window)
 def list_discards() -> Listed[shapes.Discard]:
     """List discards, newest first, without drafts."""
-    window = read_positions("discards")
-    page = ops.bulk.list_started(
+    window = decode_pagination("discards")
+    page = ops.bulk.list_started_actions(
         ctx, Discard, limit=window.limit, after=window.after, before=window.before
     )
     return as_page(page, convert.discard_json, scope="discards")
 
 
 @blueprint.post("/discards")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Draft)
 def draft_discard(body: dict[str, Any]) -> Created[shapes.Discard]:
     """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
     draft = ops.bulk.draft_discard(
-        ctx, ops.deliveries.for_caller(ctx, scope), reason=body.get("reason")
+        ctx, ops.deliveries.list_filter_for_caller(ctx, scope), reason=body.get("reason")
     )
     return convert.discard_json(draft), 201, location(f"/api/v1/discards/{draft.id}")
 
 
 @blueprint.get("/discards/<discard_id>")
-@requires("viewer")
+@requires_role("viewer")
 def read_discard(discard_id: str) -> shapes.Discard:
     """Get a discard and its progress."""
-    return convert.discard_json(ops.bulk.find(ctx, Discard, read_id(discard_id, "discard")))
+    return convert.discard_json(ops.bulk.find_action(ctx, Discard, read_id(discard_id, "discard")))
 
 
 @blueprint.post("/discards/<discard_id>/start")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Start)
 def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Start a drafted discard. Starting it again has no effect."""
@@ -186,9 +186,11 @@ def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
-@requires("operator")
+@requires_role("operator")
 @accepts()
 def cancel_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Cancel a discard or its draft. Deliveries already discarded stay discarded."""
     id_ = read_id(discard_id, "discard")
-    return convert.discard_json(ops.bulk.move(ctx, Discard, id_, "cancel", asked=body))
+    return convert.discard_json(
+        ops.bulk.change_action_state(ctx, Discard, id_, "cancel", asked=body)
+    )

@@ -11,11 +11,11 @@ from flask import g, request
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Listed, as_page, read_positions
+from fencepost.dashboard.api.responses import Listed, as_page, decode_pagination
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import Role, requires
+from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import PREVIEW_TIMEOUT, transaction
+from fencepost.dashboard.db.database import ONE_OFF_QUERY_TIMEOUT, transaction
 from fencepost.dashboard.ui.exchange import read_exchange
 from fencepost.dashboard.ui.names import locate_delivery, read_attempt_number, read_id
 from fencepost.dashboard.ui.revealing import read_visible_response
@@ -25,14 +25,14 @@ from fencepost.shapes import convert
 from fencepost.store.history import deliveries, timelines
 from fencepost.store.history.events import get_event
 
-_HEADERS_NOTE: Final = (
+_UNRECORDED_HEADERS_NOTE: Final = (
     "Headers are not recorded. The User-Agent, the signature's header and the names of custom"
     " headers are those of the subscription as it is now, and may have been others at the time."
 )
 
 
 @blueprint.get("/deliveries")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.DeliveryQuery)
 def list_deliveries() -> Listed[shapes.Delivery]:
     """List deliveries by creation time, or dead letters by when they entered the DLQ.
@@ -46,10 +46,10 @@ def list_deliveries() -> Listed[shapes.Delivery]:
         raise InvalidInputError("sort", "sort is newest or oldest")
     is_oldest_first = order == "oldest"
     cursor_scope = f"{scope.fingerprint()} {order}" if is_oldest_first else scope.fingerprint()
-    window = read_positions(cursor_scope)
+    window = decode_pagination(cursor_scope)
     page = ops.deliveries.list_page(
         ctx,
-        ops.deliveries.for_caller(ctx, scope),
+        ops.deliveries.list_filter_for_caller(ctx, scope),
         limit=window.limit,
         after=window.after,
         before=window.before,
@@ -59,7 +59,7 @@ def list_deliveries() -> Listed[shapes.Delivery]:
 
 
 @blueprint.get("/deliveries/<delivery_id>")
-@requires("viewer")
+@requires_role("viewer")
 def read_delivery(delivery_id: str) -> shapes.Delivery:
     """Get a delivery."""
     id_ = locate_delivery(delivery_id)
@@ -69,17 +69,17 @@ def read_delivery(delivery_id: str) -> shapes.Delivery:
 
 
 @blueprint.get("/deliveries/<delivery_id>/timeline")
-@requires("viewer")
+@requires_role("viewer")
 def read_timeline(delivery_id: str) -> shapes.Timeline:
     """Get a delivery's history and an explanation of its state."""
     id_ = locate_delivery(delivery_id)
     with transaction() as conn:
-        story = timelines.read_detailed(conn, id_)
+        story = timelines.read_detailed_delivery(conn, id_)
     return convert.timeline_json(story.timeline, story.explanation)
 
 
 @blueprint.post("/deliveries/<delivery_id>/replay")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Reason)
 def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Send a waiting delivery now, or resend a finished one with a new set of attempts."""
@@ -88,7 +88,7 @@ def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 
 
 @blueprint.post("/deliveries/<delivery_id>/discard")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Reason)
 def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Discard a delivery. Nothing is deleted, but bulk replays skip it."""
@@ -97,7 +97,7 @@ def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 
 
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
-@requires("viewer")
+@requires_role("viewer")
 def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     """Get an attempt's request, its trail rows and, for operators, the stored response."""
     id_ = locate_delivery(delivery_id)
@@ -105,8 +105,8 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     response = None
     fault = None
     with transaction() as conn:
-        story = timelines.read_detailed(conn, id_, limit=1)
-        rows = timelines.read_attempt(conn, id_, attempt)
+        story = timelines.read_detailed_delivery(conn, id_, limit=1)
+        rows = timelines.read_attempt_rows(conn, id_, attempt)
         event = get_event(conn, story.delivery.event_id)
         if g.actor.role.may(Role.OPERATOR):
             response, fault = read_visible_response(id_, attempt)
@@ -125,21 +125,21 @@ def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
         "url": exchange.url,
         "ip": exchange.ip,
         "headers": list(exchange.headers),
-        "headers_note": _HEADERS_NOTE,
+        "headers_note": _UNRECORDED_HEADERS_NOTE,
         "steps": {step.name: step.ms for step in exchange.steps},
-        "rows": [convert.row_json(row) for row in rows],
+        "rows": [convert.trail_row_json(row) for row in rows],
         "response": None if response is None else _response_json(response),
         "response_fault": fault,
     }
 
 
 @blueprint.post("/deliveries/<delivery_id>/payload/reveal")
-@requires("operator")
+@requires_role("operator")
 @accepts()
 def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
     """Get the original payload. Access is first recorded in the audit log."""
     del body
-    revealed = ops.payloads.reveal(ctx, locate_delivery(delivery_id))
+    revealed = ops.payloads.reveal_delivery_payload(ctx, locate_delivery(delivery_id))
     return {
         "event_id": str(revealed.event.id),
         "event_type": revealed.event.event_type,
@@ -151,7 +151,7 @@ def reveal_payload(delivery_id: str, body: dict[str, object]) -> shapes.Payload:
 
 
 @blueprint.post("/deliveries/<delivery_id>/body/reveal")
-@requires("operator")
+@requires_role("operator")
 @accepts()
 def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes.Body:
     """Get the body that a transformation made. Access is first recorded in the audit log.
@@ -159,10 +159,12 @@ def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes
     It is not found before the first attempt, without a transformation, or after an erasure.
     """
     del body
-    return convert.body_json(ops.payloads.reveal_body(ctx, locate_delivery(delivery_id)))
+    return convert.request_body_json(
+        ops.payloads.reveal_transformed_body(ctx, locate_delivery(delivery_id))
+    )
 
 
-def _response_json(response: timelines.Response) -> shapes.Answer:
+def _response_json(response: timelines.StoredResponse) -> shapes.Answer:
     return {
         "status": response.status,
         "headers": list(response.headers),
@@ -172,19 +174,19 @@ def _response_json(response: timelines.Response) -> shapes.Answer:
 
 
 @blueprint.get("/dlq")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.DeadQuery)
 def group_dead_letters() -> shapes.DeadGroups:
     """Group dead letters by subscription, error and status, excluding discarded ones."""
     scope = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     groups = ops.dead_letters.read_groups(
-        ctx, ops.deliveries.for_caller(ctx, scope), timeout=PREVIEW_TIMEOUT
+        ctx, ops.deliveries.list_filter_for_caller(ctx, scope), timeout=ONE_OFF_QUERY_TIMEOUT
     )
-    return convert.dead_groups_json(groups)
+    return convert.dead_letter_groups_json(groups)
 
 
 @blueprint.get("/search")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.SearchQuery)
 def search() -> shapes.FoundThings:
     """Search by reference, or by id, idempotency key, tenant or name or a prefix of one."""

@@ -21,7 +21,11 @@ from werkzeug.exceptions import HTTPException, MethodNotAllowed, SecurityError, 
 from fencepost import errors
 from fencepost import operations as ops
 from fencepost.dashboard.access import disclosure
-from fencepost.dashboard.db.database import TooSlowError, as_ours, explained
+from fencepost.dashboard.db.database import (
+    StatementTimeoutError,
+    explain_missing_migration,
+    translate_db_error,
+)
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import request_id
 from fencepost.errors import NodeAwayError
@@ -31,18 +35,20 @@ from fencepost.ndjson import LineError, LongLineError, TooManyLinesError
 _log = logging.getLogger("fencepost.api")
 
 
-PREFIX: Final = "/api/"
+API_PATH_PREFIX: Final = "/api/"
 MEDIA_TYPE: Final = "application/problem+json"
 
-_MAX_DETAIL: Final = 500
-_MAX_FIELD: Final = 100
+_MAX_DETAIL_CHARS: Final = 500
+_MAX_FIELD_NAME_CHARS: Final = 100
 # Control, bidirectional and zero-width characters.
-_UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]+")
+_UNPRINTABLE_PATTERN = re.compile(
+    r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]+"
+)
 _RETRY_AFTER_SECONDS: Final = 5
 
 # Reason phrases from RFC 9110, for which Python 3.11 still has the older ones of RFC 7231.
-_TITLES: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
-CODES: Final = {
+_TITLES_BY_STATUS: Final = {413: "Content Too Large", 422: "Unprocessable Content"}
+ERROR_CODES_BY_STATUS: Final = {
     400: "bad_request",
     401: "unauthenticated",
     403: "forbidden",
@@ -93,31 +99,31 @@ class ProblemError(Exception):
         line: int | None = None,
     ) -> None:
         super().__init__(detail)
-        self.problem = Problem(status, code or code_of(status), detail, field, line)
+        self.problem = Problem(status, code or error_code_for_status(status), detail, field, line)
 
 
-def code_of(status: int) -> str:
+def error_code_for_status(status: int) -> str:
     """Return the default error code for an HTTP status."""
-    return CODES.get(status, "http_error")
+    return ERROR_CODES_BY_STATUS.get(status, "http_error")
 
 
-def title_of(status: int) -> str:
+def title_for_status(status: int) -> str:
     """Return the reason phrase for an HTTP status."""
-    return _TITLES.get(status, HTTPStatus(status).phrase)
+    return _TITLES_BY_STATUS.get(status, HTTPStatus(status).phrase)
 
 
-def respond(problem: Problem) -> Response:
+def problem_response(problem: Problem) -> Response:
     """Build the response for a problem."""
     document: dict[str, object] = {
         "type": "about:blank",  # RFC 9457 then expects the reason phrase as the title
-        "title": title_of(problem.status),
+        "title": title_for_status(problem.status),
         "status": problem.status,
         "code": problem.code,
-        "detail": printable_line(problem.detail, _MAX_DETAIL),
+        "detail": printable_line(problem.detail, _MAX_DETAIL_CHARS),
         "request_id": request_id(),
     }
     if problem.field is not None:
-        document["field"] = printable_line(problem.field, _MAX_FIELD)
+        document["field"] = printable_line(problem.field, _MAX_FIELD_NAME_CHARS)
     if problem.line is not None:
         document["line"] = problem.line
     if problem.lines:
@@ -131,11 +137,11 @@ def respond(problem: Problem) -> Response:
 
 def printable_line(text: str, limit: int) -> str:
     """Reduce text that may quote the request to one printable line of limited length."""
-    flat = _UNPRINTABLE.sub(" ", text)
+    flat = _UNPRINTABLE_PATTERN.sub(" ", text)
     return flat if len(flat) <= limit else flat[: limit - 1] + "…"
 
 
-_DEFECT: Final = Problem(500, "defect", "Internal error. See the server log.")
+_INTERNAL_ERROR_PROBLEM: Final = Problem(500, "defect", "Internal error. See the server log.")
 
 # The first match wins, so subclasses come before their bases.
 _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
@@ -145,12 +151,12 @@ _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
     (InvalidJsonError, 400, "invalid_json"),
     (errors.PayloadMismatchError, 422, "schema_mismatch"),
     (errors.InvalidInputError, 422, "invalid"),
-    (errors.ForbiddenError, 403, code_of(403)),
-    (errors.RateLimitedError, 429, code_of(429)),
+    (errors.ForbiddenError, 403, error_code_for_status(403)),
+    (errors.RateLimitedError, 429, error_code_for_status(429)),
     (errors.NotFoundError, 404, "not_found"),
     (errors.IdempotencyConflictError, 409, "idempotency_key_reused"),
     (errors.ConflictError, 409, "conflict"),
-    (TooSlowError, 503, "too_slow"),
+    (StatementTimeoutError, 503, "too_slow"),
     (ops.publishing.TenantMovingError, 503, "tenant_moving"),
     (errors.SchemaError, 503, "schema_unknown"),
     (errors.DatabaseUnavailableError, 503, "database_unavailable"),
@@ -159,29 +165,33 @@ _STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], int, str], ...]] = (
 )
 
 
-def describe(error: Exception) -> Problem:
+def problem_from_error(error: Exception) -> Problem:
     """Map an exception to a problem. Unexpected exceptions become a 500."""
     if isinstance(error, ProblemError):
         return error.problem
     if isinstance(error, HTTPException):
-        return _from_http(error)
+        return _from_http_error(error)
     if isinstance(error, ops.batches.RefusedLineError | ops.batches.PartlyPublishedError):
-        return _from_batch(error)
+        return _from_batch_error(error)
     if isinstance(error, LineError) and not error.parses:
         return Problem(400, "invalid_json", str(error), line=error.line)
     if isinstance(error, psycopg.Error | DBAPIError | PoolExhaustedError):
-        return _from_database(error)
+        return _from_database_error(error)
     return _from_fencepost_error(error)
 
 
-def _from_batch(error: ops.batches.RefusedLineError | ops.batches.PartlyPublishedError) -> Problem:
+def _from_batch_error(
+    error: ops.batches.RefusedLineError | ops.batches.PartlyPublishedError,
+) -> Problem:
     if isinstance(error, ops.batches.RefusedLineError):
-        problem = describe(error.error)
-        return replace(problem, detail=error.at_line(problem.detail), line=error.line)
+        problem = problem_from_error(error.error)
+        return replace(
+            problem, detail=error.message_with_line_number(problem.detail), line=error.line
+        )
     code = "partly_published"
     detail = error.describe("The lines listed in `lines`")
     # Clients retry after a 503, so use that status only if idempotency keys make a retry safe.
-    problem = _unavailable(code, detail) if error.may_repeat else Problem(409, code, detail)
+    problem = _unavailable_problem(code, detail) if error.may_repeat else Problem(409, code, detail)
     return replace(problem, lines=error.lines)
 
 
@@ -193,38 +203,38 @@ def _from_fencepost_error(error: Exception) -> Problem:
             return Problem(
                 status,
                 code,
-                disclosure.reason(error),
+                disclosure.message_for_caller(error),
                 field=error.field if isinstance(error, errors.InvalidInputError) else None,
                 line=error.line if isinstance(error, LineError) else None,
                 headers={} if wait is None else {"Retry-After": str(wait)},
             )
-    return _DEFECT
+    return _INTERNAL_ERROR_PROBLEM
 
 
-def _from_database(error: Exception) -> Problem:
-    if (ours := as_ours(error)) is not None:
+def _from_database_error(error: Exception) -> Problem:
+    if (ours := translate_db_error(error)) is not None:
         return _from_fencepost_error(ours)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
-        return _unavailable("database_unavailable", "The database is currently read-only.")
+        return _unavailable_problem("database_unavailable", "The database is currently read-only.")
     if isinstance(cause, psycopg.errors.InvalidParameterValue):
         # `fencepost migrate` gave the SQL publish functions stricter limits than this process has.
         # Their messages quote no values, so they are safe to return.
         return Problem(422, "invalid", cause.diag.message_primary or "The database refused this.")
     if isinstance(cause, psycopg.OperationalError):
         # Lock timeout, deadlock or serialization failure: nothing changed and a retry may succeed.
-        return _unavailable("busy", "The database is busy with the same rows; try again.")
-    return _DEFECT
+        return _unavailable_problem("busy", "The database is busy with the same rows; try again.")
+    return _INTERNAL_ERROR_PROBLEM
 
 
-def _unavailable(code: str, detail: str) -> Problem:
+def _unavailable_problem(code: str, detail: str) -> Problem:
     return Problem(503, code, detail, headers={"Retry-After": str(_RETRY_AFTER_SECONDS)})
 
 
-def _from_http(error: HTTPException) -> Problem:
+def _from_http_error(error: HTTPException) -> Problem:
     status = error.code or HTTPStatus.INTERNAL_SERVER_ERROR
     if status == HTTPStatus.INTERNAL_SERVER_ERROR:
-        return _DEFECT
+        return _INTERNAL_ERROR_PROBLEM
     headers: dict[str, str] = {}
     if status == HTTPStatus.UNAUTHORIZED:
         headers["WWW-Authenticate"] = 'Bearer realm="webhooks"'
@@ -236,11 +246,11 @@ def _from_http(error: HTTPException) -> Problem:
     if status in {HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS} and error.description:
         detail = error.description  # names the role, scope or limit
     if isinstance(error, SecurityError):
-        detail = disclosure.UNTRUSTED_HOST
-    return Problem(status, code_of(status), detail, headers=headers)
+        detail = disclosure.UNTRUSTED_HOST_MESSAGE
+    return Problem(status, error_code_for_status(status), detail, headers=headers)
 
 
-def install(blueprint: Blueprint) -> None:
+def install_error_handlers(blueprint: Blueprint) -> None:
     """Handle errors from the blueprint's routes and from unknown paths under /api."""
     blueprint.register_error_handler(Exception, error_response)
     # Flask prefers the application's handler for a status code to a blueprint's for a class.
@@ -253,18 +263,18 @@ def error_response(error: Exception) -> Response:
     """Build the response for an exception, and log unexpected ones with the request id."""
     if isinstance(error, HTTPException) and (error.code or 0) in range(300, 400):
         return make_response(error.get_response(request.environ))
-    problem = describe(explained(error))
+    problem = problem_from_error(explain_missing_migration(error))
     if problem.status == HTTPStatus.INTERNAL_SERVER_ERROR:
         _log.error("api.defect request_id=%s", request_id(), exc_info=error)
     if problem.code == "database_unavailable" and not isinstance(error, NodeAwayError):
         # If psycopg was used directly, SQLAlchemy does not know that the connection is dead.
         db.session().invalidate()
-    return respond(problem)
+    return problem_response(problem)
 
 
 def _handle_routing_error() -> Response | None:
     """Handle routing errors, which Flask does not assign to any blueprint."""
     error = request.routing_exception
-    if error is None or not request.path.startswith(PREFIX):
+    if error is None or not request.path.startswith(API_PATH_PREFIX):
         return None
     return error_response(error)

@@ -13,27 +13,27 @@ from fencepost import shapes
 from fencepost.catalogue import importing
 from fencepost.catalogue.entries import Entry
 from fencepost.dashboard.api.errors import ProblemError
-from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
+from fencepost.dashboard.api.requests import accepts, declare_raw_body, read_body, takes
 from fencepost.dashboard.api.responses import Created, Done, location
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.errors import InvalidInputError
-from fencepost.shapes.convert import entry_json, to_shape
+from fencepost.shapes.convert import catalogue_entry_json, to_shape
 from fencepost.store.configuration import event_types
 
 
 @blueprint.get("/event-types")
-@requires("viewer")
+@requires_role("viewer")
 def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
     """List event types by group. Not paginated.
 
     Up to 1,000 types that were published but are not described come last, except for bound tokens.
     """
     if g.actor.tenant is None:
-        entries = ops.statistics.read(ctx, event_types.list_entries)
+        entries = ops.statistics.run_merged_query(ctx, event_types.list_entries)
     else:
         entries = event_types.list_entries(connection())
     data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
@@ -41,20 +41,24 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
 
 
 @blueprint.post("/event-types")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.NewEventType)
 def add_event_type(body: dict[str, Any]) -> Created[shapes.DetailedCatalogueEntry]:
     """Describe an event type."""
     with ctx.acting("event_type.add", body["name"]) as (conn, actor):
         added = event_types.add_event_type(conn, body, actor=actor)
     headers = location(f"/api/v1/event-types/{quote(added.name, safe='')}")
-    return entry_json(_read_entry(added.name) if fleet.fleet() else added), 201, headers
+    return (
+        catalogue_entry_json(_read_catalogue_entry(added.name) if fleet.fleet() else added),
+        201,
+        headers,
+    )
 
 
 @blueprint.post("/event-types/import")
-@requires("admin")
+@requires_role("admin")
 @takes(shapes.ImportQuery)
-@carries(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
+@declare_raw_body(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
 def import_event_types() -> shapes.Imported:
     """Add or update all the types in a file of up to 16 MB, or none.
 
@@ -70,7 +74,7 @@ def import_event_types() -> shapes.Imported:
         data = read_body(importing.MAX_BYTES)
     except ProblemError as error:
         if error.problem.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            raise ProblemError(413, importing.TOO_LARGE, field="file") from None
+            raise ProblemError(413, importing.FILE_TOO_LARGE_MESSAGE, field="file") from None
         raise
     contents = importing.read_file(
         data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
@@ -83,24 +87,24 @@ def import_event_types() -> shapes.Imported:
 
 
 @blueprint.get("/event-types/<type:event_type>")
-@requires("viewer")
+@requires_role("viewer")
 def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
     """Get an event type with its example and schema."""
-    return entry_json(_read_entry(event_type))
+    return catalogue_entry_json(_read_catalogue_entry(event_type))
 
 
 @blueprint.patch("/event-types/<type:event_type>")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.EventTypeChange)
 def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedCatalogueEntry:
     """Change a described event type. Omitted fields are unchanged."""
     with ctx.acting("event_type.update", event_type) as (conn, actor):
         updated = event_types.update_event_type(conn, event_type, body, actor=actor)
-    return entry_json(_read_entry(event_type) if fleet.fleet() else updated)
+    return catalogue_entry_json(_read_catalogue_entry(event_type) if fleet.fleet() else updated)
 
 
 @blueprint.delete("/event-types/<type:event_type>")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
     """Forget an event type's description. Its events are still accepted and delivered.
@@ -112,8 +116,8 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> Done:
     return "", 204
 
 
-def _read_entry(name: str) -> Entry:
+def _read_catalogue_entry(name: str) -> Entry:
     if g.actor.tenant is None:
-        return event_types.get_entry(connection(), name, ops.statistics.on_nodes(ctx))
+        return event_types.get_entry(connection(), name, ops.statistics.make_node_query_runner(ctx))
     # A bound token gets no counts of published events.
     return event_types.get_entry(connection(), name)

@@ -15,10 +15,10 @@ from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError
-from fencepost.dashboard.api.requests import accepts, carries, read_body, takes
-from fencepost.dashboard.api.responses import Accepted, Listed, as_page, read_positions
+from fencepost.dashboard.api.requests import accepts, declare_raw_body, read_body, takes
+from fencepost.dashboard.api.responses import Accepted, Listed, as_page, decode_pagination
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import Actor, own_tenant, requires
+from fencepost.dashboard.auth import Actor, requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
@@ -32,20 +32,24 @@ from fencepost.errors import (
     NotFoundError,
     UndecryptableError,
 )
-from fencepost.ndjson import Address, read_address, read_entries
+from fencepost.ndjson import EventEnvelope, parse_event_envelope, parse_event_lines
 from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.shapes import convert
 from fencepost.store.history import deliveries, events
 from fencepost.store.sending import bodies
-from fencepost.subscriptions.conventions import USUAL
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS
 
-NDJSON: Final = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
-_FORMS: Final = frozenset({"application/x-www-form-urlencoded", "multipart/form-data"})
-_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(/|$)", re.IGNORECASE)
+NDJSON_MEDIA_TYPES: Final = frozenset(
+    {"application/x-ndjson", "application/ndjson", "application/jsonl"}
+)
+_FORM_MEDIA_TYPES: Final = frozenset({"application/x-www-form-urlencoded", "multipart/form-data"})
+_EVENT_ID_PATTERN: Final = re.compile(
+    r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(/|$)", re.IGNORECASE
+)
 
 
 @blueprint.get("/events")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.EventQuery)
 def list_events() -> Listed[shapes.LoggedEvent]:
     """List events, newest first, also those that went to no subscription.
@@ -54,7 +58,7 @@ def list_events() -> Listed[shapes.LoggedEvent]:
     needs `events` and `deliveries`.
     """
     scope, cursor_scope = read_event_filter(request.args)
-    window = read_positions(cursor_scope)
+    window = decode_pagination(cursor_scope)
     page = ops.event_log.list_page(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
@@ -62,7 +66,7 @@ def list_events() -> Listed[shapes.LoggedEvent]:
 
 
 @blueprint.get("/events/<event_id>")
-@requires("viewer")
+@requires_role("viewer")
 def read_event(event_id: str) -> shapes.Event:
     """Get an event. ``deliveries`` is null until it has been fanned out.
 
@@ -75,13 +79,13 @@ def read_event(event_id: str) -> shapes.Event:
         refs = None
         with suppress(KeyUnavailableError, UndecryptableError):
             refs = events.read_refs(conn, runtime().keyring, id_)
-        finding = events.read_finding(conn, id_)
-        filtered = bodies.list_filtered(conn, id_)
+        finding = events.read_schema_finding(conn, id_)
+        filtered = bodies.list_filtered_subscriptions(conn, id_)
     return convert.event_json(event, rows, refs=refs, schema_finding=finding, filtered=filtered)
 
 
 @blueprint.post("/events/<event_id>/erase")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.Reason)
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Permanently delete an event's payload, references and responses. Timelines are kept."""
@@ -89,17 +93,20 @@ def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     with ctx.acting("event.erase", id_, asked=body) as (conn, actor):
         event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
         rows = deliveries.list_of_event(conn, id_)
-        finding = events.read_finding(conn, id_)
-        filtered = bodies.list_filtered(conn, id_)
+        finding = events.read_schema_finding(conn, id_)
+        filtered = bodies.list_filtered_subscriptions(conn, id_)
     return convert.event_json(event, rows, schema_finding=finding, filtered=filtered)
 
 
 @blueprint.post("/events/<type:event_type>")
-@requires("operator")
+@requires_role("operator")
 @takes(shapes.PublishQuery)
-@carries(
-    {payloads.JSON: Any, "*/*": shapes.Opaque},
-    headers={"Idempotency-Key": shapes.IdempotencyKey, payloads.HEADER: shapes.TraceParent},
+@declare_raw_body(
+    {payloads.JSON_CONTENT_TYPE: Any, "*/*": shapes.Opaque},
+    headers={
+        "Idempotency-Key": shapes.IdempotencyKey,
+        payloads.TRACEPARENT_HEADER: shapes.TraceParent,
+    },
 )
 def publish_event(event_type: str) -> Accepted[shapes.Published]:
     """Publish one event. The body is its payload, byte for byte.
@@ -114,26 +121,34 @@ def publish_event(event_type: str) -> Accepted[shapes.Published]:
     check_type_in_path(event_type)
     content_type = _content_type()
     key = idempotency.read_key()
-    address = _address_in_query()
+    address = _routing_of_request()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
-    content_type = type_of_payload(content_type, body)
+    content_type = payload_content_type(content_type, body)
     event = NewEvent(event_type, body, content_type, key, *address)
 
     def publish(homes: ops.publishing.Homes) -> Published:
-        with fleet.on(homes[event.tenant]), transaction(timeout=ops.batches.TIMEOUT) as conn:
+        with (
+            fleet.on(homes[event.tenant]),
+            transaction(timeout=ops.batches.STATEMENT_TIMEOUT) as conn,
+        ):
             return publish_sealed_many(
                 conn, [event], traceparent=_traceparent(), producer=producer
             )[0]
 
-    return _as_json(ops.publishing.at_homes(ctx, [event.tenant], publish)), 202
+    return _published_event_json(
+        ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish)
+    ), 202
 
 
 @blueprint.post("/events")
-@requires("operator")
+@requires_role("operator")
 @takes(shapes.PublishQuery)
-@carries(dict.fromkeys(sorted(NDJSON), shapes.Batch), headers={payloads.HEADER: shapes.TraceParent})
+@declare_raw_body(
+    dict.fromkeys(sorted(NDJSON_MEDIA_TYPES), shapes.Batch),
+    headers={payloads.TRACEPARENT_HEADER: shapes.TraceParent},
+)
 def publish_batch() -> Accepted[shapes.PublishedBatch]:
     """Publish up to 1,000 events atomically, one JSON object per line.
 
@@ -144,7 +159,7 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     ``partly_published``, and ``lines`` lists those that may be missing.
     """
     refuse_own_deliveries()
-    if request.mimetype not in NDJSON:
+    if request.mimetype not in NDJSON_MEDIA_TYPES:
         message = (
             "Send a batch as application/x-ndjson, one object a line and not a JSON array;"
             " a single event goes to /events/<type>."
@@ -153,33 +168,37 @@ def publish_batch() -> Accepted[shapes.PublishedBatch]:
     if "Idempotency-Key" in request.headers:
         message = "A batch has no key of its own: give each line its idempotency_key."
         raise InvalidInputError("Idempotency-Key", message)
-    address = _address_in_query()
+    address = _routing_of_request()
     settings = runtime().settings
-    entries = read_entries(read_body(settings.max_batch_bytes), settings.max_payload_bytes)
+    entries = parse_event_lines(read_body(settings.max_batch_bytes), settings.max_payload_bytes)
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
     published = ops.batches.publish_batch(ctx, entries, address, _traceparent())
-    return {"events": [_as_json(each) for each in published]}, 202
+    return {"events": [_published_event_json(each) for each in published]}, 202
 
 
 def check_type_in_path(event_type: str) -> None:
     """Raise InvalidInputError unless the path segment after ``/events/`` is a valid event type."""
     payloads.check_event_type(event_type)
-    if _ID.match(event_type):  # or a typo in /events/<id>/erase would publish an event
+    if _EVENT_ID_PATTERN.match(
+        event_type
+    ):  # or a typo in /events/<id>/erase would publish an event
         raise InvalidInputError("event_type", "this is an event's id, not an event type")
 
 
-def type_of_payload(content_type: str, body: bytes) -> str:
+def payload_content_type(content_type: str, body: bytes) -> str:
     """Return the content type to publish with. ``curl -d`` labels JSON as a form."""
-    is_form = content_type.partition(";")[0].strip().lower() in _FORMS
-    return payloads.JSON if is_form and payloads.looks_like_json(body) else content_type
+    is_form = content_type.partition(";")[0].strip().lower() in _FORM_MEDIA_TYPES
+    return (
+        payloads.JSON_CONTENT_TYPE if is_form and payloads.looks_like_json(body) else content_type
+    )
 
 
-def _address_in_query() -> Address:
-    return address_in(request.query_string, request.args, g.actor)
+def _routing_of_request() -> EventEnvelope:
+    return routing_from_query(request.query_string, request.args, g.actor)
 
 
-def address_in(query: bytes, args: MultiDict[str, str], actor: Actor) -> Address:
+def routing_from_query(query: bytes, args: MultiDict[str, str], actor: Actor) -> EventEnvelope:
     """Read an event's tenant, references and subscription from a query string.
 
     ``args`` is the same query string, parsed.
@@ -192,13 +211,15 @@ def address_in(query: bytes, args: MultiDict[str, str], actor: Actor) -> Address
             name = pair.partition(b"=")[0].decode(errors="replace")
             raise InvalidInputError(name, f"{name} must be percent-encoded UTF-8") from None
     refs = payloads.parse_refs(args.getlist("ref"))
-    tenant, _, subscription = read_address(args.get("tenant"), None, args.get("subscription"))
-    return Address(own_tenant(tenant, actor), refs, subscription)
+    tenant, _, subscription = parse_event_envelope(
+        args.get("tenant"), None, args.get("subscription")
+    )
+    return EventEnvelope(resolve_acting_tenant(tenant, actor), refs, subscription)
 
 
 def _content_type() -> str:
     """Return the payload's content type, or fail with 415 if it is not accepted."""
-    value = request.headers.get("Content-Type", payloads.JSON)
+    value = request.headers.get("Content-Type", payloads.JSON_CONTENT_TYPE)
     try:
         payloads.check_content_type(value)
     except InvalidInputError as error:
@@ -208,11 +229,11 @@ def _content_type() -> str:
 
 def _traceparent() -> str | None:
     """Return the ``traceparent`` header. The standard requires ignoring an invalid one."""
-    value = request.headers.get(payloads.HEADER, "")
+    value = request.headers.get(payloads.TRACEPARENT_HEADER, "")
     return value if payloads.is_traceparent(value) else None
 
 
-def _as_json(published: Published) -> shapes.Published:
+def _published_event_json(published: Published) -> shapes.Published:
     return {"id": str(published.id), "duplicate": published.duplicate}
 
 
@@ -221,7 +242,7 @@ def refuse_own_deliveries() -> None:
 
     The status is 403, so the delivery is dead-lettered without retries.
     """
-    names = (runtime().settings.conventions.headers.delivery, USUAL.headers.delivery)
+    names = (runtime().settings.conventions.headers.delivery, DEFAULT_CONVENTIONS.headers.delivery)
     header = next((name for name in names if name in request.headers), names[0])
     delivery_id = parse_id(request.headers.get(header, ""))
     if delivery_id is None:

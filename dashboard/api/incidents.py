@@ -9,9 +9,9 @@ from flask import g, request
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Listed, as_page, read_positions
+from fencepost.dashboard.api.responses import Listed, as_page, decode_pagination
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.incidents import read_incident_filter
 from fencepost.dashboard.ui.names import read_id
@@ -19,12 +19,12 @@ from fencepost.shapes import convert
 
 
 @blueprint.get("/incidents")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.IncidentQuery)
 def list_incidents() -> Listed[shapes.Incident]:
     """List incidents, newest first."""
     scope, cursor_scope = read_incident_filter(request.args)
-    window = read_positions(cursor_scope)
+    window = decode_pagination(cursor_scope)
     page = ops.incidents.list_page(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
@@ -32,15 +32,15 @@ def list_incidents() -> Listed[shapes.Incident]:
 
 
 @blueprint.get("/incidents/<incident_id>")
-@requires("viewer")
+@requires_role("viewer")
 def read_incident(incident_id: str) -> shapes.DetailedIncident:
     """Get an incident with its timeline, and what has become of its events."""
-    story = ops.incidents.read_story(ctx, read_id(incident_id, "incident"))
-    return convert.story_json(story, for_customer=g.actor.is_customer)
+    story = ops.incidents.read_incident_report(ctx, read_id(incident_id, "incident"))
+    return convert.detailed_incident_json(story, for_customer=g.actor.is_customer)
 
 
 @blueprint.post("/incidents/<incident_id>/send-missing")
-@requires("operator")
+@requires_role("operator")
 @accepts()
 def send_missing(incident_id: str, body: dict[str, Any]) -> shapes.SentMissing:
     """Send all that an incident has left missing.
@@ -50,5 +50,5 @@ def send_missing(incident_id: str, body: dict[str, Any]) -> shapes.SentMissing:
     also needs `replays`, and `subscriptions` to resume.
     """
     del body
-    sent = ops.incidents.send_missing(ctx, read_id(incident_id, "incident"))
-    return convert.sent_json(sent.replay, was_resumed=sent.was_resumed)
+    sent = ops.incidents.send_missing_events(ctx, read_id(incident_id, "incident"))
+    return convert.sent_missing_events_json(sent.replay, was_resumed=sent.was_resumed)

@@ -24,12 +24,12 @@ from fencepost import events, shapes
 from fencepost.dashboard.access import cursors
 from fencepost.dashboard.api.requests import accepts
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import runtime
-from fencepost.dashboard.ui.header_parts import read_values
+from fencepost.dashboard.ui.header_parts import read_placeholder_values
 from fencepost.errors import (
     InvalidInputError,
     KeyUnavailableError,
@@ -37,7 +37,7 @@ from fencepost.errors import (
     OverloadedError,
     UndecryptableError,
 )
-from fencepost.expressions.sandbox import Body, Subject
+from fencepost.expressions.sandbox import InputEvent, TransformedBody
 from fencepost.expressions.source import reads_refs
 from fencepost.models import Subscription
 from fencepost.shapes import convert
@@ -45,17 +45,19 @@ from fencepost.store.configuration.subscriptions import find_subscription
 from fencepost.store.history import listen
 from fencepost.store.history.audit import log_action
 from fencepost.store.history.events import read_payload, read_refs
-from fencepost.store.sending.bodies import Trial, try_event
+from fencepost.store.sending.bodies import ExpressionTrial, try_expressions_on_event
 from fencepost.subscriptions import templates
-from fencepost.subscriptions.options import Sending
+from fencepost.subscriptions.options import SendingOptions
 from fencepost.subscriptions.request import request_headers
 from fencepost.subscriptions.spec import read_tenant
 
-AUDIT_SECONDS: Final = 3600
-_FIRST: Final = ""
-_MAX_BYTES: Final = 4_000_000  # a response takes no more events once its payloads exceed this
+AUDIT_INTERVAL_SECONDS: Final = 3600
+_OWNER_NODE_KEY: Final = ""
+_MAX_RESPONSE_BYTES: Final = (
+    4_000_000  # a response takes no more events once its payloads exceed this
+)
 # A response takes no more events once filters and transformations took this long.
-_MAX_SECONDS: Final = 1.0
+_MAX_TRANSFORM_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +73,7 @@ class Cursor:
     others: dict[str, listen.Position] = field(default_factory=dict)
 
 
-class Found(NamedTuple):
+class PolledEvent(NamedTuple):
     """An event with its payload, or the reason it has none. ``source`` identifies its node."""
 
     event: listen.NewEvent
@@ -81,7 +83,7 @@ class Found(NamedTuple):
 
 
 @blueprint.post("/listen/poll")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.ListenRequest)
 def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     """Get the events since the last poll, as the requests that a worker would make of them.
@@ -90,42 +92,42 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     used again after a lost response. Real deliveries are not affected. This reveals payloads, so
     the audit log records the start, and then each hour in which events were read.
     """
-    tenant = own_tenant(read_tenant(body.get("tenant")))
+    tenant = resolve_acting_tenant(read_tenant(body.get("tenant")))
     types = body.get("event_types")
     cursor = _read_cursor(body["cursor"]) if "cursor" in body else Cursor()
-    positions = cursor.others | ({_FIRST: cursor.position} if cursor.position else {})
+    positions = cursor.others | ({_OWNER_NODE_KEY: cursor.position} if cursor.position else {})
     sub = None
     if "subscription" in body:
         sub = find_subscription(connection(), body["subscription"], tenant)
         tenant = sub.tenant
 
-    def read() -> tuple[str, listen.Poll, list[Found]]:
+    def read() -> tuple[str, listen.PolledEvents, list[PolledEvent]]:
         node = current_node()
-        source = _FIRST if node is None or node.is_owner else node.id.hex
+        source = _OWNER_NODE_KEY if node is None or node.is_owner else node.id.hex
         with transaction() as conn:
             start = positions.get(source)
-            poll = listen.read_new(conn, start, sub=sub, tenant=tenant, event_types=types)
+            poll = listen.read_new_events(conn, start, sub=sub, tenant=tenant, event_types=types)
             with_refs = sub is not None and reads_refs(sub.filter, sub.transform)
-            with_refs |= templates.use_refs(_templates_of(sub))
-            return source, poll, _read_contents(conn, poll, source, with_refs=with_refs)
+            with_refs |= templates.needs_event_refs(_header_templates(sub))
+            return source, poll, _read_payloads(conn, poll, source, with_refs=with_refs)
 
     # Poll all nodes, because a tenant may move to any of them.
     polls = fleet.each(read, fleet.fleet().nodes)
     merged = heapq.merge(*(some for *_, some in polls), key=lambda one: one.event.created_at)
-    found = list(islice(merged, listen.PAGE))
+    found = list(islice(merged, listen.MAX_EVENTS_PER_POLL))
     target = str(sub.id) if sub else tenant or "-"
     audited = f"{g.actor.id} {target} {types}"
     audited_at = cursor.audited_at
     now = polls[0][1].start.polled_at
-    if cursor.audited != audited or (found and now - audited_at > AUDIT_SECONDS):
+    if cursor.audited != audited or (found and now - audited_at > AUDIT_INTERVAL_SECONDS):
         audited_at = now
         params = {"event_types": types} if types else None
         with transaction() as conn:
             log_action(conn, actor=str(g.actor), action="listen.poll", target=target, params=params)
-    heard = _prepare(found, sub, tenant)
+    heard = _filter_and_transform_all(found, sub, tenant)
     counts = Counter(one.source for one in found[: len(heard)])
     positions |= {source: poll.after(counts[source]) for source, poll, _ in polls}
-    cursor = Cursor(positions.pop(_FIRST, None), audited, audited_at, positions)
+    cursor = Cursor(positions.pop(_OWNER_NODE_KEY, None), audited, audited_at, positions)
     return {
         "data": heard,
         "cursor": _write_cursor(cursor),
@@ -138,7 +140,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
 def _default_signature() -> dict[str, Any]:
     """Return the signature's fields, header templates and method that a new subscription gets."""
     conventions = runtime().settings.conventions
-    fields = conventions.inherit_signature({})
+    fields = conventions.fill_signature_defaults({})
     if conventions.header_templates:
         fields["header_templates"] = conventions.header_templates
     if conventions.http_method != "POST":
@@ -146,33 +148,33 @@ def _default_signature() -> dict[str, Any]:
     return fields
 
 
-def _templates_of(sub: Subscription | None) -> Sequence[str]:
+def _header_templates(sub: Subscription | None) -> Sequence[str]:
     return (sub or runtime().settings.conventions).header_templates
 
 
-def _signer() -> URLSafeSerializer:
+def _cursor_signer() -> URLSafeSerializer:
     return URLSafeSerializer(runtime().secret, salt="listen")
 
 
 def _write_cursor(cursor: Cursor) -> str:
-    text = str(_signer().dumps(msgspec.to_builtins(cursor)))
-    return text if g.actor.tenant is None else cursors.hide(runtime().secret, text)
+    text = str(_cursor_signer().dumps(msgspec.to_builtins(cursor)))
+    return text if g.actor.tenant is None else cursors.encrypt_cursor(runtime().secret, text)
 
 
 def _read_cursor(text: str) -> Cursor:
-    text = cursors.show(runtime().secret, text)
+    text = cursors.decrypt_cursor(runtime().secret, text)
     try:
-        return msgspec.convert(_signer().loads(text), Cursor, str_keys=True)
+        return msgspec.convert(_cursor_signer().loads(text), Cursor, str_keys=True)
     except (BadData, msgspec.ValidationError):
         message = "The cursor is not from this installation; start without it."
         raise InvalidInputError("cursor", message) from None
 
 
-def _read_contents(
-    conn: Connection[Any], poll: listen.Poll, source: str, *, with_refs: bool
-) -> list[Found]:
+def _read_payloads(
+    conn: Connection[Any], poll: listen.PolledEvents, source: str, *, with_refs: bool
+) -> list[PolledEvent]:
     """Load the polled events' payloads, up to the size limit. An unreadable one gets a reason."""
-    found: list[Found] = []
+    found: list[PolledEvent] = []
     size = 0
     keyring = runtime().keyring
     for event in poll.events:
@@ -190,40 +192,44 @@ def _read_contents(
                 break  # return the events so far; the next poll reports the missing key
             why = "" if g.actor.tenant else f": {error}"
             raise KeyUnavailableError(f"The key of event {event.id} is missing{why}") from error
-        found.append(Found(event, payload, source, refs))
+        found.append(PolledEvent(event, payload, source, refs))
         size += len(payload)
-        if size > _MAX_BYTES:
+        if size > _MAX_RESPONSE_BYTES:
             break
     return found
 
 
-def _prepare(
-    found: Sequence[Found], sub: Subscription | None, tenant: str | None
+def _filter_and_transform_all(
+    found: Sequence[PolledEvent], sub: Subscription | None, tenant: str | None
 ) -> list[shapes.HeardEvent]:
     """Filter and transform events until the time limit. The rest are left to the next poll."""
     heard: list[shapes.HeardEvent] = []
-    deadline = time.monotonic() + _MAX_SECONDS
+    deadline = time.monotonic() + _MAX_TRANSFORM_SECONDS
     for event, payload, _, refs in found:
         about = event.id, event.event_type, event.created_at
         if isinstance(payload, str):
-            trial = Trial(*about, "not_tried", payload)
+            trial = ExpressionTrial(*about, "not_tried", payload)
             body = None
         else:
-            trial = _try(event, payload, refs, sub) if sub else Trial(*about, "sent")
+            trial = (
+                _filter_and_transform_one(event, payload, refs, sub)
+                if sub
+                else ExpressionTrial(*about, "sent")
+            )
             if trial.outcome == "not_tried":
                 if heard:
                     break
                 raise OverloadedError(f"Expressions cannot be evaluated now: {trial.message}")
-            body = trial.body or Body(event.content_type, payload)
+            body = trial.body or TransformedBody(event.content_type, payload)
         body = body if trial.outcome == "sent" else None
         heard.append(
             convert.to_shape(
                 shapes.HeardEvent,
                 trial,
                 published_at=event.created_at,
-                body=body and convert.body_json(body),
-                headers=_headers(event, body, sub, tenant) if body else {},
-                header_parts=_header_parts(event, refs, sub, tenant),
+                body=body and convert.request_body_json(body),
+                headers=_webhook_headers(event, body, sub, tenant) if body else {},
+                header_parts=_header_template_values(event, refs, sub, tenant),
             )
         )
         if time.monotonic() > deadline:
@@ -231,39 +237,41 @@ def _prepare(
     return heard
 
 
-def _try(
+def _filter_and_transform_one(
     event: listen.NewEvent, payload: bytes, refs: Mapping[str, str], sub: Subscription
-) -> Trial:
+) -> ExpressionTrial:
     to_tenant = sub.tenant not in (None, events.EVERY_TENANT)
-    type_ = runtime().settings.conventions.sent_type(event.event_type, to_tenant=to_tenant)
-    trial = try_event(
-        Subject(event.id, type_, event.tenant, event.created_at, payload, refs),
+    type_ = runtime().settings.conventions.event_type_as_sent(event.event_type, to_tenant=to_tenant)
+    trial = try_expressions_on_event(
+        InputEvent(event.id, type_, event.tenant, event.created_at, payload, refs),
         replace(sub, filter=None) if event.is_for_one else sub,
         owner=sub.tenant or str(sub.id),
     )
     return replace(trial, event_type=event.event_type)
 
 
-def _header_parts(
+def _header_template_values(
     event: listen.NewEvent, refs: Mapping[str, str], sub: Subscription | None, tenant: str | None
 ) -> dict[str, str]:
     to_tenant = tenant not in (None, events.EVERY_TENANT)
-    return read_values(
-        _templates_of(sub),
+    return read_placeholder_values(
+        _header_templates(sub),
         event_id=event.id,
-        sent_type=runtime().settings.conventions.sent_type(event.event_type, to_tenant=to_tenant),
+        sent_type=runtime().settings.conventions.event_type_as_sent(
+            event.event_type, to_tenant=to_tenant
+        ),
         tenant=event.tenant,
         refs=refs,
         delivery_id=uuid4(),
     )
 
 
-def _headers(
-    event: listen.NewEvent, body: Body, sub: Subscription | None, tenant: str | None
+def _webhook_headers(
+    event: listen.NewEvent, body: TransformedBody, sub: Subscription | None, tenant: str | None
 ) -> dict[str, str]:
     """Return the headers that a first attempt would have, with a made-up delivery id."""
     headers = request_headers(
-        sub or Sending(),
+        sub or SendingOptions(),
         runtime().settings.conventions,
         content_type=body.content_type,
         event_id=str(event.id),

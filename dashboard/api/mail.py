@@ -9,25 +9,25 @@ from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts
 from fencepost.dashboard.api.responses import Created, location
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.names import read_id
 from fencepost.shapes import convert
 
 
 @blueprint.post("/mail/tests")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.NewTestMail)
 def send_test_mail(body: dict[str, Any]) -> Created[shapes.TestMail]:
     """Queue a test message. A worker that has a mail server tries it once, within seconds."""
-    message = ops.mail.send_test(ctx, body["recipient"])
+    message = ops.mail.queue_test_mail(ctx, body["recipient"])
     shown = convert.to_shape(shapes.TestMail, message)
     return shown, 201, location(f"/api/v1/mail/tests/{message.id}")
 
 
 @blueprint.get("/mail/tests/<mail_id>")
-@requires("admin")
+@requires_role("admin")
 def read_test_mail(mail_id: str) -> shapes.TestMail:
     """Get what has become of a test message."""
-    message = ops.mail.read_test(ctx, read_id(mail_id, "test message"))
+    message = ops.mail.read_test_mail_status(ctx, read_id(mail_id, "test message"))
     return convert.to_shape(shapes.TestMail, message)

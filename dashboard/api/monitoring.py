@@ -11,54 +11,54 @@ from psycopg import Connection
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import takes
-from fencepost.dashboard.api.responses import Listed, as_page, read_positions
+from fencepost.dashboard.api.responses import Listed, as_page, decode_pagination
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import Role, requires
+from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import PREVIEW_TIMEOUT, connection, transaction
+from fencepost.dashboard.db.database import ONE_OFF_QUERY_TIMEOUT, connection, transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import revealing
-from fencepost.dashboard.ui.periods import first_step, step_of
-from fencepost.deliveries.filters import ActionFilter, DeliveryFilter
+from fencepost.dashboard.ui.periods import choose_step_size, first_step_start
+from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
 from fencepost.stats.figures import TimeSeries
-from fencepost.store.each_node import Each, each_of
+from fencepost.store.each_node import EachNodeReader, sequential_node_reader
 from fencepost.store.health import alerts
-from fencepost.store.lists import read_clock
-from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.lists import read_database_time
+from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.store.statistics import figures
 
 
 @blueprint.get("/stats")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.StatsQuery)
 def read_stats() -> shapes.Stats:
     """Get counts by state, durations and failure rates."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
-    tenant = _one_tenant(query)
-    with transaction(timeout=PREVIEW_TIMEOUT, conn=runtime().replica.connection()) as conn:
-        window = figures.read_window(conn, query.since, query.until)
-        stats = figures.add_up_stats(_nodes(conn, tenant), window, sub, tenant)
+    tenant = _requested_tenant(query)
+    with transaction(timeout=ONE_OFF_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
+        window = figures.resolve_time_window(conn, query.since, query.until)
+        stats = figures.add_up_stats(_node_query_runner(conn, tenant), window, sub, tenant)
     return convert.stats_json(stats, tenant=tenant)
 
 
 @blueprint.get("/stats/steps")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.StatsQuery)
 def read_steps() -> shapes.TimeSeries:
     """Get statistics as a time series of up to 60 steps, each at least a minute long."""
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
-    tenant = _one_tenant(query)
-    with transaction(timeout=PREVIEW_TIMEOUT, conn=runtime().replica.connection()) as conn:
-        window = figures.read_window(conn, query.since, query.until)
-        step = step_of(window)
-        begins_at = first_step(window, step)
-        parts = _nodes(conn, tenant)(
-            lambda node: figures.read_series(
+    tenant = _requested_tenant(query)
+    with transaction(timeout=ONE_OFF_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
+        window = figures.resolve_time_window(conn, query.since, query.until)
+        step = choose_step_size(window)
+        begins_at = first_step_start(window, step)
+        parts = _node_query_runner(conn, tenant)(
+            lambda node: figures.read_time_series(
                 node, window, step, sub, begins_at=begins_at, tenant=tenant
             )
         )
@@ -66,16 +66,16 @@ def read_steps() -> shapes.TimeSeries:
     return convert.series_json(series, window, step=step, sub=sub, tenant=tenant)
 
 
-def _nodes(conn: Connection[Any], tenant: str | None) -> Each:
+def _node_query_runner(conn: Connection[Any], tenant: str | None) -> EachNodeReader:
     """Return a runner that reads from each node with the longer timeout, or just from ``conn``."""
     return (
-        ops.statistics.on_nodes(ctx, tenant, timeout=PREVIEW_TIMEOUT)
+        ops.statistics.make_node_query_runner(ctx, tenant, timeout=ONE_OFF_QUERY_TIMEOUT)
         if fleet.fleet()
-        else each_of(conn)
+        else sequential_node_reader(conn)
     )
 
 
-def _one_tenant(query: DeliveryFilter) -> str | None:
+def _requested_tenant(query: DeliveryFilter) -> str | None:
     if len(query.tenant) > 1:
         raise InvalidInputError("tenant", "tenant is given too often")
     tenant: str | None = next(iter(query.tenant), g.actor.tenant)
@@ -83,50 +83,53 @@ def _one_tenant(query: DeliveryFilter) -> str | None:
 
 
 @blueprint.get("/workers")
-@requires("viewer")
+@requires_role("viewer")
 def list_workers() -> shapes.Workers:
     """List workers seen in the last few days and the latest fenced writes."""
-    found = ops.workers.read_workers(ctx, read_clock(connection()))
+    found = ops.workers.read_workers(ctx, read_database_time(connection()))
     return {
         "data": [
             convert.worker_json(row, health=health, node=node) for row, health, node in found.rows
         ],
         "fenced": [
-            {"delivery_id": str(each.delivery_id), **convert.fenced_json(each)}
+            {"delivery_id": str(each.delivery_id), **convert.fenced_write_json(each)}
             for each in found.fenced
         ],
     }
 
 
 @blueprint.get("/alerts")
-@requires("viewer")
+@requires_role("viewer")
 def list_alerts() -> shapes.Alerts:
     """List open and recently closed alerts."""
     return {
-        "data": [convert.alert_json(each) for each in ops.statistics.read(ctx, alerts.list_alerts)]
+        "data": [
+            convert.alert_json(each)
+            for each in ops.statistics.run_merged_query(ctx, alerts.list_alerts)
+        ]
     }
 
 
 @blueprint.get("/audit")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.ActionQuery)
 def list_audit() -> Listed[shapes.Action]:
     """List audit log entries, newest first. Admins also see client addresses."""
     also = ("limit", "after", "before")
-    scope = ActionFilter.from_params(request.args.to_dict(flat=False), also=also)
-    window = read_positions(scope.fingerprint())
-    page = ops.audit.list_logged(
+    scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), also=also)
+    window = decode_pagination(scope.fingerprint())
+    page = ops.audit.list_audit_entries(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
-    to_json = partial(convert.action_json, with_address=g.actor.role.may(Role.ADMIN))
+    to_json = partial(convert.audit_entry_json, with_address=g.actor.role.may(Role.ADMIN))
     return as_page(page, lambda each: to_json(each.row, node=each.node), scope=scope.fingerprint())
 
 
 @blueprint.get("/keys")
-@requires("viewer")
+@requires_role("viewer")
 def list_keys() -> shapes.Keys:
     """List this server's encryption key ids and the deliveries waiting for a key."""
-    waiting = ops.statistics.read(ctx, read_keyless)
+    waiting = ops.statistics.run_merged_query(ctx, read_missing_keys)
     return {
         "data": revealing.list_keys(),
         "unavailable": revealing.list_kms_errors(),

@@ -5,13 +5,13 @@ from __future__ import annotations
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.store.fleet.nodes import NodeHealth
 
 
 @blueprint.get("/nodes")
-@requires("viewer")
+@requires_role("viewer")
 def list_nodes() -> shapes.Nodes:
     """List the nodes of a fleet with their health, the owner first. A single database has none."""
     return {"data": [_as_json(each) for each in ops.nodes.read_health(ctx)]}
@@ -27,7 +27,7 @@ def _as_json(health: NodeHealth) -> shapes.Node:
         "workers": status.workers if status else None,
         "copy_age_seconds": status.mark_age if status else None,
         "problems": [
-            {"code": str(problem), "detail": words, "advice": ops.nodes.ADVICE[problem]}
+            {"code": str(problem), "detail": words, "advice": ops.nodes.ADVICE_BY_PROBLEM[problem]}
             for problem, words in health.problems.items()
         ],
     }

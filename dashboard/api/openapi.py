@@ -17,21 +17,26 @@ from werkzeug.routing import Rule
 from fencepost import __version__, events
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.access import customers
-from fencepost.dashboard.api.errors import CODES, MEDIA_TYPE, title_of
-from fencepost.dashboard.api.requests import parameters_of
-from fencepost.dashboard.api.responses import responses_of
-from fencepost.dashboard.api.schemas import Document, Schemas, description_of, for_generators
-from fencepost.dashboard.auth import PUBLIC, declared_role, public
+from fencepost.dashboard.api.errors import ERROR_CODES_BY_STATUS, MEDIA_TYPE, title_for_status
+from fencepost.dashboard.api.requests import declared_query_parameters
+from fencepost.dashboard.api.responses import declared_responses
+from fencepost.dashboard.api.schemas import (
+    Document,
+    SchemaRegistry,
+    adapt_for_code_generators,
+    field_description,
+)
+from fencepost.dashboard.auth import PUBLIC_ROLE, declared_role, public
 from fencepost.dashboard.runtime import runtime
 from fencepost.shapes import EventType, Fault, Id, Number, TenantId
 
 View = Callable[..., Any]
 
-_JSON: Final = "application/json"
-_FOR_OPERATORS: Final = " Create a token with `fencepost token create`."
+_JSON_MEDIA_TYPE: Final = "application/json"
+_AUTHENTICATION_HINT: Final = " Create a token with `fencepost token create`."
 _INTRODUCTION: Final = f"""\
 All routes except `/healthz`, `/readyz`, public keys and this document require
-`Authorization: Bearer <token>`.{_FOR_OPERATORS} A token's role determines what it can do.
+`Authorization: Bearer <token>`.{_AUTHENTICATION_HINT} A token's role determines what it can do.
 
 **Errors** are RFC 9457 problem documents with a stable `code` and a human-readable `detail`.
 After a 429 or 503 nothing was changed, and `Retry-After` has the number of seconds to wait.
@@ -44,21 +49,21 @@ After a 429 or 503 nothing was changed, and `Retry-After` has the number of seco
 lists their names, or is `*` for a token that is bound to a tenant. Likewise,
 `Fencepost-Not-In-Force` names the nodes on which an edit that was saved is not in force yet.
 """
-_HEADERS: Final[Mapping[int, Document]] = {
+_RESPONSE_HEADERS_BY_STATUS: Final[Mapping[int, Document]] = {
     201: {"Location": ("URL of the new resource", {"type": "string", "format": "uri-reference"})},
     401: {"WWW-Authenticate": ("the scheme to use", {"type": "string"})},
     429: {"Retry-After": ("seconds to wait", {"type": "integer", "minimum": 0})},
     503: {"Retry-After": ("seconds to wait", {"type": "integer", "minimum": 0})},
 }
-_PATH_TYPES: Final[Mapping[str, Any]] = {
+_PATH_PARAMETER_TYPES: Final[Mapping[str, Any]] = {
     "source": str,
     "event_type": EventType,
     "number": Number,
     "tenant": TenantId,
 }
-_PATH_ALIASES: Final = {"event_id": "event", "event_type": "event"}
+_PATH_PARAMETER_ALIASES: Final = {"event_id": "event", "event_type": "event"}
 """OpenAPI treats paths that differ only in parameter names as one, so they must share a name."""
-_TAGS: Final = {
+_OPERATIONS_BY_TAG: Final = {
     "exchanges": {"read_attempt", "reveal_payload", "reveal_transformed_body"},
     "health": {"healthz", "metrics", "readyz"},
     "ingest": {"publish_event", "publish_batch"},
@@ -70,10 +75,13 @@ _TAGS: Final = {
 
 _RequestKey = Annotated[
     str,
-    msgspec.Meta(description="for a day, a repeat gets the first answer again", pattern=events.KEY),
+    msgspec.Meta(
+        description="for a day, a repeat gets the first answer again",
+        pattern=events.IDEMPOTENCY_KEY_PATTERN,
+    ),
 ]
 
-_PLACEHOLDER: Final = re.compile(r"<(?:\w+:)?(\w+)>")
+_PATH_PARAMETER_PATTERN: Final = re.compile(r"<(?:\w+:)?(\w+)>")
 
 blueprint = Blueprint("openapi", __name__)
 
@@ -83,14 +91,14 @@ def describe_api(app: Flask) -> Document:
     """Build the OpenAPI document. Cached because it takes about 0.1 s."""
     paths: dict[str, Document] = {}
     tags: set[str] = set()
-    schemas = Schemas()
-    rules = filter(is_for_programs, app.url_map.iter_rules())
+    schemas = SchemaRegistry()
+    rules = filter(is_documented_route, app.url_map.iter_rules())
     for rule in sorted(rules, key=lambda rule: rule.rule):
         view = app.view_functions[rule.endpoint]
-        tags.add(_tag(rule, view))
-        path = paths.setdefault(_PLACEHOLDER.sub(_in_braces, rule.rule), {})
+        tags.add(_operation_tag(rule, view))
+        path = paths.setdefault(_PATH_PARAMETER_PATTERN.sub(_to_openapi_placeholder, rule.rule), {})
         for method in (rule.methods or set()) - {"HEAD", "OPTIONS"}:
-            path[method.lower()] = _operation(rule, view, schemas)
+            path[method.lower()] = _describe_operation(rule, view, schemas)
     return {
         "openapi": "3.1.0",
         "info": {"title": "Fencepost", "version": __version__, "description": _INTRODUCTION},
@@ -100,70 +108,79 @@ def describe_api(app: Flask) -> Document:
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            "responses": {code: _problem(status, schemas) for status, code in CODES.items()},
+            "responses": {
+                code: _describe_error_response(status, schemas)
+                for status, code in ERROR_CODES_BY_STATUS.items()
+            },
             "schemas": schemas.components,
         },
     }
 
 
-def is_for_programs(rule: Rule) -> bool:
+def is_documented_route(rule: Rule) -> bool:
     """Return whether a route belongs in the document, as opposed to being a page."""
     return rule.endpoint.partition(".")[0] in {"api", "health", "openapi"}
 
 
-def _operation(rule: Rule, view: View, schemas: Schemas) -> Document:
+def _describe_operation(rule: Rule, view: View, schemas: SchemaRegistry) -> Document:
     role = declared_role(view)
     summary, _, more = (inspect.getdoc(view) or "").replace("``", "`").partition("\n")
-    also = " Customers may use it." if rule.endpoint in customers.ROUTES else ""
-    needs = "" if role == PUBLIC else f"\n\nNeeds the role {role}.{also}"
+    also = " Customers may use it." if rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE else ""
+    needs = "" if role == PUBLIC_ROLE else f"\n\nNeeds the role {role}.{also}"
     operation: Document = {
         "operationId": view.__name__,
-        "tags": [_tag(rule, view)],
+        "tags": [_operation_tag(rule, view)],
         "summary": summary.rstrip("."),
         "description": f"{more.strip()}{needs}".strip(),
-        "parameters": [*_path_parameters(rule), *_query(view), *_headers_sent(rule, view)],
+        "parameters": [
+            *_path_parameters(rule),
+            *_query_parameters(view),
+            *_header_parameters(rule, view),
+        ],
     }
-    if role == PUBLIC:
+    if role == PUBLIC_ROLE:
         operation["security"] = []
-    if body := _body(view, schemas):
+    if body := _describe_request_body(view, schemas):
         operation["requestBody"] = body
     answers = {
-        each.status: _response(each.status, each.shape, schemas) for each in responses_of(view)
+        each.status: _describe_response(each.status, each.shape, schemas)
+        for each in declared_responses(view)
     }
-    problems = _problems(rule, view, schemas, has_body=bool(body))
+    problems = _error_responses_by_status(rule, view, schemas, has_body=bool(body))
     responses = {**problems, **answers}
     operation["responses"] = {str(status): responses[status] for status in sorted(responses)}
     return operation
 
 
-def _tag(rule: Rule, view: View) -> str:
+def _operation_tag(rule: Rule, view: View) -> str:
     resource = rule.rule.removeprefix("/api/v1").split("/")[1]
     return next(
-        (tag for tag, names in _TAGS.items() if names & {resource, view.__name__}), resource
+        (tag for tag, names in _OPERATIONS_BY_TAG.items() if names & {resource, view.__name__}),
+        resource,
     )
 
 
-def _in_braces(match: re.Match[str]) -> str:
-    return f"{{{_PATH_ALIASES.get(match[1], match[1])}}}"
+def _to_openapi_placeholder(match: re.Match[str]) -> str:
+    return f"{{{_PATH_PARAMETER_ALIASES.get(match[1], match[1])}}}"
 
 
 def _path_parameters(rule: Rule) -> Iterator[Document]:
-    for name in _PLACEHOLDER.findall(rule.rule):
-        schema = msgspec.json.schema(Id if name.endswith("_id") else _PATH_TYPES[name])
+    for name in _PATH_PARAMETER_PATTERN.findall(rule.rule):
+        schema = msgspec.json.schema(Id if name.endswith("_id") else _PATH_PARAMETER_TYPES[name])
         yield {
-            "name": _PATH_ALIASES.get(name, name),
+            "name": _PATH_PARAMETER_ALIASES.get(name, name),
             "in": "path",
             "required": True,
-            "description": description_of("", name, schema),
+            "description": field_description("", name, schema),
             "schema": schema,
         }
 
 
-def _query(view: View) -> Iterator[Document]:
+def _query_parameters(view: View) -> Iterator[Document]:
     shape = getattr(view, "query_shape", dict).__name__
-    for parameter in parameters_of(view).values():
+    for parameter in declared_query_parameters(view).values():
         schema = deepcopy(dict(parameter.schema))
-        described = {"description": description_of(shape, parameter.name, schema)}
+        described = {"description": field_description(shape, parameter.name, schema)}
         schema.pop("description", None)
         if parameter.is_repeatable:  # document only the array form, which covers a single value
             (schema,) = (each for each in schema["anyOf"] if each["type"] == "array")
@@ -173,12 +190,16 @@ def _query(view: View) -> Iterator[Document]:
             "in": "query",
             **required,
             **described,
-            "schema": for_generators(schema, is_request=True),
+            "schema": adapt_for_code_generators(schema, is_request=True),
         }
 
 
-def _headers_sent(rule: Rule, view: View) -> Iterator[Document]:
-    key = {idempotency.HEADER: _RequestKey} if rule.endpoint in idempotency.CREATING else {}
+def _header_parameters(rule: Rule, view: View) -> Iterator[Document]:
+    key = (
+        {idempotency.HEADER: _RequestKey}
+        if rule.endpoint in idempotency.ROUTES_ACCEPTING_KEY
+        else {}
+    )
     for name, shape in getattr(view, "headers_read", key).items():
         schema = msgspec.json.schema(shape)
         yield {
@@ -189,55 +210,70 @@ def _headers_sent(rule: Rule, view: View) -> Iterator[Document]:
         }
 
 
-def _body(view: View, schemas: Schemas) -> Document | None:
+def _describe_request_body(view: View, schemas: SchemaRegistry) -> Document | None:
     if (content := getattr(view, "body_media", None)) is not None:
-        media = {name: {"schema": schemas.refer(shape)} for name, shape in content.items()}
+        media = {
+            name: {"schema": schemas.register_and_get_ref(shape)} for name, shape in content.items()
+        }
         return {"required": True, "content": media}
     if (shape := getattr(view, "body_shape", None)) is not None:
-        schema = schemas.refer(shape, is_closed=True)
-        return {"required": bool(shape.__required_keys__), "content": {_JSON: {"schema": schema}}}
+        schema = schemas.register_and_get_ref(shape, is_closed=True)
+        return {
+            "required": bool(shape.__required_keys__),
+            "content": {_JSON_MEDIA_TYPE: {"schema": schema}},
+        }
     return None
 
 
-def _response(status: int, shape: Any, schemas: Schemas) -> Document:  # noqa: ANN401  # any type
-    answer: Document = {"description": title_of(status), **_headers(status)}
+def _describe_response(status: int, shape: Any, schemas: SchemaRegistry) -> Document:  # noqa: ANN401  # any type
+    answer: Document = {
+        "description": title_for_status(status),
+        **_describe_response_headers(status),
+    }
     if shape is not None:
-        answer["content"] = {_JSON: {"schema": schemas.refer(shape)}}
+        answer["content"] = {_JSON_MEDIA_TYPE: {"schema": schemas.register_and_get_ref(shape)}}
     elif status != HTTPStatus.NO_CONTENT:
         answer["content"] = {"text/plain": {"schema": {"type": "string"}}}
     return answer
 
 
-def _problem(status: int, schemas: Schemas) -> Document:
-    content = {MEDIA_TYPE: {"schema": schemas.refer(Fault)}}
-    return {"description": title_of(status), **_headers(status), "content": content}
+def _describe_error_response(status: int, schemas: SchemaRegistry) -> Document:
+    content = {MEDIA_TYPE: {"schema": schemas.register_and_get_ref(Fault)}}
+    return {
+        "description": title_for_status(status),
+        **_describe_response_headers(status),
+        "content": content,
+    }
 
 
-def _headers(status: int) -> Document:
+def _describe_response_headers(status: int) -> Document:
     headers = {
         name: {"description": text, "required": True, "schema": schema}
-        for name, (text, schema) in _HEADERS.get(status, {}).items()
+        for name, (text, schema) in _RESPONSE_HEADERS_BY_STATUS.get(status, {}).items()
     }
     return {"headers": headers} if headers else {}
 
 
-def _problems(
-    rule: Rule, view: View, schemas: Schemas, *, has_body: bool
+def _error_responses_by_status(
+    rule: Rule, view: View, schemas: SchemaRegistry, *, has_body: bool
 ) -> Mapping[int, Document]:
     """Describe a route's error responses by status."""
     role = declared_role(view)
     if not rule.endpoint.startswith("api."):
         # /openapi.json is public, but still lists 401 and 503, because clients generated from
         # released versions refer to those responses.
-        refusals = () if role == PUBLIC and view is not read_document else (401, 503)
-        return {status: _response(status, None, schemas) for status in refusals}
-    statuses = [400, 422, 503] if role == PUBLIC else [400, 401, 403, 422, 429, 503]
+        refusals = () if role == PUBLIC_ROLE and view is not read_document else (401, 503)
+        return {status: _describe_response(status, None, schemas) for status in refusals}
+    statuses = [400, 422, 503] if role == PUBLIC_ROLE else [400, 401, 403, 422, 429, 503]
     fields = getattr(getattr(view, "body_shape", None), "__annotations__", ())
     if rule.arguments or "subscription" in fields:
         statuses += [404]
     if has_body:
         statuses += [408, 409, 413, 415]
-    return {status: {"$ref": f"#/components/responses/{CODES[status]}"} for status in statuses}
+    return {
+        status: {"$ref": f"#/components/responses/{ERROR_CODES_BY_STATUS[status]}"}
+        for status in statuses
+    }
 
 
 @blueprint.get("/openapi.json")
@@ -247,6 +283,8 @@ def read_document() -> Response:
     document = {**describe_api(current_app), "servers": [{"url": request.script_root or "/"}]}
     # Customers read the document, so omit Fencepost's name and operator details.
     if runtime().settings.conventions.has_own_name:
-        introduction = _INTRODUCTION.replace(_FOR_OPERATORS, "").partition("\n**In a fleet")[0]
+        introduction = _INTRODUCTION.replace(_AUTHENTICATION_HINT, "").partition("\n**In a fleet")[
+            0
+        ]
         document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}
     return jsonify(document)

@@ -23,8 +23,8 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import with_ids_as_text
 from fencepost.shapes import DEFAULT_LIMIT, MAX_CURSOR, MAX_LIMIT
 
-SILENCE_SECONDS: Final = 10  # longest pause while a body is being received
-TOTAL_SECONDS: Final = 120  # for the whole body
+BODY_IDLE_TIMEOUT_SECONDS: Final = 10  # longest pause while a body is being received
+BODY_TIMEOUT_SECONDS: Final = 120  # for the whole body
 MAX_BODY_BYTES: Final = 65_536  # for JSON bodies other than payloads
 
 View = TypeVar("View", bound=Callable[..., Any])
@@ -32,12 +32,12 @@ View = TypeVar("View", bound=Callable[..., Any])
 _MAX_DOCUMENTS_BYTES: Final = 2_000_000
 _CHUNK_BYTES: Final = 65_536
 _UNCOMPRESSED_ENCODINGS: Final = frozenset({"", "identity"})
-_MAX_DIGITS: Final = 20  # of a bigint, with its sign
-_JSON: Final = "application/json"
-_NAMES: Final = re.compile(r"\.(\w+)")  # in a path such as `$.filter.state[0]`
+_MAX_INTEGER_DIGITS: Final = 20  # of a bigint, with its sign
+_JSON_MEDIA_TYPE: Final = "application/json"
+_FIELD_NAME_PATTERN: Final = re.compile(r"\.(\w+)")  # in a path such as `$.filter.state[0]`
 
 
-def carries(
+def declare_raw_body(
     media: Mapping[str, Any], *, headers: Mapping[str, Any] | None = None
 ) -> Callable[[View], View]:
     """Document a raw body for OpenAPI. The arguments map media types and headers to shapes."""
@@ -61,7 +61,7 @@ def read_body(limit: int) -> bytes:
         raise ProblemError(415, message, field="Content-Encoding")
     announced = request.content_length
     if announced is not None and announced > limit:
-        raise _too_large(limit)
+        raise _body_too_large_error(limit)
     # The extra byte distinguishes an oversized body from one that fits exactly.
     request.max_content_length = limit + 1
     try:
@@ -80,22 +80,22 @@ def _read_stream(stream: IO[bytes], limit: int) -> bytes:
     body = bytearray()
     try:
         if connection is not None:
-            connection.settimeout(SILENCE_SECONDS)
+            connection.settimeout(BODY_IDLE_TIMEOUT_SECONDS)
         while len(body) <= limit and (
-            chunk := _next(stream, min(_CHUNK_BYTES, limit + 1 - len(body)))
+            chunk := _read_chunk(stream, min(_CHUNK_BYTES, limit + 1 - len(body)))
         ):
             body += chunk
-            if time.monotonic() - started > TOTAL_SECONDS:
+            if time.monotonic() - started > BODY_TIMEOUT_SECONDS:
                 raise TimeoutError
     finally:
         if connection is not None:
             connection.settimeout(None)
     if len(body) > limit:
-        raise _too_large(limit)
+        raise _body_too_large_error(limit)
     return bytes(body)
 
 
-def _next(stream: IO[bytes], size: int) -> bytes:
+def _read_chunk(stream: IO[bytes], size: int) -> bytes:
     try:
         return stream.read(size)
     except ClientDisconnected as error:  # Werkzeug wraps every OSError in this
@@ -108,7 +108,7 @@ def _next(stream: IO[bytes], size: int) -> bytes:
         raise _broken_body_error() from None
 
 
-def _too_large(limit: int) -> ProblemError:
+def _body_too_large_error(limit: int) -> ProblemError:
     return ProblemError(413, f"The body is larger than the {limit} bytes that are accepted.")
 
 
@@ -120,11 +120,11 @@ def _broken_body_error() -> ProblemError:
 # JSON bodies
 
 
-class Nothing(TypedDict):
+class EmptyBody(TypedDict):
     """An empty object, or no body at all."""
 
 
-def accepts(shape: type[Any] = Nothing, *, validate: bool = True) -> Callable[[View], View]:
+def accepts(shape: type[Any] = EmptyBody, *, validate: bool = True) -> Callable[[View], View]:
     """Parse the JSON body as the ``TypedDict`` ``shape`` and pass it to the view as ``body``.
 
     The body is optional if no field is required. Use ``validate=False`` if the view validates it.
@@ -134,7 +134,11 @@ def accepts(shape: type[Any] = Nothing, *, validate: bool = True) -> Callable[[V
     def decorate(view: View) -> View:
         @wraps(view)
         def reading(**arguments: object) -> object:
-            body = read_fields(shape) if validate else read_object(is_optional=not required)
+            body = (
+                read_validated_body(shape)
+                if validate
+                else read_json_object(is_optional=not required)
+            )
             # Keep a copy for the idempotency fingerprint, because the view may change the body.
             g.fields_sent = dict(body)
             return view(body=body, **arguments)
@@ -145,10 +149,12 @@ def accepts(shape: type[Any] = Nothing, *, validate: bool = True) -> Callable[[V
     return decorate
 
 
-def read_fields(shape: type[Any]) -> dict[str, Any]:
+def read_validated_body(shape: type[Any]) -> dict[str, Any]:
     """Read the body and validate it against ``shape``, rejecting unknown fields."""
     required: frozenset[str] = shape.__required_keys__
-    body = read_object(is_optional=not required, has_documents="schema" in shape.__annotations__)
+    body = read_json_object(
+        is_optional=not required, has_documents="schema" in shape.__annotations__
+    )
     for name in body:
         if name not in required | shape.__optional_keys__:
             raise InvalidInputError(name, f"There is no field {name[:60]!r} here.")
@@ -158,26 +164,26 @@ def read_fields(shape: type[Any]) -> dict[str, Any]:
         msgspec.convert(body, shape)
     except msgspec.ValidationError as error:
         message, _, path = str(error).partition(" - at ")
-        name = _NAMES.findall(path)[-1]
+        name = _FIELD_NAME_PATTERN.findall(path)[-1]
         raise InvalidInputError(name, f"{name}: {message[0].lower()}{message[1:]}.") from None
     except UnicodeEncodeError:
-        raise _unparsable("Text must not contain an unpaired surrogate.") from None
+        raise _invalid_json_error("Text must not contain an unpaired surrogate.") from None
     return body
 
 
-def read_object(*, is_optional: bool = False, has_documents: bool = False) -> dict[str, Any]:
+def read_json_object(*, is_optional: bool = False, has_documents: bool = False) -> dict[str, Any]:
     """Read the body as a JSON object. If ``is_optional``, an empty body means ``{}``."""
     data = read_body(_MAX_DOCUMENTS_BYTES if has_documents else MAX_BODY_BYTES)
     if not data and is_optional:
         return {}
     charset = request.mimetype_params.get("charset", "utf-8").lower()
-    if request.mimetype != _JSON or charset not in {"utf-8", "utf8"}:
+    if request.mimetype != _JSON_MEDIA_TYPE or charset not in {"utf-8", "utf8"}:
         message = "Send a JSON object as Content-Type: application/json."
         raise ProblemError(415, message, field="Content-Type")
-    return with_ids_as_text(parse_object(data, has_documents=has_documents))
+    return with_ids_as_text(parse_json_object(data, has_documents=has_documents))
 
 
-def parse_object(data: bytes, *, has_documents: bool = False) -> dict[str, Any]:
+def parse_json_object(data: bytes, *, has_documents: bool = False) -> dict[str, Any]:
     """Parse a UTF-8 JSON object, rejecting duplicate keys and text that cannot be stored.
 
     ``has_documents`` is for bodies that embed JSON documents such as schemas: numbers keep their
@@ -186,26 +192,26 @@ def parse_object(data: bytes, *, has_documents: bool = False) -> dict[str, Any]:
     try:
         members = json.loads(
             data.decode("utf-8-sig"),
-            object_pairs_hook=_unique,
-            parse_constant=_refuse_constant,
-            parse_int=int if has_documents else _integer,
-            parse_float=float if has_documents else _number,
+            object_pairs_hook=_refuse_duplicate_keys,
+            parse_constant=_refuse_nan_or_infinity,
+            parse_int=int if has_documents else _parse_json_integer,
+            parse_float=float if has_documents else _parse_json_float,
         )
     except UnicodeDecodeError:
-        raise _unparsable("The body is not UTF-8.") from None
+        raise _invalid_json_error("The body is not UTF-8.") from None
     except RecursionError:
-        raise _unparsable("The body is nested too deeply.") from None
+        raise _invalid_json_error("The body is nested too deeply.") from None
     except json.JSONDecodeError as error:
         message = f"The body is not JSON: {error.msg}, line {error.lineno} column {error.colno}."
-        raise _unparsable(message) from None
+        raise _invalid_json_error(message) from None
     except ValueError:
-        raise _unparsable("The body holds a number that is too large.") from None
+        raise _invalid_json_error("The body holds a number that is too large.") from None
     if not isinstance(members, dict):
-        raise _unparsable("The body must be a JSON object.")
+        raise _invalid_json_error("The body must be a JSON object.")
     for name, value in members.items():
         if not _is_storable(name) or not (has_documents or _is_storable(value)):
             message = "Text must not contain NUL or an unpaired surrogate."
-            raise InvalidInputError(_shown(name), message)
+            raise InvalidInputError(_printable_field_name(name), message)
     return members
 
 
@@ -222,40 +228,42 @@ def _is_storable(value: object) -> bool:
             return True
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _refuse_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members: dict[str, Any] = {}
     for name, value in pairs:
         if name in members:
-            raise InvalidInputError(_shown(name), f"{_shown(name)!r} appears twice.")
+            raise InvalidInputError(
+                _printable_field_name(name), f"{_printable_field_name(name)!r} appears twice."
+            )
         members[name] = value
     return members
 
 
-def _integer(digits: str) -> int:
-    if len(digits) > _MAX_DIGITS or abs(int(digits)) >= 2**63:
-        raise _unparsable("The body holds a number that is too large.")
+def _parse_json_integer(digits: str) -> int:
+    if len(digits) > _MAX_INTEGER_DIGITS or abs(int(digits)) >= 2**63:
+        raise _invalid_json_error("The body holds a number that is too large.")
     return int(digits)
 
 
-def _number(digits: str) -> float:
+def _parse_json_float(digits: str) -> float:
     """Parse ``3.0`` as 3, because JSON Schema counts it as an integer."""
     number = float(digits)
     if not math.isfinite(number):
-        raise _unparsable("The body holds a number that is too large.")
+        raise _invalid_json_error("The body holds a number that is too large.")
     # Floats from 2**53 on are rounded, so a numeric tenant id could turn into another tenant's.
     is_exact = abs(number) < 2**53
     return int(number) if number.is_integer() and is_exact else number
 
 
-def _refuse_constant(name: str) -> NoReturn:
-    raise _unparsable(f"The body is not JSON: {name} is not allowed.")
+def _refuse_nan_or_infinity(name: str) -> NoReturn:
+    raise _invalid_json_error(f"The body is not JSON: {name} is not allowed.")
 
 
-def _shown(name: str) -> str:
+def _printable_field_name(name: str) -> str:
     return name.encode("utf-8", "replace").decode()[:60]
 
 
-def _unparsable(message: str) -> ProblemError:
+def _invalid_json_error(message: str) -> ProblemError:
     return ProblemError(400, message, code="invalid_json")
 
 
@@ -281,7 +289,7 @@ class Parameter:
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class PaginationParameters:
     """Pagination parameters, with the cursors still encoded."""
 
     limit: int = DEFAULT_LIMIT
@@ -289,7 +297,7 @@ class Window:
     before: str | None = None
 
 
-class Creating(TypedDict, total=False):
+class IdempotencyParameters(TypedDict, total=False):
     """The query parameters of a route that takes an idempotency key."""
 
     idempotent: Annotated[
@@ -302,20 +310,22 @@ def takes(shape: type[Any]) -> Callable[[View], View]:
     """Declare a route's query parameters as a ``TypedDict``. By default it accepts none."""
 
     def decorate(view: View) -> View:
-        view.query_shape = shape  # type: ignore[attr-defined]  # read by parameters_of
+        view.query_shape = shape  # type: ignore[attr-defined]  # read by declared_query_parameters
         return view
 
     return decorate
 
 
-def parameters_of(view: Callable[..., Any]) -> Mapping[str, Parameter]:
+def declared_query_parameters(view: Callable[..., Any]) -> Mapping[str, Parameter]:
     """Return a route's declared query parameters by name."""
-    is_creating = f"api.{view.__name__}" in idempotency.CREATING
-    return _parameters_of(getattr(view, "query_shape", Creating if is_creating else NoParameters))
+    is_creating = f"api.{view.__name__}" in idempotency.ROUTES_ACCEPTING_KEY
+    return _parameters_from_type(
+        getattr(view, "query_shape", IdempotencyParameters if is_creating else NoParameters)
+    )
 
 
 @cache
-def _parameters_of(shape: type[Any]) -> Mapping[str, Parameter]:
+def _parameters_from_type(shape: type[Any]) -> Mapping[str, Parameter]:
     (_,), components = msgspec.json.schema_components([shape])
     component = components[shape.__name__]
     return {
@@ -324,15 +334,15 @@ def _parameters_of(shape: type[Any]) -> Mapping[str, Parameter]:
     }
 
 
-def refuse_unknown() -> None:
+def check_current_query() -> None:
     """Check this request's query parameters."""
     if request.endpoint is not None:
-        check_parameters(current_app.view_functions[request.endpoint], request.args)
+        check_query_parameters(current_app.view_functions[request.endpoint], request.args)
 
 
-def check_parameters(view: Callable[..., Any], args: MultiDict[str, str]) -> None:
+def check_query_parameters(view: Callable[..., Any], args: MultiDict[str, str]) -> None:
     """Raise ``InvalidInputError`` for unknown, wrongly repeated, blank or missing parameters."""
-    known = parameters_of(view)
+    known = declared_query_parameters(view)
     for name, values in args.lists():
         parameter = known.get(name)
         if parameter is None:
@@ -348,7 +358,7 @@ def check_parameters(view: Callable[..., Any], args: MultiDict[str, str]) -> Non
             raise InvalidInputError(name, f"The parameter {name} is missing.")
 
 
-def read_window() -> Window:
+def read_pagination() -> PaginationParameters:
     """Read and validate ``limit``, ``after`` and ``before``."""
     after, before = request.args.get("after"), request.args.get("before")
     if after is not None and before is not None:
@@ -356,10 +366,10 @@ def read_window() -> Window:
     for name, cursor in (("after", after), ("before", before)):
         if cursor is not None and not 0 < len(cursor) <= MAX_CURSOR:
             raise InvalidInputError(name, "Invalid cursor. Use next or prev from a response.")
-    return Window(_limit(request.args.get("limit")), after, before)
+    return PaginationParameters(_parse_page_limit(request.args.get("limit")), after, before)
 
 
-def _limit(text: str | None) -> int:
+def _parse_page_limit(text: str | None) -> int:
     if text is None:
         return DEFAULT_LIMIT
     if not (text.isascii() and text.isdecimal() and len(text) <= 3 and 0 < int(text) <= MAX_LIMIT):  # noqa: PLR2004

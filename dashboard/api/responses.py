@@ -10,9 +10,9 @@ from urllib.parse import urlencode
 
 from flask import request
 
-from fencepost.dashboard.api.requests import read_window
+from fencepost.dashboard.api.requests import read_pagination
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.filters import Page, Position
+from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.shapes import Listing
 
 Shape = TypeVar("Shape")
@@ -39,7 +39,7 @@ class RouteResponse:
     shape: Any  # a TypedDict, or None if the body is not JSON
 
 
-def responses_of(view: Callable[..., Any]) -> Iterator[RouteResponse]:
+def declared_responses(view: Callable[..., Any]) -> Iterator[RouteResponse]:
     """Read a route's return type: a shape, one of the types above, or a union of them."""
     annotation = get_type_hints(view, include_extras=True)["return"]
     for each in (
@@ -55,19 +55,19 @@ def responses_of(view: Callable[..., Any]) -> Iterator[RouteResponse]:
 
 
 @dataclass(frozen=True, slots=True)
-class Positions:
+class DecodedPagination:
     """Pagination parameters, with the cursors decoded."""
 
     limit: int
-    after: Position | None
-    before: Position | None
+    after: KeysetPosition | None
+    before: KeysetPosition | None
 
 
-def read_positions(scope: str) -> Positions:
+def decode_pagination(scope: str) -> DecodedPagination:
     """Read the pagination parameters, rejecting cursors issued for another ``scope``."""
-    window = read_window()
-    cursors = runtime().cursors()
-    return Positions(
+    window = read_pagination()
+    cursors = runtime().pagination_cursors()
+    return DecodedPagination(
         window.limit,
         cursors.read(window.after, scope=scope, field="after"),
         cursors.read(window.before, scope=scope, field="before"),
@@ -76,7 +76,7 @@ def read_positions(scope: str) -> Positions:
 
 def as_page(page: Page[Row], to_json: Callable[[Row], Shape], *, scope: str) -> Listed[Shape]:
     """Return ``{"data", "next", "prev"}`` and the matching ``Link`` header."""
-    cursors = runtime().cursors()
+    cursors = runtime().pagination_cursors()
     following = cursors.write(page.next, scope=scope)
     previous = cursors.write(page.prev, scope=scope)
     pages = (("next", "after", following), ("prev", "before", previous))

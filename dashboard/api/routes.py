@@ -9,12 +9,12 @@ from flask import Blueprint, Response, g
 from werkzeug.routing import PathConverter
 
 from fencepost.dashboard import idempotency
-from fencepost.dashboard.api.errors import ProblemError, error_response, install
-from fencepost.dashboard.api.requests import refuse_unknown
+from fencepost.dashboard.api.errors import ProblemError, error_response, install_error_handlers
+from fencepost.dashboard.api.requests import check_current_query
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import runtime
 
-_EVENT_TYPE: Final = re.compile(r'(?<=[{,]"event_type":")[^"]+')
+_JSON_EVENT_TYPE_PATTERN: Final = re.compile(r'(?<=[{,]"event_type":")[^"]+')
 
 
 class EventTypeConverter(PathConverter):
@@ -31,8 +31,8 @@ class EventTypeConverter(PathConverter):
 blueprint: Final = Blueprint("api", __name__, url_prefix="/api/v1")
 
 blueprint.record_once(lambda state: state.app.url_map.converters.update(type=EventTypeConverter))
-install(blueprint)
-blueprint.before_request(refuse_unknown)
+install_error_handlers(blueprint)
+blueprint.before_request(check_current_query)
 blueprint.after_request(idempotency.store_response)
 
 
@@ -41,7 +41,7 @@ def _rename_builtin_event_types(response: Response) -> Response:
     """Show customers the types of test events and notices under the names they are sent with."""
     conventions = runtime().settings.conventions
     if conventions.has_own_name and "actor" in g and g.actor.is_customer and response.is_json:
-        text = _EVENT_TYPE.sub(
+        text = _JSON_EVENT_TYPE_PATTERN.sub(
             lambda found: conventions.for_customer(found[0]), response.get_data(as_text=True)
         )
         response.set_data(text)

@@ -10,13 +10,13 @@ from typing import Any, Final
 import msgspec
 
 from fencepost import shapes
-from fencepost.shapes.descriptions import describe
+from fencepost.shapes.descriptions import describe_field
 
 Document = dict[str, Any]
 
-_FOLDER: Final = "#/components/schemas/"
-_INT32: Final = 2**31
-_PUBLIC_NAMES: Final = {
+_SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
+_INT32_LIMIT: Final = 2**31
+_PUBLIC_SCHEMA_NAMES: Final = {
     "Answer": "StoredResponse",
     "Action": "AuditEntry",
     "Body": "TransformedBody",
@@ -46,7 +46,7 @@ _BASE_SHAPES: Final = {
     "TenantChange": ("Tenant",),
 }
 """The bases from which a shape inherits field descriptions. A TypedDict does not record them."""
-_JSON_SCHEMA: Final = {
+_META_SCHEMA: Final = {
     "description": "A JSON Schema, with any of its keywords.",
     "type": "object",
     "properties": {"description": {"type": "string", "description": "what a payload means"}},
@@ -54,42 +54,44 @@ _JSON_SCHEMA: Final = {
 }
 
 
-class Schemas:
+class SchemaRegistry:
     """Collects the JSON Schemas of the shapes in use."""
 
     def __init__(self) -> None:
-        self.components: Document = {"JsonSchema": _JSON_SCHEMA}
+        self.components: Document = {"JsonSchema": _META_SCHEMA}
 
-    def refer(self, shape: Any, *, is_closed: bool = False) -> Document:  # noqa: ANN401  # any type
+    def register_and_get_ref(self, shape: Any, *, is_closed: bool = False) -> Document:  # noqa: ANN401  # any type
         """Register a uniquely named shape and return a reference. Closed shapes forbid extras."""
-        template = _FOLDER + "{name}"
+        template = _SCHEMA_REF_PREFIX + "{name}"
         (schema,), components = msgspec.json.schema_components([shape], ref_template=template)
         for name, each in components.items():
-            each["title"] = _readable(name)
+            each["title"] = _public_schema_name(name)
             for field, value in each["properties"].items():
-                value["description"] = description_of(name, field, value)
+                value["description"] = field_description(name, field, value)
             # Responses allow extra fields, or some clients would fail on fields added later.
             each["additionalProperties"] = not is_closed
             if is_closed:
-                _send_only_what_is_set(each)
-            self.components[_readable(name)] = for_generators(each, is_request=is_closed)
-        return for_generators(schema)
+                _make_clients_omit_unset(each)
+            self.components[_public_schema_name(name)] = adapt_for_code_generators(
+                each, is_request=is_closed
+            )
+        return adapt_for_code_generators(schema)
 
 
-def _readable(name: str) -> str:
+def _public_schema_name(name: str) -> str:
     if listed := re.fullmatch(r"Listing_(\w+)_", name):
-        return f"{_readable(listed[1])}Page"
-    return _PUBLIC_NAMES.get(name, name)
+        return f"{_public_schema_name(listed[1])}Page"
+    return _PUBLIC_SCHEMA_NAMES.get(name, name)
 
 
-def description_of(shape: str, name: str, schema: Document) -> str:
+def field_description(shape: str, name: str, schema: Document) -> str:
     """Return a field's own description, or else the shared description for that field name."""
     own = (each.get("description") for each in (schema, *schema.get("anyOf", ())))
     found = next((text for text in own if text not in (None, shapes.MOMENT)), None)
-    return found or describe([shape, *_BASE_SHAPES.get(shape, ())], name)
+    return found or describe_field([shape, *_BASE_SHAPES.get(shape, ())], name)
 
 
-def _send_only_what_is_set(body: Document) -> None:
+def _make_clients_omit_unset(body: Document) -> None:
     """Keep generated clients from sending a field that their caller did not set.
 
     Some clients send null for such a field unless it has ``x-omitempty``, and some send its
@@ -104,13 +106,15 @@ def _send_only_what_is_set(body: Document) -> None:
                 field["description"] += f"; default {json.dumps(each.pop('default'))}"
 
 
-def for_generators(root: Document, *, is_request: bool = False) -> Document:
+def adapt_for_code_generators(root: Document, *, is_request: bool = False) -> Document:
     """Make explicit what JSON Schema only implies, because code generators do not infer it."""
     for schema in _walk_schemas(root):
         _simplify_unions(schema)
         if "$ref" in schema:
-            schema["$ref"] = _FOLDER + _readable(schema["$ref"].removeprefix(_FOLDER))
-        if schema.get("type") == "integer" and schema.get("maximum", _INT32) >= _INT32:
+            schema["$ref"] = _SCHEMA_REF_PREFIX + _public_schema_name(
+                schema["$ref"].removeprefix(_SCHEMA_REF_PREFIX)
+            )
+        if schema.get("type") == "integer" and schema.get("maximum", _INT32_LIMIT) >= _INT32_LIMIT:
             schema["format"] = "int64"
         is_untyped = "enum" in schema and "type" not in schema
         if is_request and (is_untyped or schema.get("format") == "time-or-ago"):
@@ -134,7 +138,7 @@ def _simplify_unions(schema: Document) -> None:
     # Java generators need a named type for each anyOf option.
     if kinds.keys() >= {"object", "boolean"}:
         kinds["object"].clear()
-        kinds["object"]["$ref"] = f"{_FOLDER}JsonSchema"
+        kinds["object"]["$ref"] = f"{_SCHEMA_REF_PREFIX}JsonSchema"
     if "array" in kinds and "null" not in kinds:
         # The API also accepts a single value instead of a list. Java clients cannot send such a
         # union, so document only the list.

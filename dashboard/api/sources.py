@@ -9,32 +9,32 @@ from flask import request
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts, takes
-from fencepost.dashboard.api.responses import Listed, as_page, read_positions
+from fencepost.dashboard.api.responses import Listed, as_page, decode_pagination
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
-from fencepost.relay.rows import Code
+from fencepost.relay.rows import RefusalCode
 from fencepost.shapes import convert
 
 
 @blueprint.get("/sources")
-@requires("viewer")
+@requires_role("viewer")
 def list_sources() -> shapes.Sources:
     """List the databases whose outbox tables are relayed, with their backlog and lag."""
     return {"data": [convert.source_json(source) for source in ops.sources.list_all(ctx)]}
 
 
 @blueprint.get("/sources/<source>")
-@requires("viewer")
+@requires_role("viewer")
 def read_source(source: str) -> shapes.Source:
     """Get a source."""
     return convert.source_json(ops.sources.get(ctx, source))
 
 
 @blueprint.post("/sources/<source>/pause")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def pause_source(source: str, body: dict[str, Any]) -> shapes.Source:
     """Stop relaying a source, and disconnect from it. Its rows wait."""
@@ -43,7 +43,7 @@ def pause_source(source: str, body: dict[str, Any]) -> shapes.Source:
 
 
 @blueprint.post("/sources/<source>/resume")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def resume_source(source: str, body: dict[str, Any]) -> shapes.Source:
     """Go on relaying a source."""
@@ -52,40 +52,40 @@ def resume_source(source: str, body: dict[str, Any]) -> shapes.Source:
 
 
 @blueprint.get("/sources/<source>/refused")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.RefusedRowQuery)
 def list_refused_rows(source: str) -> Listed[shapes.RefusedRow]:
     """List a source's rows that could not become events, newest first, without their content."""
     code = request.args.get("code")
-    if code is not None and code not in set(Code):
-        raise InvalidInputError("code", f"code must be one of: {', '.join(Code)}")
+    if code is not None and code not in set(RefusalCode):
+        raise InvalidInputError("code", f"code must be one of: {', '.join(RefusalCode)}")
     scope = f"refused rows of {source} {code}"
-    window = read_positions(scope)
-    page = ops.sources.list_refused(
+    window = decode_pagination(scope)
+    page = ops.sources.list_refused_rows(
         ctx, source, limit=window.limit, code=code, after=window.after, before=window.before
     )
     return as_page(page, convert.refused_row_json, scope=scope)
 
 
 @blueprint.post("/sources/<source>/retry")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.RowChoice)
 def retry_refused_rows(source: str, body: dict[str, Any]) -> shapes.ChosenRows:
     """Try refused rows again. Those that still fail stay refused."""
-    return _decide(source, "retry", body)
+    return _retry_or_discard_rows(source, "retry", body)
 
 
 @blueprint.post("/sources/<source>/discard")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.RowChoice)
 def discard_refused_rows(source: str, body: dict[str, Any]) -> shapes.ChosenRows:
     """Delete refused rows for good."""
-    return _decide(source, "discard", body)
+    return _retry_or_discard_rows(source, "discard", body)
 
 
-def _decide(
+def _retry_or_discard_rows(
     source: str, verb: Literal["retry", "discard"], body: dict[str, Any]
 ) -> shapes.ChosenRows:
     ids = [read_id(text, "refused row") for text in body.get("ids", ())]
-    choice = ops.sources.choose(ids, body.get("code"), is_all=body.get("all", False))
-    return {"count": ops.sources.decide(ctx, source, verb, choice)}
+    choice = ops.sources.select_refused_rows(ids, body.get("code"), is_all=body.get("all", False))
+    return {"count": ops.sources.retry_or_discard_rows(ctx, source, verb, choice)}

@@ -17,40 +17,40 @@ from fencepost.dashboard.api.responses import (
     Headers,
     Listed,
     as_page,
+    decode_pagination,
     location,
-    read_positions,
 )
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import public, requires
+from fencepost.dashboard.auth import public, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import transaction
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.names import read_id
-from fencepost.dashboard.ui.picker import find_unknown
-from fencepost.dashboard.ui.revealing import whole_url, whole_urls
+from fencepost.dashboard.ui.picker import unknown_pattern_warnings
+from fencepost.dashboard.ui.revealing import unmasked_url, unmasked_urls
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import NotFoundError
 from fencepost.models import Subscription
 from fencepost.shapes import convert
 from fencepost.store.configuration import subscriptions
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.spec import FIELDS
+from fencepost.subscriptions.spec import WRITABLE_FIELDS
 
 
 @blueprint.get("/subscriptions")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.SubscriptionQuery)
 def list_subscriptions() -> Listed[shapes.Subscription]:
     """List subscriptions, newest first."""
     tenant = request.args.get("tenant")
     scope = "subscriptions" if tenant is None else f"subscriptions of {tenant}"
-    window = read_positions(scope)
+    window = decode_pagination(scope)
     with transaction() as conn:
         page = subscriptions.list_subscriptions(
             conn, limit=window.limit, after=window.after, before=window.before, tenant=tenant
         )
-    urls = whole_urls([row.id for row in page.rows])
-    healths = ops.health.of_listed(ctx, page.rows)
+    urls = unmasked_urls([row.id for row in page.rows])
+    healths = ops.health.try_read_listed_health(ctx, page.rows)
     return as_page(
         page,
         lambda row: convert.subscription_json(
@@ -61,25 +61,33 @@ def list_subscriptions() -> Listed[shapes.Subscription]:
 
 
 @blueprint.post("/subscriptions")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.NewSubscription, validate=False)
 def create_subscription(body: dict[str, Any]) -> Created[shapes.SubscriptionWithSecret]:
     """Create a subscription, and return it with its signing secret. Null selects the default."""
-    body = {name: value for name, value in body.items() if value is not None or name not in FIELDS}
+    body = {
+        name: value
+        for name, value in body.items()
+        if value is not None or name not in WRITABLE_FIELDS
+    }
     added, secret = ops.subscriptions.add(ctx, body, if_exists="add")
     path = f"/api/v1/subscriptions/{added.id}"
     return {**_as_json(added), "secret": str(secret)}, 201, location(path)
 
 
 @blueprint.post("/subscriptions/try")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.TrialRequest)
 def try_subscription(body: dict[str, Any]) -> shapes.Trials:
     """Try a filter and a transformation on past events. Nothing is sent or saved.
 
     This reveals payloads: it is recorded in the audit log, and needs the scope `deliveries` too.
     """
-    return {"data": list(map(convert.trial_json, ops.subscriptions.try_expressions(ctx, body)))}
+    return {
+        "data": list(
+            map(convert.expression_trial_json, ops.subscriptions.try_expressions(ctx, body))
+        )
+    }
 
 
 @blueprint.get("/subscriptions/<subscription_id>/public-keys")
@@ -99,7 +107,7 @@ def list_public_keys(subscription_id: str) -> tuple[shapes.PublicKeys, Headers]:
 
 
 @blueprint.get("/subscriptions/<subscription_id>")
-@requires("viewer")
+@requires_role("viewer")
 def read_subscription(subscription_id: str) -> shapes.Subscription:
     """Get a subscription."""
     id_ = read_id(subscription_id, "subscription")
@@ -109,7 +117,7 @@ def read_subscription(subscription_id: str) -> shapes.Subscription:
 
 
 @blueprint.patch("/subscriptions/<subscription_id>")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.SubscriptionChange, validate=False)
 def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Update the given fields. Null resets a field to its default."""
@@ -118,7 +126,7 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 
 
 @blueprint.delete("/subscriptions/<subscription_id>")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
     """Remove a subscription and dead-letter its pending deliveries. History is kept."""
@@ -129,7 +137,7 @@ def remove_subscription(subscription_id: str, body: dict[str, Any]) -> Done:
 
 
 @blueprint.post("/subscriptions/<subscription_id>/pause")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Pausing)
 def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Pause a subscription, so that its deliveries wait, or turn it off, so that it gets none."""
@@ -141,7 +149,7 @@ def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Sub
 
 
 @blueprint.post("/subscriptions/<subscription_id>/resume")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Resuming)
 def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Resume a subscription that is paused or off.
@@ -154,7 +162,7 @@ def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 
 
 @blueprint.post("/subscriptions/<subscription_id>/reveal-secret")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
     """Get the current signing secret. The access is recorded in the audit log."""
@@ -167,12 +175,12 @@ def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
 
 
 @blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.Rotation)
 def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
     """Create a signing secret, or set the given one. The old one stays valid during the overlap."""
     id_ = read_id(subscription_id, "subscription")
-    overlap = signing.OVERLAP
+    overlap = signing.DEFAULT_ROTATION_OVERLAP
     if "overlap_seconds" in body:
         overlap = timedelta(seconds=body["overlap_seconds"])
     sub, secret = ops.subscriptions.rotate_secret(ctx, id_, overlap, secret=body.get("secret"))
@@ -180,32 +188,34 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
 
 
 @blueprint.post("/subscriptions/<subscription_id>/revoke-secret")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedSecrets:
     """Revoke old secrets that are still valid after a rotation."""
     id_ = read_id(subscription_id, "subscription")
     with ctx.acting("subscription.revoke_secret", id_, asked=body) as (conn, actor):
-        revoked = subscriptions.revoke_secret(conn, id_, actor=actor)
+        revoked = subscriptions.revoke_old_secrets(conn, id_, actor=actor)
         sub = subscriptions.get_subscription(conn, id_)
     return {**_as_json(sub), "revoked": revoked}
 
 
 @blueprint.post("/subscriptions/<subscription_id>/test")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.TestEvent)
 def test_subscription(subscription_id: str, body: dict[str, Any]) -> Accepted[shapes.Published]:
     """Publish a test event to this subscription only. It is delivered like any other."""
     id_ = read_id(subscription_id, "subscription")
-    event_id = ops.subscriptions.send_test(ctx, id_, body.get("event_type"))
+    event_id = ops.subscriptions.send_test_event(ctx, id_, body.get("event_type"))
     return {"id": str(event_id), "duplicate": False}, 202
 
 
 def _as_json(sub: Subscription) -> shapes.Subscription:
-    url = whole_url(sub.id)
-    healths = ops.health.of_listed(ctx, [sub])
+    url = unmasked_url(sub.id)
+    healths = ops.health.try_read_listed_health(ctx, [sub])
     shown = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
     if sub.state == "paused":
-        waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_subscription(sub.id))
-        shown["waiting"] = convert.waiting_json(*waiting)
-    return {**shown, "warnings": list(find_unknown(sub.event_types).values())}
+        waiting = ops.pauses.count_waiting_deliveries(
+            ctx, ops.pauses.subscription_backlog_filter(sub.id)
+        )
+        shown["waiting"] = convert.waiting_deliveries_json(*waiting)
+    return {**shown, "warnings": list(unknown_pattern_warnings(sub.event_types).values())}

@@ -14,11 +14,11 @@ from fencepost.dashboard.api.responses import (
     Created,
     Listed,
     as_page,
+    decode_pagination,
     location,
-    read_positions,
 )
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import transaction
@@ -26,33 +26,40 @@ from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import base_url
 from fencepost.deliveries.filters import Page
 from fencepost.models import Tenant
-from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape, waiting_json
+from fencepost.shapes.convert import (
+    detailed_tenant_json,
+    tenant_json,
+    to_shape,
+    waiting_deliveries_json,
+)
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
-from fencepost.text import path_segment
+from fencepost.text import tenant_path_segment
 
 
 @blueprint.get("/tenants")
-@requires("viewer")
+@requires_role("viewer")
 @takes(shapes.Window)
 def list_tenants() -> Listed[shapes.Tenant]:
     """List tenants by id, without removed ones."""
-    window = read_positions("tenants")
+    window = decode_pagination("tenants")
     with transaction() as conn:
-        if own := own_tenant(None):
+        if own := resolve_acting_tenant(None):
             page = Page([tenants.get_tenant(conn, own)], None, None)
         else:
             page = tenants.list_tenants(
                 conn, limit=window.limit, after=window.after, before=window.before
             )
     if not own and (known := fleet.fleet()) and current_node() != known.owner:
-        fleet.note_missing(known.owner)  # only the owner knows the tenants that have only events
+        fleet.note_missing_nodes(
+            known.owner
+        )  # only the owner knows the tenants that have only events
     healths = ops.health.of_tenants(ctx, page.rows)
     return as_page(page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants")
 
 
 @blueprint.post("/tenants")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.NewTenant)
 def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
     """Create a tenant, or set the given fields if it exists.
@@ -63,11 +70,11 @@ def create_tenant(body: dict[str, Any]) -> Created[shapes.Tenant]:
     tenant = body.pop("tenant")
     node = body.pop("node", None)
     created = ops.tenants.create(ctx, tenant, body, node=node)
-    return _as_json(created), 201, location(f"/api/v1/tenants/{path_segment(tenant)}")
+    return _as_json(created), 201, location(f"/api/v1/tenants/{tenant_path_segment(tenant)}")
 
 
 @blueprint.get("/tenants/<tenant:tenant>")
-@requires("viewer")
+@requires_role("viewer")
 def read_tenant(tenant: str) -> shapes.DetailedTenant:
     """Get a tenant with its backlog and failures or, if it was removed, the erasure's progress."""
     found = ops.tenants.read(ctx, tenant)
@@ -76,7 +83,7 @@ def read_tenant(tenant: str) -> shapes.DetailedTenant:
 
 
 @blueprint.patch("/tenants/<tenant:tenant>")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.TenantChange)
 def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Change a tenant's contacts, features, or the limits that its subscriptions share.
@@ -89,7 +96,7 @@ def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 
 
 @blueprint.delete("/tenants/<tenant:tenant>")
-@requires("admin")
+@requires_role("admin")
 @accepts()
 def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
     """Remove a tenant and permanently erase its data.
@@ -102,7 +109,7 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> Accepted[shapes.Tenant]:
 
 
 @blueprint.post("/tenants/<tenant:tenant>/pause")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Reason)
 def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
@@ -112,7 +119,7 @@ def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 
 
 @blueprint.post("/tenants/<tenant:tenant>/resume")
-@requires("operator")
+@requires_role("operator")
 @accepts(shapes.Resuming)
 def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Resume a paused tenant, as a subscription is resumed."""
@@ -120,7 +127,7 @@ def resume_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 
 
 @blueprint.post("/tenants/<tenant:tenant>/portal-link")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.PortalTerms)
 def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     """Create a link that logs in to the tenant's portal once.
@@ -142,7 +149,7 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
 
 
 @blueprint.post("/tenants/<tenant:tenant>/end-sessions")
-@requires("admin")
+@requires_role("admin")
 @accepts(shapes.PortalUser)
 def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
@@ -155,6 +162,8 @@ def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 def _as_json(tenant: Tenant) -> shapes.Tenant:
     shown = tenant_json(tenant, ops.health.of_tenants(ctx, [tenant]).get(tenant.id))
     if tenant.state == "paused":
-        waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_tenant(tenant.id))
-        shown["waiting"] = waiting_json(*waiting)
+        waiting = ops.pauses.count_waiting_deliveries(
+            ctx, ops.pauses.tenant_backlog_filter(tenant.id)
+        )
+        shown["waiting"] = waiting_deliveries_json(*waiting)
     return shown

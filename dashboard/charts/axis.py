@@ -12,11 +12,11 @@ from fencepost.dashboard.ui import presentation
 
 Interval = tuple[int, int]
 
-_CUT_WIDTH: Final = 5.0  # percent of the axis per cut, whatever its duration
+_CUT_WIDTH_PERCENT: Final = 5.0  # percent of the axis per cut, whatever its duration
 _MAX_TOTAL_CUT_WIDTH: Final = 45.0
-_TICKS: Final = 5
-_TICK_GAP: Final = 9.0  # minimum percent between labels, to avoid overlap
-_STEPS: Final = tuple(
+_TARGET_TICK_COUNT: Final = 5
+_MIN_TICK_GAP_PERCENT: Final = 9.0  # minimum percent between labels, to avoid overlap
+_TICK_STEPS_MS: Final = tuple(
     [base * 10**power for power in range(4) for base in (1, 2, 5)]
     + [seconds * 1000 for seconds in (10, 15, 30)]
     + [minutes * 60_000 for minutes in (1, 2, 5, 10, 15, 30)]
@@ -34,7 +34,7 @@ class Tick:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class AxisBreak:
     """An interval that is not drawn to scale."""
 
     x: float
@@ -50,7 +50,9 @@ class Axis:
         self._cuts = [
             (max(a, start), min(b, self.end)) for a, b in cuts if a < self.end and b > start
         ]
-        width = min(_CUT_WIDTH, _MAX_TOTAL_CUT_WIDTH / len(self._cuts)) if self._cuts else 0.0
+        width = (
+            min(_CUT_WIDTH_PERCENT, _MAX_TOTAL_CUT_WIDTH / len(self._cuts)) if self._cuts else 0.0
+        )
         scaled = self.end - self.start - sum(b - a for a, b in self._cuts)
         if not scaled:
             width = 100.0 / len(self._cuts)
@@ -60,14 +62,14 @@ class Axis:
         at = self.start
         place = 0.0
         for a, b in [*self._cuts, (self.end, self.end)]:
-            self._mark(at, place)
+            self._add_scale_point(at, place)
             place += (a - at) * self._per_ms
-            self._mark(a, place)
+            self._add_scale_point(a, place)
             place += width if b > a else 0.0
             at = b
         self._width = width
 
-    def _mark(self, time: int, place: float) -> None:
+    def _add_scale_point(self, time: int, place: float) -> None:
         self._times.append(time)
         self._places.append(place)
 
@@ -87,22 +89,31 @@ class Axis:
         return 0.0 if is_cut else round(self._per_ms * 1000, 6)
 
     @property
-    def cuts(self) -> Iterator[Cut]:
+    def cuts(self) -> Iterator[AxisBreak]:
         """The intervals that are not to scale."""
         for a, b in self._cuts:
-            yield Cut(self.x(a), round(self._width, 3), presentation.milliseconds(b - a))
+            yield AxisBreak(self.x(a), round(self._width, 3), presentation.milliseconds(b - a))
 
     @property
     def ticks(self) -> Iterator[Tick]:
         """As many ticks at round times as fit, avoiding the cuts."""
         scaled = 100.0 / self._per_ms if self._per_ms else 0.0
-        step = next((each for each in _STEPS if each * _TICKS >= scaled), _STEPS[-1])
-        last = -_TICK_GAP
+        step = next(
+            (each for each in _TICK_STEPS_MS if each * _TARGET_TICK_COUNT >= scaled),
+            _TICK_STEPS_MS[-1],
+        )
+        last = -_MIN_TICK_GAP_PERCENT
         for time in self._tick_candidates(step):
             x = self.x(time)
-            is_clear = all(abs(x - cut.x - cut.width / 2) >= _TICK_GAP / 2 for cut in self.cuts)
-            if x - last >= _TICK_GAP and x <= 100 - _TICK_GAP / 2 and is_clear:
-                yield Tick(x, presentation.offset(time))
+            is_clear = all(
+                abs(x - cut.x - cut.width / 2) >= _MIN_TICK_GAP_PERCENT / 2 for cut in self.cuts
+            )
+            if (
+                x - last >= _MIN_TICK_GAP_PERCENT
+                and x <= 100 - _MIN_TICK_GAP_PERCENT / 2
+                and is_clear
+            ):
+                yield Tick(x, presentation.format_axis_offset(time))
                 last = x
 
     def _tick_candidates(self, step: int) -> Iterator[int]:
@@ -114,7 +125,9 @@ class Axis:
             yield from range((a // step + 1) * step, b, step)
 
 
-def without(intervals: Iterable[Interval], busy: Sequence[Interval]) -> Iterator[Interval]:
+def subtract_intervals(
+    intervals: Iterable[Interval], busy: Sequence[Interval]
+) -> Iterator[Interval]:
     """Subtract the ``busy`` intervals from ``intervals``."""
     for start, end in intervals:
         at = start

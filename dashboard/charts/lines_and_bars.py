@@ -12,20 +12,20 @@ from typing import Final
 _DAY: Final = timedelta(days=1)
 _MIN_BAR_HEIGHT: Final = 1.2  # minimum height in percent, so that small values stay visible
 # Minimum size of each side of a two-sided scale, as a fraction of the data's range.
-_MIN_SIDE: Final = 0.08
+_MIN_AXIS_SIDE_FRACTION: Final = 0.08
 _MAX_TICKS: Final = 6
 _TICK_STEPS: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
     *(timedelta(hours=hours) for hours in (1, 2, 3, 6, 12)),
     *(timedelta(days=days) for days in (1, 2, 5, 10, 30, 90, 365)),
 )
-_LABEL_MARGIN: Final = 5.0  # percent; a label closer to the edge would be clipped
+_LABEL_MARGIN_PERCENT: Final = 5.0  # percent; a label closer to the edge would be clipped
 
 Format = Callable[[float], str]
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class BarSection:
     """One section of a stacked bar."""
 
     key: str
@@ -41,13 +41,13 @@ class Bar:
     at: datetime
     x: float
     width: float
-    parts: tuple[Part, ...]  # top to bottom, including zeros
+    parts: tuple[BarSection, ...]  # top to bottom, including zeros
     title: str
     is_growing: bool  # the step has not ended yet
 
 
 @dataclass(frozen=True, slots=True)
-class Bars:
+class BarChart:
     """Stacked bars over time."""
 
     keys: Mapping[str, str]  # series and their labels, top to bottom
@@ -56,7 +56,7 @@ class Bars:
     y_ticks: tuple[Tick, ...]
     totals: Mapping[str, int]
     step: timedelta
-    earlier: Earlier | None
+    earlier: ComparisonSeries | None
     earlier_path: str
 
     def x(self, at: datetime) -> float | None:
@@ -79,7 +79,7 @@ class Point:
 
 
 @dataclass(frozen=True, slots=True)
-class Lines:
+class LineChart:
     """Lines over time."""
 
     keys: Mapping[str, str]  # series and their labels
@@ -89,12 +89,12 @@ class Lines:
     y_ticks: tuple[Tick, ...]
     write: Format
     step: timedelta
-    earlier: Earlier | None
+    earlier: ComparisonSeries | None
     earlier_path: str
 
 
 @dataclass(frozen=True, slots=True)
-class Earlier:
+class ComparisonSeries:
     """One series of an earlier period, with a value or None for each step."""
 
     name: str
@@ -112,15 +112,15 @@ class Earlier:
         return "\N{EN DASH}" if value is None else self.write(value)
 
 
-def stack(
+def lay_out_bar_chart(
     slots: Sequence[tuple[datetime, Mapping[str, int]]],
     *,
     keys: Mapping[str, str],
     step: timedelta,
     until: datetime,
     zone: tzinfo = UTC,
-    earlier: Earlier | None = None,
-) -> Bars:
+    earlier: ComparisonSeries | None = None,
+) -> BarChart:
     """Lay out a bar for each ``(start, values)`` slot. The data ends at ``until``.
 
     The first key rises above the zero line, and the others hang below it.
@@ -128,28 +128,28 @@ def stack(
     first, *others = keys
     highest = max((numbers[first] for _, numbers in slots), default=0)
     deepest = max((sum(numbers[key] for key in others) for _, numbers in slots), default=0)
-    scale = two_sided(max([highest, *(earlier.known if earlier else ())]), deepest)
+    scale = two_sided_scale(max([highest, *(earlier.known if earlier else ())]), deepest)
     bars = []
-    for (at, numbers), (x, width) in zip(slots, _places(len(slots)), strict=True):
+    for (at, numbers), (x, width) in zip(slots, _step_offsets_and_widths(len(slots)), strict=True):
         is_growing = at + step > until
         summary = ", ".join(f"{numbers[key]:,} {name}" for key, name in keys.items())
-        title = f"{span(at, step, zone)}: {summary}{' so far' if is_growing else ''}"
+        title = f"{format_time_step(at, step, zone)}: {summary}{' so far' if is_growing else ''}"
         bars.append(
             Bar(at, x, width, tuple(_stack_around_zero(numbers, keys, scale)), title, is_growing)
         )
-    return Bars(
+    return BarChart(
         keys=keys,
         bars=tuple(bars),
-        x_ticks=tuple(name_moments([at for at, _ in slots], step, zone)),
+        x_ticks=tuple(time_axis_ticks([at for at, _ in slots], step, zone)),
         y_ticks=scale.ticks,
         totals={key: sum(numbers[key] for _, numbers in slots) for key in keys},
         step=step,
         earlier=earlier,
-        earlier_path=_earlier_path(earlier, scale),
+        earlier_path=_comparison_svg_path(earlier, scale),
     )
 
 
-def trace(
+def lay_out_line_chart(
     slots: Sequence[tuple[datetime, Mapping[str, float | None], int | None]],
     *,
     keys: Mapping[str, str],
@@ -157,8 +157,8 @@ def trace(
     scale: Scale,
     write: Format,
     zone: tzinfo = UTC,
-    earlier: Earlier | None = None,
-) -> Lines:
+    earlier: ComparisonSeries | None = None,
+) -> LineChart:
     """Lay out lines through ``(start, values, sample size)`` slots. ``write`` formats a value."""
     points = tuple(
         Point(
@@ -166,43 +166,46 @@ def trace(
             x=x,
             width=width,
             values=values,
-            y={key: _height(values[key], scale) for key in keys},
+            y={key: _y_position(values[key], scale) for key in keys},
             count=count,
-            title=f"{span(at, step, zone)}: {_summarize(keys, values, count, write)}",
+            title=f"{format_time_step(at, step, zone)}: "
+            + _summarize_step_values(keys, values, count, write),
         )
-        for (at, values, count), (x, width) in zip(slots, _places(len(slots)), strict=True)
+        for (at, values, count), (x, width) in zip(
+            slots, _step_offsets_and_widths(len(slots)), strict=True
+        )
     )
-    return Lines(
+    return LineChart(
         keys=keys,
         points=points,
-        paths={key: _path([point.y[key] for point in points]) for key in keys},
-        x_ticks=tuple(name_moments([at for at, *_ in slots], step, zone)),
+        paths={key: _svg_path([point.y[key] for point in points]) for key in keys},
+        x_ticks=tuple(time_axis_ticks([at for at, *_ in slots], step, zone)),
         y_ticks=scale.ticks,
         write=write,
         step=step,
         earlier=earlier,
-        earlier_path=_earlier_path(earlier, scale),
+        earlier_path=_comparison_svg_path(earlier, scale),
     )
 
 
-def whole_number(value: float) -> str:
+def format_count(value: float) -> str:
     """Format a count."""
     return f"{value:,.0f}"
 
 
-def _places(count: int) -> Iterator[tuple[float, float]]:
+def _step_offsets_and_widths(count: int) -> Iterator[tuple[float, float]]:
     for n in range(count):
         yield round(100 * n / count, 3), round(100 / count, 3)
 
 
 def _stack_around_zero(
     numbers: Mapping[str, int], keys: Iterable[str], scale: Scale
-) -> Iterator[Part]:
+) -> Iterator[BarSection]:
     """Place the first value above the zero line and the others below, each high enough to see."""
     first, *others = keys
     zero = top = scale.y(0)
     peak = min(scale.y(numbers[first]), zero - _MIN_BAR_HEIGHT) if numbers[first] else zero
-    yield Part(first, numbers[first], round(peak, 2), round(zero - peak, 2))
+    yield BarSection(first, numbers[first], round(peak, 2), round(zero - peak, 2))
     depth = 0
     to_come = sum(numbers[key] > 0 for key in others)
     for key in others:
@@ -213,11 +216,11 @@ def _stack_around_zero(
             bottom = round(
                 min(max(scale.y(-depth), top + _MIN_BAR_HEIGHT), 100 - to_come * _MIN_BAR_HEIGHT), 2
             )
-        yield Part(key, numbers[key], top, round(bottom - top, 2))
+        yield BarSection(key, numbers[key], top, round(bottom - top, 2))
         top = bottom
 
 
-def _summarize(
+def _summarize_step_values(
     keys: Mapping[str, str], values: Mapping[str, float | None], count: int | None, write: Format
 ) -> str:
     known = ((name, values[key]) for key, name in keys.items())
@@ -227,30 +230,30 @@ def _summarize(
     return ", ".join([*told, f"n {count:,}"]) if count else "no data"
 
 
-def span(at: datetime, step: timedelta, zone: tzinfo = UTC) -> str:
+def format_time_step(at: datetime, step: timedelta, zone: tzinfo = UTC) -> str:
     """Format a time step, omitting the end of a one-minute step."""
     begin = at.astimezone(zone)
     end = (at.astimezone(UTC) + step).astimezone(zone)
     if step <= timedelta(minutes=1):
-        return f"{begin:%H:%M}{_suffix(begin)}"
+        return f"{begin:%H:%M}{_utc_suffix(begin)}"
     if step < _DAY:
-        return f"{begin:%d %b %H:%M}\N{EN DASH}{end:%H:%M}{_suffix(end)}"
-    return f"{begin:%Y-%m-%d %H:%M}{_suffix(begin)}, {step // _DAY} d"
+        return f"{begin:%d %b %H:%M}\N{EN DASH}{end:%H:%M}{_utc_suffix(end)}"
+    return f"{begin:%Y-%m-%d %H:%M}{_utc_suffix(begin)}, {step // _DAY} d"
 
 
-def _suffix(at: datetime) -> str:
+def _utc_suffix(at: datetime) -> str:
     return "Z" if at.tzname() == "UTC" else ""
 
 
-def _height(value: float | None, scale: Scale) -> float | None:
+def _y_position(value: float | None, scale: Scale) -> float | None:
     return None if value is None else scale.y(value)
 
 
-def _earlier_path(earlier: Earlier | None, scale: Scale) -> str:
-    return _path([_height(value, scale) for value in earlier.values]) if earlier else ""
+def _comparison_svg_path(earlier: ComparisonSeries | None, scale: Scale) -> str:
+    return _svg_path([_y_position(value, scale) for value in earlier.values]) if earlier else ""
 
 
-def _path(heights: Sequence[float | None]) -> str:
+def _svg_path(heights: Sequence[float | None]) -> str:
     """Connect the heights of adjacent steps. An isolated one becomes a dash one step wide."""
     path = []
     for is_known, run in groupby(enumerate(heights), key=lambda each: each[1] is not None):
@@ -283,7 +286,7 @@ class Scale:
     ticks: tuple[Tick, ...]
 
 
-def linear(highest: float, *, write: Format) -> Scale:
+def linear_scale(highest: float, *, write: Format) -> Scale:
     """Return a scale from zero to a round number of at least ``highest``."""
     top = _round_up(highest)
     ticks = (Tick(0.0, write(top)), Tick(50.0, write(top / 2)), Tick(100.0, write(0)))
@@ -292,10 +295,10 @@ def linear(highest: float, *, write: Format) -> Scale:
     return Scale(y=lambda value: round(100 - 100 * value / top, 2), ticks=shown)
 
 
-def two_sided(highest: float, deepest: float) -> Scale:
+def two_sided_scale(highest: float, deepest: float) -> Scale:
     """Return a scale for counts above a zero line, and as negative values below it."""
     unit = _round_up(max(1, (highest + deepest) / 4))
-    least = _MIN_SIDE * max(1, highest + deepest)
+    least = _MIN_AXIS_SIDE_FRACTION * max(1, highest + deepest)
     top = max(highest, least, 1)
     depth = max(deepest, least) if deepest else 0
 
@@ -303,10 +306,10 @@ def two_sided(highest: float, deepest: float) -> Scale:
         return round(100 * (top - value) / (top + depth), 2)
 
     marks = (n * unit for n in range(int(top // unit), -int(depth // unit) - 1, -1))
-    return Scale(y=y, ticks=tuple(Tick(y(mark), whole_number(abs(mark))) for mark in marks))
+    return Scale(y=y, ticks=tuple(Tick(y(mark), format_count(abs(mark))) for mark in marks))
 
 
-def logarithmic(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
+def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
     """Return a log scale that fits ``values``; those up to zero are drawn at the bottom.
 
     ``named`` maps possible ticks, ascending, to labels. The scale starts and ends on a tick.
@@ -329,7 +332,9 @@ def logarithmic(values: Iterable[float], *, named: Mapping[float, str]) -> Scale
     return Scale(y=y, ticks=tuple(Tick(y(mark), named[mark]) for mark in shown[::every]))
 
 
-def name_moments(begins: Sequence[datetime], step: timedelta, zone: tzinfo = UTC) -> Iterator[Tick]:
+def time_axis_ticks(
+    begins: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
+) -> Iterator[Tick]:
     """Yield as many ticks at round times as fit."""
     if not begins:
         return
@@ -339,10 +344,10 @@ def name_moments(begins: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
     # Adding to a local time moves the wall clock, so ticks stay round when the clocks change.
     local = first.astimezone(zone).replace(hour=0, minute=0, second=0, microsecond=0)
     local += gap * ((first.astimezone(zone) - local) // gap)
-    while (x := 100 * ((local.astimezone(UTC) - first) / whole)) <= 100 - _LABEL_MARGIN:
+    while (x := 100 * ((local.astimezone(UTC) - first) / whole)) <= 100 - _LABEL_MARGIN_PERCENT:
         exists = local.astimezone(UTC).astimezone(zone) == local
-        if x >= _LABEL_MARGIN and exists:
-            time = f"{local:%H:%M}{_suffix(local)}"
+        if x >= _LABEL_MARGIN_PERCENT and exists:
+            time = f"{local:%H:%M}{_utc_suffix(local)}"
             yield Tick(round(x, 3), f"{local:%d %b}" if gap >= _DAY else time)
         local += gap
 

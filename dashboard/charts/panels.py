@@ -13,66 +13,79 @@ from werkzeug.utils import cached_property  # functools' has a shared lock in Py
 
 from fencepost import operations as ops
 from fencepost.dashboard.charts import lines_and_bars
-from fencepost.dashboard.charts.comparison import Comparison
+from fencepost.dashboard.charts.comparison import ComparisonPeriod
 from fencepost.dashboard.charts.lines_and_bars import (
-    Bars,
-    Earlier,
+    BarChart,
+    ComparisonSeries,
     Format,
-    Lines,
+    LineChart,
     Scale,
-    whole_number,
+    format_count,
 )
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.names import first_added, names_of
-from fencepost.dashboard.ui.periods import COMPARISONS, Period, resolution
-from fencepost.deliveries.filters import moment_texts
+from fencepost.dashboard.ui.names import first_subscription_time, subscription_names
+from fencepost.dashboard.ui.periods import COMPARISON_LABELS, Period, rollup_size_at
+from fencepost.deliveries.filters import format_time_bound
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.health import incidents
 from fencepost.health.incidents import Incident
-from fencepost.models import SILENT_AFTER
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import (
-    MEASURES,
-    TOTAL,
+    END_TO_END_KIND,
+    MEASURES_IN_SEGMENT,
+    DurationKind,
     Figures,
-    Measure,
     Percentiles,
     TimeSeries,
-    Window,
-    ceil,
+    TimeWindow,
+    round_up_to_period,
 )
 from fencepost.stats.histograms import RELATIVE_ERROR
-from fencepost.stats.trends import MAX_COUNTED, TREND_WINDOW, Trend, sizes_before
+from fencepost.stats.trends import (
+    MAX_BACKLOG_COUNTED,
+    TREND_WINDOW,
+    BacklogTrend,
+    past_backlog_sizes,
+)
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.sending.workers import LATE_AFTER
+from fencepost.store.sending.workers import HEARTBEAT_LATE_AFTER
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.figures import read_figures, read_series
-from fencepost.store.statistics.trends import read_trend
+from fencepost.store.statistics.figures import read_figures, read_time_series
+from fencepost.store.statistics.trends import read_backlog_trend
 
-ENOUGH: Final = 20  # with fewer samples, p95 and p99 are just the maximum
+MIN_PERCENTILE_SAMPLES: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 
 _MAX_INCIDENT_MARKS: Final = 8
 
-OUTCOMES: Final = {name: presentation.FIGURES[name] for name in ("delivered", "failed", "dead")}
-PERCENTILES: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
-RETRIES: Final[Mapping[str, str]] = {"retries": "retry rate"}
-BACKLOG: Final[Mapping[str, str]] = {"backlog": "backlog"}
+OUTCOME_LABELS: Final = {
+    name: presentation.METRIC_LABELS[name] for name in ("delivered", "failed", "dead")
+}
+PERCENTILE_LABELS: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
+RETRY_SERIES_LABELS: Final[Mapping[str, str]] = {"retries": "retry rate"}
+BACKLOG_SERIES_LABELS: Final[Mapping[str, str]] = {"backlog": "backlog"}
 
-SEGMENTS: Final[Mapping[str, str]] = {
-    kind: presentation.SEGMENTS[kind].label.capitalize() for kind in SegmentKind if kind in MEASURES
-} | {TOTAL: "End to end"}
+SEGMENT_LABELS: Final[Mapping[str, str]] = {
+    kind: presentation.TIMELINE_SEGMENT_STYLES[kind].label.capitalize()
+    for kind in SegmentKind
+    if kind in MEASURES_IN_SEGMENT
+} | {END_TO_END_KIND: "End to end"}
 
-_MARKS: Final[Mapping[float, str]] = {
+_DURATION_TICK_LABELS: Final[Mapping[float, str]] = {
     0.1: "0.1 ms", 1: "1 ms", 10: "10 ms", 100: "100 ms", 1e3: "1 s", 1e4: "10 s", 6e4: "1 min",
     6e5: "10 min", 3.6e6: "1 h", 3.6e7: "10 h", 3.6e8: "4 d", 3.6e9: "42 d", 3.6e10: "1 y",
 }  # fmt: skip
 
-DEFINITIONS: Final[Mapping[str, str]] = {
-    "Health": f"Failing: {incidents.MANY} attempts in a row have failed, or all for "
-    f"{incidents.LASTING.seconds} s, or {incidents.FAILING_SHARE:.0%} of those of the last "
-    f"{incidents.RECENT.seconds // 60} minutes; or nothing can be sent. Recovering: it answers "
-    f"again, or its incident ended within {incidents.RECOVERY.seconds // 60} minutes. Degraded: "
-    f"over {incidents.DEGRADED_SHARE:.0%} fail, or deliveries are late. Test events do not count.",
+METRIC_DEFINITIONS: Final[Mapping[str, str]] = {
+    "Health": f"Failing: {incidents.FAILURES_TO_OPEN} attempts in a row have failed, or all for "
+    f"{incidents.FAILING_TIME_TO_OPEN.seconds} s, or {incidents.FAILING_FAILURE_RATE:.0%} of those"
+    " of the last "
+    f"{incidents.FAILURE_RATE_WINDOW.seconds // 60} minutes; or nothing can be sent. Recovering: it"
+    " answers "
+    f"again, or its incident ended within {incidents.RELAPSE_WINDOW.seconds // 60} minutes."
+    " Degraded: "
+    f"over {incidents.DEGRADED_FAILURE_RATE:.0%} fail, or deliveries are late. Test events do not"
+    " count.",
     "Delivered": "Successful deliveries in this period, replayed ones too. The rate leaves out the "
     "time before the subscription existed. No figure counts test events, alerts or notices.",
     "First attempt": "Share of first attempts that succeeded in this period.",
@@ -80,7 +93,8 @@ DEFINITIONS: Final[Mapping[str, str]] = {
     "that a replay asks for is neither a first attempt nor a retry, and is left out.",
     "Attempts": "Requests in this period per delivery that succeeded or became a dead letter.",
     "Time in state": "Duration of each stage that finished in this period, accurate to "
-    f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {ENOUGH} samples. Parked is the time from "
+    f"{RELATIVE_ERROR:.0%}. p95 and p99 need at least {MIN_PERCENTILE_SAMPLES} samples. Parked is"
+    " the time from "
     "a delivery's outcome to its replay or discard.",
     "End to end": "From publishing to the success or the dead letter. A replay does not count "
     "again: its delay is under Parked.",
@@ -94,22 +108,22 @@ DEFINITIONS: Final[Mapping[str, str]] = {
     "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
     "Click a part of a bar for its deliveries. Drag across any chart to zoom in; Esc cancels.",
     "Current failure": "The most recent failure of a delivery that has not arrived since, among "
-    f"the newest {backlog.NEWEST} and the newest dead letter.",
+    f"the newest {backlog.RECENT_DELIVERIES_SEARCHED} and the newest dead letter.",
     "Fenced": "Writes that were refused because the worker had lost its lease.",
-    "Workers": f"Alive: last heartbeat within {LATE_AFTER.seconds} s. Late: within "
-    f"{SILENT_AFTER.seconds} s. Silent: within the last hour.",
+    "Workers": f"Alive: last heartbeat within {HEARTBEAT_LATE_AFTER.seconds} s. Late: within "
+    f"{WORKER_HEARTBEAT_TIMEOUT.seconds} s. Silent: within the last hour.",
 }
 CHART_CONTEXT: Final[dict[str, Any]] = {
-    "defined": DEFINITIONS,
-    "segments": SEGMENTS,
-    "enough": ENOUGH,
-    "comparisons": COMPARISONS,
-    "max_counted": MAX_COUNTED,
+    "defined": METRIC_DEFINITIONS,
+    "segments": SEGMENT_LABELS,
+    "enough": MIN_PERCENTILE_SAMPLES,
+    "comparisons": COMPARISON_LABELS,
+    "max_counted": MAX_BACKLOG_COUNTED,
 }
 """Template variables for every page with charts or statistics."""
 
 
-class Mark(NamedTuple):
+class IncidentMarker(NamedTuple):
     """An incident's marker, with ``x`` in percent of the chart's width. Only one gets a label."""
 
     x: float
@@ -123,11 +137,11 @@ class Charts:
 
     def __init__(self, period: Period) -> None:
         self._period = period
-        self.comparison = Comparison(period)
-        self._reads = ops.statistics.Reads(ctx, period.whose)
+        self.comparison = ComparisonPeriod(period)
+        self._reads = ops.statistics.QueryBatch(ctx, period.whose)
 
     @cached_property
-    def course(self) -> TimeSeries:
+    def time_series(self) -> TimeSeries:
         """Totals for the period, and per-step figures for the selected segment."""
         period = self._period
         whole = self._reads.add(read_figures, period.window, period.sub, tenant=period.whose)
@@ -135,19 +149,26 @@ class Charts:
         return replace(series, whole=whole())
 
     @cached_property
-    def outcomes(self) -> Bars:
+    def outcomes(self) -> BarChart:
         """Stacked bars of attempt outcomes."""
         share = self._period.step / self.comparison.step
-        return lines_and_bars.stack(
+        return lines_and_bars.lay_out_bar_chart(
             [
-                (at, {"delivered": each.delivered, "failed": each.set_back, "dead": each.dead})
-                for at, each in self.course.steps
+                (
+                    at,
+                    {
+                        "delivered": each.delivered,
+                        "failed": each.retried_failures,
+                        "dead": each.dead,
+                    },
+                )
+                for at, each in self.time_series.steps
             ],
-            keys=OUTCOMES,
+            keys=OUTCOME_LABELS,
             step=self._period.step,
             until=self._period.window.until,
             zone=presentation.zone(),
-            earlier=self._earlier(
+            earlier=self._comparison_line(
                 "delivered", lambda each: share * each.delivered, presentation.rate
             ),
         )
@@ -155,77 +176,79 @@ class Charts:
     @property
     def fenced(self) -> Sequence[float]:
         """The x position of each bar whose time step had fenced writes."""
-        steps = zip(self.outcomes.bars, self.course.steps, strict=True)
+        steps = zip(self.outcomes.bars, self.time_series.steps, strict=True)
         return [round(bar.x + bar.width / 2, 3) for bar, (_, each) in steps if each.fenced]
 
     @cached_property
-    def trend(self) -> Trend:
+    def trend(self) -> BacklogTrend:
         """The backlog now, whatever the period."""
-        return self._reads.add(read_trend, self._period.sub, tenant=self._period.whose)()
+        return self._reads.add(read_backlog_trend, self._period.sub, tenant=self._period.whose)()
 
     @cached_property
-    def backlog(self) -> Lines:
+    def backlog(self) -> LineChart:
         """The backlog at the end of each step."""
-        sizes = self._backlog_sizes(self.course, self._period.window.until)
+        sizes = self._backlog_sizes(self.time_series, self._period.window.until)
         step = self._period.step
-        active = (at for at, each in self.course.steps if each != Figures())
-        began = min(first_added() or g.now, next(active, g.now))
+        active = (at for at, each in self.time_series.steps if each != Figures())
+        began = min(first_subscription_time() or g.now, next(active, g.now))
         earlier = None
         if (series := self._earlier_series) is not None:
             before = self._backlog_sizes(series, self.comparison.drawn.until)
-            earlier = self._align("backlog", before, whole_number)
-        return lines_and_bars.trace(
+            earlier = self._align_earlier_values("backlog", before, format_count)
+        return lines_and_bars.lay_out_line_chart(
             [
                 (at, {"backlog": size if began < at + step and at <= g.now else None}, None)
-                for (at, _), size in zip(self.course.steps, sizes, strict=True)
+                for (at, _), size in zip(self.time_series.steps, sizes, strict=True)
             ],
-            keys=BACKLOG,
+            keys=BACKLOG_SERIES_LABELS,
             step=self._period.step,
-            scale=lines_and_bars.linear(
-                max([*sizes, *(earlier.known if earlier else ())]), write=whole_number
+            scale=lines_and_bars.linear_scale(
+                max([*sizes, *(earlier.known if earlier else ())]), write=format_count
             ),
-            write=whole_number,
+            write=format_count,
             zone=presentation.zone(),
             earlier=earlier,
         )
 
     @cached_property
-    def durations(self) -> Lines:
+    def durations(self) -> LineChart:
         """Percentile lines for the selected segment."""
         slots = []
-        for at, figures in self.course.steps:
+        for at, figures in self.time_series.steps:
             percentiles = figures.percentiles_of(self._period.seg)
             slots.append(
                 (at, percentile_values(percentiles), percentiles.count if percentiles else 0)
             )
         values = [value for _, each, _ in slots for value in each.values() if value is not None]
-        earlier = self._earlier(
+        earlier = self._comparison_line(
             "p95",
             lambda each: percentile_values(each.percentiles_of(self._period.seg))["p95"],
-            presentation.measured,
+            presentation.format_milliseconds,
         )
         values += earlier.known if earlier else ()
-        return lines_and_bars.trace(
+        return lines_and_bars.lay_out_line_chart(
             slots,
-            keys=PERCENTILES,
+            keys=PERCENTILE_LABELS,
             step=self._period.step,
-            scale=lines_and_bars.logarithmic(values, named=_MARKS),
-            write=presentation.measured,
+            scale=lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS),
+            write=presentation.format_milliseconds,
             zone=presentation.zone(),
             earlier=earlier,
         )
 
     @cached_property
-    def retries(self) -> Lines:
+    def retries(self) -> LineChart:
         """The retry rate over time."""
-        steps = self.course.steps
-        earlier = self._earlier("retry rate", lambda each: each.retry_rate, presentation.percent)
+        steps = self.time_series.steps
+        earlier = self._comparison_line(
+            "retry rate", lambda each: each.retry_rate, presentation.percent
+        )
         rates = [*(each.retry_rate or 0 for _, each in steps), *(earlier.known if earlier else ())]
-        return lines_and_bars.trace(
+        return lines_and_bars.lay_out_line_chart(
             [(at, {"retries": each.retry_rate}, each.ended) for at, each in steps],
-            keys=RETRIES,
+            keys=RETRY_SERIES_LABELS,
             step=self._period.step,
-            scale=lines_and_bars.linear(
+            scale=lines_and_bars.linear_scale(
                 max([0.1, *rates]), write=lambda share: f"{100 * share:.0f} %"
             ),
             write=presentation.percent,
@@ -238,12 +261,12 @@ class Charts:
         """The scale that the percentiles of all states share."""
         found = (percentile_values(each).values() for each in self.figures.percentiles())
         values = [value for each in found for value in each if value is not None]
-        return lines_and_bars.logarithmic(values, named=_MARKS)
+        return lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS)
 
     @property
     def figures(self) -> Figures:
         """Totals for the period."""
-        return self.course.whole
+        return self.time_series.whole
 
     @cached_property
     def earlier_figures(self) -> Figures | None:
@@ -263,11 +286,11 @@ class Charts:
         url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)
         url += "&" if "?" in url else "?"
         steps = []
-        for at, _ in self.course.steps:
-            (since,) = moment_texts(max(at, counted.since))
-            (until,) = moment_texts(min(at + period.step, counted.until))
+        for at, _ in self.time_series.steps:
+            (since,) = format_time_bound(max(at, counted.since))
+            (until,) = format_time_bound(min(at + period.step, counted.until))
             steps.append(f"{url}from={since}&to={until}")
-        return {name: [f"{step}&counted={name}" for step in steps] for name in OUTCOMES}
+        return {name: [f"{step}&counted={name}" for step in steps] for name in OUTCOME_LABELS}
 
     @cached_property
     def incidents(self) -> Sequence[Incident]:
@@ -285,14 +308,14 @@ class Charts:
         return [(incident.id, incident.is_open) for incident in self.incidents]
 
     @property
-    def marks(self) -> Sequence[Mark]:
+    def marks(self) -> Sequence[IncidentMarker]:
         """The incident markers on the outcomes chart. The newest open incident gets the label."""
         found = self.incidents
         ids = {incident.subscription_id for incident in found}
-        names = names_of(ids, with_tenants=not self._period.whose)
+        names = subscription_names(ids, with_tenants=not self._period.whose)
         labelled = next((incident for incident in found if incident.is_open), None)
         return [
-            Mark(
+            IncidentMarker(
                 x,
                 incident,
                 f"{names.get(incident.subscription_id, 'A subscription')} starts failing",
@@ -302,24 +325,24 @@ class Charts:
             if (x := self.outcomes.x(incident.began_at)) is not None
         ]
 
-    def _read(self, window: Window, step: timedelta, begins_at: datetime) -> TimeSeries:
+    def _read(self, window: TimeWindow, step: timedelta, begins_at: datetime) -> TimeSeries:
         period = self._period
         return self._reads.add(
-            read_series, window, step, period.sub, begins_at=begins_at,
-            of=(*MEASURES[period.seg], Measure.PARKED), tenant=period.whose,
+            read_time_series, window, step, period.sub, begins_at=begins_at,
+            of=(*MEASURES_IN_SEGMENT[period.seg], DurationKind.PARKED), tenant=period.whose,
         )()  # fmt: skip
 
     def _backlog_sizes(self, series: TimeSeries, until: datetime) -> list[int]:
         """Return the backlog after each step of a series that ends at ``until``."""
         period = self._period
         size = self.trend.size
-        if (end := ceil(until, resolution(until))) < g.now:
+        if (end := round_up_to_period(until, rollup_size_at(until))) < g.now:
             size -= self._reads.add(
-                read_figures, Window(end, g.now), period.sub, of=(Measure.PARKED,),
+                read_figures, TimeWindow(end, g.now), period.sub, of=(DurationKind.PARKED,),
                 tenant=period.whose,
             )().growth  # fmt: skip
         changes = [each.growth for _, each in series.steps]
-        return sizes_before(size, changes, is_capped=self.trend.is_capped)
+        return past_backlog_sizes(size, changes, is_capped=self.trend.is_capped)
 
     @cached_property
     def _earlier_series(self) -> TimeSeries | None:
@@ -328,30 +351,32 @@ class Charts:
         drawn = self.comparison.drawn
         return self._read(drawn, self.comparison.step, drawn.since)
 
-    def _earlier(
+    def _comparison_line(
         self, name: str, value_of: Callable[[Figures], float | None], write: Format
-    ) -> Earlier | None:
+    ) -> ComparisonSeries | None:
         if (series := self._earlier_series) is None:
             return None
-        return self._align(name, [value_of(each) for _, each in series.steps], write)
+        return self._align_earlier_values(name, [value_of(each) for _, each in series.steps], write)
 
-    def _align(self, name: str, values: Sequence[float | None], write: Format) -> Earlier:
+    def _align_earlier_values(
+        self, name: str, values: Sequence[float | None], write: Format
+    ) -> ComparisonSeries:
         """Match the values of the earlier series to the steps of this one."""
         comparison = self.comparison
-        steps = self.course.steps
+        steps = self.time_series.steps
         name = f"{name}, {comparison.name}"
         if self.earlier_figures == Figures():
-            return Earlier(f"{name} (no data)", [None] * len(steps), write)
+            return ComparisonSeries(f"{name} (no data)", [None] * len(steps), write)
         if comparison.step > self._period.step:
             name += " (hourly)"
-        return Earlier(name, [values[comparison.index(at)] for at, _ in steps], write)
+        return ComparisonSeries(name, [values[comparison.index(at)] for at, _ in steps], write)
 
 
 def percentile_values(percentiles: Percentiles | None) -> Mapping[str, float | None]:
     """Return p50, p95 and p99. The last two are None if there are too few samples."""
     if percentiles is None:
-        return dict.fromkeys(PERCENTILES)
-    has_enough = percentiles.count >= ENOUGH
+        return dict.fromkeys(PERCENTILE_LABELS)
+    has_enough = percentiles.count >= MIN_PERCENTILE_SAMPLES
     return {
         "p50": percentiles.p50_ms,
         "p95": percentiles.p95_ms if has_enough else None,

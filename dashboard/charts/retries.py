@@ -11,44 +11,54 @@ from sqlalchemy import Row
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.models import Subscription, db, is_among
-from fencepost.dashboard.ui.names import subscriptions_of
+from fencepost.dashboard.db.models import Subscription, db, equals_any_id
+from fencepost.dashboard.ui.names import select_subscription_ids
 from fencepost.dashboard.ui.periods import Period
 from fencepost.stats.figures import Figures
-from fencepost.store.statistics.figures import COUNTERS, read_figures, read_figures_of_each
+from fencepost.store.statistics.figures import (
+    COUNTERS_ONLY,
+    read_figures,
+    read_subscription_figures,
+)
 
-_SHOWN: Final = 3
+_MAX_SUBSCRIPTIONS_SHOWN: Final = 3
 # How many of the unhealthy subscriptions are examined, and how many of the oldest.
-_EXAMINED: Final = 50
+_MAX_SUBSCRIPTIONS_EXAMINED: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Retries:
+class RetryBreakdown:
     """The subscriptions with the most retries among those examined, and the rate of all others."""
 
     rows: Sequence[tuple[Row[Any], float]]
     others: float | None
 
 
-def read_retries(period: Period, unhealthy: Sequence[UUID], whole: Figures | None) -> Retries:
+def read_retry_breakdown(
+    period: Period, unhealthy: Sequence[UUID], whole: Figures | None
+) -> RetryBreakdown:
     """Find the subscriptions that retried most in a period. ``unhealthy`` is sorted worst first.
 
     Pass the period's figures as ``whole`` if they are already loaded.
     """
-    named = subscriptions_of(period.whose).add_columns(Subscription.name, Subscription.tenant)
+    named = select_subscription_ids(period.whose).add_columns(
+        Subscription.name, Subscription.tenant
+    )
     if period.sub is not None:
         named = named.where(Subscription.id == period.sub)
-    oldest = named.order_by(Subscription.id).limit(_EXAMINED)
-    worst = named.where(is_among(Subscription.id, unhealthy[:_EXAMINED]))
+    oldest = named.order_by(Subscription.id).limit(_MAX_SUBSCRIPTIONS_EXAMINED)
+    worst = named.where(equals_any_id(Subscription.id, unhealthy[:_MAX_SUBSCRIPTIONS_EXAMINED]))
     subs = {row.id: row for row in db.session.execute(oldest.union_all(worst))}
-    reads = ops.statistics.Reads(ctx, period.whose)
+    reads = ops.statistics.QueryBatch(ctx, period.whose)
     window = period.window
     tenant = period.whose
-    whole = whole or reads.add(read_figures, window, period.sub, of=COUNTERS, tenant=tenant)()
-    each = reads.add(read_figures_of_each, window, list(subs), of=COUNTERS, tenant=tenant)()
+    whole = whole or reads.add(read_figures, window, period.sub, of=COUNTERS_ONLY, tenant=tenant)()
+    each = reads.add(
+        read_subscription_figures, window, list(subs), of=COUNTERS_ONLY, tenant=tenant
+    )()
     retrying = (id_ for id_ in subs if each[id_].retries)
-    top = sorted(retrying, key=lambda id_: -each[id_].retries)[:_SHOWN]
+    top = sorted(retrying, key=lambda id_: -each[id_].retries)[:_MAX_SUBSCRIPTIONS_SHOWN]
     shown = Figures.added_up(each[id_] for id_ in top)
     rest = Figures(retries=whole.retries - shown.retries, ended=whole.ended - shown.ended)
     rows = [(subs[id_], each[id_].retry_rate or 0) for id_ in top]
-    return Retries(sorted(rows, key=lambda row: -row[1]), rest.retry_rate)
+    return RetryBreakdown(sorted(rows, key=lambda row: -row[1]), rest.retry_rate)

@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 
 from fencepost.deliveries.states import FINISHED, HELD, Fact, State
 from fencepost.models import Delivery
-from fencepost.store.history.row_timelines import FENCED, Mark
+from fencepost.store.history.row_timelines import FENCED_STATE, TimelineMarker
 
-UNIT: Final = 0.25
+LOG_SCALE_UNIT_SECONDS: Final = 0.25
 """Seconds. A time is drawn at ``ln(1 + seconds / UNIT)``, as in ``rows.js``."""
 
-TICKS: Final[Mapping[int, Mapping[int, str]]] = {
+TICK_LABELS_BY_SCALE: Final[Mapping[int, Mapping[int, str]]] = {
     600: {0: "0", 1: "1 s", 10: "10 s", 60: "1 min", 600: "10 min"},
     6 * 3600: {0: "0", 1: "1 s", 60: "1 min", 900: "15 min", 6 * 3600: "6 h"},
     4 * 86400: {0: "0", 10: "10 s", 300: "5 min", 3 * 3600: "3 h", 4 * 86400: "4 d"},
@@ -24,11 +24,11 @@ TICKS: Final[Mapping[int, Mapping[int, str]]] = {
 }
 """The labels of each scale, by the seconds at which it ends."""
 
-_ENDS: Final[Mapping[str, str]] = {
+_MARKER_STYLE_BY_STATE: Final[Mapping[str, str]] = {
     State.DELIVERED: "done",
     State.DLQ: "dead",
     Fact.FAILED: "fail",
-    FENCED: "fenced",
+    FENCED_STATE: "fenced",
 }
 
 
@@ -39,25 +39,33 @@ class Scale:
     end: int  # seconds at which the scale ends; a key of TICKS
 
     @classmethod
-    def fitting(cls, rows: Iterable[Delivery], now: datetime) -> Scale:
+    def smallest_that_fits(cls, rows: Iterable[Delivery], now: datetime) -> Scale:
         """Return the shortest scale with room for every row, or else the longest."""
         longest = max(
-            ((_end(row, now) - row.created_at).total_seconds() for row in rows), default=0
+            ((_timeline_end_time(row, now) - row.created_at).total_seconds() for row in rows),
+            default=0,
         )
-        return cls(next((end for end in TICKS if end >= longest), max(TICKS)))
+        return cls(
+            next((end for end in TICK_LABELS_BY_SCALE if end >= longest), max(TICK_LABELS_BY_SCALE))
+        )
 
     @property
     def ticks(self) -> list[tuple[float, str]]:
         """The position and text of each label."""
-        return [(self.x(seconds), text) for seconds, text in TICKS[self.end].items()]
+        return [(self.x(seconds), text) for seconds, text in TICK_LABELS_BY_SCALE[self.end].items()]
 
     def x(self, seconds: float) -> float:
         """Return the position of a time in percent. Times beyond the scale are drawn at its end."""
         inside = min(max(seconds, 0), self.end)
-        return round(100 * math.log1p(inside / UNIT) / math.log1p(self.end / UNIT), 2)
+        return round(
+            100
+            * math.log1p(inside / LOG_SCALE_UNIT_SECONDS)
+            / math.log1p(self.end / LOG_SCALE_UNIT_SECONDS),
+            2,
+        )
 
 
-class Request(NamedTuple):
+class RequestSpan(NamedTuple):
     """Where one HTTP request starts and stops on the timeline."""
 
     start: float
@@ -66,45 +74,51 @@ class Request(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class RowTimeline:
     """One delivery's timeline."""
 
     stop: float  # position of the outcome, or of the current time
     is_open: bool  # the delivery is unfinished, so the line keeps growing
-    requests: Sequence[Request]
+    requests: Sequence[RequestSpan]
     sending: float | None  # the start of a request that is in flight
     # Each position, and the name of its shape in ``deliveries/_rows.html``.
     points: Sequence[tuple[float, str]]
     due: float | None  # the next attempt, if that is still ahead
 
 
-def draw(row: Delivery, marks: Sequence[Mark], scale: Scale, now: datetime) -> Line:
+def lay_out_row_timeline(
+    row: Delivery, marks: Sequence[TimelineMarker], scale: Scale, now: datetime
+) -> RowTimeline:
     """Lay out a delivery's attempts, waits and outcome."""
 
     def x(at: datetime) -> float:
         return scale.x((at - row.created_at).total_seconds())
 
     is_open = row.current_state not in FINISHED
-    trail = [mark for mark in marks if mark.state != FENCED]
+    trail = [mark for mark in marks if mark.state != FENCED_STATE]
     last = trail[-1] if trail else None
     last_at = last.at if last else row.updated_at
     is_sending = last is not None and last.state == row.current_state == State.ATTEMPTED
-    due = _next_attempt(row, now)
-    return Line(
+    due = _next_attempt_time(row, now)
+    return RowTimeline(
         stop=x(now if is_open else last_at),
         is_open=is_open,
         requests=[
-            Request(x(sent.at), x(end.at), end.state == Fact.LEASE_EXPIRED)
+            RequestSpan(x(sent.at), x(end.at), end.state == Fact.LEASE_EXPIRED)
             for sent, end in itertools.pairwise(trail)
             if sent.state == State.ATTEMPTED
         ],
         sending=x(last_at) if is_sending else None,
-        points=[(x(mark.at), _ENDS[mark.state]) for mark in marks if mark.state in _ENDS],
+        points=[
+            (x(mark.at), _MARKER_STYLE_BY_STATE[mark.state])
+            for mark in marks
+            if mark.state in _MARKER_STYLE_BY_STATE
+        ],
         due=x(due) if due else None,
     )
 
 
-def _next_attempt(row: Delivery, now: datetime) -> datetime | None:
+def _next_attempt_time(row: Delivery, now: datetime) -> datetime | None:
     """Return when a waiting delivery is due, if that is in the future."""
     if row.current_state in FINISHED or row.current_state in HELD:
         return None
@@ -112,7 +126,7 @@ def _next_attempt(row: Delivery, now: datetime) -> datetime | None:
     return due if due and due > now else None
 
 
-def _end(row: Delivery, now: datetime) -> datetime:
+def _timeline_end_time(row: Delivery, now: datetime) -> datetime:
     if row.current_state in FINISHED:
         return row.dead_at or row.updated_at
     return max(now, row.next_attempt_at or now)

@@ -8,55 +8,59 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
-from fencepost.dashboard.charts.waterfall import closed_tone
+from fencepost.dashboard.charts.axis import Axis, AxisBreak, Interval, Tick, subtract_intervals
+from fencepost.dashboard.charts.waterfall import finished_segment_colour
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.presentation import Look
+from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 
-_IDLE: Final = frozenset({SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD})
-_LONG: Final = 3  # cut an idle period that is this many times longer than all activity
+_IDLE_SEGMENT_KINDS: Final = frozenset(
+    {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD}
+)
+_LONG_IDLE_FACTOR: Final = 3  # cut an idle period that is this many times longer than all activity
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class StripSegment:
     """One segment of a strip."""
 
     kind: SegmentKind
-    look: Look
+    look: StateStyle
     x: float
     width: float
     start_ms: int  # since the first of the deliveries was received
     duration_ms: int
     title: str
-    end: Look | None  # the outcome icon
+    end: StateStyle | None  # the outcome icon
 
     @property
     def tone(self) -> str:
         """The mark's colour: that of its outcome, if it has one."""
-        return self.end.tone if self.end else closed_tone(self.look, None)
+        return self.end.tone if self.end else finished_segment_colour(self.look, None)
 
 
 @dataclass(frozen=True, slots=True)
-class Strip:
+class DeliveryStrip:
     """One delivery. ``says`` is its text alternative."""
 
-    marks: tuple[Mark, ...]
+    marks: tuple[StripSegment, ...]
     says: str
 
 
 @dataclass(frozen=True, slots=True)
-class Strips:
+class DeliveryStripChart:
     """The strips by delivery id, and their shared axis."""
 
-    of: Mapping[UUID, Strip]
+    of: Mapping[UUID, DeliveryStrip]
     ticks: tuple[Tick, ...]
-    cuts: tuple[Cut, ...]
+    cuts: tuple[AxisBreak, ...]
     can_compress: bool  # there are long idle periods
     is_open: bool  # a delivery is still in progress
 
 
-def draw(timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False) -> Strips:
+def lay_out_delivery_strips(
+    timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False
+) -> DeliveryStripChart:
     """Lay out deliveries on one axis, from the first receipt to the last outcome.
 
     Periods in which all are parked are always cut. ``is_compressed`` also cuts long waits.
@@ -74,10 +78,12 @@ def draw(timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False) -> 
         if segment.kind is not SegmentKind.PARKED
     ]
     end = max((stop for _, stop, _ in shown), default=1)
-    parked, idle = _gaps(shown, end)
+    parked, idle = _parked_and_idle_periods(shown, end)
     axis = Axis(0, end, idle if is_compressed else parked)
-    return Strips(
-        of={id_: _strip(timelines[id_], segments, axis) for id_, segments in placed.items()},
+    return DeliveryStripChart(
+        of={
+            id_: _lay_out_strip(timelines[id_], segments, axis) for id_, segments in placed.items()
+        },
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.cuts),
         can_compress=idle != parked,
@@ -85,14 +91,16 @@ def draw(timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False) -> 
     )
 
 
-def _gaps(
+def _parked_and_idle_periods(
     shown: Sequence[tuple[int, int, Segment]], end: int
 ) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
     """Return when all deliveries are parked, and the long periods in which all wait."""
     alive = [(start, stop) for start, stop, _ in shown]
-    active = [(start, stop) for start, stop, segment in shown if segment.kind not in _IDLE]
-    parked = list(without([(0, end)], alive)) if alive else []
-    idle = list(_long_gaps(without([(0, end)], active), end)) if active else []
+    active = [
+        (start, stop) for start, stop, segment in shown if segment.kind not in _IDLE_SEGMENT_KINDS
+    ]
+    parked = list(subtract_intervals([(0, end)], alive)) if alive else []
+    idle = list(_long_gaps(subtract_intervals([(0, end)], active), end)) if active else []
     return parked, idle
 
 
@@ -106,10 +114,12 @@ def _long_gaps(gaps: Iterator[Interval], end: int) -> Iterator[Interval]:
     """Return the gaps that are long enough to dwarf everything else."""
     candidates = list(gaps)
     busy = max(1, end - sum(stop - start for start, stop in candidates))
-    return (gap for gap in candidates if gap[1] - gap[0] > _LONG * busy)
+    return (gap for gap in candidates if gap[1] - gap[0] > _LONG_IDLE_FACTOR * busy)
 
 
-def _strip(timeline: Timeline, segments: list[tuple[int, Segment]], axis: Axis) -> Strip:
+def _lay_out_strip(
+    timeline: Timeline, segments: list[tuple[int, Segment]], axis: Axis
+) -> DeliveryStrip:
     marks = []
     for offset, segment in segments:
         if segment.kind is SegmentKind.PARKED:
@@ -118,15 +128,15 @@ def _strip(timeline: Timeline, segments: list[tuple[int, Segment]], axis: Axis) 
         x = axis.x(start)
         label = presentation.segment_label(segment)
         took = presentation.milliseconds(segment.duration_ms)
-        mark = Mark(
+        mark = StripSegment(
             kind=segment.kind,
-            look=presentation.SEGMENTS[segment.kind],
+            look=presentation.TIMELINE_SEGMENT_STYLES[segment.kind],
             x=x,
             width=round(axis.x(start + segment.duration_ms) - x, 3),
             start_ms=start,
             duration_ms=segment.duration_ms,
             title=f"{label} {took}{' so far' if segment.is_open else ''}",
-            end=presentation.outcome_icon(timeline.ended_by(segment)),
+            end=presentation.outcome_icon(timeline.row_that_ended(segment)),
         )
         marks.append(mark)
-    return Strip(tuple(marks), ", then ".join(mark.title for mark in marks))
+    return DeliveryStrip(tuple(marks), ", then ".join(mark.title for mark in marks))

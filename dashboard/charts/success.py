@@ -12,10 +12,10 @@ from flask import g
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.stats.figures import HALF_HOUR, Figures, Window, floor
-from fencepost.store.statistics.figures import read_steps_of_each
+from fencepost.stats.figures import HALF_HOUR, Figures, TimeWindow, floor
+from fencepost.store.statistics.figures import read_subscription_series
 
-STEPS: Final = 48
+BARS_PER_DAY: Final = 48
 
 
 class Bar(NamedTuple):
@@ -28,7 +28,7 @@ class Bar(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Success:
+class EndpointSuccessChart:
     """The bars of one endpoint."""
 
     bars: Sequence[Bar]
@@ -40,11 +40,13 @@ class Success:
         return sum(bar.delivered for bar in self.bars) / ended if ended else None
 
 
-def read_success(ids: Sequence[UUID]) -> Mapping[UUID, Success]:
+def read_success_charts(ids: Sequence[UUID]) -> Mapping[UUID, EndpointSuccessChart]:
     """Read the last day's bars for the given endpoints, which must be the caller's."""
     until = floor(g.now, HALF_HOUR) + HALF_HOUR
-    day = Window(until - STEPS * HALF_HOUR, until)
-    sums = ops.statistics.read(ctx, read_steps_of_each, day, HALF_HOUR, ids, tenant=g.actor.tenant)
+    day = TimeWindow(until - BARS_PER_DAY * HALF_HOUR, until)
+    sums = ops.statistics.run_merged_query(
+        ctx, read_subscription_series, day, HALF_HOUR, ids, tenant=g.actor.tenant
+    )
 
     def bar(place: int, of: Figures) -> Bar:
         return Bar(place, day.since + place * HALF_HOUR, of.delivered, of.delivered + of.failed)
@@ -53,4 +55,4 @@ def read_success(ids: Sequence[UUID]) -> Mapping[UUID, Success]:
     for id_, place in sorted(sums):
         if sums[id_, place].delivered or sums[id_, place].failed:
             bars[id_].append(bar(place, sums[id_, place]))
-    return {id_: Success(each) for id_, each in bars.items()}
+    return {id_: EndpointSuccessChart(each) for id_, each in bars.items()}

@@ -9,31 +9,36 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final
 
-from fencepost.dashboard.charts.axis import Axis, Cut, Interval, Tick, without
+from fencepost.dashboard.charts.axis import Axis, AxisBreak, Interval, Tick, subtract_intervals
 from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.presentation import Look
+from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries import customer_wording, explanation
-from fencepost.deliveries.explanation import FENCED_OUT, describe, describe_fenced, format_offset
+from fencepost.deliveries.explanation import (
+    FENCED_OUT_LABEL,
+    describe_fenced_write,
+    describe_trail_row,
+    format_offset,
+)
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
-from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_of
+from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_name_from_node
 
-_IDLE: Final = frozenset(
+_IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
 )
-_LONG: Final = 3  # cut an idle period that is this many times longer than all activity
+_LONG_IDLE_FACTOR: Final = 3  # cut an idle period that is this many times longer than all activity
 _MIN_VISIBLE_WIDTH: Final = 0.4  # percent (about three pixels); a narrower bar is hard to see
-_HEADROOM: Final = 0.06
+_HEADROOM_FRACTION: Final = 0.06
 _MIN_HEADROOM_MS: Final = 4_000
-_WAITS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
-_LEASED_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
-_WORKER_SEGMENT_KINDS: Final = _LEASED_KINDS | {SegmentKind.FENCED}
+_WAITING_SEGMENT_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
+_LEASED_SEGMENT_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
+_WORKER_SEGMENT_KINDS: Final = _LEASED_SEGMENT_KINDS | {SegmentKind.FENCED}
 _LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
 _OPERATOR_FACTS: Final = frozenset({Fact.REPLAYED, Fact.DISCARDED})
 _MAX_STAGES: Final = 40
-_FIRST_STAGES = 4
-_LAST_STAGES = 24
+_FIRST_STAGES_SHOWN = 4
+_LAST_STAGES_SHOWN = 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,23 +47,23 @@ class Bar:
 
     key: str  # element id
     segment: Segment
-    look: Look
+    look: StateStyle
     label: str
     offset: str  # start time, relative to receipt
     took: str
     x: float
     width: float
-    end: Look | None  # the outcome icon
+    end: StateStyle | None  # the outcome icon
     since: datetime | None  # start time, if the segment is still open
     growth: float  # percent per second
 
     @property
     def tone(self) -> str:
         """The bar's colour. An open segment keeps its own."""
-        return self.look.tone if self.since else closed_tone(self.look, self.end)
+        return self.look.tone if self.since else finished_segment_colour(self.look, self.end)
 
 
-def closed_tone(look: Look, outcome: Look | None) -> str:
+def finished_segment_colour(look: StateStyle, outcome: StateStyle | None) -> str:
     """Return a finished segment's colour. Preparing and in-flight segments take their outcome's."""
     if look.tone != "busy":
         return look.tone
@@ -66,7 +71,7 @@ def closed_tone(look: Look, outcome: Look | None) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class StageRow:
     """A stage and its bars. An operator action has no bars, only a position."""
 
     key: str
@@ -82,10 +87,10 @@ class Group:
 
 
 @dataclass(frozen=True, slots=True)
-class Gap:
+class CollapsedStagesRow:
     """A placeholder for collapsed stages."""
 
-    folded: Folded
+    folded: CollapsedStages
     x: float
     width: float
 
@@ -94,16 +99,16 @@ class Gap:
 class Waterfall:
     """The complete chart."""
 
-    rows: tuple[Group | Gap, ...]
+    rows: tuple[StageRow | CollapsedStagesRow, ...]
     ticks: tuple[Tick, ...]
-    cuts: tuple[Cut, ...]
+    cuts: tuple[AxisBreak, ...]
     can_compress: bool  # cutting idle periods would reveal bars that are too narrow to see
     now_x: float | None  # position of the current time, if a bar is growing
     room_ms: int | None  # how long that bar can grow before the chart must be redrawn
     attempts: tuple[int, ...]  # all attempt numbers, for navigation
 
 
-def draw(
+def lay_out_waterfall(
     timeline: Timeline,
     *,
     is_compressed: bool = False,
@@ -114,15 +119,19 @@ def draw(
 
     ``is_compressed`` cuts long idle periods. ``is_whole`` keeps a long timeline from collapsing.
     """
-    shown = stages(timeline)
+    shown = split_into_stages(timeline)
     attempts = sorted({stage.attempt for stage in shown if stage.attempt and stage.was_sent})
     if attempt is not None:
-        shown = of_attempt(shown, attempt)
+        shown = stages_of_attempt(shown, attempt)
     segments = [segment for stage in shown for _, segment in stage.segments]
-    axis = _axis(segments, is_compressed=is_compressed)
+    axis = _build_time_axis(segments, is_compressed=is_compressed)
     growing = [each.end_ms for each in segments if each.is_open and each.end_ms < axis.end]
     return Waterfall(
-        rows=tuple(_rows(timeline, shown if is_whole else list(fold(shown)), axis)),
+        rows=tuple(
+            _lay_out_stage_rows(
+                timeline, shown if is_whole else list(collapse_middle_stages(shown)), axis
+            )
+        ),
         ticks=tuple(axis.ticks),
         cuts=tuple(axis.cuts),
         can_compress=is_compressed or _is_worth_compressing(segments, axis),
@@ -135,81 +144,89 @@ def draw(
 def _is_worth_compressing(segments: Sequence[Segment], axis: Axis) -> bool:
     """Return whether an active bar is too narrow to read, and an idle period could be cut."""
     narrowest = _MIN_VISIBLE_WIDTH * (axis.end - axis.start)
-    active = (each for each in segments if each.kind not in _IDLE)
+    active = (each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS)
     has_sliver = any(100 * each.duration_ms < narrowest for each in active)
-    return has_sliver and bool(_cuts(segments, is_compressed=True))
+    return has_sliver and bool(_compressed_intervals(segments, is_compressed=True))
 
 
-def _axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axis:
+def _build_time_axis(segments: Sequence[Segment], *, is_compressed: bool) -> Axis:
     if not segments:
         return Axis(0, 1)
     start = segments[0].start_ms
     end = max(segment.end_ms for segment in segments)
-    cuts = _cuts(segments, is_compressed=is_compressed)
+    cuts = _compressed_intervals(segments, is_compressed=is_compressed)
     is_end_cut = bool(cuts) and cuts[-1][1] == end
     if any(
-        each.is_open and not _is_cut(each) and not (is_end_cut and each.duration_ms)
+        each.is_open and not _is_always_compressed(each) and not (is_end_cut and each.duration_ms)
         for each in segments
     ):
         # Leave room for the open bar to grow until the next redraw.
         drawn = end - start - sum(stop - begin for begin, stop in cuts)
-        end += max(_MIN_HEADROOM_MS, int(drawn * _HEADROOM))
+        end += max(_MIN_HEADROOM_MS, int(drawn * _HEADROOM_FRACTION))
     return Axis(start, end, cuts)
 
 
-def _is_cut(segment: Segment) -> bool:
+def _is_always_compressed(segment: Segment) -> bool:
     """Return whether a segment is always cut, because it can last indefinitely."""
     return segment.kind is SegmentKind.PARKED
 
 
-def _cuts(segments: Sequence[Segment], *, is_compressed: bool) -> list[Interval]:
+def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -> list[Interval]:
     """Return the intervals to cut, in order, except where a fenced worker was running."""
-    active = [each for each in segments if each.kind not in _IDLE and each.duration_ms]
-    long = _LONG * max(1, sum(each.duration_ms for each in active))
+    active = [
+        each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS and each.duration_ms
+    ]
+    long = _LONG_IDLE_FACTOR * max(1, sum(each.duration_ms for each in active))
     idle = [
         (each.start_ms, each.end_ms)
         for each in segments
-        if each.kind in _IDLE
+        if each.kind in _IDLE_SEGMENT_KINDS
         and each.duration_ms
-        and (_is_cut(each) or (is_compressed and active and each.duration_ms > long))
+        and (_is_always_compressed(each) or (is_compressed and active and each.duration_ms > long))
     ]
     lanes = [(each.start_ms, each.end_ms) for each in active if each.kind is SegmentKind.FENCED]
-    return list(without(idle, lanes))
+    return list(subtract_intervals(idle, lanes))
 
 
-def _rows(timeline: Timeline, shown: Sequence[Stage | Folded], axis: Axis) -> Iterator[Group | Gap]:
+def _lay_out_stage_rows(
+    timeline: Timeline, shown: Sequence[Stage | CollapsedStages], axis: Axis
+) -> Iterator[StageRow | CollapsedStagesRow]:
     for number, stage in enumerate(shown):
-        if isinstance(stage, Folded):
+        if isinstance(stage, CollapsedStages):
             x = axis.x(stage.start_ms)
-            yield Gap(stage, x, round(axis.x(stage.end_ms) - x, 3))
+            yield CollapsedStagesRow(stage, x, round(axis.x(stage.end_ms) - x, 3))
             continue
         at = stage.act_ms
         first = stage.segments[0][1] if stage.segments else None
         begin = first.start_ms if at is None and first else at
-        yield Group(
+        yield StageRow(
             key=f"stage-{first.seq if first else f'act-{number}'}-{number}",
             stage=stage,
-            bars=tuple(_bar(timeline, index, segment, axis) for index, segment in stage.segments),
+            bars=tuple(
+                _lay_out_bar(timeline, index, segment, axis) for index, segment in stage.segments
+            ),
             x=None if at is None else axis.x(at),
             offset=None if begin is None else format_offset(timedelta(milliseconds=begin)),
         )
 
 
-def _bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -> Bar:
+def _lay_out_bar(timeline: Timeline, index: int, segment: Segment, axis: Axis) -> Bar:
     x = axis.x(segment.start_ms)
-    ending = timeline.ended_by(segment)
+    ending = timeline.row_that_ended(segment)
     began = timedelta(milliseconds=segment.start_ms)
     is_fenced = segment.kind is SegmentKind.FENCED
     return Bar(
         key=f"bar-{index}",
         segment=segment,
-        look=presentation.segment_look(segment.kind),
+        look=presentation.segment_style(segment.kind),
         label=presentation.segment_label(segment),
         offset=format_offset(began),
         took=presentation.milliseconds(segment.duration_ms),
         x=x,
         width=round(axis.x(segment.end_ms) - x, 3),
-        end=presentation.STATES[FENCED_OUT] if is_fenced else presentation.outcome_icon(ending),
+        end=presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL]
+        if is_fenced
+        else presentation.outcome_icon(ending),
         since=timeline.origin + began if segment.is_open and timeline.origin else None,
         growth=axis.percent_per_second(segment.end_ms) if segment.is_open else 0.0,
     )
@@ -223,7 +240,7 @@ class Stage:
     """A group of related segments: a claim and its wait, a sleep, or an operator action."""
 
     title: str
-    look: Look
+    look: StateStyle
     outcome: str = ""
     note: str = ""
     segments: list[tuple[int, Segment]] = field(default_factory=list)  # with timeline indexes
@@ -236,7 +253,7 @@ class Stage:
 
 
 @dataclass(frozen=True, slots=True)
-class Folded:
+class CollapsedStages:
     """A summary of the collapsed middle of a long timeline."""
 
     count: int
@@ -246,10 +263,10 @@ class Folded:
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class SegmentTimeShare:
     """The share of the total time spent in one kind of segment."""
 
-    look: Look
+    look: StateStyle
     kind: SegmentKind
     took: str
     percent: float
@@ -257,32 +274,32 @@ class Share:
     width: float
 
 
-def stages(timeline: Timeline) -> list[Stage]:
+def split_into_stages(timeline: Timeline) -> list[Stage]:
     """Divide a timeline into its stages, in order."""
     result: list[Stage] = []
     late = {(each.worker_id, each.fencing_token) for each in timeline.fenced}
     for index, segment in enumerate(timeline.segments):
-        ending = timeline.ended_by(segment)
-        if not result or not _continues(result[-1], segment):
-            result.append(_open(timeline, segment))
+        ending = timeline.row_that_ended(segment)
+        if not result or not _continues_stage(result[-1], segment):
+            result.append(_start_stage(timeline, segment))
         stage = result[-1]
         stage.segments.append((index, segment))
-        if segment.kind in _LEASED_KINDS:
+        if segment.kind in _LEASED_SEGMENT_KINDS:
             stage.worker_id = segment.worker_id
             stage.fencing_token = segment.fencing_token
             stage.was_sent |= segment.kind is SegmentKind.IN_FLIGHT
-        if segment.kind in _LEASED_KINDS | _WAITS:
-            stage.title, stage.look, stage.outcome = _outcome(segment, ending)
-        if ending and (extra := _stage_after(timeline, segment, ending, late)):
+        if segment.kind in _LEASED_SEGMENT_KINDS | _WAITING_SEGMENT_KINDS:
+            stage.title, stage.look, stage.outcome = _describe_attempt_outcome(segment, ending)
+        if ending and (extra := _operator_or_lost_worker_stage(timeline, segment, ending, late)):
             result.append(extra)
     return result
 
 
-def _stage_after(
+def _operator_or_lost_worker_stage(
     timeline: Timeline, segment: Segment, ending: TrailRow, late: Collection[tuple[str, int]]
 ) -> Stage | None:
     """Return the stage for an operator's action, or for a worker that was never heard of again."""
-    if ending.state in _OPERATOR_FACTS and not customer_wording.condition_of(ending):
+    if ending.state in _OPERATOR_FACTS and not customer_wording.failed_filter_condition(ending):
         return _operator_stage(timeline, ending)
     lease = (ending.worker_id or "", ending.fencing_token or 0)
     if ending.state == Fact.LEASE_EXPIRED and ending.worker_id and lease not in late:
@@ -290,21 +307,24 @@ def _stage_after(
     return None
 
 
-def _continues(stage: Stage, segment: Segment) -> bool:
+def _continues_stage(stage: Stage, segment: Segment) -> bool:
     """Return whether a segment continues the stage's sequence of wait, claim and request."""
-    if segment.kind not in _LEASED_KINDS or not stage.segments:
+    if segment.kind not in _LEASED_SEGMENT_KINDS or not stage.segments:
         return False
     before = stage.segments[-1][1]
-    return before.kind in _WAITS | _LEASED_KINDS and before.outcome in _LEASED_STATES
+    return (
+        before.kind in _WAITING_SEGMENT_KINDS | _LEASED_SEGMENT_KINDS
+        and before.outcome in _LEASED_STATES
+    )
 
 
-def _open(timeline: Timeline, segment: Segment) -> Stage:
-    look = presentation.segment_look(segment.kind)
+def _start_stage(timeline: Timeline, segment: Segment) -> Stage:
+    look = presentation.segment_style(segment.kind)
     stage = Stage(look.label.capitalize(), look, attempt=segment.attempt)
     if is_portal():
         return stage
     match segment.kind:
-        case SegmentKind.INGEST if source := source_of(segment.worker_id):
+        case SegmentKind.INGEST if source := source_name_from_node(segment.worker_id):
             stage.title = "In the outbox"
             stage.note = f"of source {source}"
         case SegmentKind.INGEST:
@@ -323,7 +343,7 @@ def _open(timeline: Timeline, segment: Segment) -> Stage:
             stage.is_lane = True
             stage.worker_id = segment.worker_id
             stage.fencing_token = segment.fencing_token
-            stage.look = presentation.STATES[FENCED_OUT]
+            stage.look = presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL]
             stage.outcome = (
                 "detected the lost lease"
                 if segment.outcome == "heartbeat"
@@ -338,7 +358,7 @@ def _retry_wait_note(timeline: Timeline, segment: Segment) -> str:
     first = timeline.rows[0].seq
     place = (segment.seq or first) - first
     row = timeline.rows[place]
-    text = describe(row, before=timeline.rows[place - 1] if place else None)
+    text = describe_trail_row(row, before=timeline.rows[place - 1] if place else None)
     why = text.partition("(")[2].rstrip(")") if "(" in text else ""
     due = (row.detail or {}).get("due_at")
     if not isinstance(due, str):
@@ -346,39 +366,41 @@ def _retry_wait_note(timeline: Timeline, segment: Segment) -> str:
     return f"{why} until {presentation.second(datetime.fromisoformat(due))[11:]}".strip()
 
 
-def _outcome(segment: Segment, ending: TrailRow | None) -> tuple[str, Look, str]:
+def _describe_attempt_outcome(
+    segment: Segment, ending: TrailRow | None
+) -> tuple[str, StateStyle, str]:
     title = f"Attempt {segment.attempt}"
     if ending is None:
-        look = presentation.segment_look(segment.kind)
+        look = presentation.segment_style(segment.kind)
         return title, look, look.label
-    look = presentation.row_look(ending)
+    look = presentation.trail_row_style(ending)
     match ending.state:
         case State.DELIVERED:
             remark = ", not read to its end" if ending.is_closed_early else ""
             said = f"delivered {ending.http_status_code or ''}{remark}".strip()
         case Fact.FAILED:
-            said = f"failed: {_failure(ending)}"
+            said = f"failed: {_failure_label(ending)}"
         case Fact.LEASE_EXPIRED:
             said = "lease lost"
         case Fact.RELEASED:
             reason = str((ending.detail or {}).get("reason"))
             said = f"released: {reason.replace('_', ' ')}"
-        case Fact.DISCARDED if customer_wording.condition_of(ending):
+        case Fact.DISCARDED if customer_wording.failed_filter_condition(ending):
             said = look.label
         case Fact.REPLAYED | Fact.DISCARDED:
             title = f"Before attempt {segment.attempt}"
             said = "ended by an operator"
         case _:
-            look = presentation.segment_look(segment.kind)
+            look = presentation.segment_style(segment.kind)
             said = ""
     if said and is_portal():
-        said = customer_wording.describe(ending)
+        said = customer_wording.describe_trail_row(ending)
     if segment.kind is SegmentKind.PREPARING and said:
         title = f"Before attempt {segment.attempt}"
     return title, look, said
 
 
-def _failure(row: TrailRow) -> str:
+def _failure_label(row: TrailRow) -> str:
     """Return the status of a failed attempt, or else its class in words."""
     error = (row.detail or {}).get("class")
     if not row.http_status_code:
@@ -392,14 +414,20 @@ def _operator_stage(timeline: Timeline, row: TrailRow) -> Stage:
     title = "Replayed" if row.state == Fact.REPLAYED else "Discarded"
     at = timeline.offset_ms(row.created_at)
     if is_portal():
-        return Stage(customer_wording.describe(row), presentation.STATES[row.state], act_ms=at)
-    return Stage(title, presentation.STATES[row.state], note=describe(row), act_ms=at)
+        return Stage(
+            customer_wording.describe_trail_row(row),
+            presentation.TRAIL_ROW_STYLES[row.state],
+            act_ms=at,
+        )
+    return Stage(
+        title, presentation.TRAIL_ROW_STYLES[row.state], note=describe_trail_row(row), act_ms=at
+    )
 
 
 def _lost_worker_stage(segment: Segment) -> Stage:
     return Stage(
         f"{segment.worker_id} without its lease",
-        presentation.STATES[FENCED_OUT],
+        presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL],
         outcome="never reported back",
         attempt=segment.attempt,
         worker_id=segment.worker_id,
@@ -410,7 +438,7 @@ def _lost_worker_stage(segment: Segment) -> Stage:
 
 
 @dataclass(frozen=True, slots=True)
-class Sending:
+class AttemptRow:
     """A row of the attempts tab. ``ended`` is None while the request is in flight."""
 
     stage: Stage
@@ -419,15 +447,15 @@ class Sending:
     took: str
 
 
-def sending(timeline: Timeline, stage: Stage) -> Sending:
+def sending(timeline: Timeline, stage: Stage) -> AttemptRow:
     """Return the row of the attempts tab for a stage that sent a request."""
     flight = next(each for _, each in stage.segments if each.kind is SegmentKind.IN_FLIGHT)
     sent = timeline.rows[(flight.seq or 0) - timeline.rows[0].seq]
     took = presentation.milliseconds(flight.duration_ms)
-    return Sending(stage, sent, timeline.ended_by(flight), took)
+    return AttemptRow(stage, sent, timeline.row_that_ended(flight), took)
 
 
-def of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
+def stages_of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
     """Return the stages of one attempt, including fenced workers but not sleeps."""
     return [
         stage
@@ -437,25 +465,25 @@ def of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
     ]
 
 
-def fold(all_stages: Sequence[Stage]) -> Iterator[Stage | Folded]:
+def collapse_middle_stages(all_stages: Sequence[Stage]) -> Iterator[Stage | CollapsedStages]:
     """Collapse the middle of a very long timeline into one summary."""
     if len(all_stages) <= _MAX_STAGES:
         yield from all_stages
         return
-    hidden = all_stages[_FIRST_STAGES:-_LAST_STAGES]
+    hidden = all_stages[_FIRST_STAGES_SHOWN:-_LAST_STAGES_SHOWN]
     segments = [segment for stage in hidden for _, segment in stage.segments]
     outcomes = Counter(stage.outcome for stage in hidden if stage.outcome)
-    yield from all_stages[:_FIRST_STAGES]
-    yield Folded(
+    yield from all_stages[:_FIRST_STAGES_SHOWN]
+    yield CollapsedStages(
         count=len(hidden),
         summary=", ".join(f"{count} times {what}" for what, count in outcomes.most_common(3)),
         start_ms=segments[0].start_ms if segments else 0,
         end_ms=segments[-1].end_ms if segments else 0,
     )
-    yield from all_stages[-_LAST_STAGES:]
+    yield from all_stages[-_LAST_STAGES_SHOWN:]
 
 
-def shares(timeline: Timeline) -> Sequence[Share]:
+def time_per_segment_kind(timeline: Timeline) -> Sequence[SegmentTimeShare]:
     """Return the total time per kind of segment, in order of first occurrence."""
     totals: dict[SegmentKind, int] = {}
     for segment in timeline.segments:
@@ -470,9 +498,11 @@ def shares(timeline: Timeline) -> Sequence[Share]:
     scale = 100 / sum(widths.values())
     for kind, spent in totals.items():
         width = widths[kind] * scale
-        look = presentation.segment_look(kind)
+        look = presentation.segment_style(kind)
         took = presentation.milliseconds(spent)
-        result.append(Share(look, kind, took, 100 * spent / whole, round(x, 3), round(width, 3)))
+        result.append(
+            SegmentTimeShare(look, kind, took, 100 * spent / whole, round(x, 3), round(width, 3))
+        )
         x += width
     return result
 
@@ -481,11 +511,11 @@ def shares(timeline: Timeline) -> Sequence[Share]:
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class TrailLine:
     """A trail row or a refused write, ready for display."""
 
     key: str  # element id
-    look: Look
+    look: StateStyle
     offset: str
     at: datetime
     text: str
@@ -496,42 +526,44 @@ class Line:
     is_backwards: bool = False  # its timestamp is earlier than the previous row's
 
 
-def lines(timeline: Timeline) -> Iterator[Line]:
+def trail_lines(timeline: Timeline) -> Iterator[TrailLine]:
     """Yield the trail rows, with refused writes inserted in time order."""
     if timeline.origin is None:
         return
-    for row, before in explanation.interleave(timeline.rows, timeline.fenced):
+    for row, before in explanation.interleave_fenced_writes(timeline.rows, timeline.fenced):
         if isinstance(row, FencedWrite):
-            yield _refused(row, timeline.origin)
+            yield _fenced_write_line(row, timeline.origin)
             continue
-        yield Line(
+        yield TrailLine(
             key=f"row-{row.seq}",
-            look=presentation.row_look(row),
+            look=presentation.trail_row_style(row),
             offset=format_offset(row.created_at - timeline.origin),
             at=row.created_at,
-            text=customer_wording.describe(row) if is_portal() else describe(row, before=before),
+            text=customer_wording.describe_trail_row(row)
+            if is_portal()
+            else describe_trail_row(row, before=before),
             worker_id=row.worker_id,
             fencing_token=row.fencing_token,
             row=row,
-            detail=as_json(row.detail),
+            detail=format_detail_json(row.detail),
             is_backwards=before is not None and row.created_at < before.created_at,
         )
 
 
-def _refused(write: FencedWrite, origin: datetime) -> Line:
-    return Line(
+def _fenced_write_line(write: FencedWrite, origin: datetime) -> TrailLine:
+    return TrailLine(
         key=f"fenced-{write.worker_id}-{write.fencing_token}",
-        look=presentation.STATES[FENCED_OUT],
+        look=presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL],
         offset=format_offset(write.noted_at - origin),
         at=write.noted_at,
-        text=describe_fenced(write),
+        text=describe_fenced_write(write),
         worker_id=write.worker_id,
         fencing_token=write.fencing_token,
         row=None,
-        detail=as_json(write.detail),
+        detail=format_detail_json(write.detail),
     )
 
 
-def as_json(detail: object) -> str:
+def format_detail_json(detail: object) -> str:
     """Format a row's detail as JSON, or as an empty string if there is none."""
     return json.dumps(detail, ensure_ascii=False, default=str) if detail else ""

@@ -34,16 +34,16 @@ from fencepost.dashboard.db.pools import (
 from fencepost.errors import DatabaseUnavailableError, FencepostError, NodeAwayError, NotFoundError
 from fencepost.settings import Settings
 from fencepost.store import connections
-from fencepost.store.encodings import unstorable
-from fencepost.store.fleet import Node, nodes_of
+from fencepost.store.encodings import unstorable_text_error
+from fencepost.store.fleet import Node, nodes_of_tenant
 from fencepost.store.installation import checks
 from fencepost.store.schema import check_revision
 
 log = logging.getLogger(__name__)
 
-REPLICA: Final = "replica"  # bind name of the standby's pool
-_TENANT: Final = "fencepost.tenant"
-TENANT_NODES: Final = "fencepost.tenant_nodes"
+REPLICA_BIND_NAME: Final = "replica"  # bind name of the standby's pool
+_TENANT_ENVIRON_KEY: Final = "fencepost.tenant"
+TENANT_NODES_ENVIRON_KEY: Final = "fencepost.tenant_nodes"
 POOL_SIZE: Final = 16  # connections are opened on first use
 # A slow query fails, rather than tie up a connection that workers may need.
 _PAGE_STATEMENT_TIMEOUT: Final = timedelta(seconds=2)
@@ -53,21 +53,25 @@ _UNDEFINED_OBJECT_ERRORS: Final = (
     psycopg.errors.UndefinedFunction,
     psycopg.errors.UndefinedObject,
 )
-PAGE_TIMEOUT: Final = f"{_PAGE_STATEMENT_TIMEOUT.seconds} s"
-PREVIEW_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
-_CATCH_UP_SECONDS: Final = 0.5
-_POLL_SECONDS: Final = 0.01
-_COOLDOWN_SECONDS: Final = 30  # before retrying a standby that was down, lagging or promoted
+PAGE_QUERY_TIMEOUT: Final = f"{_PAGE_STATEMENT_TIMEOUT.seconds} s"
+ONE_OFF_QUERY_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
+_REPLICA_CATCH_UP_SECONDS: Final = 0.5
+_REPLICA_POLL_SECONDS: Final = 0.01
+_REPLICA_COOLDOWN_SECONDS: Final = (
+    30  # before retrying a standby that was down, lagging or promoted
+)
 
 
-class TooSlowError(DatabaseUnavailableError):
+class StatementTimeoutError(DatabaseUnavailableError):
     """A query was cancelled by the statement timeout."""
 
 
-def node_away(*names: str) -> NodeAwayError:
+def node_unreachable_error(*names: str) -> NodeAwayError:
     """Return the error for a request that needs unreachable nodes. Only operators see the names."""
     nodes = f"{'Nodes' if names[1:] else 'Node'} {' and '.join(names)}"
-    return NodeAwayError(f"{nodes if sees_nodes() else 'Some data'} cannot be reached right now.")
+    return NodeAwayError(
+        f"{nodes if may_see_node_names() else 'Some data'} cannot be reached right now."
+    )
 
 
 class OwnerAwayError(NodeAwayError):
@@ -80,12 +84,12 @@ class OwnerAwayError(NodeAwayError):
             f"Changes and new logins need node {name}, the owner, which cannot be reached right"
             " now. Deliveries on the other nodes go on."
         )
-        self.args = (message if sees_nodes() else self.FOR_CUSTOMERS,)
+        self.args = (message if may_see_node_names() else self.FOR_CUSTOMERS,)
 
 
-def sees_nodes() -> bool:
+def may_see_node_names() -> bool:
     """Return whether this request is an operator's, who may be told the names of nodes."""
-    if not has_request_context() or _TENANT in request.environ:
+    if not has_request_context() or _TENANT_ENVIRON_KEY in request.environ:
         return False
     return "actor" in g and g.actor.tenant is None
 
@@ -95,20 +99,26 @@ def init_app(app: Flask, settings: Settings) -> None:
     if settings.database_url is None:
         raise DatabaseUnavailableError("There is no database yet; `fencepost up` starts one.")
     app.config["SQLALCHEMY_DATABASE_URI"] = "postgresql+psycopg://"
-    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = _pool(
+    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = _pool_options(
         partial(connect, settings.database_url, settings)
     )
     if settings.replica_url is not None:
-        replica_pool = _pool(partial(connect, settings.replica_url, settings))
-        app.config["SQLALCHEMY_BINDS"] = {REPLICA: {"url": "postgresql+psycopg://"} | replica_pool}
+        replica_pool = _pool_options(partial(connect, settings.replica_url, settings))
+        app.config["SQLALCHEMY_BINDS"] = {
+            REPLICA_BIND_NAME: {"url": "postgresql+psycopg://"} | replica_pool
+        }
     db.init_app(app)
 
     def confine(conn: SQLAlchemyConnection) -> None:
-        if has_request_context() and _TENANT in request.environ:
-            connections.confine(driver(conn), request.environ[_TENANT], schema=settings.schema)
+        if has_request_context() and _TENANT_ENVIRON_KEY in request.environ:
+            connections.confine_to_tenant(
+                unwrap_psycopg_connection(conn),
+                request.environ[_TENANT_ENVIRON_KEY],
+                schema=settings.schema,
+            )
 
     def new_engine(open_: Open) -> Engine:
-        engine = create_engine("postgresql+psycopg://", **_pool(open_))
+        engine = create_engine("postgresql+psycopg://", **_pool_options(open_))
         event.listen(engine, "begin", confine)
         return engine
 
@@ -123,21 +133,21 @@ def init_app(app: Flask, settings: Settings) -> None:
         )
 
 
-def bind(tenant: str) -> None:
+def bind_request_to_tenant(tenant: str) -> None:
     """Confine every further transaction of this request to a tenant's rows, in every pool."""
     if current_fleet():
-        request.environ[TENANT_NODES] = read_tenant_nodes(tenant)
+        request.environ[TENANT_NODES_ENVIRON_KEY] = read_tenant_nodes(tenant)
     db.session.close()
     # Unlike g, the WSGI environment lasts through a streamed response.
-    request.environ[_TENANT] = tenant
+    request.environ[_TENANT_ENVIRON_KEY] = tenant
 
 
 def read_tenant_nodes(tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
     try:
-        return nodes_of(connection(), current_fleet(), tenant)
+        return nodes_of_tenant(connection(), current_fleet(), tenant)
     except NotFoundError:  # the tenant's node is not in the cached list, as it just joined
-        return nodes_of(connection(), refresh_fleet(), tenant)
+        return nodes_of_tenant(connection(), refresh_fleet(), tenant)
 
 
 def connect(url: str, settings: Settings) -> Connection[Any]:
@@ -151,7 +161,7 @@ def connect(url: str, settings: Settings) -> Connection[Any]:
     )
 
 
-def _pool(open_: Open) -> dict[str, Any]:
+def _pool_options(open_: Open) -> dict[str, Any]:
     def open_connection() -> Connection[Any]:
         conn = open_()
         conn.autocommit = False
@@ -176,11 +186,11 @@ def connection() -> Connection[Any]:
 
     Never call ``conn.transaction()`` on it, which would commit behind the session's back.
     """
-    with errors_as_ours():
-        return driver(db.session.connection())
+    with translating_db_errors():
+        return unwrap_psycopg_connection(db.session.connection())
 
 
-def driver(conn: SQLAlchemyConnection) -> Connection[Any]:
+def unwrap_psycopg_connection(conn: SQLAlchemyConnection) -> Connection[Any]:
     """Unwrap a SQLAlchemy connection."""
     raw = conn.connection.driver_connection
     if not isinstance(raw, Connection):
@@ -197,7 +207,7 @@ def transaction(
     ``timeout`` overrides ``statement_timeout``. Pass ``Replica.connection()`` to use the standby.
     """
     conn = conn or connection()
-    with errors_as_ours(timeout or PAGE_TIMEOUT):
+    with translating_db_errors(timeout or PAGE_QUERY_TIMEOUT):
         try:
             if timeout is not None:
                 conn.execute("SELECT set_config('statement_timeout', %s, true)", (timeout,))
@@ -212,18 +222,18 @@ def transaction(
 
 
 @contextmanager
-def errors_as_ours(timeout: str = PAGE_TIMEOUT) -> Iterator[None]:
-    """Re-raise timeouts as ``TooSlowError`` and outages as ``DatabaseUnavailableError``."""
+def translating_db_errors(timeout: str = PAGE_QUERY_TIMEOUT) -> Iterator[None]:
+    """Re-raise the driver's timeouts and outages as our own errors."""
     try:
         yield
     except (psycopg.Error, DBAPIError, PoolExhaustedError) as error:
-        ours = as_ours(error, timeout)
+        ours = translate_db_error(error, timeout)
         if ours is None:
             raise
         raise ours from error
 
 
-def explained(error: Exception) -> Exception:
+def explain_missing_migration(error: Exception) -> Exception:
     """Replace an "undefined object" error with a schema error if migrations are missing."""
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, _UNDEFINED_OBJECT_ERRORS):
@@ -235,7 +245,9 @@ def explained(error: Exception) -> Exception:
     return error
 
 
-def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> FencepostError | None:
+def translate_db_error(
+    error: Exception, timeout: str = PAGE_QUERY_TIMEOUT
+) -> FencepostError | None:
     """Translate a timeout, an outage or unstorable text. Return None for anything else."""
     if isinstance(error, PoolExhaustedError):
         return DatabaseUnavailableError("Timed out waiting for a database connection.")
@@ -243,7 +255,7 @@ def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> FencepostError | N
     if isinstance(cause, DatabaseUnavailableError):
         return cause
     if isinstance(cause, psycopg.errors.QueryCanceled):
-        return TooSlowError(
+        return StatementTimeoutError(
             f"Took longer than {timeout}. Narrow the time range or pick a subscription."
         )
     if isinstance(cause, psycopg.Error) and connections.is_outage(cause):
@@ -251,7 +263,7 @@ def as_ours(error: Exception, timeout: str = PAGE_TIMEOUT) -> FencepostError | N
     # An edit reached a node other than the owner; publishing raises WrongNodeError itself.
     if elsewhere := wrong_node(error):
         return OwnerAwayError(elsewhere.node)
-    return unstorable(cause)
+    return unstorable_text_error(cause)
 
 
 class Replica:
@@ -269,25 +281,27 @@ class Replica:
         if time.monotonic() < self._skip_until or current_node() is not None:
             return connection()
         try:
-            with errors_as_ours():
-                position = checks.read_position(connection())
-                engine = db.engines[REPLICA]
-                standby = driver(db.session.connection(bind_arguments={"bind": engine}))
+            with translating_db_errors():
+                position = checks.read_wal_position(connection())
+                engine = db.engines[REPLICA_BIND_NAME]
+                standby = unwrap_psycopg_connection(
+                    db.session.connection(bind_arguments={"bind": engine})
+                )
                 if _wait_for_replica(standby, position):
                     return standby
             reason = "it is behind or is not a standby"
         except (FencepostError, DBAPIError, psycopg.Error) as error:
             reason = " ".join(str(error).split())
         db.session.rollback()
-        self._skip_until = time.monotonic() + _COOLDOWN_SECONDS
-        log.warning("replica.rests seconds=%d reason=%s", _COOLDOWN_SECONDS, reason)
+        self._skip_until = time.monotonic() + _REPLICA_COOLDOWN_SECONDS
+        log.warning("replica.rests seconds=%d reason=%s", _REPLICA_COOLDOWN_SECONDS, reason)
         return connection()
 
 
 def _wait_for_replica(conn: Connection[Any], position: str) -> bool:
-    until = time.monotonic() + _CATCH_UP_SECONDS
-    while not checks.has_reached(conn, position):
+    until = time.monotonic() + _REPLICA_CATCH_UP_SECONDS
+    while not checks.has_standby_reached(conn, position):
         if time.monotonic() > until:
             return False
-        threading.Event().wait(_POLL_SECONDS)
+        threading.Event().wait(_REPLICA_POLL_SECONDS)
     return True

@@ -19,21 +19,21 @@ from uuid import UUID
 from flask import Response, request
 
 from fencepost.dashboard.db.database import (
-    TENANT_NODES,
+    TENANT_NODES_ENVIRON_KEY,
     OwnerAwayError,
     connection,
-    errors_as_ours,
-    explained,
-    node_away,
+    explain_missing_migration,
+    may_see_node_names,
+    node_unreachable_error,
     read_tenant_nodes,
-    sees_nodes,
+    translating_db_errors,
 )
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import (
-    MAIN,
-    VISIT,
+    NODE_ENVIRON_KEY,
+    OTHER_NODE_SCOPE,
+    OtherNodeScope,
     OutageError,
-    Visit,
     current_fleet,
     current_node,
     pools,
@@ -46,9 +46,9 @@ from fencepost.subscriptions.conventions import Conventions
 
 T = TypeVar("T")
 
-_AWAY: Final = "fencepost.away"
+_MISSING_NODES_KEY: Final = "fencepost.away"
 _NODE_IS_CHOSEN_KEY: Final = "fencepost.node_is_chosen"
-_NOT_IN_FORCE: Final = "fencepost.not_in_force"
+_EDIT_PENDING_NODES_KEY: Final = "fencepost.not_in_force"
 _NODE_SLOT_KEY: Final = "fencepost.seat"
 _SLOT_TIMEOUT_SECONDS: Final = 5.0
 
@@ -58,10 +58,10 @@ def fleet() -> Fleet:
     return current_fleet()
 
 
-def nodes(tenant: str | None = None) -> Sequence[Node]:
+def nodes_for_request(tenant: str | None = None) -> Sequence[Node]:
     """Return the nodes that may have rows for this request, with a tenant's own node first."""
-    if TENANT_NODES in request.environ:
-        return cast("Sequence[Node]", request.environ[TENANT_NODES])
+    if TENANT_NODES_ENVIRON_KEY in request.environ:
+        return cast("Sequence[Node]", request.environ[TENANT_NODES_ENVIRON_KEY])
     if tenant and tenant != EVERY_TENANT and fleet():
         return read_tenant_nodes(tenant)
     return fleet().nodes
@@ -73,14 +73,14 @@ def each(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
     The calls run concurrently, so ``work`` must not change shared state, and needs its own
     ``transaction()`` to write. Raises NodeAwayError if no node responds.
     """
-    among = nodes() if among is None else among
+    among = nodes_for_request() if among is None else among
     if not among:
         return [work()]
     results = _run_on_reachable(work, among)
     absent = [node for node in among if node not in results]
-    note_missing(*absent)
+    note_missing_nodes(*absent)
     if not results:
-        raise node_away(*(node.name for node in absent))
+        raise node_unreachable_error(*(node.name for node in absent))
     return [results[node] for node in among if node in results]
 
 
@@ -88,10 +88,10 @@ def _run_on_reachable(work: Callable[[], T], among: Sequence[Node]) -> dict[Node
     """Run ``work`` on the request's own node in this thread, and on each other in a new thread."""
     own = current_node()
     reachable = [node for node in among if node == own or not pools().is_away(node)]
-    started = {node: _start(node, work) for node in reachable if node != own}
+    started = {node: _start_thread_on_node(node, work) for node in reachable if node != own}
     results: dict[Node, T] = {}
     for node in sorted(reachable, key=lambda node: node != own):
-        with suppress(NodeAwayError), _watching(node):
+        with suppress(NodeAwayError), _detecting_node_outage(node):
             results[node] = work() if node == own else started[node].result()
     return results
 
@@ -102,26 +102,26 @@ def on(node: Node | None) -> Iterator[None]:
     if node is None:
         yield
     elif node == current_node():
-        with _watching(node):
+        with _detecting_node_outage(node):
             yield
     elif pools().is_away(node):
-        raise node_away(node.name)
+        raise node_unreachable_error(node.name)
     else:
-        with _watching(node), _visit(node):
+        with _detecting_node_outage(node), _switch_to_node(node):
             yield
 
 
-def use(node: Node | None) -> None:
+def use_node(node: Node | None) -> None:
     """Send the rest of this request's queries to ``node``."""
     if node is None:
         return
     if node != current_node():
         if pools().is_away(node):
-            raise node_away(node.name)
+            raise node_unreachable_error(node.name)
         db.session.close()
         if not node.is_owner:
             _take_node_slot(node)
-    request.environ.update({MAIN: node, _NODE_IS_CHOSEN_KEY: True})
+    request.environ.update({NODE_ENVIRON_KEY: node, _NODE_IS_CHOSEN_KEY: True})
 
 
 def _take_node_slot(node: Node) -> None:
@@ -143,7 +143,7 @@ def release_node_slot(_error: BaseException | None = None) -> None:
         seats.release()
 
 
-def failing_over(work: Callable[[], T], *, may_repeat: bool = True) -> T:
+def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
     """Run ``work``, and retry on another node if the request's node fails. Raises NodeAwayError."""
     for _ in fleet().nodes[1:] if may_repeat else ():
         node = current_node()
@@ -151,7 +151,7 @@ def failing_over(work: Callable[[], T], *, may_repeat: bool = True) -> T:
             with on(node):
                 return work()
         except NodeAwayError:
-            if MAIN in request.environ or current_node() == node:
+            if NODE_ENVIRON_KEY in request.environ or current_node() == node:
                 raise
     with on(current_node()):
         return work()
@@ -160,36 +160,36 @@ def failing_over(work: Callable[[], T], *, may_repeat: bool = True) -> T:
 # Unreachable nodes
 
 
-def missing() -> set[str]:
+def missing_node_names() -> set[str]:
     """Return the mutable set of names of the nodes whose data is missing from the response."""
-    return cast("set[str]", request.environ.setdefault(_AWAY, set()))
+    return cast("set[str]", request.environ.setdefault(_MISSING_NODES_KEY, set()))
 
 
-def note_missing(*absent: Node) -> None:
+def note_missing_nodes(*absent: Node) -> None:
     """Record that these nodes' data is missing from the response."""
-    missing().update(node.name for node in absent)
+    missing_node_names().update(node.name for node in absent)
 
 
 def away() -> list[str]:
     """Return the sorted names of the nodes whose data is missing from the response."""
-    return sorted(request.environ.get(_AWAY, ()))
+    return sorted(request.environ.get(_MISSING_NODES_KEY, ()))
 
 
-def unreachable() -> list[str]:
+def unreachable_node_names() -> list[str]:
     """Return ``away()``, plus the names of this request's other nodes that are known to be down."""
-    return sorted({*away(), *(node.name for node in nodes() if pools().is_away(node))})
+    return sorted({*away(), *(node.name for node in nodes_for_request() if pools().is_away(node))})
 
 
-def disclose(conventions: Conventions, response: Response) -> Response:
+def add_node_warning_headers(conventions: Conventions, response: Response) -> Response:
     """Add headers that report nodes whose data is missing, or which have not applied the edit."""
 
     def mark(header: str, names: Sequence[str]) -> None:
-        if sees_nodes():
+        if may_see_node_names():
             response.headers[header] = ", ".join(names)
         else:
-            response.headers[conventions.header_for_customer(header)] = "*"
+            response.headers[conventions.prefixed_header_name(header)] = "*"
 
-    if behind := request.environ.get(_NOT_IN_FORCE):
+    if behind := request.environ.get(_EDIT_PENDING_NODES_KEY):
         mark(NOT_IN_FORCE, behind)
     if absent := away():
         mark(NODES_AWAY, absent)
@@ -201,32 +201,32 @@ def disclose(conventions: Conventions, response: Response) -> Response:
 # Edits
 
 
-def use_owner() -> None:
+def use_owner_node() -> None:
     """Send the rest of this request's queries to the owner, or raise OwnerAwayError."""
     if known := fleet():
         if pools().is_away(known.owner):
             raise OwnerAwayError(known.owner.name)
-        use(known.owner)
+        use_node(known.owner)
 
 
-def note_not_in_force(names: Sequence[str]) -> None:
+def note_edit_pending_on_nodes(names: Sequence[str]) -> None:
     """Record that this request's edit has not yet taken effect on these nodes."""
-    request.environ[_NOT_IN_FORCE] = names
+    request.environ[_EDIT_PENDING_NODES_KEY] = names
 
 
-def require_current(id_: UUID, tenant: str | None) -> None:
+def require_up_to_date_actor(id_: UUID, tenant: str | None) -> None:
     """Raise OwnerAwayError if the actor was authenticated on a node that lacks an edit to it."""
     node = current_node()
-    if node and not node.is_owner and edits.is_access_held(connection(), str(id_), tenant or ""):
+    if node and not node.is_owner and edits.lacks_access_edit(connection(), str(id_), tenant or ""):
         raise OwnerAwayError(fleet().owner.name)
 
 
-def _start(node: Node, work: Callable[[], T]) -> Future[T]:
+def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
     future: Future[T] = Future()
 
     def run() -> None:
         try:
-            with _visit(node):
+            with _switch_to_node(node):
                 result = work()
         except BaseException as error:  # noqa: BLE001 - raised in the request's thread
             future.set_exception(error)
@@ -238,36 +238,40 @@ def _start(node: Node, work: Callable[[], T]) -> Future[T]:
 
 
 @contextmanager
-def _visit(node: Node) -> Iterator[None]:
-    token = VISIT.set(Visit(node))
+def _switch_to_node(node: Node) -> Iterator[None]:
+    token = OTHER_NODE_SCOPE.set(OtherNodeScope(node))
     try:
         yield
     except Exception as error:
-        if (found := explained(error)) is error or not isinstance(found, SchemaError):
+        if (found := explain_missing_migration(error)) is error or not isinstance(
+            found, SchemaError
+        ):
             raise
-        raise SchemaError(f"Node {node.name}: {found}" if sees_nodes() else str(found)) from error
+        raise SchemaError(
+            f"Node {node.name}: {found}" if may_see_node_names() else str(found)
+        ) from error
     finally:
         db.session.remove()
-        VISIT.reset(token)
+        OTHER_NODE_SCOPE.reset(token)
 
 
 @contextmanager
-def _watching(node: Node) -> Iterator[None]:
+def _detecting_node_outage(node: Node) -> Iterator[None]:
     """Mark the node as away on an outage, and raise NodeAwayError.
 
     A slow query or an exhausted pool does not count as an outage.
     """
-    is_own = VISIT.get() is None and node == current_node()
+    is_own = OTHER_NODE_SCOPE.get() is None and node == current_node()
     try:
-        with errors_as_ours():
+        with translating_db_errors():
             yield
     except OutageError as error:
         # use() may have switched the node inside the block.
         if is_own and _NODE_IS_CHOSEN_KEY in request.environ:
-            node = request.environ[MAIN]
+            node = request.environ[NODE_ENVIRON_KEY]
         pools().note_away(node, error)
         if is_own:
             db.session().invalidate()
             if _NODE_IS_CHOSEN_KEY not in request.environ:
-                request.environ.pop(MAIN, None)
-        raise node_away(node.name) from error
+                request.environ.pop(NODE_ENVIRON_KEY, None)
+        raise node_unreachable_error(node.name) from error

@@ -29,8 +29,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_colu
 
 from fencepost.dashboard.db.pools import NodeSession, session_scope
 from fencepost.deliveries.states import HELD, WAITING, State
-from fencepost.models import COUNT_CAP
-from fencepost.store.queries import uuids
+from fencepost.models import MAX_ROWS_COUNTED
+from fencepost.store.queries import uuid_array
 
 
 class Base(DeclarativeBase):
@@ -50,14 +50,14 @@ db = SQLAlchemy(
 )
 
 
-def is_among(column: SQLColumnExpression[UUID], ids: Iterable[UUID]) -> ColumnElement[bool]:
+def equals_any_id(column: SQLColumnExpression[UUID], ids: Iterable[UUID]) -> ColumnElement[bool]:
     """Build ``column = ANY(ids)``. ``in_`` binds a parameter per id, and is ten times slower."""
-    return column == any_(cast(literal(uuids(ids)), ARRAY(Uuid)))
+    return column == any_(cast(literal(uuid_array(ids)), ARRAY(Uuid)))
 
 
 def count_rows(query: Select[Any] | CompoundSelect[Any]) -> int:
-    """Count a query's rows, stopping just above ``COUNT_CAP``."""
-    capped = query.limit(COUNT_CAP + 1).subquery()
+    """Count a query's rows, stopping just above ``MAX_ROWS_COUNTED``."""
+    capped = query.limit(MAX_ROWS_COUNTED + 1).subquery()
     return db.session.scalar(select(func.count()).select_from(capped)) or 0
 
 
@@ -138,7 +138,7 @@ class Delivery(Base):
     updated_at: Mapped[datetime]
 
 
-def is_in(*states: State) -> ColumnElement[bool]:
+def delivery_state_in(*states: State) -> ColumnElement[bool]:
     """Build a condition on a delivery's state that the planner can use.
 
     The state is not indexed, so this adds what it implies for indexed columns. States are inlined

@@ -26,22 +26,24 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 from sqlalchemy.util.queue import Empty
 
 from fencepost.errors import DatabaseUnavailableError, FencepostError
-from fencepost.store.connections import errors_as_ours
+from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import Fleet, Node, read_fleet
 
 log = logging.getLogger(__name__)
 log.getChild("ReservingPool").setLevel(logging.WARNING)  # as for SQLAlchemy's own pools
 
 # A key of the WSGI environment, which lasts through a streamed response.
-MAIN: Final = "fencepost.node"
-FLEET: Final = "fencepost.fleet"
-IS_PAGE: Final = "fencepost.is_page"
-FAILURES: Final = (FencepostError, psycopg.Error, SQLAlchemyError)
-SILENCE_SECONDS: Final = 4.0
+NODE_ENVIRON_KEY: Final = "fencepost.node"
+FLEET_ENVIRON_KEY: Final = "fencepost.fleet"
+IS_PAGE_ENVIRON_KEY: Final = "fencepost.is_page"
+DATABASE_ERRORS: Final = (FencepostError, psycopg.Error, SQLAlchemyError)
+HEALTH_TIMEOUT_SECONDS: Final = 4.0
 """A node that does not respond to a health check for this long counts as away (unreachable)."""
-_CHECK_SECONDS: Final = 0.5
+_HEALTH_INTERVAL_SECONDS: Final = 0.5
 _FLEET_RECHECK_SECONDS: Final = 5.0  # between checks whether a single database has joined a fleet
-_SPARE_SECONDS: Final = 10.0  # spare connections are closed after this long without concurrent use
+_SPARE_CONNECTION_SECONDS: Final = (
+    10.0  # spare connections are closed after this long without concurrent use
+)
 _MAX_CACHED_TENANT_NODES: Final = 100_000
 
 Open = Callable[[], Connection[Any]]
@@ -55,13 +57,13 @@ class OutageError(DatabaseUnavailableError):
 
 
 @dataclass(frozen=True, eq=False, slots=True)
-class Visit:
+class OtherNodeScope:
     """Marks work on a node other than the request's own. Each visit gets its own session."""
 
     node: Node
 
 
-VISIT: Final[ContextVar[Visit | None]] = ContextVar("visit", default=None)
+OTHER_NODE_SCOPE: Final[ContextVar[OtherNodeScope | None]] = ContextVar("visit", default=None)
 
 
 class ReservingPool(QueuePool):
@@ -75,7 +77,10 @@ class ReservingPool(QueuePool):
     def shrink(self) -> None:
         """Close all idle connections but one, unless several were in use a moment ago."""
         with suppress(Empty):
-            while self.checkedin() > 1 and time.monotonic() - self._crowded_at > _SPARE_SECONDS:
+            while (
+                self.checkedin() > 1
+                and time.monotonic() - self._crowded_at > _SPARE_CONNECTION_SECONDS
+            ):
                 self._pool.get(block=False).close()
                 self._dec_overflow()
 
@@ -83,7 +88,7 @@ class ReservingPool(QueuePool):
         """Return a connection. A page request waits while pages hold three quarters of the pool."""
         if self.checkedout():
             self._crowded_at = time.monotonic()
-        if not (has_request_context() and IS_PAGE in request.environ):
+        if not (has_request_context() and IS_PAGE_ENVIRON_KEY in request.environ):
             return super().connect()
         if not self._for_pages.acquire(timeout=self.timeout()):
             raise PoolExhaustedError
@@ -92,13 +97,13 @@ class ReservingPool(QueuePool):
         except BaseException:
             self._for_pages.release()
             raise
-        cast("dict[str, object]", conn.record_info)[IS_PAGE] = self._for_pages
+        cast("dict[str, object]", conn.record_info)[IS_PAGE_ENVIRON_KEY] = self._for_pages
         return conn
 
 
 @event.listens_for(ReservingPool, "checkin")  # codespell:ignore
 def _release_page_slot(_conn: object, entry: ConnectionPoolEntry) -> None:
-    if for_pages := (entry.record_info or {}).pop(IS_PAGE, None):
+    if for_pages := (entry.record_info or {}).pop(IS_PAGE_ENVIRON_KEY, None):
         for_pages.release()
 
 
@@ -122,14 +127,16 @@ class NodePool:
         self._wake: Final = threading.Event()
         self._is_closed = False
         event.listen(self.engine, "checkin", self._close_if_pool_closed)  # codespell:ignore
-        threading.Thread(target=self._watch, name=f"node {node.name}", daemon=True).start()
+        threading.Thread(
+            target=self._run_health_checks, name=f"node {node.name}", daemon=True
+        ).start()
 
     def connect(self) -> Connection[Any]:
         """Open an autocommit connection. Fails immediately while the node is away."""
         if self.is_away:
             raise OutageError
         try:
-            with errors_as_ours():
+            with translate_database_errors():
                 return self._open()
         except DatabaseUnavailableError as error:
             raise OutageError(str(error)) from error
@@ -173,11 +180,11 @@ class NodePool:
         """
         return found.here.id == self.node.id if found else self.node.is_owner
 
-    def _watch(self) -> None:
+    def _run_health_checks(self) -> None:
         conn = None
         while not self._is_closed:
             self._wake.clear()
-            timer = threading.Timer(SILENCE_SECONDS, self._cut)
+            timer = threading.Timer(HEALTH_TIMEOUT_SECONDS, self._cut)
             timer.daemon = True
             timer.start()
             try:
@@ -188,7 +195,7 @@ class NodePool:
                 conn = conn and conn.close()  # type: ignore[func-returns-value]
             finally:
                 timer.cancel()
-            self._wake.wait(_CHECK_SECONDS)
+            self._wake.wait(_HEALTH_INTERVAL_SECONDS)
         if conn is not None:
             conn.close()
 
@@ -200,13 +207,13 @@ class NodePool:
             if not self._is_expected_node(found):
                 raise DatabaseUnavailableError("it has left the fleet")
             if self.node.is_owner:
-                self._pools.adopt(found, asked_at)
+                self._pools.apply_node_list(found, asked_at)
         if self.is_away:
             self.is_away = False
             log.info("node.back node=%s", self.node.name)
 
     def _cut(self) -> None:
-        self.note_away(f"no answer in {SILENCE_SECONDS:g} s")
+        self.note_away(f"no answer in {HEALTH_TIMEOUT_SECONDS:g} s")
         with self._lock:
             conns = list(self._conns)
         for conn in conns:
@@ -247,20 +254,22 @@ class Pools:
             # Keep other threads from querying too, except before the first read.
             if self._read_at > -math.inf:
                 self._read_at = time.monotonic()
-            self.reread()
+            self.reread_node_list()
         return self.known
 
-    def reread(self) -> None:
+    def reread_node_list(self) -> None:
         """Read the node list from the database now. If that fails, keep the previous list."""
-        node = self.first_reachable()
+        node = self.first_reachable_node()
         asked_at = time.monotonic()
-        with suppress(*FAILURES):
-            with self.borrow(node) as conn:
+        with suppress(*DATABASE_ERRORS):
+            with self.borrow_connection(node) as conn:
                 found = read_fleet(conn)
             if found or node is None or node.is_owner:
-                self.adopt(found, asked_at, is_from_entry=node is None)
+                self.apply_node_list(found, asked_at, is_from_entry=node is None)
 
-    def adopt(self, found: Fleet, asked_at: float, *, is_from_entry: bool = False) -> None:
+    def apply_node_list(
+        self, found: Fleet, asked_at: float, *, is_from_entry: bool = False
+    ) -> None:
         """Open and close pools to match a list of nodes, unless a more recent list is known."""
         with self._lock:
             if self._is_closed or (asked_at < self._read_at and (self.known or not found)):
@@ -296,7 +305,7 @@ class Pools:
         return self.of(node).engine
 
     @contextmanager
-    def borrow(self, node: Node | None) -> Iterator[Connection[Any]]:
+    def borrow_connection(self, node: Node | None) -> Iterator[Connection[Any]]:
         """Yield a pooled connection that is not bound to a tenant, and roll back afterwards."""
         with self.engine(node).connect() as lent:
             conn = cast("Connection[Any]", lent.connection.driver_connection)
@@ -306,15 +315,15 @@ class Pools:
                 if conn.closed:
                     lent.invalidate()
 
-    def first_reachable(self) -> Node | None:
+    def first_reachable_node(self) -> Node | None:
         """Return the owner, or while that is away another node. None on a single database."""
         known = self.known
         return next((n for n in known if not self.is_away(n)), known.owner if known else None)
 
     def reachable_url(self) -> str:
-        """Return a connection string for ``first_reachable``."""
+        """Return a connection string for ``first_reachable_node``."""
         self.fleet()
-        node = self.first_reachable()
+        node = self.first_reachable_node()
         return self._url if node is None else self.of(node).url
 
     def is_away(self, node: Node) -> bool:
@@ -327,13 +336,13 @@ class Pools:
         if pool := self._pools.get(node):
             pool.note_away(error)
 
-    def note_home(self, tenant: str, node: Node) -> None:
+    def remember_tenant_node(self, tenant: str, node: Node) -> None:
         """Remember which node accepted a tenant's events, for the fast path to route by."""
         if len(self.homes) >= _MAX_CACHED_TENANT_NODES:
             self.homes.clear()
         self.homes[tenant] = node
 
-    def keep_small(self) -> None:
+    def run_spare_connection_reaper(self) -> None:
         """Close spare connections every second until ``dispose``. Run this in its own thread."""
         while not self._is_closed:
             threading.Event().wait(1)
@@ -357,34 +366,36 @@ def current_fleet() -> Fleet:
     """Return the nodes, which stay the same throughout a request."""
     if not has_request_context():
         return pools().fleet()
-    if FLEET not in request.environ:
-        request.environ[FLEET] = pools().fleet()
-    return cast("Fleet", request.environ[FLEET])
+    if FLEET_ENVIRON_KEY not in request.environ:
+        request.environ[FLEET_ENVIRON_KEY] = pools().fleet()
+    return cast("Fleet", request.environ[FLEET_ENVIRON_KEY])
 
 
 def refresh_fleet() -> Fleet:
     """Reread the node list for this request, after it came across an unknown node."""
-    pools().reread()
-    request.environ[FLEET] = pools().known
-    if request.environ.get(MAIN) is None:
-        request.environ.pop(MAIN, None)
+    pools().reread_node_list()
+    request.environ[FLEET_ENVIRON_KEY] = pools().known
+    if request.environ.get(NODE_ENVIRON_KEY) is None:
+        request.environ.pop(NODE_ENVIRON_KEY, None)
     return current_fleet()
 
 
 def current_node() -> Node | None:
     """Return the node that ``db.session`` uses, or None on a single database."""
-    if (visit := VISIT.get()) is not None:
+    if (visit := OTHER_NODE_SCOPE.get()) is not None:
         return visit.node
     if not has_request_context():
         return None
-    if MAIN not in request.environ:
-        request.environ[MAIN] = pools().first_reachable() if current_fleet() else None
-    return cast("Node | None", request.environ[MAIN])
+    if NODE_ENVIRON_KEY not in request.environ:
+        request.environ[NODE_ENVIRON_KEY] = (
+            pools().first_reachable_node() if current_fleet() else None
+        )
+    return cast("Node | None", request.environ[NODE_ENVIRON_KEY])
 
 
 def session_scope() -> object:
     """Return the session's scope key: one per request, and one per visit to another node."""
-    return VISIT.get() or id(g._get_current_object())  # noqa: SLF001
+    return OTHER_NODE_SCOPE.get() or id(g._get_current_object())  # noqa: SLF001
 
 
 class NodeSession(Session):

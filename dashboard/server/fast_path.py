@@ -40,12 +40,12 @@ from werkzeug.http import http_date
 from fencepost import events
 from fencepost.dashboard.api import errors
 from fencepost.dashboard.api.events import (
-    address_in,
     check_type_in_path,
+    payload_content_type,
     publish_event,
-    type_of_payload,
+    routing_from_query,
 )
-from fencepost.dashboard.api.requests import check_parameters
+from fencepost.dashboard.api.requests import check_query_parameters
 from fencepost.dashboard.auth import Actor
 from fencepost.dashboard.db.pools import Pools
 from fencepost.dashboard.security import client_socket
@@ -59,33 +59,35 @@ from fencepost.store.publishing.publish import Call
 
 log = logging.getLogger(__name__)
 
-COMPARED: Final = (
+CACHE_KEY_HEADERS: Final = (
     "authorization", "content-encoding", "content-type", "host", "x-forwarded-host",
     "x-forwarded-prefix", "x-forwarded-proto", "x-forwarded-protocol", "x-forwarded-ssl",
 )  # fmt: skip
 """Headers that must match a request that the view accepted, as they can change its response."""
-UNUSUAL: Final = frozenset({"expect", "fencepost-delivery", "transfer-encoding"})
+DISQUALIFYING_HEADERS: Final = frozenset({"expect", "fencepost-delivery", "transfer-encoding"})
 
-_ROUTE: Final = "/api/v1/events/"
-_ENDPOINT: Final = "api.publish_event"
-_HEAD: Final = re.compile(
-    rf'POST ((?:/[\w.~-]+)*?){_ROUTE}([\w.:%/-]+)(?:\?([!"$-~]*))? (HTTP/1\.[01])\r\n'
+_PUBLISH_PATH_PREFIX: Final = "/api/v1/events/"
+_PUBLISH_VIEW_NAME: Final = "api.publish_event"
+_REQUEST_HEAD_PATTERN: Final = re.compile(
+    rf'POST ((?:/[\w.~-]+)*?){_PUBLISH_PATH_PREFIX}([\w.:%/-]+)(?:\?([!"$-~]*))? (HTTP/1\.[01])\r\n'
     r"((?:[A-Za-z0-9-]++:[ -~]*+\r\n){1,64}+)\r\n",
     re.ASCII,
 )
 """Stricter than gunicorn's parser, so that the two never disagree about a request."""
-_JSON_CONTENT_TYPE_LINE: Final = f"Content-Type: {events.JSON}\r\n"
+_JSON_CONTENT_TYPE_LINE: Final = f"Content-Type: {events.JSON_CONTENT_TYPE}\r\n"
 _MAX_HEAD_BYTES: Final = 4000  # below all of gunicorn's limits
 _MAX_REQUEST_BYTES: Final = 65_536
 _MAX_BATCH_SIZE: Final = 200
-_MAX_CALLERS: Final = 10_000
+_MAX_CACHED_CALLERS: Final = 10_000
 # Once a cached caller expires, its request goes to the view, which records the token's last use.
 _CALLER_CACHE_SECONDS: Final = 60
-_STALL_SECONDS: Final = 1  # while a commit takes longer than this, new requests go to the view
-_PATIENCE_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
+_COMMIT_STALL_SECONDS: Final = (
+    1  # while a commit takes longer than this, new requests go to the view
+)
+_SLOW_CLIENT_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
 
 
-class Head(NamedTuple):
+class RequestHead(NamedTuple):
     """The request line and headers of a request that is eligible for the fast path."""
 
     event_type: str
@@ -98,9 +100,9 @@ class Head(NamedTuple):
     precedent_key: bytes
 
 
-def read_head(data: bytes) -> Head | None:
+def parse_request_head(data: bytes) -> RequestHead | None:
     """Parse the start of a request, or return None if it is incomplete or unusual."""
-    match = _HEAD.match(data[:_MAX_HEAD_BYTES].decode("latin-1"))
+    match = _REQUEST_HEAD_PATTERN.match(data[:_MAX_HEAD_BYTES].decode("latin-1"))
     if match is None:
         return None
     prefix, event_type, query, version, block = match.groups("")
@@ -112,20 +114,22 @@ def read_head(data: bytes) -> Head | None:
     start = match.end()
     if (
         len(headers) < len(lines)
-        or not UNUSUAL.isdisjoint(headers)
+        or not DISQUALIFYING_HEADERS.isdisjoint(headers)
         or connection not in {"close", "keep-alive"}
         or not length.isdigit()
         or not start < (end := start + int(length)) <= _MAX_REQUEST_BYTES
     ):
         return None
-    compared = "\n".join([prefix, version, *[headers.get(name, "\0") for name in COMPARED]])
+    compared = "\n".join(
+        [prefix, version, *[headers.get(name, "\0") for name in CACHE_KEY_HEADERS]]
+    )
     key = hashlib.blake2s(compared.encode()).digest()  # hashed, so that the cache holds no token
-    return Head(
+    return RequestHead(
         unquote(event_type), query, version, headers, connection != "close", start, end, key
     )
 
 
-def read_call(app: Flask, head: Head, body: bytes, actor: Actor) -> Call | None:
+def parse_publish_call(app: Flask, head: RequestHead, body: bytes, actor: Actor) -> Call | None:
     """Apply the view's checks of the path and the query. Return None if one fails."""
     tenant = actor.tenant
     refs: Mapping[str, str] | None = None
@@ -133,23 +137,28 @@ def read_call(app: Flask, head: Head, body: bytes, actor: Actor) -> Call | None:
         _check_route(app, head.event_type)
         if head.query:
             args = MultiDict(parse_qsl(head.query, keep_blank_values=True))
-            check_parameters(publish_event, args)
-            tenant, refs, subscription = address_in(head.query.encode(), args, actor)
+            check_query_parameters(publish_event, args)
+            tenant, refs, subscription = routing_from_query(head.query.encode(), args, actor)
             if subscription is not None:
                 return None
-        content_type = type_of_payload(head.headers.get("content-type", events.JSON), body)
+        content_type = payload_content_type(
+            head.headers.get("content-type", events.JSON_CONTENT_TYPE), body
+        )
         key = head.headers.get("idempotency-key")
         event = NewEvent(head.event_type, body, content_type, key, tenant, refs or None)
     except (InvalidInputError, ForbiddenError, HTTPException, LookupError):
         return None
-    trace = head.headers.get(events.HEADER)
+    trace = head.headers.get(events.TRACEPARENT_HEADER)
     return Call(actor.id, event, trace if trace and events.is_traceparent(trace) else None)
 
 
 @lru_cache(maxsize=4096)
 def _check_route(app: Flask, event_type: str) -> None:
     check_type_in_path(event_type)
-    if app.url_map.bind("").match(_ROUTE + event_type, "POST")[0] != _ENDPOINT:
+    if (
+        app.url_map.bind("").match(_PUBLISH_PATH_PREFIX + event_type, "POST")[0]
+        != _PUBLISH_VIEW_NAME
+    ):
         raise LookupError(event_type)
 
 
@@ -167,13 +176,13 @@ class _Request:
 
     conn: TConn
     data: bytes
-    head: Head
+    head: RequestHead
     accepted: _AcceptedCaller
     call: Call
 
 
 @dataclass(slots=True)
-class _Queue:
+class _CommitQueue:
     """The requests waiting to be committed to one database. A queued None stops its thread."""
 
     waiting: SimpleQueue[_Request | None] = field(default_factory=SimpleQueue)
@@ -190,20 +199,22 @@ class FastPath:
         self._delivery_header: Final[str] = conventions.headers.delivery.lower()
         self._accepted: Final[dict[bytes, _AcceptedCaller]] = {}
         # Requests now in the view, whose callers are cached if it accepts them.
-        self._candidates: Final[dict[socket.socket | None, Head]] = {}
+        self._candidates: Final[dict[socket.socket | None, RequestHead]] = {}
         # Partly received requests: the bytes so far, and a deadline.
         self._incomplete: Final[dict[TConn, tuple[bytes, float]]] = {}
         self._pools: Final[Pools] = self._app.extensions["fencepost_pools"]
         self._fleet = self._pools.known
-        self._queues: Final[dict[Node | None, _Queue]] = {}
+        self._queues: Final[dict[Node | None, _CommitQueue]] = {}
         self._kept_alive: Final[Future[bool]] = Future()
         self._kept_alive.set_result(True)
         self._admission: Final[admission.Admission] = self._app.extensions["fencepost_admission"]
         self.room: Final = WaitingRoom(
-            admission.IN_PROGRESS, places=waiting_places, turn_away=self._turn_away
+            admission.MAX_IN_PROGRESS_PER_TENANT,
+            places=waiting_places,
+            turn_away=self._refuse_and_close,
         )
         with self._app.app_context():
-            refusal = errors.error_response(admission.refusal())
+            refusal = errors.error_response(admission.quota_exceeded_error())
         self._refusal: Final = (
             f"HTTP/1.1 {refusal.status}\r\nConnection: close\r\n"
             f"{_format_headers(refusal, without=set())}\r\n"
@@ -215,9 +226,9 @@ class FastPath:
     def begin(self, conn: TConn) -> None:
         """Take a connection that is new or has something to read."""
         if conn.parser is not None and (pipelined := conn.parser.unreader.buf.getvalue()):
-            self._enter(conn, pipelined, partial(self._pass_to_view, conn, b""))
+            self._enter_waiting_room(conn, pipelined, partial(self._pass_to_view, conn, b""))
         else:
-            self._read(conn, b"", time.monotonic() + _PATIENCE_SECONDS)
+            self._read(conn, b"", time.monotonic() + _SLOW_CLIENT_SECONDS)
 
     def end(self, conn: TConn) -> None:
         """Clean up after a connection's request, whether or not it reached the view."""
@@ -234,11 +245,11 @@ class FastPath:
             conn, (data, until) = next(iter(self._incomplete.items()))
             if time.monotonic() < until:
                 break
-            self._stop_waiting(conn)
+            self._pop_incomplete_request(conn)
             if data:
                 self._pass_to_view(conn, data)
             else:
-                self._release([(conn, self._may_keep_alive())])
+                self._release_connections([(conn, self._may_keep_alive())])
 
     def _read(self, conn: TConn, data: bytes, until: float) -> None:
         try:
@@ -249,36 +260,36 @@ class FastPath:
         except OSError:
             more = b""
         if more and not data:
-            self._enter(conn, more, partial(self._start, conn, more))
+            self._enter_waiting_room(conn, more, partial(self._start, conn, more))
         elif more:
-            self._route(conn, data + more, until)
+            self._take_or_pass_to_view(conn, data + more, until)
         elif data:
             self._pass_to_view(conn, data)
         else:
-            self._close(conn)
+            self._close_connection(conn)
 
-    def _enter(self, conn: TConn, data: bytes, proceed: Callable[[], None]) -> None:
-        self.room.enter(conn, self._admission.party_of(data), len(data), proceed)
+    def _enter_waiting_room(self, conn: TConn, data: bytes, proceed: Callable[[], None]) -> None:
+        self.room.enter(conn, self._admission.classify_raw_request(data), len(data), proceed)
 
-    def _turn_away(self, conn: TConn) -> None:
+    def _refuse_and_close(self, conn: TConn) -> None:
         with suppress(OSError):
             conn.sock.send(self._refusal, socket.MSG_DONTWAIT)
-        self._close(conn)
+        self._close_connection(conn)
 
     def _start(self, conn: TConn, data: bytes) -> None:
-        self._route(conn, data, time.monotonic() + _PATIENCE_SECONDS)
+        self._take_or_pass_to_view(conn, data, time.monotonic() + _SLOW_CLIENT_SECONDS)
 
-    def _route(self, conn: TConn, data: bytes, until: float) -> None:
+    def _take_or_pass_to_view(self, conn: TConn, data: bytes, until: float) -> None:
         try:
-            is_taken = self._take(conn, data, until)
+            is_taken = self._try_take_request(conn, data, until)
         except Exception:  # an uncaught error in the event loop would end the process
             log.exception("api.defect")
             is_taken = False
         if not is_taken:
             self._pass_to_view(conn, data)
 
-    def _take(self, conn: TConn, data: bytes, until: float) -> bool:
-        head = read_head(data)
+    def _try_take_request(self, conn: TConn, data: bytes, until: float) -> bool:
+        head = parse_request_head(data)
         now = time.monotonic()
         if head is None or len(data) > head.body_end or now > until:
             return False
@@ -292,13 +303,17 @@ class FastPath:
         if len(data) < head.body_end:
             self._wait(conn, data, until)
             return True
-        call = read_call(self._app, head, data[head.body_start :], accepted.actor)
-        if call is None or (queue := self._queue_for(call)) is None or now > queue.stalled_at:
+        call = parse_publish_call(self._app, head, data[head.body_start :], accepted.actor)
+        if (
+            call is None
+            or (queue := self._commit_queue_for(call)) is None
+            or now > queue.stalled_at
+        ):
             return False
         queue.waiting.put(_Request(conn, data, head, accepted, call))
         return True
 
-    def _queue_for(self, call: Call) -> _Queue | None:
+    def _commit_queue_for(self, call: Call) -> _CommitQueue | None:
         """Return the queue for the event's database, or None if its node is unknown or down."""
         if self._fleet is not self._pools.known:
             self._fleet = self._pools.known
@@ -311,7 +326,7 @@ class FastPath:
             if node is None or self._pools.is_away(node):
                 return None
         if (queue := self._queues.get(node)) is None:
-            queue = self._queues[node] = _Queue()
+            queue = self._queues[node] = _CommitQueue()
             threading.Thread(
                 target=self._run_commit_loop, args=(queue, node), name="publish", daemon=True
             ).start()
@@ -320,10 +335,12 @@ class FastPath:
     def _wait(self, conn: TConn, data: bytes, until: float) -> None:
         self._incomplete[conn] = data, until
         self._worker.poller.register(
-            conn.sock, selectors.EVENT_READ, lambda _: self._read(conn, *self._stop_waiting(conn))
+            conn.sock,
+            selectors.EVENT_READ,
+            lambda _: self._read(conn, *self._pop_incomplete_request(conn)),
         )
 
-    def _stop_waiting(self, conn: TConn) -> tuple[bytes, float]:
+    def _pop_incomplete_request(self, conn: TConn) -> tuple[bytes, float]:
         self._worker.poller.unregister(conn.sock)
         return self._incomplete.pop(conn)
 
@@ -333,7 +350,7 @@ class FastPath:
             conn.parser.unreader.unread(data)
         ThreadWorker.enqueue_req(self._worker, conn)
 
-    def _close(self, conn: TConn) -> None:
+    def _close_connection(self, conn: TConn) -> None:
         self._worker.nr_conns -= 1
         conn.close()
         self.room.leave(conn)
@@ -342,17 +359,17 @@ class FastPath:
         worker = self._worker
         return bool(worker.alive and len(worker.keepalived_conns) < worker.max_keepalived)
 
-    def _release(self, answered: list[tuple[TConn, bool]]) -> None:
+    def _release_connections(self, answered: list[tuple[TConn, bool]]) -> None:
         for conn, keeps_alive in answered:
             if keeps_alive:
                 conn.init()
                 self._worker.finish_request(conn, self._kept_alive)
             else:
-                self._close(conn)
+                self._close_connection(conn)
 
     # These methods run outside the event loop
 
-    def _run_commit_loop(self, queue: _Queue, node: Node | None) -> None:
+    def _run_commit_loop(self, queue: _CommitQueue, node: Node | None) -> None:
         connect = (lambda: self._pools.of(node).connect()) if node else None
         with closing(Committer(self._app.extensions["fencepost"], connect)) as committer:
             while True:
@@ -364,19 +381,22 @@ class FastPath:
                     continue
                 while len(batch) < _MAX_BATCH_SIZE and not queue.waiting.empty():
                     batch.append(queue.waiting.get())
-                queue.stalled_at = time.monotonic() + _STALL_SECONDS
+                queue.stalled_at = time.monotonic() + _COMMIT_STALL_SECONDS
                 if requests := [each for each in batch if each]:
-                    self._commit(committer, requests)
+                    self._commit_batch(committer, requests)
                 queue.stalled_at = math.inf
                 if batch[-1] is None:
                     return
 
-    def _commit(self, committer: Committer, batch: list[_Request]) -> None:
+    def _commit_batch(self, committer: Committer, batch: list[_Request]) -> None:
         in_loop = self._worker.method_queue.defer
         try:
             ids = committer.publish([each.call for each in batch])
         except Exception as error:  # noqa: BLE001  # sent as each request's response
-            in_loop(self._release, [(each.conn, self._send_error(each, error)) for each in batch])
+            in_loop(
+                self._release_connections,
+                [(each.conn, self._send_error(each, error)) for each in batch],
+            )
             return
         answered = []
         for each, id_ in zip(batch, ids, strict=True):
@@ -387,7 +407,7 @@ class FastPath:
                 answered.append(
                     (each.conn, self._send(each, "202 ACCEPTED", _JSON_CONTENT_TYPE_LINE, body))
                 )
-        in_loop(self._release, answered)
+        in_loop(self._release_connections, answered)
 
     def _send_error(self, to: _Request, error: Exception) -> bool:
         try:
@@ -403,7 +423,8 @@ class FastPath:
         """Respond without blocking, and return whether to keep the connection."""
         keeps_alive = to.head.keeps_alive and self._may_keep_alive()
         response = (
-            f"{to.head.version} {status}\r\nServer: {SERVER}\r\nDate: {_date(int(time.time()))}\r\n"
+            f"{to.head.version} {status}\r\nServer: {SERVER}\r\n"
+            f"Date: {_format_http_date(int(time.time()))}\r\n"
             f"Connection: {'keep-alive' if keeps_alive else 'close'}\r\n"
             f"{headers}Content-Length: {len(body)}\r\n{to.accepted.headers}\r\n{body}"
         ).encode("latin-1")
@@ -415,9 +436,9 @@ class FastPath:
 
     def _remember_caller(self, _app: Flask, response: Response) -> None:
         head = self._candidates.pop(client_socket(), None)
-        if head is None or (request.endpoint, response.status_code) != (_ENDPOINT, 202):
+        if head is None or (request.endpoint, response.status_code) != (_PUBLISH_VIEW_NAME, 202):
             return
-        if len(self._accepted) >= _MAX_CALLERS:
+        if len(self._accepted) >= _MAX_CACHED_CALLERS:
             self._accepted.clear()
         headers = _format_headers(response, without={"Content-Length", "Content-Type"})
         until = time.monotonic() + _CALLER_CACHE_SECONDS
@@ -431,5 +452,5 @@ def _format_headers(response: Response, *, without: set[str]) -> str:
 
 
 @lru_cache(maxsize=1)
-def _date(second: int) -> str:
+def _format_http_date(second: int) -> str:
     return http_date(second)

@@ -18,7 +18,7 @@ from fencepost.dashboard.db.pools import Open
 from fencepost.dashboard.runtime import Runtime
 from fencepost.publish import seal_each
 from fencepost.store.connections import is_outage
-from fencepost.store.publishing.publish import Call, publish_calls
+from fencepost.store.publishing.publish import Call, publish_http_batch
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,9 @@ class Committer:
         valid = [(index, each) for index, each in enumerate(sealed) if each]
         batch = [(calls[index], each) for index, each in valid]
         try:
-            stamp, places = publish_calls(conn, batch, stamp=self._stamp, node=self._producer.node)
+            stamp, places = publish_http_batch(
+                conn, batch, stamp=self._stamp, node=self._producer.node
+            )
         except psycopg.Error as error:
             if conn.closed or is_outage(error):
                 raise
@@ -73,13 +75,13 @@ class Committer:
             self._conn = None
 
     def _open(self) -> Connection[Any]:
-        if self._conn is None or _has_ended(self._conn):
+        if self._conn is None or _is_closed_by_server(self._conn):
             self.close()
             self._conn = self._connect()
         return self._conn
 
 
-def _has_ended(conn: Connection[Any]) -> bool:
+def _is_closed_by_server(conn: Connection[Any]) -> bool:
     """Return whether the server has closed an idle connection, without a round trip.
 
     The server sends a message before it closes one, so a readable socket is taken as closed.

@@ -13,32 +13,32 @@ from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.server import admission
 from fencepost.encryption.kms import Purpose
 from fencepost.store.lists import fetch_column
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("configuration/keys.sql")
+_SQL: Final = load_sql_file("configuration/keys.sql")
 
 
-def fetch() -> None:
+def prefetch_kms_keys() -> None:
     """Load the keys that this request may need. The view reports any that stay missing.
 
     Call this before the request is bound: a tenant's role cannot read which keys there are.
     """
     state = runtime()
-    if request.endpoint in admission.PUBLISHING:
+    if request.endpoint in admission.PUBLISHING_ROUTES:
         if state.keyring.is_kms_first:
             db.session.close()
             state.keyring.prefetch(())
-    elif request.endpoint not in admission.PROBES:
+    elif request.endpoint not in admission.HEALTH_PROBE_ROUTES:
         for ring in (state.keyring, state.endpoint_keyring):
             if ring.wrapped is not None:
-                key_ids = _read_ids(ring.wrapped.purpose)
+                key_ids = _read_wrapped_key_ids(ring.wrapped.purpose)
                 db.session.close()
                 ring.prefetch(key_ids)
 
 
-def _read_ids(purpose: Purpose) -> list[str]:
+def _read_wrapped_key_ids(purpose: Purpose) -> list[str]:
     def read() -> list[str]:
         with transaction() as conn:
             return list(fetch_column(conn, _SQL.read_wrapped_keys, {"purpose": purpose}))
 
-    return fleet.failing_over(read)
+    return fleet.run_with_failover(read)

@@ -16,7 +16,7 @@ _MAX_THROTTLE_SECONDS: Final = 2.0
 _REFUSALS_PER_SECOND: Final = 25
 
 
-class ShareUsedError(Exception):
+class QuotaExceededError(Exception):
     """A tenant's request exceeded its quota, or timed out waiting for a slot."""
 
 
@@ -65,10 +65,10 @@ class TenantQuotas:
 
     @contextmanager
     def turn(self, tenant: str) -> Iterator[None]:
-        """Run a block once the tenant has a free slot, or raise ShareUsedError."""
-        if (share := self._enter(tenant)) is None:
+        """Run a block once the tenant has a free slot, or raise QuotaExceededError."""
+        if (share := self._wait_for_slot(tenant)) is None:
             self._delay_refusal()
-            raise ShareUsedError
+            raise QuotaExceededError
         began = time.monotonic()
         try:
             yield
@@ -76,14 +76,14 @@ class TenantQuotas:
             with self._lock:
                 self._throttle(share, began)
                 share.running -= 1
-                self._note_change(tenant, share)
+                self._wake_waiters_and_prune(tenant, share)
 
     def count(self, tenant: str) -> int:
         """Return how many requests of a tenant run or wait."""
         share = self._shares.get(tenant)
         return share.size if share else 0
 
-    def _enter(self, tenant: str) -> _TenantState | None:
+    def _wait_for_slot(self, tenant: str) -> _TenantState | None:
         ticket = object()
         with self._lock:
             share = self._shares.setdefault(tenant, _TenantState(threading.Condition(self._lock)))
@@ -95,7 +95,7 @@ class TenantQuotas:
                 share.running += 1
             finally:
                 share.waiting.remove(ticket)
-                self._note_change(tenant, share)
+                self._wake_waiters_and_prune(tenant, share)
         return share
 
     def _wait(self, share: _TenantState, ticket: object) -> None:
@@ -105,7 +105,7 @@ class TenantQuotas:
             if is_next and now >= share.rests_until:
                 return
             share.changed.wait((min(share.rests_until, until) if is_next else until) - now)
-        raise ShareUsedError
+        raise QuotaExceededError
 
     def _delay_refusal(self) -> None:
         """Delay a 429, or a client that retries immediately would keep the process busy."""
@@ -125,7 +125,7 @@ class TenantQuotas:
             since = max(share.rests_until, began - _BURST_CREDIT_SECONDS)
             share.rests_until = min(since + cost, now + _MAX_THROTTLE_SECONDS)
 
-    def _note_change(self, tenant: str, share: _TenantState) -> None:
+    def _wake_waiters_and_prune(self, tenant: str, share: _TenantState) -> None:
         share.changed.notify_all()
         if not share.size:
             del self._shares[tenant]

@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 
 from gunicorn.workers.gthread import TConn
 
-from fencepost.dashboard.server.admission import Party
+from fencepost.dashboard.server.admission import TenantRequestClass
 
 # A waiting request takes one place per this many bytes, which bounds memory use.
-_PLACE_BYTES: Final = 4096
+_BYTES_PER_QUEUE_SLOT: Final = 4096
 
 
-class _Waiting(NamedTuple):
+class _WaitingRequest(NamedTuple):
     conn: TConn
     places: int
     proceed: Callable[[], None]
@@ -36,12 +36,12 @@ class WaitingRoom:
         self._most: Final = maximum
         self._free = places
         self._turn_away: Final = turn_away
-        self._inside: Final[dict[TConn, Party]] = {}
-        self._counts: Final[Counter[Party]] = Counter()
-        self._lines: Final[dict[Party, deque[_Waiting]]] = {}
+        self._inside: Final[dict[TConn, TenantRequestClass]] = {}
+        self._counts: Final[Counter[TenantRequestClass]] = Counter()
+        self._lines: Final[dict[TenantRequestClass, deque[_WaitingRequest]]] = {}
 
     def enter(
-        self, conn: TConn, party: Party | None, size: int, proceed: Callable[[], None]
+        self, conn: TConn, party: TenantRequestClass | None, size: int, proceed: Callable[[], None]
     ) -> None:
         """Call ``proceed`` once the party has a free slot. ``size`` is the bytes read so far."""
         if party is None:
@@ -51,19 +51,19 @@ class WaitingRoom:
             self._inside[conn] = party
             proceed()
         else:
-            waiting = _Waiting(conn, 1 + size // _PLACE_BYTES, proceed)
+            waiting = _WaitingRequest(conn, 1 + size // _BYTES_PER_QUEUE_SLOT, proceed)
             self._lines.setdefault(party, deque()).append(waiting)
             self._free -= waiting.places
             while self._free < 0:
                 longest = max(self._lines, key=lambda each: len(self._lines[each]))
-                self._turn_away(self._take_next(longest).conn)
+                self._turn_away(self._pop_next_request(longest).conn)
 
     def leave(self, conn: TConn) -> None:
         """Note that a connection's request has ended, and let its party's next one in."""
         if (party := self._inside.pop(conn, None)) is None:
             return
         if party in self._lines:
-            waiting = self._take_next(party)
+            waiting = self._pop_next_request(party)
             self._inside[waiting.conn] = party
             waiting.proceed()
         elif self._counts[party] > 1:
@@ -74,9 +74,9 @@ class WaitingRoom:
     def clear(self) -> None:
         """Reject all waiting requests."""
         while self._lines:
-            self._turn_away(self._take_next(next(iter(self._lines))).conn)
+            self._turn_away(self._pop_next_request(next(iter(self._lines))).conn)
 
-    def _take_next(self, party: Party) -> _Waiting:
+    def _pop_next_request(self, party: TenantRequestClass) -> _WaitingRequest:
         waiting = self._lines[party].popleft()
         self._free += waiting.places
         if not self._lines[party]:

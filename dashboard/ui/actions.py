@@ -24,7 +24,7 @@ class Action:
     asks_reason: bool = False
 
 
-OF_DELIVERIES: Final[Mapping[Cause, Action]] = {
+DELIVERY_ACTIONS: Final[Mapping[Cause, Action]] = {
     Cause.SEND_NOW: Action(
         "replay", "Send now", "The next attempt is made now and counts toward the limit.",
         Role.OPERATOR, "play", asks_reason=True,
@@ -42,9 +42,9 @@ OF_DELIVERIES: Final[Mapping[Cause, Action]] = {
     ),
 }  # fmt: skip
 
-SENDING: Final = frozenset({Cause.SEND_NOW, Cause.REPLAY})
+SENDING_ACTION_CAUSES: Final = frozenset({Cause.SEND_NOW, Cause.REPLAY})
 
-OF_SUBSCRIPTIONS: Final = (
+SUBSCRIPTION_ACTIONS: Final = (
     Action(
         "pause", "Pause", "Its deliveries are held, not dropped, until it is resumed.",
         Role.OPERATOR, "pause", asks_reason=True,
@@ -106,8 +106,8 @@ _SINGLE_SIGNATURE_ROTATION_TEXT: Final = (
     "until it stops, and the new one from then on. Let the receiver accept both meanwhile."
 )
 
-OF_TENANTS: Final = (
-    *(each for each in OF_SUBSCRIPTIONS if each.name in {"pause", "resume"}),
+TENANT_ACTIONS: Final = (
+    *(each for each in SUBSCRIPTION_ACTIONS if each.name in {"pause", "resume"}),
     Action(
         "update", "Set limits",
         "They apply to all its endpoints together, in addition to each endpoint's own.",
@@ -116,25 +116,25 @@ OF_TENANTS: Final = (
 )  # fmt: skip
 
 
-def of_tenant(tenant: Tenant, actor: Actor) -> list[Action]:
+def actions_for_tenant(tenant: Tenant, actor: Actor) -> list[Action]:
     """Return the actions that ``actor`` may take on a tenant. A tenant-bound actor gets none."""
     if tenant.removed_at is not None or actor.tenant is not None:
         return []
     hidden = "pause" if tenant.state == "paused" else "resume"
-    return [each for each in OF_TENANTS if each.name != hidden and actor.role.may(each.role)]
+    return [each for each in TENANT_ACTIONS if each.name != hidden and actor.role.may(each.role)]
 
 
-def of_delivery(state: State, *, is_discarded: bool, is_sendable: bool) -> list[Action]:
+def actions_for_delivery(state: State, *, is_discarded: bool, is_sendable: bool) -> list[Action]:
     """Return the actions available for a delivery in ``state``."""
     if is_discarded:
         return []
     possible = causes_from(state)
     if not is_sendable:
-        possible -= SENDING
-    return [action for cause, action in OF_DELIVERIES.items() if cause in possible]
+        possible -= SENDING_ACTION_CAUSES
+    return [action for cause, action in DELIVERY_ACTIONS.items() if cause in possible]
 
 
-def of_subscription(
+def actions_for_subscription(
     subscription: Subscription, role: Role, *, has_old_secrets: bool
 ) -> list[Action]:
     """Return the actions that ``role`` may take on a subscription."""
@@ -144,11 +144,13 @@ def of_subscription(
     hidden |= {"turn-off", "test"} if subscription.off_at else set()
     hidden |= set() if has_old_secrets else {"revoke-secret"}
     hidden |= {"reveal-secret"} if subscription.signature_scheme == "ed25519" else set()
-    offered = (each for each in OF_SUBSCRIPTIONS if each.name not in hidden and role.may(each.role))
-    return [worded_for(subscription, each) for each in offered]
+    offered = (
+        each for each in SUBSCRIPTION_ACTIONS if each.name not in hidden and role.may(each.role)
+    )
+    return [reword_for_subscription(subscription, each) for each in offered]
 
 
-def worded_for(subscription: Subscription, action: Action) -> Action:
+def reword_for_subscription(subscription: Subscription, action: Action) -> Action:
     """Return an action in the words that fit the subscription's signature scheme and state."""
     if subscription.off_at and action.name == "resume":
         return replace(action, label="Turn on")

@@ -10,12 +10,17 @@ from fencepost.settings import Settings
 
 _BLACK = "#000000"
 _WHITE = "#ffffff"
-_LIGHT_PANEL, _DARK_PANEL = "#f4f5f7", "#1b2029"  # app.css's backgrounds with the least contrast
-_TINT: Final = 0.12  # the largest share of the accent colour that app.css mixes into a background
+_LIGHT_PANEL_COLOUR, _DARK_PANEL_COLOUR = (
+    "#f4f5f7",
+    "#1b2029",
+)  # app.css's backgrounds with the least contrast
+_MAX_TINT_FRACTION: Final = (
+    0.12  # the largest share of the accent colour that app.css mixes into a background
+)
 _MIN_CONTRAST: Final = 4.6  # WCAG AA's contrast ratio of 4.5, plus a margin for rounding
 
 
-def files(settings: Settings) -> dict[str, bytes]:
+def branded_static_files(settings: Settings) -> dict[str, bytes]:
     """Return the static files that the settings add, by name."""
     found = {}
     if settings.portal_accent:
@@ -47,19 +52,21 @@ def _stylesheet(brand: str) -> str:
     label = (
         _WHITE if contrast(brand, _WHITE) >= min(_MIN_CONTRAST, contrast(brand, _BLACK)) else _BLACK
     )
-    light = _readable(brand, _LIGHT_PANEL, _BLACK)
-    dark = _readable(brand, _DARK_PANEL, _WHITE)
+    light = _nearest_readable_shade(brand, _LIGHT_PANEL_COLOUR, _BLACK)
+    dark = _nearest_readable_shade(brand, _DARK_PANEL_COLOUR, _WHITE)
     return f":root{{--brand:{brand};--on-brand:{label};--accent:light-dark({light},{dark})}}\n"
 
 
-def _readable(colour: str, background: str, towards: str) -> str:
-    shades = (_mix(colour, towards, percent / 100) for percent in range(101))
+def _nearest_readable_shade(colour: str, background: str, towards: str) -> str:
+    shades = (_mix_colours(colour, towards, percent / 100) for percent in range(101))
     return next(
-        each for each in shades if contrast(each, _mix(background, each, _TINT)) >= _MIN_CONTRAST
+        each
+        for each in shades
+        if contrast(each, _mix_colours(background, each, _MAX_TINT_FRACTION)) >= _MIN_CONTRAST
     )
 
 
-def _mix(base: str, added: str, share: float) -> str:
+def _mix_colours(base: str, added: str, share: float) -> str:
     channels = zip(bytes.fromhex(base[1:]), bytes.fromhex(added[1:]), strict=True)
     return "#" + bytes(round(a + (b - a) * share) for a, b in channels).hex()
 

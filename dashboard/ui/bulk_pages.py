@@ -11,82 +11,85 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import PREVIEW_TIMEOUT, connection
-from fencepost.dashboard.runtime import is_portal, word
+from fencepost.dashboard.db.database import ONE_OFF_QUERY_TIMEOUT, connection
+from fencepost.dashboard.runtime import is_portal, noun_for_audience
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
-    CONFIRM_FROM,
-    check_typed,
-    in_words,
-    read_scope,
-    read_typed,
+    TYPED_CONFIRM_THRESHOLD,
+    check_confirmation_count,
+    describe_filter,
+    parse_confirmation_count,
+    read_bulk_action_scope,
 )
-from fencepost.dashboard.ui.htmx import go, render
-from fencepost.dashboard.ui.names import names_of, read_id
-from fencepost.deliveries.filters import DeliveryFilter, ids
+from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
+from fencepost.dashboard.ui.names import read_id, subscription_names
+from fencepost.deliveries.filters import DeliveryFilter, parse_ids
 from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.models import BulkAction
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
 
 B = TypeVar("B", bound=BulkAction)
 
 
-def find(kind: type[B], id_: str) -> B:
+def find_bulk_action(kind: type[B], id_: str) -> B:
     """Return the bulk action with the id from the URL, or raise NotFoundError."""
-    return ops.bulk.find(ctx, kind, read_id(id_, kind.thing))
+    return ops.bulk.find_action(ctx, kind, read_id(id_, kind.thing))
 
 
 def scope_in_words(action: BulkAction) -> str:
     """Describe which deliveries a bulk action covers."""
-    missed = bulk.time_in(action.filter, bulk.MISSED_SINCE)
-    since = missed or bulk.time_in(action.filter, bulk.FAILED_SINCE)
+    missed = bulk.time_from_filter(action.filter, bulk.MISSED_SINCE_KEY)
+    since = missed or bulk.time_from_filter(action.filter, bulk.FAILED_SINCE_KEY)
     if since or is_portal():
         whom = ", ".join(
-            names_of(ids("sub", action.filter.get("sub", ())), with_tenants=True).values()
+            subscription_names(
+                parse_ids("sub", action.filter.get("sub", ())), with_tenants=True
+            ).values()
         )
         if since is None:
             return f"Selected deliveries to {whom}" if whom else "Selected deliveries"
         if not whom and not is_portal():
             whom = ", ".join(f"tenant {each}" for each in action.filter.get("tenant", ()))
-        whom = whom or f"all {word('subscriptions')}"
-        period = f"since {presentation.minute(since)}"
-        if until := bulk.time_in(action.filter, "to"):
-            period = f"from {presentation.minute(since)} to {presentation.minute(until)}"
+        whom = whom or f"all {noun_for_audience('subscriptions')}"
+        period = f"since {presentation.format_time_to_minute(since)}"
+        if until := bulk.time_from_filter(action.filter, "to"):
+            first, last = map(presentation.format_time_to_minute, (since, until))
+            period = f"from {first} to {last}"
         return f"{'Missed' if missed else 'Failed'} {period}, for {whom}"
-    return in_words(DeliveryFilter.from_json(dict(action.filter)))
+    return describe_filter(DeliveryFilter.from_json(dict(action.filter)))
 
 
 def draft(make: Callable[..., BulkAction]) -> BaseResponse:
     """Create a draft from the submitted form and redirect to its confirmation page."""
-    return to_draft(make(ctx, read_scope(request.form), may_leave_out=True))
+    return redirect_to_draft(make(ctx, read_bulk_action_scope(request.form), may_leave_out=True))
 
 
-def to_draft(action: BulkAction) -> BaseResponse:
+def redirect_to_draft(action: BulkAction) -> BaseResponse:
     """Redirect to a draft. htmx follows the redirect too, and gets the dialog fragment."""
-    return BaseResponse(status=303, headers={"Location": _url(action)})
+    return BaseResponse(status=303, headers={"Location": _bulk_action_url(action)})
 
 
-def ask(
+def render_confirmation_form(
     action: BulkAction, *, faults: Mapping[str, str] | None, status: int, **more: object
 ) -> Response:
     """Render a draft's confirmation form.
 
     ``more`` must include ``effect`` (what happens to a delivery) and ``reasons`` (for skips).
     """
-    return render(
+    return render_page_or_fragment(
         "bulk/draft.html",
         status=status,
         bulk=action,
-        url=_url(action),
-        is_backfill=bulk.MISSED_SINCE in action.filter,
+        url=_bulk_action_url(action),
+        is_backfill=bulk.MISSED_SINCE_KEY in action.filter,
         is_redraft=bulk.is_redraft(action),
         back=_back_url(action),
         scope_in_words=scope_in_words(action),
         is_expired=action.expires_at <= g.now,
         faults=faults,
         given=request.form or _draft_form_values(action),
-        confirm_from=CONFIRM_FROM,
+        confirm_from=TYPED_CONFIRM_THRESHOLD,
         **more,
     )
 
@@ -98,16 +101,16 @@ def start(
 
     The scope always comes from the draft, never from the form.
     """
-    typed = read_typed(request.form.get("confirm", ""))
-    action = find(kind, id_)
+    typed = parse_confirmation_count(request.form.get("confirm", ""))
+    action = find_bulk_action(kind, id_)
     reason = request.form.get("reason")
     if is_portal():
         reason = "requested in the portal"
     try:
-        check_typed(action.eligible, typed)
+        check_confirmation_count(action.eligible, typed)
         begin = partial(begin, action, reason=reason, confirm=typed)
         ops.bulk.start(
-            ctx, kind, action.id, begin, asked={"reason": reason}, timeout=PREVIEW_TIMEOUT
+            ctx, kind, action.id, begin, asked={"reason": reason}, timeout=ONE_OFF_QUERY_TIMEOUT
         )
     except InvalidInputError as error:
         return show(action, faults={error.field: str(error)}, status=422)
@@ -116,26 +119,28 @@ def start(
         response.headers["Retry-After"] = str(error.retry_after)
         return response
     except ConflictError:
-        action = find(kind, id_)
+        action = find_bulk_action(kind, id_)
         if action.state != "DRAFT" or (
-            action.eligible and action.expires_at > read_clock(connection())
+            action.eligible and action.expires_at > read_database_time(connection())
         ):
             raise
         return show(action, status=409)  # the draft has expired, or no delivery is eligible
-    return go(_url(action))
+    return redirect_after_post(_bulk_action_url(action))
 
 
 def confirm_cancel(kind: type[BulkAction], id_: str) -> Response:
     """Ask for confirmation before cancelling a bulk action."""
-    action = find(kind, id_)
-    return render("bulk/cancel.html", bulk=action, url=_url(action))
+    action = find_bulk_action(kind, id_)
+    return render_page_or_fragment("bulk/cancel.html", bulk=action, url=_bulk_action_url(action))
 
 
-def move(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
+def pause_resume_or_cancel(kind: type[BulkAction], id_: str, verb: bulk.Move) -> BaseResponse:
     """Pause, resume or cancel a bulk action."""
-    action = ops.bulk.move(ctx, kind, read_id(id_, kind.thing), verb)
+    action = ops.bulk.change_action_state(ctx, kind, read_id(id_, kind.thing), verb)
     # A cancelled draft has no progress to show.
-    return go(_back_url(action) if action.started_at is None else _url(action))
+    return redirect_after_post(
+        _back_url(action) if action.started_at is None else _bulk_action_url(action)
+    )
 
 
 def _draft_form_values(action: BulkAction) -> Mapping[str, object]:
@@ -149,11 +154,11 @@ def _draft_form_values(action: BulkAction) -> Mapping[str, object]:
 
 
 def _back_url(action: BulkAction) -> str:
-    if bulk.MISSED_SINCE in action.filter:
+    if bulk.MISSED_SINCE_KEY in action.filter:
         return url_for("subscriptions.show", subscription_id=action.filter["sub"][0])
     return url_for("replays.index" if is_portal() else "dlq.index")
 
 
-def _url(action: BulkAction) -> str:
+def _bulk_action_url(action: BulkAction) -> str:
     values: dict[str, Any] = {f"{action.thing}_id": action.id}
     return url_for(f"{action.thing}s.show", **values)

@@ -9,22 +9,22 @@ from typing import Final
 from flask import Blueprint, g, get_template_attribute, request
 from sqlalchemy import func
 
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Subscription, db
-from fencepost.dashboard.runtime import word
-from fencepost.dashboard.ui.names import names_of, subscriptions_of
+from fencepost.dashboard.runtime import noun_for_audience
+from fencepost.dashboard.ui.names import select_subscription_ids, subscription_names
 from fencepost.deliveries import filters
-from fencepost.health.diagnosis import full_name
+from fencepost.health.diagnosis import name_with_tenant
 from fencepost.store.configuration.tenants import find_tenants
 
 blueprint = Blueprint("choices", __name__)
 
-MAX_SHOWN: Final = 12
+MAX_MATCHES_SHOWN: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
-class Picker:
+class FilterPicker:
     """A picker's state: the chosen value of the parameter ``name``, and the search matches."""
 
     name: str
@@ -38,58 +38,68 @@ class Picker:
     @property
     def is_cut(self) -> bool:
         """Whether there are more matches than the picker shows."""
-        return len(self.matches) > MAX_SHOWN
+        return len(self.matches) > MAX_MATCHES_SHOWN
 
 
 @blueprint.get("/_f/choices/<any(tenant, sub):name>")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def find(name: str) -> str:
     """List the choices of a picker."""
-    return str(get_template_attribute("_filters.html", "found")(picker(name, is_open=True)))
+    return str(
+        get_template_attribute("_filters.html", "found")(build_filter_picker(name, is_open=True))
+    )
 
 
-def picker(name: str, *, is_open: bool = False) -> Picker:
+def build_filter_picker(name: str, *, is_open: bool = False) -> FilterPicker:
     """Return the picker for ``tenant`` or ``sub``. It searches only while it is open."""
-    wanted = _text(f"find_{name}")
-    chosen = _text(name)
+    wanted = _read_query_parameter(f"find_{name}")
+    chosen = _read_query_parameter(name)
     is_open = is_open or bool(wanted) or request.args.get("find") == name
-    found = (_tenants if name == "tenant" else _subscriptions)(wanted) if is_open else {}
+    found = (
+        (_search_tenants if name == "tenant" else _search_subscriptions)(wanted) if is_open else {}
+    )
     choices = {"": "All"}
     if chosen:
-        choices[chosen] = chosen if name == "tenant" else _name_of(chosen)
-    choices |= dict(list(found.items())[:MAX_SHOWN])
-    label = "Tenant" if name == "tenant" else word("Subscription")
-    return Picker(name, label, chosen, choices, wanted, list(found), is_open)
+        choices[chosen] = chosen if name == "tenant" else _subscription_name(chosen)
+    choices |= dict(list(found.items())[:MAX_MATCHES_SHOWN])
+    label = "Tenant" if name == "tenant" else noun_for_audience("Subscription")
+    return FilterPicker(name, label, chosen, choices, wanted, list(found), is_open)
 
 
-def _text(name: str) -> str:
+def _read_query_parameter(name: str) -> str:
     return filters.text(name, request.args.get(name, "").strip() or None) or ""
 
 
-def _tenants(part: str) -> dict[str, str]:
+def _search_tenants(part: str) -> dict[str, str]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
-    found = find_tenants(connection(), part, first=[part], limit=MAX_SHOWN + 1)
+    found = find_tenants(connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1)
     return {each.id: each.id for each in found}
 
 
-def _subscriptions(part: str) -> dict[str, str]:
+def _search_subscriptions(part: str) -> dict[str, str]:
     """Return the subscriptions with ``part`` in ``tenant/name``, within any chosen tenant."""
-    tenant = g.actor.tenant or _text("tenant") or None
+    tenant = g.actor.tenant or _read_query_parameter("tenant") or None
     name = (
         Subscription.name if tenant else func.concat_ws("/", Subscription.tenant, Subscription.name)
     )
     query = (
-        subscriptions_of(tenant)
+        select_subscription_ids(tenant)
         .add_columns(Subscription.name, Subscription.tenant)
         .where(name.icontains(part, autoescape=True))
         .order_by(Subscription.name, Subscription.id)
-        .limit(MAX_SHOWN + 1)
+        .limit(MAX_MATCHES_SHOWN + 1)
     )
     rows = db.session.execute(query)
-    return {str(row.id): row.name if tenant else full_name(row.tenant, row.name) for row in rows}
+    return {
+        str(row.id): row.name if tenant else name_with_tenant(row.tenant, row.name) for row in rows
+    }
 
 
-def _name_of(text: str) -> str:
+def _subscription_name(text: str) -> str:
     id_ = filters.parse_id(text)
-    return (names_of([id_], with_tenants=not _text("tenant")).get(id_) if id_ else None) or text
+    return (
+        subscription_names([id_], with_tenants=not _read_query_parameter("tenant")).get(id_)
+        if id_
+        else None
+    ) or text

@@ -17,7 +17,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.health.diagnosis import Diagnosis
 from fencepost.health.incidents import Health
 
-_MARK_LENGTH: Final = 8
+_GROUP_HASH_LENGTH: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class ShownGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class Section:
+class CauseSection:
     """The dead letters of one error class and status. ``cause`` sums them over subscriptions."""
 
     error: str
@@ -41,52 +41,52 @@ class Section:
     @property
     def mark(self) -> str:
         """A short hash of the section's error class and status."""
-        return _mark(self.error, self.status)
+        return _hash_group_key(self.error, self.status)
 
     @property
     def marks(self) -> str:
-        """The hashes of the section and its groups, joined in the format ``read_shown`` parses."""
+        """The hashes of the section and its groups, as ``read_displayed_hashes`` parses them."""
         return self.mark + "".join(row.mark for row in self.groups)
 
 
-def read_shown() -> list[str]:
+def read_displayed_hashes() -> list[str]:
     """Return the hashes of the sections and groups that the browser shows, in display order."""
     marks = request.args.get("shown", "")
-    return [marks[at : at + _MARK_LENGTH] for at in range(0, len(marks), _MARK_LENGTH)]
+    return [marks[at : at + _GROUP_HASH_LENGTH] for at in range(0, len(marks), _GROUP_HASH_LENGTH)]
 
 
-def to_sections(
+def arrange_groups_by_cause(
     grouped: DeadGroups,
     causes: Sequence[SharedCause],
     chosen: DeliveryFilter,
     *,
     before: Sequence[str] = (),
-) -> list[Section]:
+) -> list[CauseSection]:
     """Arrange groups in sections by cause. Those already shown (``before``) keep their order."""
     places = {mark: place for place, mark in enumerate(before)}
 
-    def place(each: Section | ShownGroup) -> int:
+    def place(each: CauseSection | ShownGroup) -> int:
         return places.get(each.mark, len(before))
 
-    sections = {(one.error, one.status): Section(one.error, one.status, one) for one in causes}
-    for row in sorted((_shown(group, chosen) for group in grouped.rows), key=place):
+    sections = {(one.error, one.status): CauseSection(one.error, one.status, one) for one in causes}
+    for row in sorted((_to_shown_group(group, chosen) for group in grouped.rows), key=place):
         key = row.group.error, row.group.status
-        sections.setdefault(key, Section(*key)).groups.append(row)
+        sections.setdefault(key, CauseSection(*key)).groups.append(row)
     return sorted(sections.values(), key=place)
 
 
-def _shown(group: DeadGroup, chosen: DeliveryFilter) -> ShownGroup:
+def _to_shown_group(group: DeadGroup, chosen: DeliveryFilter) -> ShownGroup:
     scope = group.scope(chosen)
-    mark = _mark(group.subscription_id, group.error, group.status)
+    mark = _hash_group_key(group.subscription_id, group.error, group.status)
     return ShownGroup(group, mark, None if scope is None else scope.to_params())
 
 
-def _mark(*key: object) -> str:
-    return hashlib.sha256(" ".join(map(str, key)).encode()).hexdigest()[:_MARK_LENGTH]
+def _hash_group_key(*key: object) -> str:
+    return hashlib.sha256(" ".join(map(str, key)).encode()).hexdigest()[:_GROUP_HASH_LENGTH]
 
 
 @dataclass(frozen=True, slots=True)
-class Outlook:
+class ReplayableByHealth:
     """The dead letters that could be replayed, by how their subscriptions are doing now."""
 
     ready: int  # healthy or recovering

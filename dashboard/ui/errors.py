@@ -17,11 +17,16 @@ from werkzeug.exceptions import HTTPException, SecurityError
 
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import disclosure
-from fencepost.dashboard.db.database import OwnerAwayError, TooSlowError, as_ours, explained
+from fencepost.dashboard.db.database import (
+    OwnerAwayError,
+    StatementTimeoutError,
+    explain_missing_migration,
+    translate_db_error,
+)
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.runtime import is_below, is_portal, reword
+from fencepost.dashboard.runtime import is_path_under, is_portal, reword_for_portal
 from fencepost.dashboard.ui import layout, window
-from fencepost.dashboard.ui.htmx import VARY, is_htmx
+from fencepost.dashboard.ui.htmx import VARY_HEADER_VALUE, is_htmx
 from fencepost.errors import (
     ConflictError,
     DatabaseUnavailableError,
@@ -35,14 +40,14 @@ from fencepost.errors import (
     RateLimitedError,
     SchemaError,
 )
-from fencepost.text import keep_lines
+from fencepost.text import escape_keeping_lines
 
 log = logging.getLogger(__name__)
 
-_PLAIN_TEXT: Final = {"Content-Type": "text/plain; charset=utf-8"}
+_PLAIN_TEXT_HEADERS: Final = {"Content-Type": "text/plain; charset=utf-8"}
 
 _SPACE_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f]")
-_TITLES: Final = {
+_TITLES_BY_STATUS: Final = {
     400: "Bad request",
     401: "Log in first",
     403: "Not allowed",
@@ -55,13 +60,13 @@ _TITLES: Final = {
     500: "Internal error",
     503: "Not available right now",
 }
-_FOR_CUSTOMERS: Final = {
+_PORTAL_MESSAGES_BY_STATUS: Final = {
     404: "There is nothing at this address. It may have been removed.",
     503: "Try again in a moment. If you were searching, pick an endpoint or a shorter time.",
 }
 """Generic messages for the portal, because the original ones may reveal internal details."""
 _NODE_AWAY_MESSAGE: Final = "Some data cannot be reached right now. Try again shortly."
-_STATUS_OF: Final[tuple[tuple[type[FencepostError], int], ...]] = (
+_STATUS_BY_ERROR: Final[tuple[tuple[type[FencepostError], int], ...]] = (
     (ForbiddenError, 403),
     (NotFoundError, 404),
     (ConflictError, 409),
@@ -76,16 +81,16 @@ _STATUS_OF: Final[tuple[tuple[type[FencepostError], int], ...]] = (
 
 def init_app(app: Flask) -> None:
     """Register the error handlers."""
-    app.register_error_handler(HTTPException, _http)
-    app.register_error_handler(FencepostError, _ours)
+    app.register_error_handler(HTTPException, _handle_http_error)
+    app.register_error_handler(FencepostError, _handle_fencepost_error)
     app.register_error_handler(psycopg.Error, _handle_database_error)
     app.register_error_handler(SQLAlchemyError, _handle_database_error)
     app.register_error_handler(Exception, _handle_unexpected_error)
 
 
-def status_of(error: FencepostError) -> int:
+def http_status_for_error(error: FencepostError) -> int:
     """Return the HTTP status for a Fencepost error."""
-    return next((status for kind, status in _STATUS_OF if isinstance(error, kind)), 500)
+    return next((status for kind, status in _STATUS_BY_ERROR if isinstance(error, kind)), 500)
 
 
 def error_page(
@@ -94,33 +99,37 @@ def error_page(
     """Return an error page, or plain text for htmx. ``field`` names the invalid parameter."""
     if status == 401:  # noqa: PLR2004
         if is_portal() and not is_htmx():
-            return entrance("out", 401)
-        return _redirect_to_login() if is_portal() or _wants_page() else _unauthorized_response()
+            return portal_logged_out_page("out", 401)
+        return (
+            _redirect_to_login() if is_portal() or _wants_html_page() else _unauthorized_response()
+        )
     if is_portal():
-        message = for_customers or _FOR_CUSTOMERS.get(status) or reword(message)
+        message = (
+            for_customers or _PORTAL_MESSAGES_BY_STATUS.get(status) or reword_for_portal(message)
+        )
     if is_htmx():
-        response = make_response(keep_lines(message), status, _PLAIN_TEXT)
+        response = make_response(escape_keeping_lines(message), status, _PLAIN_TEXT_HEADERS)
     else:
         page = render_template(
             "errors/error.html",
-            title=_TITLES.get(status, "That did not work"),
+            title=_TITLES_BY_STATUS.get(status, "That did not work"),
             status=status,
             message=message,
             field=field,
-            nav=_navigation(status),
+            nav=_error_page_navigation(status),
             # Without the database, a session cookie is the only sign of a login.
             is_known=status == 503 and bool(auth.session_cookie()),  # noqa: PLR2004
             kept=_params_except_time_range(field),
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004
         )
         response = make_response(page, status)
-    response.headers["Vary"] = VARY
+    response.headers["Vary"] = VARY_HEADER_VALUE
     if status == 503:  # noqa: PLR2004
         response.headers["Retry-After"] = "5"
     return response
 
 
-def _navigation(status: int) -> dict[str, bool]:
+def _error_page_navigation(status: int) -> dict[str, bool]:
     """Return an error page's navigation data, looking up the user if that has not happened yet.
 
     A 429 or 503 skips the lookup, which would add to the load.
@@ -128,7 +137,7 @@ def _navigation(status: int) -> dict[str, bool]:
     has_tenants = False
     if status not in {429, 503}:
         with suppress(FencepostError, psycopg.Error, SQLAlchemyError):
-            if actor := g.get("actor") or auth.by_session():
+            if actor := g.get("actor") or auth.actor_from_session():
                 g.actor = actor
                 has_tenants = layout.Navigation().has_tenants
     return {"has_tenants": has_tenants}
@@ -138,36 +147,36 @@ def _params_except_time_range(field: str | None) -> list[tuple[str, str]] | None
     """Return the other query parameters if From or To is invalid, for a form that corrects them."""
     if field not in {"from", "to"} or request.method != "GET":
         return None
-    dropped = {*window.FIELDS, "after", "before"}
+    dropped = {*window.TIME_RANGE_FIELDS, "after", "before"}
     return [pair for pair in request.args.items(multi=True) if pair[0] not in dropped]
 
 
-def entrance(state: str, status: int = 200, **context: object) -> Response:
+def portal_logged_out_page(state: str, status: int = 200, **context: object) -> Response:
     """Return the portal's page for a customer who is not logged in."""
     return make_response(render_template("session/portal.html", state=state, **context), status)
 
 
-def _wants_page() -> bool:
+def _wants_html_page() -> bool:
     """Return whether a browser wants a page, as opposed to a metrics scraper or event stream."""
     wants_page = "text/html" in request.headers.get("Accept", "text/html")
     return wants_page and "Authorization" not in request.headers
 
 
 def _unauthorized_response() -> Response:
-    headers = {**_PLAIN_TEXT, "WWW-Authenticate": "Bearer"}
+    headers = {**_PLAIN_TEXT_HEADERS, "WWW-Authenticate": "Bearer"}
     return make_response("Log in, or send a valid token.\n", 401, headers)
 
 
 def _redirect_to_login() -> Response:
     response = make_response("", 401 if is_htmx() else 302)
     response.headers["HX-Redirect" if is_htmx() else "Location"] = login_url()
-    response.headers["Vary"] = VARY
+    response.headers["Vary"] = VARY_HEADER_VALUE
     return response
 
 
-def _http(error: HTTPException) -> Response:
+def _handle_http_error(error: HTTPException) -> Response:
     if isinstance(error, SecurityError):  # url_for() does not work with an untrusted host
-        return make_response(f"{disclosure.UNTRUSTED_HOST}\n", 400, _PLAIN_TEXT)
+        return make_response(f"{disclosure.UNTRUSTED_HOST_MESSAGE}\n", 400, _PLAIN_TEXT_HEADERS)
     status = error.code or 500
     if status < 400:  # noqa: PLR2004  # a redirect that Flask raises
         return make_response(error.get_response())
@@ -178,11 +187,11 @@ def _http(error: HTTPException) -> Response:
     return response
 
 
-def _ours(error: FencepostError) -> Response:
-    status = status_of(error)
+def _handle_fencepost_error(error: FencepostError) -> Response:
+    status = http_status_for_error(error)
     if status == 500:  # noqa: PLR2004
         return _handle_unexpected_error(error)
-    message = disclosure.reason(error)
+    message = disclosure.message_for_caller(error)
     if isinstance(error, NodeAwayError):
         plain = (
             OwnerAwayError.FOR_CUSTOMERS
@@ -190,7 +199,7 @@ def _ours(error: FencepostError) -> Response:
             else _NODE_AWAY_MESSAGE
         )
         return error_page(status, message, for_customers=plain)
-    if isinstance(error, DatabaseUnavailableError) and not isinstance(error, TooSlowError):
+    if isinstance(error, DatabaseUnavailableError) and not isinstance(error, StatementTimeoutError):
         db.session().invalidate()  # SQLAlchemy may not know that the connection is dead
         g.pop("actor", None)
     field = error.field if isinstance(error, InvalidInputError) else None
@@ -201,9 +210,9 @@ def _ours(error: FencepostError) -> Response:
 
 
 def _handle_database_error(error: Exception) -> Response:
-    ours = as_ours(error) or explained(error)
+    ours = translate_db_error(error) or explain_missing_migration(error)
     if isinstance(ours, FencepostError):
-        return _ours(ours)
+        return _handle_fencepost_error(ours)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
         return error_page(503, "The database is read-only right now.")
@@ -224,7 +233,7 @@ def home_path() -> str:
     return "/subscriptions" if is_portal() else "/overview"
 
 
-def safe_next(wanted: str | None, root: str = "") -> str:
+def safe_redirect_path(wanted: str | None, root: str = "") -> str:
     """Return ``wanted`` if it is a dashboard path below ``root``, otherwise the home page.
 
     Checking the host is not enough: ``////evil.example`` has none, but Werkzeug redirects to it as
@@ -239,7 +248,7 @@ def safe_next(wanted: str | None, root: str = "") -> str:
         parts = urlsplit(wanted)
     except ValueError:
         return home
-    is_ours = is_below(posixpath.normpath(unquote(parts.path)), root)
+    is_ours = is_path_under(posixpath.normpath(unquote(parts.path)), root)
     return home if parts.scheme or parts.netloc or not is_ours else wanted
 
 
@@ -254,5 +263,5 @@ def login_url() -> str:
         wanted = auth.page_url()
     else:
         wanted = root + home_path()
-    target = safe_next(wanted, root)
+    target = safe_redirect_path(wanted, root)
     return url_for("session.login", next=None if target == root + home_path() else target)

@@ -18,18 +18,18 @@ from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import names_of
-from fencepost.dashboard.ui.presentation import Look
+from fencepost.dashboard.ui.names import subscription_names
+from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
-from fencepost.models import Event, Routing
+from fencepost.models import Event, EventRoutingStatus
 from fencepost.publish import time_of
-from fencepost.store.history.event_log import MAX_OF_EACH, EventFilter, LoggedEvent
-from fencepost.store.history.events import Label
-from fencepost.store.lists import pin
+from fencepost.store.history.event_log import MAX_LISTED_PER_EVENT, EventFilter, LoggedEvent
+from fencepost.store.history.events import ProducerIdentifiers
+from fencepost.store.lists import resolve_relative_times
 
-_PARAMETERS: Final = ("tenant", "type", "q", "from", "to")
-_WORST_FIRST: Final = ("bad", "warn", "busy", "quiet")
+_FILTER_PARAMETERS: Final = ("tenant", "type", "q", "from", "to")
+_TONES_WORST_FIRST: Final = ("bad", "warn", "busy", "quiet")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +38,8 @@ class EventRow:
 
     event: Event
     label: str
-    routing: Routing
-    look: Look
+    routing: EventRoutingStatus
+    look: StateStyle
     outcome: str
 
 
@@ -48,12 +48,12 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
 
     Raises InvalidInputError.
     """
-    given = {name: args.getlist(name) for name in _PARAMETERS}
+    given = {name: args.getlist(name) for name in _FILTER_PARAMETERS}
     for name, values in given.items():
         if values[1:]:
             raise InvalidInputError(name, f"{name} is given more than once")
     asked = DeliveryFilter.from_params(given)
-    times = pin(connection(), asked)
+    times = resolve_relative_times(connection(), asked)
     scope = EventFilter(
         tenant=next(iter(asked.tenant), None),
         q=asked.q,
@@ -64,58 +64,66 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
     return scope, f"events {asked.fingerprint()}"
 
 
-def read_list() -> dict[str, Any]:
+def load_list_context() -> dict[str, Any]:
     """Load the template context of the list that this request asks for."""
-    typed = {name: request.args.get(name, "").strip() for name in _PARAMETERS}
+    typed = {name: request.args.get(name, "").strip() for name in _FILTER_PARAMETERS}
     chosen: dict[str, Any] = {name: value for name, value in typed.items() if value}
     scope, mark = read_event_filter(MultiDict(chosen))
-    cursors = runtime().cursors()
+    cursors = runtime().pagination_cursors()
     after = request.args.get("after") or None
     limit = rows_per_page()
     page = ops.event_log.list_page(
         ctx, scope, limit=limit, after=cursors.read(after, scope=mark, field="after")
     )
-    names = names_of({each.subscription_id for row in page.rows for each in row.deliveries[:1]})
+    names = subscription_names(
+        {each.subscription_id for row in page.rows for each in row.deliveries[:1]}
+    )
     following = cursors.write(page.next, scope=mark)
     stop = page.next if len(page.rows) < limit else None
     return {
         "url": url_for("events.index", **chosen, after=after),
         "chosen": chosen,
-        "rows": [_row(logged, names) for logged in page.rows],
+        "rows": [_build_event_row(logged, names) for logged in page.rows],
         "newest_url": after and url_for("events.index", **chosen),
         "older_url": following and url_for("events.index", **chosen, after=following),
         "looked_to": stop and time_of(cast("UUID", stop.id)),
     }
 
 
-def _row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow:
+def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow:
     event, routing = logged.event, logged.routing
-    label = Label.of(logged.refs, event.idempotency_key).text
+    label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
     looks = [presentation.status(delivery) for delivery in logged.deliveries]
     if not looks:
-        look = presentation.PENDING if routing is Routing.PENDING else presentation.NOT_SENT
+        look = (
+            presentation.PENDING_STYLE
+            if routing is EventRoutingStatus.PENDING
+            else presentation.NOT_SENT_STYLE
+        )
         return EventRow(event, label, routing, look, why_unsent(event, routing))
     if looks[1:]:
         counts = Counter(look.label.lower() for look in looks)
         outcome = ", ".join(f"{count} {status}" for status, count in counts.items())
-        if len(looks) == MAX_OF_EACH:
-            outcome += f" among its first {MAX_OF_EACH}"
+        if len(looks) == MAX_LISTED_PER_EVENT:
+            outcome += f" among its first {MAX_LISTED_PER_EVENT}"
     else:
         outcome = names.get(logged.deliveries[0].subscription_id, "a removed subscription")
-    worst = min(looks, key=lambda look: (_WORST_FIRST.index(look.tone), look.label == "Delivered"))
+    worst = min(
+        looks, key=lambda look: (_TONES_WORST_FIRST.index(look.tone), look.label == "Delivered")
+    )
     return EventRow(event, label, routing, worst, outcome)
 
 
-def why_unsent(event: Event, routing: Routing) -> str:
+def why_unsent(event: Event, routing: EventRoutingStatus) -> str:
     """Tell an operator why an event has no delivery, without a full stop."""
     whose = f"of {event.tenant}" if event.tenant else "without a tenant"
     reasons = {
-        Routing.PENDING: "It waits for a worker to create its deliveries",
-        Routing.FILTERED: "The filter of each subscription to its type left it out",
-        Routing.NOT_SUBSCRIBED: f"No subscription {whose} had chosen this type",
-        Routing.NO_ENDPOINT: f"There was no subscription {whose}",
-        Routing.PRIVATE_TYPE: f"Its type is private, and was not open to {event.tenant}",
+        EventRoutingStatus.PENDING: "It waits for a worker to create its deliveries",
+        EventRoutingStatus.FILTERED: "The filter of each subscription to its type left it out",
+        EventRoutingStatus.NOT_SUBSCRIBED: f"No subscription {whose} had chosen this type",
+        EventRoutingStatus.NO_ENDPOINT: f"There was no subscription {whose}",
+        EventRoutingStatus.PRIVATE_TYPE: f"Its type is private, and was not open to {event.tenant}",
     }
-    if routing is Routing.NO_ENDPOINT and not event.tenant:
+    if routing is EventRoutingStatus.NO_ENDPOINT and not event.tenant:
         return "It names no tenant, and no subscription took such events"
     return reasons[routing]

@@ -14,109 +14,122 @@ from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.filters import dead_letters
-from fencepost.dashboard.ui.names import names_of, one_of
-from fencepost.dashboard.ui.presentation import Look
+from fencepost.dashboard.ui.filters import narrow_to_dead_letters
+from fencepost.dashboard.ui.names import read_query_choice, subscription_names
+from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.rows import Rows
 from fencepost.deliveries import filters
-from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import HELD, State
-from fencepost.models import Delivery, Routing
+from fencepost.models import Delivery, EventRoutingStatus
 from fencepost.store.history.event_log import EventFilter, LoggedEvent
-from fencepost.store.history.events import Label
+from fencepost.store.history.events import ProducerIdentifiers
 
-SHOWS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
-ROWS: Final = 25
-SHORT: Final = 8  # rows in the short log below the portal's list of endpoints
-_SCOPES: Final = {
+STATUS_TAB_LABELS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
+ROWS_PER_PAGE: Final = 25
+SHORT_LOG_ROWS: Final = 8  # rows in the short log below the portal's list of endpoints
+_DELIVERY_FILTERS_BY_TAB: Final = {
     "retrying": DeliveryFilter(state=(State.RETRIED,), min_attempts=1),
-    "failed": dead_letters(DeliveryFilter()),
+    "failed": narrow_to_dead_letters(DeliveryFilter()),
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class LogLine:
     """A line of the log: an event and one endpoint, or an event that went to no endpoint."""
 
     event_id: UUID
     event_type: str
     label: str
     at: datetime
-    look: Look
+    look: StateStyle
     says: str
     subscription_id: UUID | None = None
     delivery: Delivery | None = None
 
 
-def read_log(limit: int = ROWS, *, is_paged: bool = True) -> dict[str, Any]:
+def load_log_context(limit: int = ROWS_PER_PAGE, *, is_paged: bool = True) -> dict[str, Any]:
     """Load the template context of the log that this request asks for.
 
     A refresh lists only what existed when the page was loaded, so that no line moves.
     """
-    show = one_of("show", tuple(SHOWS))
+    show = read_query_choice("show", tuple(STATUS_TAB_LABELS))
     q = filters.text("q", request.args.get("q", "").strip() or None)
-    cursors = runtime().cursors()
+    cursors = runtime().pagination_cursors()
     scope = f"log {show} {q}"
     cursor = (request.args.get("after") or None) if is_paged else None
     after = cursors.read(cursor, scope=scope, field="after")
-    until = _loaded_at()
-    lines, onwards = _read(show, q, limit, after, until)
+    until = _page_loaded_at()
+    lines, onwards = _read_page_of_lines(show, q, limit, after, until)
     has_news = until is not None and not after and _has_lines_since(until, show, q)
     params: dict[str, Any] = {"show": None if show == "all" else show, "q": q}
     pinned = presentation.rfc3339(until or g.now) if lines else None
     following = cursors.write(onwards, scope=scope)
     return {
-        "shows": SHOWS,
+        "shows": STATUS_TAB_LABELS,
         "show": show,
         "q": q,
         "lines": lines,
-        "names": names_of({line.subscription_id for line in lines if line.subscription_id}),
+        "names": subscription_names(
+            {line.subscription_id for line in lines if line.subscription_id}
+        ),
         "has_news": has_news,
         "has_failed": any(line.look.tone == "bad" for line in lines),
         "newest": url_for("events.index", **params) if after else None,
         "older": following and url_for("events.index", **params, after=following),
         "log_params": params,
         "log_url": url_for(
-            "events.log_region", **params, after=cursor, loaded=pinned,
-            short=None if limit == ROWS else 1,
+            "events.log_region",
+            **params,
+            after=cursor,
+            loaded=pinned,
+            short=None if limit == ROWS_PER_PAGE else 1,
         ),
-    }  # fmt: skip
+    }
 
 
-def _loaded_at() -> datetime | None:
+def _page_loaded_at() -> datetime | None:
     """Return when the page that is being refreshed was loaded."""
-    loaded = filters.moment("loaded", request.args.get("loaded") or None)
+    loaded = filters.parse_time_bound("loaded", request.args.get("loaded") or None)
     return loaded if isinstance(loaded, datetime) else None
 
 
 def _has_lines_since(since: datetime, show: str, q: str | None) -> bool:
-    newest, _ = _read(show, q, 1, None, None)
+    newest, _ = _read_page_of_lines(show, q, 1, None, None)
     return any(line.at >= since for line in newest)
 
 
-def _read(
-    show: str, q: str | None, limit: int, after: Position | None, until: datetime | None
-) -> tuple[list[Line], Position | None]:
+def _read_page_of_lines(
+    show: str, q: str | None, limit: int, after: KeysetPosition | None, until: datetime | None
+) -> tuple[list[LogLine], KeysetPosition | None]:
     page: Page[Any]
     if show == "all":
         page = ops.event_log.list_page(ctx, EventFilter(q=q, until=until), limit=limit, after=after)
-        return lines_of(page.rows), page.next
-    scope = ops.deliveries.for_caller(ctx, replace(_SCOPES[show], q=q, until=until))
+        return lines_of_events(page.rows), page.next
+    scope = ops.deliveries.list_filter_for_caller(
+        ctx, replace(_DELIVERY_FILTERS_BY_TAB[show], q=q, until=until)
+    )
     page = ops.deliveries.list_page(ctx, scope, limit=limit, after=after)
     return list(_lines_of_deliveries(page.rows, is_by_entry=show == "failed").values()), page.next
 
 
-def lines_of(events: Sequence[LoggedEvent]) -> list[Line]:
+def lines_of_events(events: Sequence[LoggedEvent]) -> list[LogLine]:
     """Return the lines of these events."""
     sent = _lines_of_deliveries([each for logged in events for each in logged.deliveries])
-    return [line for logged in events for line in _lines_of_one(logged, sent)]
+    return [line for logged in events for line in _lines_of_one_event(logged, sent)]
 
 
-def _lines_of_one(logged: LoggedEvent, sent: Mapping[UUID, Line]) -> Iterator[Line]:
+def _lines_of_one_event(logged: LoggedEvent, sent: Mapping[UUID, LogLine]) -> Iterator[LogLine]:
     event = logged.event
-    label = Label.of(logged.refs, event.idempotency_key).text
-    look = presentation.PENDING if logged.routing is Routing.PENDING else presentation.NOT_SENT
-    line = Line(event.id, event.event_type, label, event.created_at, look, logged.routing.why or "")
+    label = ProducerIdentifiers.of(logged.refs, event.idempotency_key).text
+    look = (
+        presentation.PENDING_STYLE
+        if logged.routing is EventRoutingStatus.PENDING
+        else presentation.NOT_SENT_STYLE
+    )
+    line = LogLine(
+        event.id, event.event_type, label, event.created_at, look, logged.routing.why or ""
+    )
     yield from (replace(sent[each.id], at=event.created_at) for each in logged.deliveries)
     for each in logged.filtered:
         says = f"Filtered out: {each.condition} is false"
@@ -127,10 +140,10 @@ def _lines_of_one(logged: LoggedEvent, sent: Mapping[UUID, Line]) -> Iterator[Li
 
 def _lines_of_deliveries(
     deliveries: Sequence[Delivery], *, is_by_entry: bool = False
-) -> dict[UUID, Line]:
+) -> dict[UUID, LogLine]:
     rows = Rows.of(deliveries, ctx.nodes(g.actor.tenant)) if deliveries else ()
     return {
-        one.id: Line(
+        one.id: LogLine(
             one.event_id,
             one.event_type,
             label.text,
@@ -138,7 +151,7 @@ def _lines_of_deliveries(
             presentation.status(one),
             outcome
             if one.last_status and one.current_state not in HELD
-            else presentation.result(one),
+            else presentation.describe_last_outcome(one),
             one.subscription_id,
             one,
         )

@@ -21,38 +21,42 @@ from fencepost.dashboard.ui.header_parts import masked_headers
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
-from fencepost.store.history.timelines import Response
-from fencepost.store.sending.bodies import read_body
+from fencepost.store.history.timelines import StoredResponse
+from fencepost.store.sending.bodies import read_transformed_body
 from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.request import request_headers
-from fencepost.text import keep_lines, one_line
+from fencepost.text import escape_keeping_lines, escape_to_one_line
 
-_OUTCOMES: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED})
-_STEPS: Final[Mapping[str, str]] = {
+_ATTEMPT_END_STATES: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED})
+_REQUEST_PHASE_LABELS: Final[Mapping[str, str]] = {
     "dns_ms": "DNS lookup",
     "connect_ms": "Connect",
     "tls_ms": "TLS",
     "first_byte_ms": "First byte",
 }
 
-MAX_UNPACKED: Final = 256 * 1024  # limit on decompressed bytes
-_FORMS: Final = {"gzip": (31,), "x-gzip": (31,), "deflate": (15, -15)}
+MAX_DECOMPRESSED_BYTES: Final = 256 * 1024  # limit on decompressed bytes
+_ZLIB_WBITS_BY_ENCODING: Final = {"gzip": (31,), "x-gzip": (31,), "deflate": (15, -15)}
 """The zlib ``wbits`` to try. Some servers send deflate without the header RFC 9110 requires."""
 
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # first, because it starts with the UTF-16 BOM
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_CHARSET: Final = re.compile(r"charset\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE)
-_CHARSET_IN_BODY: Final = re.compile(
+_HEADER_CHARSET_PATTERN: Final = re.compile(
+    r"charset\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
+)
+_BODY_CHARSET_PATTERN: Final = re.compile(
     rb"(?:charset|encoding)\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
 )
 _CHARSET_SEARCH_BYTES: Final = 1024
-_TEXTUAL: Final = re.compile(r"\A\s*(?:\Z|text/)|json|xml|javascript|urlencoded", re.IGNORECASE)
-_SUPERSETS: Final = {
+_TEXT_MEDIA_TYPE_PATTERN: Final = re.compile(
+    r"\A\s*(?:\Z|text/)|json|xml|javascript|urlencoded", re.IGNORECASE
+)
+_CHARSET_SUPERSETS: Final = {
     "ascii": "cp1252", "iso8859-1": "cp1252", "shift_jis": "cp932", "gb2312": "gb18030",
     "gbk": "gb18030", "euc_kr": "cp949",
 }  # fmt: skip
@@ -61,23 +65,25 @@ _NON_WEB_CODECS: Final = frozenset(
     {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "utf-7"}
 )
 _MAX_CHARACTER_BYTES: Final = 4
-_CONTROLS: Final = re.compile("[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
+_CONTROL_CHAR_PATTERN: Final = re.compile("[\x00-\x06\x0e-\x1a\x1c-\x1f\x7f]")
 _MAX_CONTROL_CHAR_RATIO: Final = 0.1
-_MAX_HEX: Final = 4096
-_LINE: Final = 16
-_PRINTABLE: Final = range(0x20, 0x7F)
-_MAX_QUOTED: Final = 160
-_TITLE: Final = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
+_MAX_HEX_DUMP_BYTES: Final = 4096
+_HEX_DUMP_BYTES_PER_LINE: Final = 16
+_PRINTABLE_ASCII_RANGE: Final = range(0x20, 0x7F)
+_MAX_EXCERPT_CHARS: Final = 160
+_HTML_TITLE_PATTERN: Final = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
 
-_JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)  # accepts numbers of any size
-_JSON_PARTS: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{},:]|[^][{},:"\s]+')
-_OPENING: Final = frozenset("[{")
-_CLOSING: Final = frozenset("]}")
-_MAX_NESTED: Final = 64
+_JSON_DECODER: Final = json.JSONDecoder(
+    parse_int=str, parse_float=str
+)  # accepts numbers of any size
+_JSON_TOKEN_PATTERN: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|[][{},:]|[^][{},:"\s]+')
+_OPENING_BRACKETS: Final = frozenset("[{")
+_CLOSING_BRACKETS: Final = frozenset("]}")
+_MAX_JSON_DEPTH: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RequestPhase:
     """The duration of one phase of a request."""
 
     name: str
@@ -86,18 +92,18 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Exchange:
+class HttpExchange:
     """One attempt's request, response and timings."""
 
     number: int
     sent: TrailRow  # the ATTEMPTED row
     outcome: TrailRow | None  # None while in flight
     after: TrailRow | None  # the row that followed the outcome
-    steps: tuple[Step, ...]
+    steps: tuple[RequestPhase, ...]
     ip: str | None
     headers: tuple[tuple[str, str], ...]  # of the request, with secrets masked
-    response: Response | None  # None if it was not kept or the user may not see it
-    body: Content | None
+    response: StoredResponse | None  # None if it was not kept or the user may not see it
+    body: DisplayedBody | None
 
     @property
     def method(self) -> str:
@@ -117,45 +123,47 @@ def read_exchange(
     delivery: Delivery,
     event: Event,
     subscription: Subscription,
-    response: Response | None,
-) -> Exchange:
+    response: StoredResponse | None,
+) -> HttpExchange:
     """Assemble an attempt from its trail rows, starting at its claim."""
     place = next(index for index, row in enumerate(rows) if row.state == State.ATTEMPTED)
     sent = rows[place]
     rest = rows[place + 1 :]
-    outcome = rest[0] if rest and rest[0].state in _OUTCOMES else None
+    outcome = rest[0] if rest and rest[0].state in _ATTEMPT_END_STATES else None
     after = rest[1] if len(rest) > 1 and outcome and outcome.state != State.DELIVERED else None
     detail = (outcome.detail if outcome else None) or {}
-    return Exchange(
+    return HttpExchange(
         number=number,
         sent=sent,
         outcome=outcome,
         after=after,
-        steps=tuple(_steps(detail)),
+        steps=tuple(_request_phases(detail)),
         ip=str(detail["ip"]) if detail.get("ip") else None,
-        headers=tuple(_headers(sent, number, delivery, event, subscription)),
+        headers=tuple(_rebuild_request_headers(sent, number, delivery, event, subscription)),
         response=response,
-        body=read_content(response.body, encoding_of(response)) if response else None,
+        body=prepare_body_for_display(response.body, response_body_encoding(response))
+        if response
+        else None,
     )
 
 
-def encoding_of(response: Response) -> Encoding:
+def response_body_encoding(response: StoredResponse) -> BodyEncoding:
     """Return the body encoding that a response's headers declare."""
 
     def header(name: str) -> str:
         return ", ".join(value for key, value in response.headers if key.lower() == name)
 
-    return Encoding(header("content-type"), header("content-encoding"), response.is_truncated)
+    return BodyEncoding(header("content-type"), header("content-encoding"), response.is_truncated)
 
 
-def _steps(detail: Mapping[str, object]) -> Iterator[Step]:
-    for name, label in _STEPS.items():
+def _request_phases(detail: Mapping[str, object]) -> Iterator[RequestPhase]:
+    for name, label in _REQUEST_PHASE_LABELS.items():
         ms = detail.get(name)
         if isinstance(ms, int | float):
-            yield Step(name, label, ms)
+            yield RequestPhase(name, label, ms)
 
 
-def _headers(
+def _rebuild_request_headers(
     sent: TrailRow, number: int, delivery: Delivery, event: Event, subscription: Subscription
 ) -> Iterator[tuple[str, str]]:
     """Rebuild a request's headers from the subscription as it is now, with secrets masked."""
@@ -178,23 +186,23 @@ def _headers(
         tenant=None if delivery.tenant else event.tenant,
         traceparent=event.traceparent,
         custom=[
-            *_masked(subscription, MASK),
+            *_masked_secret_headers(subscription, MASK),
             *masked_headers(subscription, delivery, tenant=event.tenant, timestamp=at, mask=MASK),
         ],
     )
     with suppress(KeyUnavailableError, UndecryptableError):
-        transformed = read_body(connection(), runtime().keyring, delivery.id)
+        transformed = read_transformed_body(connection(), runtime().keyring, delivery.id)
         yield "Content-Type", (transformed or event).content_type
         yield "Content-Length", str(len(transformed.data) if transformed else event.payload_bytes)
     yield from others
 
 
-def _masked(subscription: Subscription, mask: str) -> list[tuple[str, str]]:
+def _masked_secret_headers(subscription: Subscription, mask: str) -> list[tuple[str, str]]:
     bearer = [("Authorization", f"Bearer {mask}")] if subscription.oauth2 else []
     return [*((name, mask) for name in subscription.header_names), *bearer]
 
 
-def headers_to_copy(
+def headers_for_manual_resend(
     delivery: Delivery, subscription: Subscription, content_type: str, tenant: str | None = None
 ) -> list[tuple[str, str]]:
     """Return the unsigned headers for sending the next attempt manually, with secrets masked.
@@ -215,7 +223,7 @@ def headers_to_copy(
         signed=None,
         tenant=None if delivery.tenant else tenant,
         custom=[
-            *_masked(subscription, "***"),
+            *_masked_secret_headers(subscription, "***"),
             *masked_headers(subscription, delivery, tenant=tenant, timestamp=now, mask="***"),
         ],
     )
@@ -226,7 +234,7 @@ def headers_to_copy(
 
 
 @dataclass(frozen=True, slots=True)
-class Encoding:
+class BodyEncoding:
     """How a body is encoded."""
 
     content_type: str = ""  # may name a charset
@@ -235,7 +243,7 @@ class Encoding:
 
 
 @dataclass(frozen=True, slots=True)
-class Decoded:
+class DecodedBody:
     """A decoded body."""
 
     data: bytes  # decompressed if possible
@@ -245,19 +253,19 @@ class Decoded:
     charset: str | None
 
 
-def decode(data: bytes, encoding: Encoding) -> Decoded:
+def decode_body(data: bytes, encoding: BodyEncoding) -> DecodedBody:
     """Decompress a body and read it as text, as far as either is possible."""
-    plain, is_cut = _unpack(data, encoding.coding.strip().lower())
-    text, charset = _read(plain, encoding.content_type, is_cut=encoding.is_cut or is_cut)
-    return Decoded(plain, plain is not data, is_cut, text, charset)
+    plain, is_cut = _decompress_body(data, encoding.coding.strip().lower())
+    text, charset = _decode_as_text(plain, encoding.content_type, is_cut=encoding.is_cut or is_cut)
+    return DecodedBody(plain, plain is not data, is_cut, text, charset)
 
 
-def _unpack(data: bytes, coding: str) -> tuple[bytes, bool]:
+def _decompress_body(data: bytes, coding: str) -> tuple[bytes, bool]:
     """Return the data, decompressed if possible, and whether any input was left over."""
-    for form in _FORMS.get(coding, ()):
+    for form in _ZLIB_WBITS_BY_ENCODING.get(coding, ()):
         unpacking = zlib.decompressobj(form)
         try:
-            plain = unpacking.decompress(data, MAX_UNPACKED)
+            plain = unpacking.decompress(data, MAX_DECOMPRESSED_BYTES)
         except zlib.error:
             continue
         if plain:
@@ -265,38 +273,42 @@ def _unpack(data: bytes, coding: str) -> tuple[bytes, bool]:
     return data, False
 
 
-def _read(data: bytes, content_type: str, *, is_cut: bool) -> tuple[str, str] | tuple[None, None]:
-    for charset in _charsets(data, content_type):
-        text = _try(data, charset, is_cut=is_cut)
+def _decode_as_text(
+    data: bytes, content_type: str, *, is_cut: bool
+) -> tuple[str, str] | tuple[None, None]:
+    for charset in _candidate_charsets(data, content_type):
+        text = _try_decode_charset(data, charset, is_cut=is_cut)
         if text is not None:
-            is_text = len(_CONTROLS.findall(text)) <= _MAX_CONTROL_CHAR_RATIO * len(text)
+            is_text = len(_CONTROL_CHAR_PATTERN.findall(text)) <= _MAX_CONTROL_CHAR_RATIO * len(
+                text
+            )
             return (text, charset) if is_text else (None, None)
-    if _TEXTUAL.search(content_type):
-        text = _try(data, "cp1252", is_cut=False)
-        if text is not None and not _CONTROLS.search(text):
+    if _TEXT_MEDIA_TYPE_PATTERN.search(content_type):
+        text = _try_decode_charset(data, "cp1252", is_cut=False)
+        if text is not None and not _CONTROL_CHAR_PATTERN.search(text):
             return text, "windows-1252"
     return None, None
 
 
-def _charsets(data: bytes, content_type: str) -> Iterator[str]:
+def _candidate_charsets(data: bytes, content_type: str) -> Iterator[str]:
     """Yield the charsets to try, most likely first."""
-    yield from (charset for mark, charset in _MARKS if data.startswith(mark))
-    if header := _CHARSET.search(content_type):
+    yield from (charset for mark, charset in _BYTE_ORDER_MARKS if data.startswith(mark))
+    if header := _HEADER_CHARSET_PATTERN.search(content_type):
         yield header[1]
     yield "utf-8"
-    if declared := _CHARSET_IN_BODY.search(data[:_CHARSET_SEARCH_BYTES]):  # in HTML or XML
+    if declared := _BODY_CHARSET_PATTERN.search(data[:_CHARSET_SEARCH_BYTES]):  # in HTML or XML
         yield declared[1].decode("ascii", "replace")
 
 
-def _try(data: bytes, charset: str, *, is_cut: bool) -> str | None:
+def _try_decode_charset(data: bytes, charset: str, *, is_cut: bool) -> str | None:
     try:
         name = codecs.lookup(charset).name
         if name in _NON_WEB_CODECS:
             return None
-        return data.decode(_SUPERSETS.get(name, name))
+        return data.decode(_CHARSET_SUPERSETS.get(name, name))
     except UnicodeDecodeError as error:
         if is_cut and 0 < len(data) - error.start < _MAX_CHARACTER_BYTES:
-            return _try(data[: error.start], charset, is_cut=False)
+            return _try_decode_charset(data[: error.start], charset, is_cut=False)
         return None
     except (LookupError, ValueError):  # unknown, or not a text encoding
         return None
@@ -304,11 +316,11 @@ def _try(data: bytes, charset: str, *, is_cut: bool) -> str | None:
 
 # Display: text where possible, otherwise hex
 
-_UNKNOWN: Final = Encoding()
+_UNKNOWN_ENCODING: Final = BodyEncoding()
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class DisplayedBody:
     """A body prepared for display. ``size`` and ``sha256`` describe the original bytes."""
 
     size: int
@@ -323,65 +335,69 @@ class Content:
     is_exact: bool  # the displayed text, in UTF-8, equals the original bytes
 
     @property
-    def fits_a_command(self) -> bool:
+    def can_paste_into_shell(self) -> bool:
         """Whether the text can be copied to a shell unchanged. HTML normalizes carriage returns."""
         return self.is_exact and "\r" not in (self.text or "")
 
 
-def read_content(data: bytes, encoding: Encoding = _UNKNOWN) -> Content:
+def prepare_body_for_display(
+    data: bytes, encoding: BodyEncoding = _UNKNOWN_ENCODING
+) -> DisplayedBody:
     """Prepare a body for display."""
-    decoded = decode(data, encoding)
+    decoded = decode_body(data, encoding)
     text = decoded.text
-    return Content(
+    return DisplayedBody(
         size=len(data),
         sha256=hashlib.sha256(data).hexdigest(),
         text=text,
-        pretty=None if text is None else _indent(text),
-        hex=None if text is not None else "\n".join(_dump(decoded.data[:_MAX_HEX])),
-        is_cut=decoded.is_cut or (text is None and len(decoded.data) > _MAX_HEX),
+        pretty=None if text is None else _indent_json(text),
+        hex=None
+        if text is not None
+        else "\n".join(_hex_dump_lines(decoded.data[:_MAX_HEX_DUMP_BYTES])),
+        is_cut=decoded.is_cut or (text is None and len(decoded.data) > _MAX_HEX_DUMP_BYTES),
         coding=encoding.coding,
         is_unpacked=decoded.is_unpacked,
         charset=None if decoded.charset in {"utf-8", "utf-8-sig"} else decoded.charset,
-        is_exact=text is not None and text == keep_lines(text) and text.encode() == data,
+        is_exact=text is not None and text == escape_keeping_lines(text) and text.encode() == data,
     )
 
 
-def quote(data: bytes, encoding: Encoding = _UNKNOWN) -> str | None:
+def body_excerpt(data: bytes, encoding: BodyEncoding = _UNKNOWN_ENCODING) -> str | None:
     """Return a one-line excerpt of a body (the title, for HTML), or None if it is binary."""
-    text = decode(data, encoding).text
+    text = decode_body(data, encoding).text
     if text is None:
         return None
     if text.lstrip().startswith("<"):
-        title = _TITLE.search(text)
+        title = _HTML_TITLE_PATTERN.search(text)
         text = html.unescape(title[1]) if title else ""
-    words = one_line(" ".join(text.split()))
-    return words if len(words) <= _MAX_QUOTED else f"{words[:_MAX_QUOTED]}…"
+    words = escape_to_one_line(" ".join(text.split()))
+    return words if len(words) <= _MAX_EXCERPT_CHARS else f"{words[:_MAX_EXCERPT_CHARS]}…"
 
 
-def _indent(text: str) -> str | None:
+def _indent_json(text: str) -> str | None:
     """Indent JSON. Only white space changes: strings, numbers and repeated keys stay as written."""
     try:
-        _JSON.decode(text)
+        _JSON_DECODER.decode(text)
     except (ValueError, RecursionError):
         return None
     pieces = []
     depth = 0
-    for before, part in pairwise(["", *_JSON_PARTS.findall(text)]):
-        depth -= part in _CLOSING
-        if before == "," or (before in _OPENING) != (part in _CLOSING):
+    for before, part in pairwise(["", *_JSON_TOKEN_PATTERN.findall(text)]):
+        depth -= part in _CLOSING_BRACKETS
+        if before == "," or (before in _OPENING_BRACKETS) != (part in _CLOSING_BRACKETS):
             pieces.append(f"\n{'  ' * depth}")
         pieces.append(": " if part == ":" else part)
-        depth += part in _OPENING
-        if depth > _MAX_NESTED:
+        depth += part in _OPENING_BRACKETS
+        if depth > _MAX_JSON_DEPTH:
             return None
     shown = "".join(pieces)
     return shown if "\n" in shown and shown != text.strip() else None
 
 
-def _dump(data: bytes) -> Iterator[str]:
+def _hex_dump_lines(data: bytes) -> Iterator[str]:
     """Yield the lines of a hex dump."""
-    for at in range(0, len(data), _LINE):
-        line = data[at : at + _LINE]
+    for at in range(0, len(data), _HEX_DUMP_BYTES_PER_LINE):
+        line = data[at : at + _HEX_DUMP_BYTES_PER_LINE]
         pairs = " ".join(f"{byte:02x}" for byte in line)
-        shown = "".join(chr(byte) if byte in _PRINTABLE else "." for byte in line)
-        yield f"{at:08x}  {pairs:<{3 * _LINE - 1}}  {shown}"
+        shown = "".join(chr(byte) if byte in _PRINTABLE_ASCII_RANGE else "." for byte in line)
+        yield f"{at:08x}  {pairs:<{3 * _HEX_DUMP_BYTES_PER_LINE - 1}}  {shown}"

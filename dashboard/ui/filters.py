@@ -15,25 +15,35 @@ from werkzeug.datastructures import MultiDict
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import is_portal, word
+from fencepost.dashboard.runtime import is_portal, noun_for_audience
 from fencepost.dashboard.ui import names, presentation
-from fencepost.dashboard.ui.names import names_of
-from fencepost.dashboard.ui.window import QUICK
-from fencepost.deliveries.filters import PARAMETERS, DeliveryFilter, ids, moment, moment_texts
+from fencepost.dashboard.ui.names import subscription_names
+from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS
+from fencepost.deliveries.filters import (
+    PARAMETERS,
+    DeliveryFilter,
+    format_time_bound,
+    parse_ids,
+    parse_time_bound,
+)
 from fencepost.deliveries.states import UNFINISHED, State
 from fencepost.errors import InvalidInputError
-from fencepost.store.lists import pin
+from fencepost.store.lists import resolve_relative_times
 
 _FILTER_BAR_PARAMS: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
-_LABELS: Final = {name: each.label for name, each in PARAMETERS.items()} | {"status": "status"}
-_STATUSES: Final[Mapping[str, set[str]]] = {
+_PARAMETER_LABELS: Final = {name: each.label for name, each in PARAMETERS.items()} | {
+    "status": "status"
+}
+_STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
     "delivered": {"delivered"},
     "pending": {state.lower() for state in UNFINISHED},
     "failed": {"dlq"},
 }
 """The portal's ``status`` parameter, and the states that it stands for."""
 _PORTAL_PARAMS: Final = [name for name, each in PARAMETERS.items() if each.is_in_portal]
-CONFIRM_FROM: Final = 100  # for this many deliveries or more, the user must type the count
+TYPED_CONFIRM_THRESHOLD: Final = (
+    100  # for this many deliveries or more, the user must type the count
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,19 +66,25 @@ class FilterForm:
         """The label of the selected time window."""
         since, until = self.value("from"), self.value("to")
         if not until:
-            return QUICK.get(since) or (f"since {_bound(since)}" if since else "any time")
-        return f"{_bound(since)} to {_bound(until)}" if since else f"before {_bound(until)}"
+            return PRESET_RANGE_LABELS.get(since) or (
+                f"since {_format_time_bound(since)}" if since else "any time"
+            )
+        return (
+            f"{_format_time_bound(since)} to {_format_time_bound(until)}"
+            if since
+            else f"before {_format_time_bound(until)}"
+        )
 
     @property
     def states(self) -> list[tuple[str, str]]:
         """The value and label of each state of the trail."""
-        return [(state.lower(), presentation.STATES[state].label) for state in State]
+        return [(state.lower(), presentation.TRAIL_ROW_STYLES[state].label) for state in State]
 
 
-def tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, Any], bool]]:
+def status_tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, Any], bool]]:
     """Return the status tabs: each one's label, its filter, and whether it is selected."""
     groups: dict[str, list[str]] = {"All": []}
-    for state, look in presentation.STATUSES.items():
+    for state, look in presentation.DELIVERY_STATUS_STYLES.items():
         groups.setdefault(look.label + "s" * (state is State.DLQ), []).append(state.lower())
     chosen = set(params.get("state", ()))
     return [
@@ -87,7 +103,7 @@ class Chip:
     is_in_bar: bool  # the filter bar already shows this filter as a button or tab
 
 
-def chips(
+def active_filter_chips(
     endpoint: str,
     params: Mapping[str, list[str]],
     names: Mapping[UUID, str],
@@ -95,43 +111,43 @@ def chips(
 ) -> Sequence[Chip]:
     """Return a chip for each active filter value."""
     result = []
-    is_tab = any(is_chosen for *_, is_chosen in tabs(params))
+    is_tab = any(is_chosen for *_, is_chosen in status_tabs(params))
     for name, values in params.items():
         for value in values:
             others = [other for other in values if other != value]
             rest: dict[str, Any] = {**params, **kept, name: others}
             is_in_bar = is_tab if name == "state" else name in _FILTER_BAR_PARAMS and not others
-            shown = _shown(name, value, names)
+            shown = _format_filter_value(name, value, names)
             url = url_for(endpoint, **rest)
-            result.append(Chip(word(_LABELS[name]), shown, url, is_in_bar))
+            result.append(Chip(noun_for_audience(_PARAMETER_LABELS[name]), shown, url, is_in_bar))
     return result
 
 
-def pinned_url(
+def url_with_absolute_times(
     conn: Connection[Any], endpoint: str, chosen: DeliveryFilter, kept: Mapping[str, Any]
 ) -> str:
     """Return the absolute URL of a list, with relative times converted to timestamps."""
-    pinned: dict[str, Any] = to_params(pin(conn, chosen))
+    pinned: dict[str, Any] = to_params(resolve_relative_times(conn, chosen))
     return url_for(endpoint, _external=True, **pinned, **kept)
 
 
-def _shown(name: str, value: str, names: Mapping[UUID, str]) -> str:
+def _format_filter_value(name: str, value: str, names: Mapping[UUID, str]) -> str:
     if name == "sub":
         return names.get(UUID(value), value)
     if name == "state":
-        return presentation.STATES[value.upper()].label
+        return presentation.TRAIL_ROW_STYLES[value.upper()].label
     if name == "err":
-        return presentation.CAUSES[value]
+        return presentation.ERROR_CLASS_LABELS[value]
     if name == "counted":
-        return presentation.FIGURES[value]
+        return presentation.METRIC_LABELS[value]
     if name == "from":
-        return QUICK.get(value) or _bound(value)
-    return _bound(value) if name == "to" else value
+        return PRESET_RANGE_LABELS.get(value) or _format_time_bound(value)
+    return _format_time_bound(value) if name == "to" else value
 
 
-def _bound(text: str) -> str:
-    at = moment("from", text)
-    return presentation.minute(at) if isinstance(at, datetime) else f"{text[1:]} ago"
+def _format_time_bound(text: str) -> str:
+    at = parse_time_bound("from", text)
+    return presentation.format_time_to_minute(at) if isinstance(at, datetime) else f"{text[1:]} ago"
 
 
 # Scopes of bulk actions
@@ -142,9 +158,11 @@ def read_filter(source: MultiDict[str, str] | None = None) -> DeliveryFilter:
     given = (request.args if source is None else source).to_dict(flat=False)
     if is_portal():
         given = {name: given[name] for name in _PORTAL_PARAMS if name in given}
-        if status := names.one_of("status", ("", *_STATUSES)):
-            given |= {"state": list(_STATUSES[status]), "discarded": ["0"]}
-    return ops.deliveries.for_caller(ctx, DeliveryFilter.from_params(given, known_only=True))
+        if status := names.read_query_choice("status", ("", *_STATES_BY_PORTAL_STATUS)):
+            given |= {"state": list(_STATES_BY_PORTAL_STATUS[status]), "discarded": ["0"]}
+    return ops.deliveries.list_filter_for_caller(
+        ctx, DeliveryFilter.from_params(given, known_only=True)
+    )
 
 
 def to_params(scope: DeliveryFilter) -> dict[str, list[str]]:
@@ -152,16 +170,18 @@ def to_params(scope: DeliveryFilter) -> dict[str, list[str]]:
     params = scope.to_params()
     if is_portal() and (states := set(params.pop("state", ()))):
         params.pop("discarded", None)
-        params["status"] = [name for name, group in _STATUSES.items() if group == states]
+        params["status"] = [
+            name for name, group in _STATES_BY_PORTAL_STATUS.items() if group == states
+        ]
     return params
 
 
-def dead_letters(chosen: DeliveryFilter) -> DeliveryFilter:
+def narrow_to_dead_letters(chosen: DeliveryFilter) -> DeliveryFilter:
     """Narrow a filter to dead letters that have not been discarded."""
     return replace(chosen, state=(State.DLQ,), discarded=False)
 
 
-def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
+def read_bulk_action_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     """Parse a bulk action's scope: every match of the filter (``all``), or the ids in ``pick``.
 
     The filter comes as separate fields, or as a query string in ``filter``. Its states and tenants
@@ -172,8 +192,10 @@ def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     scope = read_filter(given)
     if form.get("all"):
         # An expired draft resubmits ref_hash, because it stored only the hashes of its reference.
-        return replace(scope, ref_hash=scope.ref_hash or ids("ref_hash", given.getlist("ref_hash")))
-    picked = ids("pick", form.getlist("pick"))
+        return replace(
+            scope, ref_hash=scope.ref_hash or parse_ids("ref_hash", given.getlist("ref_hash"))
+        )
+    picked = parse_ids("pick", form.getlist("pick"))
     if not picked:
         raise InvalidInputError("pick", "Select at least one delivery, or all that match.")
     return DeliveryFilter(
@@ -181,13 +203,17 @@ def read_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     )
 
 
-def in_words(scope: DeliveryFilter) -> str:
+def describe_filter(scope: DeliveryFilter) -> str:
     """Describe a scope, with subscription names instead of ids."""
-    names = names_of(set(scope.sub), with_tenants=True)
+    names = subscription_names(set(scope.sub), with_tenants=True)
     chosen = ", ".join(names.get(each, str(each)) for each in scope.sub)
-    causes = " or ".join(f"“{presentation.cause(each)}”" for each in scope.err)
+    causes = " or ".join(f"“{presentation.error_class_label(each)}”" for each in scope.err)
     bounds = {"from": scope.since, "to": scope.until}
-    times = [f"{name} {_bound(moment_texts(at)[0])}" for name, at in bounds.items() if at]
+    times = [
+        f"{name} {_format_time_bound(format_time_bound(at)[0])}"
+        for name, at in bounds.items()
+        if at
+    ]
     scope = replace(scope, err=(), since=None, until=None)
     if scope.is_by_entry:
         subject = "dead letters"
@@ -214,13 +240,13 @@ def in_words(scope: DeliveryFilter) -> str:
     return subject if scope.id else f"all {subject}"
 
 
-def read_typed(text: str) -> int | None:
+def parse_confirmation_count(text: str) -> int | None:
     """Parse the typed confirmation count. Return None if it is not a number."""
     typed = text.replace(",", "").strip()
     return int(typed) if typed.isascii() and typed.isdecimal() else None
 
 
-def check_typed(eligible: int, typed: int | None) -> None:
+def check_confirmation_count(eligible: int, typed: int | None) -> None:
     """Raise InvalidInputError if a large bulk action was not confirmed with its count."""
-    if eligible >= CONFIRM_FROM and typed != eligible:
+    if eligible >= TYPED_CONFIRM_THRESHOLD and typed != eligible:
         raise InvalidInputError("confirm", f"Type {eligible} to confirm.")

@@ -20,29 +20,29 @@ from fencepost.store.configuration.subscriptions import get_subscription
 _EXAMPLE_EVENT_TYPE: Final = "invoice.paid"
 
 
-class FirstEvent(NamedTuple):
+class FirstEventUrls(NamedTuple):
     """The API URL and form URL for publishing an event that a subscription will receive."""
 
     api_url: str
     form_url: str
 
 
-def first_event(subscription_id: UUID | None) -> FirstEvent:
+def first_event_urls(subscription_id: UUID | None) -> FirstEventUrls:
     """Return publishing URLs with an event type and tenant that match the subscription, if any."""
     event_type = _EXAMPLE_EVENT_TYPE
     tenant = None
     if subscription_id:
         subscription = get_subscription(connection(), subscription_id)
-        event_type = _type_for(subscription)
+        event_type = _matching_event_type(subscription)
         tenant = None if subscription.tenant == EVERY_TENANT else subscription.tenant
     query = f"?{urlencode({'tenant': tenant})}" if tenant else ""
-    return FirstEvent(
+    return FirstEventUrls(
         f"{request.url_root}api/v1/events/{quote(event_type)}{query}",
         url_for("events.new", event_type=event_type, tenant=tenant),
     )
 
 
-def _type_for(subscription: Subscription) -> str:
+def _matching_event_type(subscription: Subscription) -> str:
     patterns = subscription.event_types
     for name in (_EXAMPLE_EVENT_TYPE, *(each.name for each in list_event_types(connection()))):
         if any(fnmatchcase(name, pattern) for pattern in patterns):
@@ -50,17 +50,19 @@ def _type_for(subscription: Subscription) -> str:
     return patterns[0].replace("*", "example")
 
 
-def has_practice() -> bool:
+def offers_practice_receiver() -> bool:
     """Return whether the current user is offered the practice receiver."""
     return bool(runtime().settings.practice_port) and not is_portal() and not g.actor.tenant
 
 
-def is_practice(subscription: Subscription) -> bool:
+def uses_practice_receiver(subscription: Subscription) -> bool:
     """Return whether a subscription sends to the practice receiver."""
     port = runtime().settings.practice_port
-    return has_practice() and subscription.endpoint_masked == practice.url_of(port)
+    return offers_practice_receiver() and subscription.endpoint_masked == practice.receiver_url(
+        port
+    )
 
 
-def practice_status() -> int | None:
+def practice_receiver_status() -> int | None:
     """Return the HTTP status that the practice receiver returns, or None if it is not running."""
-    return practice.read_status(runtime().settings.practice_port)
+    return practice.read_response_status(runtime().settings.practice_port)

@@ -16,7 +16,7 @@ from fencepost.subscriptions import templates
 from fencepost.subscriptions.headers import Header
 
 
-def read_values(
+def read_placeholder_values(
     lines: Sequence[str],
     *,
     event_id: UUID,
@@ -26,8 +26,12 @@ def read_values(
     delivery_id: UUID,
 ) -> dict[str, str]:
     """Return the values of the templates' placeholders, using the event type's current label."""
-    labels = read_type_labels(connection(), [sent_type]) if templates.use_label(lines) else {}
-    return templates.values_of(
+    labels = (
+        read_type_labels(connection(), [sent_type])
+        if templates.needs_event_type_label(lines)
+        else {}
+    )
+    return templates.placeholder_values(
         lines,
         event_id=event_id,
         event_type=sent_type,
@@ -44,14 +48,16 @@ def masked_headers(
     """Render a delivery's header templates, with ``mask`` for each part that needs the secret."""
     lines = subscription.header_templates
     refs = {}
-    if templates.use_refs(lines):
+    if templates.needs_event_refs(lines):
         with suppress(KeyUnavailableError, UndecryptableError):
             refs = read_refs(connection(), runtime().keyring, delivery.event_id)
     conventions = runtime().settings.conventions
-    values = read_values(
+    values = read_placeholder_values(
         lines,
         event_id=delivery.event_id,
-        sent_type=conventions.sent_type(delivery.event_type, to_tenant=delivery.tenant is not None),
+        sent_type=conventions.event_type_as_sent(
+            delivery.event_type, to_tenant=delivery.tenant is not None
+        ),
         tenant=tenant,
         refs=refs,
         delivery_id=delivery.id,

@@ -25,12 +25,12 @@ from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import layout, zones
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 
-VARY: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
+VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
 """Keeps caches from serving a fragment in place of a page."""
 
-_BLANK_TOKEN: Final = b'<input type="hidden" name="csrf_token" value="">'
+_BLANK_CSRF_INPUT: Final = b'<input type="hidden" name="csrf_token" value="">'
 
 
 def is_htmx() -> bool:
@@ -43,38 +43,51 @@ def is_htmx() -> bool:
     )
 
 
-def target() -> str | None:
+def target_element_id() -> str | None:
     """Return the id of the element to swap, if any. htmx 4 sends it as ``div#results``."""
     if not is_htmx():
         return None
     return unquote(request.headers.get("HX-Target", "").partition("#")[2]) or None
 
 
-def render(template: str, *, status: int = 200, **context: Any) -> Response:  # noqa: ANN401
+def render_page_or_fragment(template: str, *, status: int = 200, **context: Any) -> Response:  # noqa: ANN401
     """Render the target's block (``new_rows`` for ``div#new-rows``) if any, or the whole page."""
-    block = (target() or "").replace("-", "_")
+    block = (target_element_id() or "").replace("-", "_")
     context["in_dialog"] = block == "modal_body"
     page = current_app.jinja_env.get_template(template)
     if block and block in page.blocks:
         response = make_response(_render_block(template, block, context), status)
     else:
         response = make_response(render_template(template, **context), status)
-    response.headers["Vary"] = VARY
+    response.headers["Vary"] = VARY_HEADER_VALUE
     return response
 
 
 def render_list(template: str, *, url: str, **context: Any) -> Response:  # noqa: ANN401
     """Render a list and push its canonical ``url`` to the address bar."""
-    response = render(template, **context)
-    if is_htmx() and target() != "modal-body" and url != _shown():
+    response = render_page_or_fragment(template, **context)
+    if is_htmx() and target_element_id() != "modal-body" and url != _current_browser_url():
         response.headers["HX-Push-Url"] = url
     return response
 
 
-def render_region(template: str, block: str, *, version: object, **context: Any) -> Response:  # noqa: ANN401
+def render_refreshing_block(
+    template: str,
+    block: str,
+    *,
+    version: object,
+    **context: Any,  # noqa: ANN401
+) -> Response:
     """Render a self-refreshing block, or return 304 if the browser has this ``version`` of it."""
     build = current_app.extensions["fencepost_assets"].build
-    shown = (build, g.actor.tenant, str(zones.zone()), zones.is_relative(), fleet.away(), version)
+    shown = (
+        build,
+        g.actor.tenant,
+        str(zones.request_zone()),
+        zones.wants_relative_times(),
+        fleet.away(),
+        version,
+    )
     tag = hashlib.sha256(repr(shown).encode()).hexdigest()[:24]
     if not g.get("is_shared") and request.if_none_match.contains_weak(tag):
         response = make_response("", 304)
@@ -82,7 +95,7 @@ def render_region(template: str, block: str, *, version: object, **context: Any)
         response = make_response(_render_block(template, block, context))
     response.set_etag(tag, weak=True)
     response.headers["Cache-Control"] = "private, no-cache"
-    response.headers["Vary"] = VARY
+    response.headers["Vary"] = VARY_HEADER_VALUE
     return response
 
 
@@ -95,29 +108,37 @@ def shared(view: Callable[..., Response]) -> Callable[..., Response]:
     @wraps(view)
     def wrapper(**values: str) -> Response:
         def work() -> Response:
-            g.now = read_clock(connection())
+            g.now = read_database_time(connection())
             g.is_shared = True
-            response = fleet.disclose(runtime().settings.conventions, view(**values))
+            response = fleet.add_node_warning_headers(
+                runtime().settings.conventions, view(**values)
+            )
             g.is_shared = False
             return response
 
         db.session.close()  # do not hold a connection while waiting
-        key = (request.url, g.actor.tenant, g.actor.role, zones.zone(), *layout.chosen().values())
+        key = (
+            request.url,
+            g.actor.tenant,
+            g.actor.role,
+            zones.request_zone(),
+            *layout.current_preferences().values(),
+        )
         rendered = runtime().coalescer.ask(key, work)
         response = Response(rendered.data, rendered.status, rendered.headers)
-        if _BLANK_TOKEN in rendered.data:
+        if _BLANK_CSRF_INPUT in rendered.data:
             field = get_template_attribute("_ui.html", "token")()
-            response.data = rendered.data.replace(_BLANK_TOKEN, field.encode())
+            response.data = rendered.data.replace(_BLANK_CSRF_INPUT, field.encode())
         response.make_conditional(request.environ)
         return response
 
     return wrapper
 
 
-def go(url: str) -> BaseResponse:
+def redirect_after_post(url: str) -> BaseResponse:
     """Redirect after a POST, with or without htmx."""
     if is_htmx():
-        return Response(status=204, headers={"HX-Redirect": url, "Vary": VARY})
+        return Response(status=204, headers={"HX-Redirect": url, "Vary": VARY_HEADER_VALUE})
     return redirect(url, 303)
 
 
@@ -128,6 +149,6 @@ def _render_block(template: str, block: str, context: dict[str, Any]) -> str:
     return "".join(page.blocks[block](page.new_context(values)))
 
 
-def _shown() -> str:
+def _current_browser_url() -> str:
     shown = urlsplit(request.headers.get("HX-Current-URL", ""))
     return f"{shown.path}?{shown.query}" if shown.query else shown.path

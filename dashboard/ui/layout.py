@@ -30,18 +30,25 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
 from fencepost import operations as ops
-from fencepost.dashboard.auth import Actor, Role, in_portal, portal_only, public, way_back
+from fencepost.dashboard.auth import (
+    Actor,
+    Role,
+    also_in_portal,
+    portal_only,
+    portal_return_url,
+    public,
+)
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.runtime import (
     cookie_options,
     cookie_prefix,
+    event_type_display_name,
     is_framed,
     is_portal,
+    noun_for_audience,
     runtime,
     site_root,
-    type_name,
-    word,
 )
 from fencepost.dashboard.ui import (
     branding,
@@ -54,30 +61,33 @@ from fencepost.dashboard.ui import (
     presentation,
     zones,
 )
-from fencepost.deliveries.filters import DeliveryFilter, moment
+from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
 from fencepost.errors import InvalidInputError, NodeAwayError
-from fencepost.health.diagnosis import full_name
+from fencepost.health.diagnosis import name_with_tenant
 from fencepost.local import practice
 from fencepost.models import Replay
-from fencepost.resources import resource
-from fencepost.settings.values import IMAGE_TYPES
+from fencepost.resources import resource_path
+from fencepost.settings.values import IMAGE_MIME_TYPES
 from fencepost.store.installation import environment
-from fencepost.store.installation.environment import Environment
-from fencepost.text import keep_lines
+from fencepost.store.installation.environment import AcceptedEnvironments
+from fencepost.text import escape_keeping_lines
 
 YEAR_SECONDS: Final = 365 * 86400
 # CSS refers to fonts by name, so their names have a version instead of a content hash.
-_FONT: Final = ".woff2"
-_SERVED_SUFFIXES: Final = frozenset({".css", ".js", ".svg", _FONT})
-_TYPES: Final = {**IMAGE_TYPES, _FONT: "font/woff2"}  # not every Python knows WebP and WOFF2
-_MACROS: Final = {
+_FONT_SUFFIX: Final = ".woff2"
+_SERVED_SUFFIXES: Final = frozenset({".css", ".js", ".svg", _FONT_SUFFIX})
+_MEDIA_TYPES_BY_SUFFIX: Final = {
+    **IMAGE_MIME_TYPES,
+    _FONT_SUFFIX: "font/woff2",
+}  # not every Python knows WebP and WOFF2
+_JINJA_MACRO_FILES: Final = {
     "ui": "_ui.html",
     "fig": "_figures.html",
     "filters": "_filters.html",
     "list_of": "deliveries/_rows.html",
 }
 """Macro files, registered as Jinja globals so that a block rendered on its own can use them."""
-_MAX_RUNNING: Final = 3
+_MAX_RUNNING_REPLAYS_SHOWN: Final = 3
 _NAV_SECTIONS: Final = {"discards": "dlq", "docs": "event_types"}
 """The navigation section for pages that have no link of their own."""
 _PORTAL_NAV_SECTIONS: Final = {"deliveries": "events"}
@@ -90,15 +100,15 @@ class Navigation:
     def dead(self) -> int:
         """The number of dead letters, capped."""
         with suppress(NodeAwayError):
-            return ops.dead_letters.count(ctx, filters.dead_letters(DeliveryFilter()))
+            return ops.dead_letters.count(ctx, filters.narrow_to_dead_letters(DeliveryFilter()))
         return 0
 
     @cached_property
-    def environment(self) -> Environment | None:
+    def environment(self) -> AcceptedEnvironments | None:
         """The database's environment, if a mismatch with the configured one stops the workers."""
         name = runtime().settings.environment
         with suppress(NodeAwayError):
-            found = ctx.each(lambda conn: environment.read(conn, name))
+            found = ctx.each(lambda conn: environment.read_accepted(conn, name))
             return next((each for each in found if each and each.mismatch), None)
         return None
 
@@ -111,59 +121,69 @@ class Navigation:
     def running(self) -> Sequence[Replay]:
         """The bulk replays that are running or were paused automatically."""
         with suppress(NodeAwayError):
-            return ops.bulk.list_running(ctx, Replay, _MAX_RUNNING)
+            return ops.bulk.list_running_actions(ctx, Replay, _MAX_RUNNING_REPLAYS_SHOWN)
         return ()
 
 
 def init_app(app: Flask) -> None:
     """Register the template globals and context."""
-    app.jinja_env.finalize = _safe_to_show
+    app.jinja_env.finalize = _escape_unsafe_characters
     app.jinja_env.filters.update(markdown=markdown.as_html, plain=markdown.as_plain)
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["version"] = __version__
-    app.jinja_env.globals.update(portal=is_portal, site_root=site_root, word=word, logo=_logo)
-    app.jinja_env.globals.update(all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable)
-    app.jinja_env.globals.update(picker=choices.picker, opened=names.opened, full_name_of=full_name)
-    app.jinja_env.globals.update(framed=is_framed, way_back=way_back)
     app.jinja_env.globals.update(
-        stage_look=incidents.stage_look, cause_of=incidents.cause_of, lasted=incidents.lasted
+        portal=is_portal, site_root=site_root, word=noun_for_audience, logo=_logo_url
     )
     app.jinja_env.globals.update(
-        first_event=first_steps.first_event,
-        has_practice=first_steps.has_practice,
-        is_practice=first_steps.is_practice,
-        practice_status=first_steps.practice_status,
-        practice_statuses=practice.STATUSES,
+        all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable_node_names
     )
-    app.jinja_env.filters["type_name"] = type_name
+    app.jinja_env.globals.update(
+        picker=choices.build_filter_picker,
+        opened=names.opened_delivery_id,
+        full_name_of=name_with_tenant,
+    )
+    app.jinja_env.globals.update(framed=is_framed, way_back=portal_return_url)
+    app.jinja_env.globals.update(
+        stage_look=incidents.stage_badge,
+        cause_of=incidents.describe_last_failure,
+        lasted=incidents.format_failure_duration,
+    )
+    app.jinja_env.globals.update(
+        first_event=first_steps.first_event_urls,
+        has_practice=first_steps.offers_practice_receiver,
+        is_practice=first_steps.uses_practice_receiver,
+        practice_status=first_steps.practice_receiver_status,
+        practice_statuses=practice.OUTCOME_BY_HTTP_STATUS,
+    )
+    app.jinja_env.filters["type_name"] = event_type_display_name
     app.jinja_env.globals["asset"] = _asset_url
     app.jinja_env.globals["query_string"] = partial(
         urlencode, doseq=True, safe="/", quote_via=quote
     )
     # Load macros last: each file sees only the globals defined before it.
-    for name, template in _MACROS.items():
+    for name, template in _JINJA_MACRO_FILES.items():
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module
     app.register_blueprint(choices.blueprint)
-    app.context_processor(_context)
+    app.context_processor(_template_context)
 
 
-def _safe_to_show(value: object) -> object:
+def _escape_unsafe_characters(value: object) -> object:
     """Escape bidirectional controls and characters that UTF-8 cannot encode."""
-    return keep_lines(value) if type(value) is str else value  # markup is already escaped
+    return escape_keeping_lines(value) if type(value) is str else value  # markup is already escaped
 
 
 def _asset_url(name: str) -> str:
     return _assets().url(name)
 
 
-def _logo() -> str:
+def _logo_url() -> str:
     settings = runtime().settings
     if not settings.portal_logo or branding.logo_origin(settings):
         return settings.portal_logo
     return _asset_url(branding.logo_name(settings))
 
 
-def _is_for_operators(actor: Actor | None) -> bool:
+def _may_see_operator_details(actor: Actor | None) -> bool:
     """Return whether a page may show details that are meant only for operators.
 
     A request with a rejected token has no actor, but may come from a tenant.
@@ -173,15 +193,15 @@ def _is_for_operators(actor: Actor | None) -> bool:
     return actor.tenant is None
 
 
-def _context() -> dict[str, Any]:
+def _template_context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
     belongs_to = _PORTAL_NAV_SECTIONS if is_portal() else _NAV_SECTIONS
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.may(Role(role)),
-        "environment": runtime().settings.environment if _is_for_operators(actor) else "",
-        "notice": runtime().settings.notice if actor and _is_for_operators(actor) else None,
+        "environment": runtime().settings.environment if _may_see_operator_details(actor) else "",
+        "notice": runtime().settings.notice if actor and _may_see_operator_details(actor) else None,
         "company": runtime().settings.portal_name,
         "accent": runtime().settings.portal_accent,
         "cookie_prefix": cookie_prefix(),
@@ -191,8 +211,8 @@ def _context() -> dict[str, Any]:
         "nodes_missed": fleet.away(),
         "now": g.get("now"),
         "section": f"{belongs_to.get(name, name)}.index",  # the navigation link to highlight
-        "prefs": chosen(),
-        "own_zone": zones.preferred(),
+        "prefs": current_preferences(),
+        "own_zone": zones.preferred_zone_name(),
     }
 
 
@@ -225,7 +245,7 @@ PREFERENCES: Final[Mapping[str, Preference]] = {
     "zone": Preference(
         "Time zone",
         {"browser": "this browser's", "UTC": "UTC"}
-        | {name: name.replace("_", " ") for name in sorted(zones.known())},
+        | {name: name.replace("_", " ") for name in sorted(zones.known_zone_names())},
     ),
     "shortcuts": Preference("Single-key shortcuts", {"on": "on", "off": "off"}),
     "window": Preference(
@@ -243,9 +263,9 @@ PREFERENCES: Final[Mapping[str, Preference]] = {
 """Each is stored in the cookie ``fencepost_<name>``, which ``app.js`` also writes."""
 
 
-def chosen() -> Mapping[str, str]:
+def current_preferences() -> Mapping[str, str]:
     """Return this browser's preferences, with defaults for missing or invalid values."""
-    cookies = {name: request.cookies.get(cookie(name), "") for name in PREFERENCES}
+    cookies = {name: request.cookies.get(preference_cookie_name(name), "") for name in PREFERENCES}
     if is_portal():  # the embedding application may pass its own page's theme in the URL
         cookies["theme"] = request.args.get("theme", cookies["theme"])
     return {
@@ -256,16 +276,16 @@ def chosen() -> Mapping[str, str]:
 
 def rows_per_page() -> int:
     """Return the preferred page size."""
-    return int(chosen()["rows"])
+    return int(current_preferences()["rows"])
 
 
-def usual_window() -> timedelta | None:
+def preferred_time_window() -> timedelta | None:
     """Return the preferred time window of the delivery list, or None for all time."""
-    text = chosen()["window"]
-    return None if text == "any" else cast("timedelta", moment("window", f"-{text}"))
+    text = current_preferences()["window"]
+    return None if text == "any" else cast("timedelta", parse_time_bound("window", f"-{text}"))
 
 
-def read_form() -> Mapping[str, str]:
+def read_preferences_form() -> Mapping[str, str]:
     """Parse the preferences form. Raises InvalidInputError."""
     given = {name: request.form.get(name, one.default) for name, one in PREFERENCES.items()}
     for name, value in given.items():
@@ -276,7 +296,7 @@ def read_form() -> Mapping[str, str]:
     return given
 
 
-def cookie(name: str) -> str:
+def preference_cookie_name(name: str) -> str:
     """Return the name of a preference's cookie."""
     return cookie_prefix() + name
 
@@ -297,7 +317,7 @@ class Assets:
         for name, content in {**found, **(added or {})}.items():
             stem, _, suffix = name.rpartition(".")
             hashed = f"{stem}.{hashlib.sha256(content).hexdigest()[:12]}.{suffix}"
-            self.names[name] = name if name.endswith(_FONT) else hashed
+            self.names[name] = name if name.endswith(_FONT_SUFFIX) else hashed
             self._files[self.names[name]] = content
         self.build = hashlib.sha256(" ".join(self._files).encode()).hexdigest()[:12]
 
@@ -313,7 +333,7 @@ class Assets:
 
 def serve_assets(app: Flask, added: Mapping[str, bytes]) -> Assets:
     """Register the static routes."""
-    assets = Assets(resource("static"), added)
+    assets = Assets(resource_path("static"), added)
     app.extensions["fencepost_assets"] = assets
     app.register_blueprint(blueprint)
     return assets
@@ -321,13 +341,13 @@ def serve_assets(app: Flask, added: Mapping[str, bytes]) -> Assets:
 
 @blueprint.get("/static/<path:name>")
 @public
-@in_portal
+@also_in_portal
 def file(name: str) -> Response:
     """Serve a static file as immutable."""
     content = _assets().find(name)
     if content is None:
         abort(404)
-    media = _TYPES.get(Path(name).suffix)
+    media = _MEDIA_TYPES_BY_SUFFIX.get(Path(name).suffix)
     response = send_file(
         BytesIO(content), media, download_name=Path(name).name, etag=name, max_age=YEAR_SECONDS
     )

@@ -18,44 +18,44 @@ from psycopg import Connection
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import TooSlowError, connection, transaction
+from fencepost.dashboard.db.database import StatementTimeoutError, connection, transaction
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
     Chip,
-    chips,
-    dead_letters,
-    pinned_url,
+    active_filter_chips,
+    narrow_to_dead_letters,
     read_filter,
     to_params,
+    url_with_absolute_times,
 )
 from fencepost.dashboard.ui.layout import PREFERENCES, rows_per_page
-from fencepost.dashboard.ui.names import has_tenants, names_of
-from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.dashboard.ui.names import has_tenants, subscription_names
+from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
-from fencepost.models import COUNT_CAP, Delivery
+from fencepost.models import MAX_ROWS_COUNTED, Delivery
 from fencepost.publish import time_of
-from fencepost.stats.figures import Window
+from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries
-from fencepost.store.history.deliveries import count_in_reach, merge_matches
-from fencepost.store.lists import pin
-from fencepost.store.statistics.figures import COUNTERS, read_figures
-from fencepost.text import format_moment, keep_lines
+from fencepost.store.history.deliveries import count_within_scan_limit, merge_capped_counts
+from fencepost.store.lists import resolve_relative_times
+from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures
+from fencepost.text import escape_keeping_lines, format_timestamp
 
-LIMITS: Final = sorted(map(int, PREFERENCES["rows"].values))
-MAX_NEW: Final = 100
-END: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
+PAGE_SIZES: Final = sorted(map(int, PREFERENCES["rows"].values))
+MAX_NEW_ROWS_COUNTED: Final = 100
+LAST_PAGE_CURSOR: Final = "end"  # ``before=end`` requests the last page; real cursors are longer
 _SIGNIFICANT_DIGITS: Final = 3  # significant digits of an estimate
 
-MAX_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
-BATCH: Final = 1_000  # rows per export query, about 10 ms
+MAX_EXPORT_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with more
+EXPORT_BATCH_ROWS: Final = 1_000  # rows per export query, about 10 ms
 _COUNT_TIMEOUT: Final = "500 ms"  # after this, the file name omits the total
-_EVERYTHING: Final = 2**62
+_NO_COUNT_LIMIT: Final = 2**62
 _FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001  # Excel accepts full-width too
 _BYTE_ORDER_MARK: Final = "\ufeff"  # without it, Excel assumes the locale's encoding
-_HEAD: Final = (
+_CSV_COLUMNS: Final = (
     "delivery_id", "event_id", "event_type", "subscription_id", "subscription", "state", "attempts",
     "last_status", "last_error", "dead_reason", "received_at", "entered_dlq_at", "tenant",
 )  # fmt: skip
@@ -112,14 +112,14 @@ def read_listing(
     holds parameters other than filters that every link preserves.
     """
     wanted = _read_filter_or_default(usual)
-    scope = dead_letters(wanted) if is_dlq else wanted
+    scope = narrow_to_dead_letters(wanted) if is_dlq else wanted
     chosen = replace(wanted, state=(), discarded=None) if is_dlq else wanted
-    limit = _limit()
+    limit = _read_page_size()
     mark = scope.fingerprint()
     after, before = _read_cursors()
     params = to_params(chosen)
     kept = kept or {}
-    to_share = pinned_url(conn, endpoint, chosen, kept)
+    to_share = url_with_absolute_times(conn, endpoint, chosen, kept)
     page = _read_page(scope, limit, after=after, before=before)
     is_usual = usual is not None and chosen == DeliveryFilter(since=usual)
     query = {**({} if is_usual else _params_or_all_time(params, usual)), **kept}
@@ -129,17 +129,17 @@ def read_listing(
     def address(**cursor: str | None) -> str:
         return url_for(endpoint, **{**query, **cursor})
 
-    def cursor_of(position: Position | None) -> str | None:
-        return runtime().cursors().write(position, scope=mark)
+    def cursor_of(position: KeysetPosition | None) -> str | None:
+        return runtime().pagination_cursors().write(position, scope=mark)
 
-    names = names_of({*scope.sub, *(row.subscription_id for row in page.rows)})
+    names = subscription_names({*scope.sub, *(row.subscription_id for row in page.rows)})
     is_first_page = not (after or before)
-    stopped_at = _scanned_to(page, limit)
+    stopped_at = _oldest_scanned_time(page, limit)
     is_counted = stopped_at and is_first_page  # a count would scan the same rows again
     return Listing(
         scope=scope,
         params=params,
-        chips=[] if is_usual else chips(endpoint, params, names, kept),
+        chips=[] if is_usual else active_filter_chips(endpoint, params, names, kept),
         rows=page.rows,
         matched=ListCount(len(page.rows), False) if is_counted else count_list(scope),
         looked_to=stopped_at,
@@ -148,10 +148,10 @@ def read_listing(
         newest_url=None if is_first_page else address(),
         prev_url=address(before=cursor_of(page.prev)) if page.prev else None,
         next_url=address(after=cursor_of(page.next)) if page.next else None,
-        oldest_url=address(before=END) if page.next else None,
+        oldest_url=address(before=LAST_PAGE_CURSOR) if page.next else None,
         pinned_url=to_share,
         mark=mark,
-        top=cursor_of(scope.position_of(page.rows[0])) if page.rows else None,
+        top=cursor_of(scope.sort_key_of(page.rows[0])) if page.rows else None,
         names=names,
     )
 
@@ -174,8 +174,8 @@ def _read_cursors() -> tuple[str | None, str | None]:
 def _read_page(
     scope: DeliveryFilter, limit: int, *, after: str | None, before: str | None
 ) -> Page[Delivery]:
-    read = partial(runtime().cursors().read, scope=scope.fingerprint())
-    is_from_end = before == END
+    read = partial(runtime().pagination_cursors().read, scope=scope.fingerprint())
+    is_from_end = before == LAST_PAGE_CURSOR
     return ops.deliveries.list_page(
         ctx,
         scope,
@@ -193,7 +193,7 @@ def _params_or_all_time(
     return {"from": [""]} if usual and not params else params
 
 
-def _scanned_to(page: Page[Delivery], limit: int) -> datetime | None:
+def _oldest_scanned_time(page: Page[Delivery], limit: int) -> datetime | None:
     """Return how far back the scan went, if it stopped before the page was full."""
     if page.next is None or len(page.rows) >= limit:
         return None
@@ -204,27 +204,27 @@ def _scanned_to(page: Page[Delivery], limit: int) -> datetime | None:
 class NewRows:
     """The number of rows added to a list since it was loaded."""
 
-    count: int  # capped at MAX_NEW
+    count: int  # capped at MAX_NEW_ROWS_COUNTED
     top: str | None  # cursor of the first row at load time
 
     @property
     def in_words(self) -> str:
         """The label of the button that shows the new rows."""
-        return f"{self.count}{'+' if self.count >= MAX_NEW else ''} new, show"
+        return f"{self.count}{'+' if self.count >= MAX_NEW_ROWS_COUNTED else ''} new, show"
 
 
 def count_new_rows(scope: DeliveryFilter) -> NewRows:
     """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
-    before = runtime().cursors().read(top, scope=scope.fingerprint(), field="top")
-    page = ops.deliveries.list_page(ctx, scope, limit=MAX_NEW, before=before)
+    before = runtime().pagination_cursors().read(top, scope=scope.fingerprint(), field="top")
+    page = ops.deliveries.list_page(ctx, scope, limit=MAX_NEW_ROWS_COUNTED, before=before)
     return NewRows(len(page.rows), top)
 
 
-def _limit() -> int:
+def _read_page_size() -> int:
     text = request.args.get("limit") or str(rows_per_page())
     if text not in PREFERENCES["rows"].values:
-        raise InvalidInputError("limit", f"limit is one of {', '.join(map(str, LIMITS))}")
+        raise InvalidInputError("limit", f"limit is one of {', '.join(map(str, PAGE_SIZES))}")
     return int(text)
 
 
@@ -235,7 +235,7 @@ def _limit() -> int:
 class ListCount:
     """The number of rows that match a filter."""
 
-    count: int  # COUNT_CAP + 1 means "more than COUNT_CAP"
+    count: int  # MAX_ROWS_COUNTED + 1 means "more than MAX_ROWS_COUNTED"
     is_whole: bool  # False if the scan stopped early
     about: int | None = None  # an estimate from the statistics, for counts above the cap
 
@@ -244,8 +244,8 @@ class ListCount:
         """The count as a sentence."""
         if self.about is not None:
             return f"About {self.about:,} match."
-        if self.count > COUNT_CAP:
-            return f"More than {COUNT_CAP:,} match."
+        if self.count > MAX_ROWS_COUNTED:
+            return f"More than {MAX_ROWS_COUNTED:,} match."
         if not (self.count or self.is_whole):
             return "None found yet."
         text = f"{self.count:,} {'matches' if self.count == 1 else 'match'}."
@@ -254,23 +254,24 @@ class ListCount:
     @property
     def in_short(self) -> str:
         """The count for a button, with a plus sign if there may be more."""
-        written = presentation.capped(self.count, COUNT_CAP)
+        written = presentation.format_capped_count(self.count, MAX_ROWS_COUNTED)
         return written if self.is_whole else f"{written}+"
 
 
 def count_list(scope: DeliveryFilter) -> ListCount:
     """Count the deliveries of all nodes that match a filter."""
     counts = fleet.each(
-        lambda: count_in_reach(connection(), scope, COUNT_CAP), ops.deliveries.nodes_for(ctx, scope)
+        lambda: count_within_scan_limit(connection(), scope, MAX_ROWS_COUNTED),
+        ops.deliveries.nodes_for_list_filter(ctx, scope),
     )
-    matches = merge_matches(counts, COUNT_CAP)
+    matches = merge_capped_counts(counts, MAX_ROWS_COUNTED)
     if fleet.away():
-        return ListCount(matches.count, matches.count > COUNT_CAP)
-    about = _received(scope) if matches.count > COUNT_CAP else None
+        return ListCount(matches.count, matches.count > MAX_ROWS_COUNTED)
+    about = _estimate_count(scope) if matches.count > MAX_ROWS_COUNTED else None
     return ListCount(matches.count, matches.is_whole, about)
 
 
-def _received(scope: DeliveryFilter) -> int | None:
+def _estimate_count(scope: DeliveryFilter) -> int | None:
     """Estimate the count from the statistics, if they can express the filter."""
     if scope.since is None:
         return None  # the statistics also count deleted deliveries
@@ -280,18 +281,19 @@ def _received(scope: DeliveryFilter) -> int | None:
     if scope != supported:
         return None
     pinned = scope.pinned(g.now)
-    window = Window(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # pinned
+    window = TimeWindow(pinned.since, pinned.until or g.now)  # type: ignore[arg-type]  # pinned
     tenant = next(iter(scope.tenant), g.actor.tenant)
     subs: Sequence[UUID | None] = scope.sub or (None,)
 
     def read() -> int:
         conn = connection()
         return sum(
-            read_figures(conn, window, sub, of=COUNTERS, tenant=tenant).received for sub in subs
+            read_figures(conn, window, sub, of=COUNTERS_ONLY, tenant=tenant).received
+            for sub in subs
         )
 
-    count = sum(fleet.each(read, ops.deliveries.nodes_for(ctx, scope)))
-    return round(count, _SIGNIFICANT_DIGITS - len(str(count))) if count > COUNT_CAP else None
+    count = sum(fleet.each(read, ops.deliveries.nodes_for_list_filter(ctx, scope)))
+    return round(count, _SIGNIFICANT_DIGITS - len(str(count))) if count > MAX_ROWS_COUNTED else None
 
 
 # CSV export
@@ -299,17 +301,19 @@ def _received(scope: DeliveryFilter) -> int | None:
 
 def as_csv(scope: DeliveryFilter, *, name: str) -> Response:
     """Stream the matching deliveries as CSV. The file name says if the export is incomplete."""
-    scope = pin(connection(), scope)
-    total = _count(scope)
-    if total is None or total > MAX_ROWS:
-        name += f"-first-{MAX_ROWS}" + ("" if total is None else f"-of-{total}")
-    first = _read(scope, None)  # before streaming, so a failure still gets an error page
+    scope = resolve_relative_times(connection(), scope)
+    total = _count_exactly(scope)
+    if total is None or total > MAX_EXPORT_ROWS:
+        name += f"-first-{MAX_EXPORT_ROWS}" + ("" if total is None else f"-of-{total}")
+    first = _read_export_batch(
+        scope, None
+    )  # before streaming, so a failure still gets an error page
     if away := fleet.away():
         name += "-incomplete" if g.actor.tenant else f"-without-node-{'-and-'.join(away)}"
-    return csv_file(stream_with_context(_lines(scope, first)), name=name)
+    return csv_download(stream_with_context(_stream_csv_chunks(scope, first)), name=name)
 
 
-def csv_file(parts: Iterable[str], *, name: str) -> Response:
+def csv_download(parts: Iterable[str], *, name: str) -> Response:
     """Return chunks from ``csv_lines`` as a download called ``<name>.csv``."""
     response = Response(chain([_BYTE_ORDER_MARK], parts), content_type="text/csv; charset=utf-8")
     response.headers["Content-Disposition"] = f'attachment; filename="{name}.csv"'
@@ -320,43 +324,43 @@ def csv_file(parts: Iterable[str], *, name: str) -> Response:
 def csv_lines(rows: Iterable[Iterable[object]]) -> str:
     """Format rows as RFC 4180 CSV, with CRLF line endings."""
     text = io.StringIO()
-    csv.writer(text).writerows(map(cell, row) for row in rows)
+    csv.writer(text).writerows(map(escape_csv_cell, row) for row in rows)
     return text.getvalue()
 
 
-def cell(value: object) -> str:
+def escape_csv_cell(value: object) -> str:
     """Escape a cell against spreadsheet formulas and terminal control sequences."""
-    text = "" if value is None else keep_lines(str(value))
+    text = "" if value is None else escape_keeping_lines(str(value))
     return f"'{text}" if isinstance(value, str) and text.startswith(_FORMULA_PREFIXES) else text
 
 
-def _count(scope: DeliveryFilter) -> int | None:
+def _count_exactly(scope: DeliveryFilter) -> int | None:
     """Return the exact count, or None if counting takes too long."""
 
     def count() -> int:
         with transaction(timeout=_COUNT_TIMEOUT, conn=runtime().replica.connection()) as conn:
-            return deliveries.count_capped(conn, scope, _EVERYTHING)
+            return deliveries.count_capped(conn, scope, _NO_COUNT_LIMIT)
 
     try:
-        return sum(fleet.each(count, ops.deliveries.nodes_for(ctx, scope)))
-    except TooSlowError:
+        return sum(fleet.each(count, ops.deliveries.nodes_for_list_filter(ctx, scope)))
+    except StatementTimeoutError:
         return None
 
 
-def _read(scope: DeliveryFilter, after: Position | None) -> Page[Delivery]:
+def _read_export_batch(scope: DeliveryFilter, after: KeysetPosition | None) -> Page[Delivery]:
     return ops.deliveries.list_page(
-        ctx, scope, limit=BATCH, after=after, replica=runtime().replica.connection
+        ctx, scope, limit=EXPORT_BATCH_ROWS, after=after, replica=runtime().replica.connection
     )
 
 
-def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
+def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
     columns = slice(None if has_tenants() else -1)
     db.session.remove()
-    yield csv_lines([(*_HEAD[columns], "references")])
-    left = MAX_ROWS
+    yield csv_lines([(*_CSV_COLUMNS[columns], "references")])
+    left = MAX_EXPORT_ROWS
     away = fleet.away()
     while True:
-        names = names_of({row.subscription_id for row in page.rows})
+        names = subscription_names({row.subscription_id for row in page.rows})
         references = ops.deliveries.read_references(ctx, scope, page.rows)
         # A node went down: abort, as the file name does not say its rows are missing.
         if fleet.away() != away:
@@ -366,12 +370,12 @@ def _lines(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
             [
                 row.id, row.event_id, row.event_type, row.subscription_id,
                 names.get(row.subscription_id, ""), row.current_state, row.attempt_count,
-                row.last_status, row.last_error, row.dead_reason, format_moment(row.created_at),
-                "" if row.dead_at is None else format_moment(row.dead_at), row.tenant,
+                row.last_status, row.last_error, row.dead_reason, format_timestamp(row.created_at),
+                "" if row.dead_at is None else format_timestamp(row.dead_at), row.tenant,
             ][columns] + [", ".join(refs)]
             for row, refs in zip(page.rows[:left], references, strict=False)
         )  # fmt: skip
         left -= len(page.rows)
         if page.next is None or left <= 0:
             return
-        page = _read(scope, page.next)
+        page = _read_export_batch(scope, page.next)

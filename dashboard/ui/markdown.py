@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 from markupsafe import Markup
 
-from fencepost.text import keep_lines
+from fencepost.text import escape_keeping_lines
 
 if TYPE_CHECKING:
     from markdown_it import MarkdownIt
 
-_SCHEMES: Final = ("https://", "http://", "mailto:")
+_ALLOWED_LINK_SCHEMES: Final = ("https://", "http://", "mailto:")
 
 
 @cache
@@ -20,14 +20,14 @@ def _parser() -> MarkdownIt:
     from markdown_it import MarkdownIt  # noqa: PLC0415 - few pages need it
 
     parser = MarkdownIt("js-default").disable("image")
-    parser.validateLink = lambda url: url.lower().startswith(_SCHEMES)  # type: ignore[method-assign]
+    parser.validateLink = lambda url: url.lower().startswith(_ALLOWED_LINK_SCHEMES)  # type: ignore[method-assign]
     return parser
 
 
 def as_html(text: object) -> Markup:
     """Render a description. Links open in a new tab, because the portal may be in a frame."""
     parser = _parser()
-    tokens = parser.parse(keep_lines(str(text)))
+    tokens = parser.parse(escape_keeping_lines(str(text)))
     for token in tokens:
         token.attrs.pop("style", None)  # a table column's alignment; the CSP forbids inline styles
         if token.type in {"heading_open", "heading_close"}:

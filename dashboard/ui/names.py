@@ -14,18 +14,18 @@ from sqlalchemy import Select, select
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.models import Subscription, Tenant, db, is_among
+from fencepost.dashboard.db.models import Subscription, Tenant, db, equals_any_id
 from fencepost.deliveries.filters import parse_id
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.health.diagnosis import full_name
+from fencepost.health.diagnosis import name_with_tenant
 
 # The most subscriptions that a form's menu lists. The rest link to the form from their own page.
-MAX_CHOICES: Final = 500
+MAX_SUBSCRIPTION_CHOICES: Final = 500
 _MAX_PACKED_IDS: Final = 100
-_WIDTH: Final = 22  # 16 bytes in base64 without padding
+_PACKED_ID_LENGTH: Final = 22  # 16 bytes in base64 without padding
 
 
-def names_of(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UUID, str]:
+def subscription_names(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UUID, str]:
     """Return subscription names by id, omitting unknown ids.
 
     ``with_tenants`` prefixes each name with its tenant, except for a tenant-bound user.
@@ -33,9 +33,9 @@ def names_of(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UU
     if not ids:
         return {}
     query = select(Subscription.id, Subscription.name, Subscription.tenant)
-    rows = db.session.execute(query.where(is_among(Subscription.id, ids)))
+    rows = db.session.execute(query.where(equals_any_id(Subscription.id, ids)))
     is_full = with_tenants and not g.actor.tenant
-    return {row.id: full_name(row.tenant, row.name) if is_full else row.name for row in rows}
+    return {row.id: name_with_tenant(row.tenant, row.name) if is_full else row.name for row in rows}
 
 
 def has_tenants() -> bool:
@@ -43,25 +43,25 @@ def has_tenants() -> bool:
     return db.session.scalar(select(Tenant.id).limit(1)) is not None
 
 
-def first_added() -> datetime | None:
+def first_subscription_time() -> datetime | None:
     """Return when the first subscription was added. There were no deliveries before."""
     return db.session.scalar(select(Subscription.created_at).order_by(Subscription.id).limit(1))
 
 
-def subscriptions_of(tenant: str | None) -> Select[Any]:
+def select_subscription_ids(tenant: str | None) -> Select[Any]:
     """Select the ids of a tenant's subscriptions, or of all, except removed ones."""
     query = select(Subscription.id).where(Subscription.removed_at.is_(None))
     return query if tenant is None else query.where(Subscription.tenant == tenant)
 
 
-def choices() -> Sequence[tuple[UUID, str]]:
+def subscription_choices() -> Sequence[tuple[UUID, str]]:
     """Return the subscriptions to offer in a form, sorted by name."""
     tenant = g.actor.tenant
     query = (
-        subscriptions_of(tenant)
+        select_subscription_ids(tenant)
         .add_columns(Subscription.name, Subscription.tenant)
         .order_by(Subscription.name, Subscription.id)
-        .limit(MAX_CHOICES)
+        .limit(MAX_SUBSCRIPTION_CHOICES)
     )
     return [
         (row.id, row.name if row.tenant == tenant else f"{row.name} ({row.tenant})")
@@ -77,7 +77,7 @@ def read_id(text: str, thing: str) -> UUID:
     return id_
 
 
-def opened() -> UUID | None:
+def opened_delivery_id() -> UUID | None:
     """Return the id of the delivery that ``?open=`` asks to show beside the list, if any."""
     return parse_id(request.args.get("open", ""))
 
@@ -89,7 +89,7 @@ def read_attempt_number(text: str) -> int:
     return int(text)
 
 
-def one_of(name: str, values: Sequence[str]) -> str:
+def read_query_choice(name: str, values: Sequence[str]) -> str:
     """Return a query parameter that must be one of ``values``. The first is the default."""
     given = request.args.get(name) or values[0]
     if given not in values:
@@ -99,12 +99,14 @@ def one_of(name: str, values: Sequence[str]) -> str:
 
 def pack_ids(ids: Iterable[UUID]) -> str:
     """Encode ids compactly, so that a hundred fit in a request line."""
-    return "".join(base64.urlsafe_b64encode(each.bytes).decode()[:_WIDTH] for each in ids)
+    return "".join(
+        base64.urlsafe_b64encode(each.bytes).decode()[:_PACKED_ID_LENGTH] for each in ids
+    )
 
 
 def unpack_ids(text: str) -> list[UUID]:
     """Decode the output of ``pack_ids``. Raises InvalidInputError."""
-    parts = [text[at : at + _WIDTH] for at in range(0, len(text), _WIDTH)]
+    parts = [text[at : at + _PACKED_ID_LENGTH] for at in range(0, len(text), _PACKED_ID_LENGTH)]
     try:
         if len(parts) > _MAX_PACKED_IDS:
             parts = [""]  # rejected below
@@ -118,14 +120,14 @@ def unpack_ids(text: str) -> list[UUID]:
 
 def locate_delivery(text: str) -> UUID:
     """Parse a delivery's id, and switch the request to its node. Raises NodeAwayError."""
-    return ops.deliveries.locate(ctx, read_id(text, "delivery"))
+    return ops.deliveries.switch_to_delivery_node(ctx, read_id(text, "delivery"))
 
 
 def locate_event(text: str) -> UUID:
     """Parse an event's id, and switch the request to its node. Raises NodeAwayError."""
-    return ops.deliveries.locate_event(ctx, read_id(text, "event"))
+    return ops.deliveries.switch_to_event_node(ctx, read_id(text, "event"))
 
 
-def shown_node() -> str | None:
+def node_name_to_show() -> str | None:
     """Return the name of the request's node, unless there is no fleet or the actor is bound."""
     return ctx.node.name if ctx.node and ctx.sees_nodes else None

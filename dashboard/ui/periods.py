@@ -13,18 +13,26 @@ from sqlalchemy import select
 
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.models import Delivery, db
-from fencepost.dashboard.ui.names import one_of
-from fencepost.dashboard.ui.presentation import minute
-from fencepost.dashboard.ui.window import QUICK, check_order
+from fencepost.dashboard.ui.names import read_query_choice
+from fencepost.dashboard.ui.presentation import format_time_to_minute
+from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS, check_start_before_end
 from fencepost.deliveries import filters as read
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.publish import time_of
-from fencepost.stats.figures import HOUR, MEASURES, MINUTE, TOTAL, Window, ceil, floor
+from fencepost.stats.figures import (
+    END_TO_END_KIND,
+    HOUR,
+    MEASURES_IN_SEGMENT,
+    MINUTE,
+    TimeWindow,
+    floor,
+    round_up_to_period,
+)
 from fencepost.stats.histograms import RELATIVE_ERROR
-from fencepost.store.statistics.rollups import MINUTES_KEPT
+from fencepost.store.statistics.rollups import MINUTE_ROLLUP_RETENTION
 
-DEFAULT: Final = timedelta(hours=1)
-COMPARISONS: Final = {
+DEFAULT_PERIOD: Final = timedelta(hours=1)
+COMPARISON_LABELS: Final = {
     "": "nothing",
     "previous": "previous period",
     "day": "yesterday",
@@ -32,8 +40,8 @@ COMPARISONS: Final = {
 }
 _SHORTEST_PERIOD: Final = timedelta(minutes=15)
 _LONGER_PERIODS: Final = (timedelta(hours=6), *(timedelta(days=days) for days in (1, 7, 30)))
-_MAX_STEPS: Final = 60
-_STEPS: Final = (
+_MAX_CHART_STEPS: Final = 60
+_CHART_STEP_SIZES: Final = (
     *(timedelta(minutes=minutes) for minutes in (1, 2, 5, 10, 15, 30)),
     *(timedelta(hours=hours) for hours in (1, 2, 3, 6)),
     *(timedelta(days=days) for days in (1, 2, 7, 28)),
@@ -46,7 +54,7 @@ class Period:
 
     since: datetime | timedelta  # absolute, or relative to now
     until: datetime | timedelta | None  # None means now
-    window: Window  # the same bounds as timestamps
+    window: TimeWindow  # the same bounds as timestamps
     step: timedelta
     sub: UUID | None  # None means all subscriptions
     seg: str  # the segment whose percentiles are charted
@@ -65,11 +73,11 @@ class Period:
         return self.window.until - self.window.since
 
     @property
-    def drawn(self) -> Window:
+    def drawn(self) -> TimeWindow:
         """The chart window, aligned to a step so that bars do not shift between refreshes."""
-        return Window(first_step(self.window, self.step), self.window.until)
+        return TimeWindow(first_step_start(self.window, self.step), self.window.until)
 
-    def minutes_of(self, created_at: datetime | None) -> float:
+    def minutes_since_creation(self, created_at: datetime | None) -> float:
         """Return the period's minutes, from a whole minute but not before ``created_at``."""
         since = self.window.since.replace(second=0, microsecond=0)
         since = max(since, created_at or since)
@@ -78,14 +86,15 @@ class Period:
     @property
     def text(self) -> str:
         """The start, formatted for a URL."""
-        return read.moment_texts(self.since)[0]
+        return read.format_time_bound(self.since)[0]
 
     @property
     def in_words(self) -> str:
         """The period's label."""
-        if self.until is None and self.text in QUICK:
-            return QUICK[self.text]
-        return f"{minute(self.window.since)} to {minute(self.window.until)}"
+        if self.until is None and self.text in PRESET_RANGE_LABELS:
+            return PRESET_RANGE_LABELS[self.text]
+        since, until = map(format_time_to_minute, (self.window.since, self.window.until))
+        return f"{since} to {until}"
 
     def params(self, **other: str | None) -> dict[str, Any]:
         """Return the canonical query parameters, overridden by ``other``, without defaults."""
@@ -93,7 +102,7 @@ class Period:
             "tenant": self.tenant,
             "sub": None if self.sub is None else str(self.sub),
             "from": None if self.is_default else self.text,
-            "to": next(iter(read.moment_texts(self.until)), None),
+            "to": next(iter(read.format_time_bound(self.until)), None),
             "seg": self.seg,
             "vs": self.vs,
             **other,
@@ -101,14 +110,16 @@ class Period:
         return {
             name: value
             for name, value in given.items()
-            if value and (name, value) != ("seg", TOTAL)
+            if value and (name, value) != ("seg", END_TO_END_KIND)
         }
 
     @property
-    def counted(self) -> Window:
+    def counted(self) -> TimeWindow:
         """The period widened to whole rollups, which is what its figures actually cover."""
         since, until = self.window.since, self.window.until
-        return Window(floor(since, resolution(since)), ceil(until, resolution(until)))
+        return TimeWindow(
+            floor(since, rollup_size_at(since)), round_up_to_period(until, rollup_size_at(until))
+        )
 
     def list_url(
         self, figure: str, *, from_ms: float | None = None, sub: UUID | None = None
@@ -118,8 +129,8 @@ class Period:
         params: dict[str, Any] = {
             "tenant": None if self.tenant == EVERY_TENANT else self.tenant,
             "sub": sub or self.sub,
-            "from": read.moment_texts(counted.since),
-            "to": None if self.until is None else read.moment_texts(counted.until),
+            "from": read.format_time_bound(counted.since),
+            "to": None if self.until is None else read.format_time_bound(counted.until),
             "min_ms": None if from_ms is None else int(from_ms / (1 + RELATIVE_ERROR)),
             "counted": figure,
         }
@@ -128,12 +139,14 @@ class Period:
     def list_params(self) -> dict[str, str]:
         """Return the parameters that filter a delivery list to this period."""
         params = {"from": self.text} | ({"tenant": self.tenant} if self.tenant else {})
-        return params if self.until is None else params | {"to": read.moment_texts(self.until)[0]}
+        return (
+            params if self.until is None else params | {"to": read.format_time_bound(self.until)[0]}
+        )
 
 
-def resolution(at: datetime) -> timedelta:
+def rollup_size_at(at: datetime) -> timedelta:
     """Return the size of the rollups that cover a time: a minute, or an hour for older data."""
-    return HOUR if at < floor(g.now - MINUTES_KEPT, HOUR) else MINUTE
+    return HOUR if at < floor(g.now - MINUTE_ROLLUP_RETENTION, HOUR) else MINUTE
 
 
 def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period:
@@ -143,21 +156,25 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     """
     tenant = _read_tenant(allow_every=allow_every)
     if sub is None and (given := request.args.get("sub")):
-        (sub,) = read.ids("sub", [given])
-    asked = read.moment("from", request.args.get("from") or None)
-    until = read.moment("to", request.args.get("to") or None)
-    seg = one_of("seg", (TOTAL, *(kind for kind in MEASURES if kind != TOTAL)))
+        (sub,) = read.parse_ids("sub", [given])
+    asked = read.parse_time_bound("from", request.args.get("from") or None)
+    until = read.parse_time_bound("to", request.args.get("to") or None)
+    seg = read_query_choice(
+        "seg", (END_TO_END_KIND, *(kind for kind in MEASURES_IN_SEGMENT if kind != END_TO_END_KIND))
+    )
     now = cast("datetime", g.now)
     # Live regions (/_f/) need no default fitted to the data: their page passes any other range.
-    default = None if asked else DEFAULT
-    if not request.path.startswith("/_f/") and asked in {None, DEFAULT}:
-        default = _fit(sub, tenant, now) if until is None else DEFAULT
-    since = asked or default or DEFAULT
-    window = Window(_pin(since, now), now if until is None else _pin(until, now))
-    check_order(window.since, window.until)
-    step = max(step_of(window), resolution(window.since))
-    vs = one_of("vs", tuple(COMPARISONS))
-    is_default = since == default == DEFAULT
+    default = None if asked else DEFAULT_PERIOD
+    if not request.path.startswith("/_f/") and asked in {None, DEFAULT_PERIOD}:
+        default = _choose_default_period(sub, tenant, now) if until is None else DEFAULT_PERIOD
+    since = asked or default or DEFAULT_PERIOD
+    window = TimeWindow(
+        _to_absolute_time(since, now), now if until is None else _to_absolute_time(until, now)
+    )
+    check_start_before_end(window.since, window.until)
+    step = max(choose_step_size(window), rollup_size_at(window.since))
+    vs = read_query_choice("vs", tuple(COMPARISON_LABELS))
+    is_default = since == default == DEFAULT_PERIOD
     return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
 
 
@@ -168,7 +185,7 @@ def _read_tenant(*, allow_every: bool) -> str | None:
     return tenant
 
 
-def _fit(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
+def _choose_default_period(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
     """Choose a default period: shorter if all deliveries are recent, longer if all are old."""
     whose = tenant or g.actor.tenant
     times = [
@@ -177,11 +194,13 @@ def _fit(sub: UUID | None, tenant: str | None, now: datetime) -> timedelta:
         for id_ in ids
     ]
     if not times:
-        return DEFAULT
+        return DEFAULT_PERIOD
     if now - min(times) < _SHORTEST_PERIOD:
         return _SHORTEST_PERIOD
     age = now - max(times)
-    return next((length for length in (DEFAULT, *_LONGER_PERIODS) if age < length), DEFAULT)
+    return next(
+        (length for length in (DEFAULT_PERIOD, *_LONGER_PERIODS) if age < length), DEFAULT_PERIOD
+    )
 
 
 def _first_and_last_delivery_ids(sub: UUID | None, tenant: str | None) -> list[UUID]:
@@ -194,17 +213,19 @@ def _first_and_last_delivery_ids(sub: UUID | None, tenant: str | None) -> list[U
     return [id_ for id_ in db.session.execute(select(*ends)).one() if id_]
 
 
-def _pin(bound: datetime | timedelta, now: datetime) -> datetime:
+def _to_absolute_time(bound: datetime | timedelta, now: datetime) -> datetime:
     return now - bound if isinstance(bound, timedelta) else bound
 
 
-def first_step(window: Window, step: timedelta) -> datetime:
+def first_step_start(window: TimeWindow, step: timedelta) -> datetime:
     """Return the start of the calendar-aligned step in which a window begins."""
     return floor(window.since, step)
 
 
-def step_of(window: Window) -> timedelta:
+def choose_step_size(window: TimeWindow) -> timedelta:
     """Return a step size that divides a window into at most 60 steps."""
     length = window.until - window.since
-    fitting = next((step for step in _STEPS if step * _MAX_STEPS >= length), None)
-    return fitting or _STEPS[-1] * -(-length // (_STEPS[-1] * _MAX_STEPS))
+    fitting = next((step for step in _CHART_STEP_SIZES if step * _MAX_CHART_STEPS >= length), None)
+    return fitting or _CHART_STEP_SIZES[-1] * -(
+        -length // (_CHART_STEP_SIZES[-1] * _MAX_CHART_STEPS)
+    )

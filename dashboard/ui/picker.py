@@ -14,13 +14,13 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration.event_types import list_event_types
-from fencepost.store.configuration.typos import warn_unknown
+from fencepost.store.configuration.typos import unknown_type_warnings
 
-_MAX_UNFOLDED: Final = 30
+_MAX_TYPES_EXPANDED: Final = 30
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class EventTypeGroup:
     """A group of the catalogue."""
 
     name: str
@@ -28,12 +28,12 @@ class Group:
     pattern: str | None  # matches these types and no others
 
     @property
-    def boxes(self) -> set[str | None]:
+    def checkbox_values(self) -> set[str | None]:
         """The values of its checkboxes."""
         return {self.pattern, *(each.name for each in self.types)}
 
 
-def event_groups() -> list[Group]:
+def event_groups() -> list[EventTypeGroup]:
     """Group the described types, by their first word if they name no group."""
     types = described_types()
     sizes = Counter(_prefix_pattern(each) for each in types)
@@ -46,7 +46,7 @@ def event_groups() -> list[Group]:
     for name in sorted(members, key=str.casefold):
         family, *others = {_prefix_pattern(each) for each in members[name]}
         is_whole = not others and sizes[family] == len(members[name]) > 1
-        groups.append(Group(name, members[name], family if is_whole else None))
+        groups.append(EventTypeGroup(name, members[name], family if is_whole else None))
     return groups
 
 
@@ -64,28 +64,28 @@ def _prefix_pattern(event_type: EventType) -> str | None:
 class Form:
     """What the picker shows."""
 
-    groups: Sequence[Group]
+    groups: Sequence[EventTypeGroup]
     chosen: Collection[str]
     typed: Sequence[str]  # chosen patterns that have no checkbox
     warned: str  # unknown patterns that the user was warned about, so the next save accepts them
     is_short: bool
 
-    def is_open(self, group: Group) -> bool:
+    def is_open(self, group: EventTypeGroup) -> bool:
         """Return whether a group starts unfolded."""
-        return self.is_short or not group.boxes.isdisjoint(self.chosen)
+        return self.is_short or not group.checkbox_values.isdisjoint(self.chosen)
 
 
 def picker_form(saved: str) -> Form:
     """Fill the picker with what was just submitted, or else with the ``saved`` patterns."""
     groups = event_groups()
     chosen = (read_patterns() if request.method == "POST" else saved).split()
-    boxes = {box for group in groups for box in ("*", *group.boxes)}
+    boxes = {box for group in groups for box in ("*", *group.checkbox_values)}
     return Form(
         groups,
         set(chosen),
         typed=[each for each in chosen if each not in boxes],
         warned=g.get("warned", request.form.get("warned", "")),
-        is_short=sum(len(group.types) for group in groups) <= _MAX_UNFOLDED,
+        is_short=sum(len(group.types) for group in groups) <= _MAX_TYPES_EXPANDED,
     )
 
 
@@ -104,18 +104,20 @@ def read_patterns(saved: str = "") -> str:
     return " ".join((["*"] if "*" in picked else picked) + typed)
 
 
-def find_unknown(patterns: Sequence[str]) -> dict[str, str]:
+def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
     """Return a warning for each pattern that matches no type that any node knows."""
-    unknown = warn_unknown(connection(), patterns)
-    if unknown and g.actor.tenant is None and fleet.nodes():  # tenants know only described types
-        found = fleet.each(lambda: warn_unknown(connection(), unknown))
+    unknown = unknown_type_warnings(connection(), patterns)
+    if (
+        unknown and g.actor.tenant is None and fleet.nodes_for_request()
+    ):  # tenants know only described types
+        found = fleet.each(lambda: unknown_type_warnings(connection(), unknown))
         return {each: text for each, text in unknown.items() if all(each in one for one in found)}
     return unknown
 
 
-def confirm_unknown(patterns: Sequence[str], saved: Collection[str] = ()) -> None:
+def confirm_unknown_patterns(patterns: Sequence[str], saved: Collection[str] = ()) -> None:
     """Raise InvalidInputError the first time that a new, valid pattern matches no known type."""
-    unknown = find_unknown([each for each in patterns if each not in saved])
+    unknown = unknown_pattern_warnings([each for each in patterns if each not in saved])
     if unknown.keys() - request.form.get("warned", "").split():
         g.warned = " ".join(unknown)
         advice = "Nothing was saved. Correct it, or save again to keep it."

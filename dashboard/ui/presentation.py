@@ -11,14 +11,19 @@ from typing import Final
 from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.ui import zones
 from fencepost.deliveries import customer_wording
-from fencepost.deliveries.explanation import FENCED_OUT, WAIT_REASONS, format_duration, wait_reason
+from fencepost.deliveries.explanation import (
+    FENCED_OUT_LABEL,
+    WAIT_REASONS,
+    format_duration,
+    wait_reason,
+)
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
-from fencepost.events import tested_type
+from fencepost.events import type_of_test_event
 from fencepost.health.incidents import Health
 from fencepost.models import (
-    CERTIFICATE_WARNING,
-    COUNT_CAP,
+    CERTIFICATE_WARNING_PERIOD,
+    MAX_ROWS_COUNTED,
     Delivery,
     ErrorClass,
     Tenant,
@@ -26,21 +31,23 @@ from fencepost.models import (
 )
 from fencepost.relay.sources import SourceState
 
-_MINUTE: Final = 60
-_HOUR: Final = 3600
-_DAY: Final = 86400
-_UTC_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}Z")
-_OUTCOME_ROWS: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED, Fact.RELEASED})
+_MINUTE_SECONDS: Final = 60
+_HOUR_SECONDS: Final = 3600
+_DAY_SECONDS: Final = 86400
+_UTC_TIME_PATTERN: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}Z")
+_OUTCOME_STATES: Final = frozenset(
+    {State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED, Fact.RELEASED}
+)
 
 milliseconds: Final = format_duration
-zone: Final = zones.zone
-outcome: Final = customer_wording.outcome
-hint: Final = customer_wording.hint
-describe: Final = customer_wording.describe
+zone: Final = zones.request_zone
+outcome: Final = customer_wording.describe_attempt_outcome
+hint: Final = customer_wording.suggest_fix
+describe: Final = customer_wording.describe_trail_row
 describe_with_message: Final = customer_wording.describe_with_message
-waits: Final = customer_wording.WAITS
+waits: Final = customer_wording.FIXABLE_WAIT_TEXTS
 expression_errors: Final = customer_wording.EXPRESSION_ERRORS
-tested: Final = tested_type
+tested: Final = type_of_test_event
 
 
 def duration(seconds: float) -> str:
@@ -48,7 +55,7 @@ def duration(seconds: float) -> str:
     return ("-" if seconds < 0 else "") + format_duration(abs(seconds) * 1000)
 
 
-def measured(ms: float) -> str:
+def format_milliseconds(ms: float) -> str:
     """Format a duration, with a decimal if it is below a millisecond: ``0.4 ms``."""
     return f"{ms:.1f} ms" if 0 < ms < 1 else format_duration(ms)
 
@@ -58,42 +65,42 @@ def rfc3339(moment: datetime) -> str:
     return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def minute(moment: datetime) -> str:
+def format_time_to_minute(moment: datetime) -> str:
     """Format a timestamp to the minute in the reader's zone, which the page names. UTC has a Z."""
-    local = _local(moment)
+    local = _to_reader_zone(moment)
     return f"{local:%Y-%m-%d %H:%M}" + "Z" * (local.tzinfo is UTC)
 
 
 def second(moment: datetime) -> str:
     """Format a timestamp to the second, with the offset of the reader's zone."""
-    return _local(moment).isoformat(" ", "seconds").replace("+00:00", "Z")
+    return _to_reader_zone(moment).isoformat(" ", "seconds").replace("+00:00", "Z")
 
 
-def exact(moment: datetime) -> str:
+def format_exact_time(moment: datetime) -> str:
     """Format a timestamp to the millisecond, with the offset of the reader's zone."""
-    return _local(moment).isoformat(" ", "milliseconds").replace("+00:00", "Z")
+    return _to_reader_zone(moment).isoformat(" ", "milliseconds").replace("+00:00", "Z")
 
 
-def in_zone(sentence: str) -> str:
+def localize_timestamps(sentence: str) -> str:
     """Move the UTC timestamps in an explanation to the reader's zone."""
 
     def move(found: re.Match[str]) -> str:
         try:
-            return exact(datetime.fromisoformat(found[0]))
+            return format_exact_time(datetime.fromisoformat(found[0]))
         except ValueError:  # not a real date, as in a reason that a user typed
             return found[0]
 
-    return _UTC_TIME.sub(move, sentence)
+    return _UTC_TIME_PATTERN.sub(move, sentence)
 
 
-def _local(moment: datetime) -> datetime:
+def _to_reader_zone(moment: datetime) -> datetime:
     try:
         return moment.astimezone(zone())
     except OverflowError:  # the last hours of the year 9999
         return moment.astimezone(UTC)
 
 
-def step(length: timedelta) -> str:
+def format_step_size(length: timedelta) -> str:
     """Format a chart's step size: ``minute``, ``30 minutes``, ``2 days``."""
     for name, unit in (("day", timedelta(days=1)), ("hour", timedelta(hours=1))):
         if length >= unit:
@@ -102,23 +109,25 @@ def step(length: timedelta) -> str:
     return "minute" if minutes == 1 else f"{minutes} minutes"
 
 
-def relative(moment: datetime, now: datetime) -> str:
+def format_relative_time(moment: datetime, now: datetime) -> str:
     """Format a time relative to now, or with its date if it is a day or more away."""
     gap = now - moment
     if abs(gap) >= timedelta(days=1):
-        return minute(moment)
+        return format_time_to_minute(moment)
     seconds = gap.total_seconds()
     if abs(seconds) < 1:
         return "just now" if seconds >= 0 else "now"
-    words = _coarse(abs(seconds))
-    if abs(seconds) >= _HOUR and (minutes := abs(seconds) % _HOUR // _MINUTE):
+    words = _format_in_largest_unit(abs(seconds))
+    if abs(seconds) >= _HOUR_SECONDS and (
+        minutes := abs(seconds) % _HOUR_SECONDS // _MINUTE_SECONDS
+    ):
         words += f" {minutes:.0f} min"
     return f"{words} ago" if seconds > 0 else f"in {words}"
 
 
 def when(moment: datetime, now: datetime) -> str:
     """Format a time as the reader prefers: relative, or to the second."""
-    return relative(moment, now) if zones.is_relative() else second(moment)
+    return format_relative_time(moment, now) if zones.wants_relative_times() else second(moment)
 
 
 def count(number: int) -> str:
@@ -126,35 +135,37 @@ def count(number: int) -> str:
     return f"{number:,}"
 
 
-def about(seconds: float) -> str:
+def format_time_estimate(seconds: float) -> str:
     """Format an estimated duration: ``about 40 s``."""
-    return f"about {_coarse(max(1.0, seconds))}"
+    return f"about {_format_in_largest_unit(max(1.0, seconds))}"
 
 
-def _coarse(seconds: float) -> str:
-    if seconds < _MINUTE:
+def _format_in_largest_unit(seconds: float) -> str:
+    if seconds < _MINUTE_SECONDS:
         return f"{seconds // 1:.0f} s"
-    if seconds < _HOUR:
-        return f"{seconds // _MINUTE:.0f} min"
-    return f"{seconds // _HOUR:.0f} h"
+    if seconds < _HOUR_SECONDS:
+        return f"{seconds // _MINUTE_SECONDS:.0f} min"
+    return f"{seconds // _HOUR_SECONDS:.0f} h"
 
 
-def capped(number: int, cap: int = COUNT_CAP) -> str:
+def format_capped_count(number: int, cap: int = MAX_ROWS_COUNTED) -> str:
     """Format a count that stops at ``cap``: ``10,000+``."""
     return f"{cap:,}+" if number > cap else f"{number:,}"
 
 
-def offset(ms: int) -> str:
+def format_axis_offset(ms: int) -> str:
     """Format an axis label: ``0``, ``250 ms``, ``31.4 s``, ``2 min 30 s``."""
     seconds = ms / 1000
     if not ms:
         return "0"
     if seconds < 1:
         return f"{ms} ms"
-    if seconds < _MINUTE:
+    if seconds < _MINUTE_SECONDS:
         return f"{seconds:.3g} s"
     for unit, part, name, small in (
-        (_DAY, _HOUR, "d", "h"), (_HOUR, _MINUTE, "h", "min"), (_MINUTE, 1, "min", "s")
+        (_DAY_SECONDS, _HOUR_SECONDS, "d", "h"),
+        (_HOUR_SECONDS, _MINUTE_SECONDS, "h", "min"),
+        (_MINUTE_SECONDS, 1, "min", "s"),
     ):  # fmt: skip
         if seconds >= unit:
             whole, rest = divmod(int(seconds), unit)
@@ -162,9 +173,9 @@ def offset(ms: int) -> str:
     return ""
 
 
-def coarse(length: timedelta) -> str:
+def format_interval(length: timedelta) -> str:
     """Format a configured interval: ``15 s``, ``7 min 30 s``, ``2 h``."""
-    return offset(length // timedelta(milliseconds=1))
+    return format_axis_offset(length // timedelta(milliseconds=1))
 
 
 def percent(share: float) -> str:
@@ -182,18 +193,18 @@ def rate(number: float) -> str:
     return f"{number:,.0f}" if not number or number >= 10 else f"{number:.2g}"  # noqa: PLR2004
 
 
-def limits(tenant: Tenant) -> str:
+def format_tenant_limits(tenant: Tenant) -> str:
     """Format a tenant's limits: ``5 per second, 20 in flight``."""
     given = {"per second": tenant.rate_limit_per_second, "in flight": tenant.max_in_flight}
     return ", ".join(f"{value:,.9g} {unit}" for unit, value in given.items() if value) or "none"
 
 
-def change(percentage: float) -> str:
+def format_percent_change(percentage: float) -> str:
     """Format a relative change, with its sign: ``+12 %``."""
     return f"{percentage:+,.0f} %".replace("-", "\N{MINUS SIGN}")
 
 
-def points(change: float) -> str:
+def format_percentage_points(change: float) -> str:
     """Format a change in percentage points, with its sign: ``+0.3 pp``."""
     shown = round(change, 1)
     sign = "±"
@@ -206,7 +217,7 @@ def points(change: float) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class StateStyle:
     """How a state is displayed. Colour is never the only cue."""
 
     label: str
@@ -214,49 +225,49 @@ class Look:
     glyph: str  # an icon in _glyphs.html
 
 
-STATES: Final[Mapping[str, Look]] = {
-    State.RECEIVED: Look("received", "quiet", "inbox"),
-    State.ENCRYPTED: Look("encrypted", "quiet", "lock"),
-    State.LEASED: Look("leased", "busy", "hand"),
-    State.ATTEMPTED: Look("attempted", "busy", "arrow"),
-    State.RETRIED: Look("retried", "warn", "loop"),
-    State.DELIVERED: Look("delivered", "quiet", "check"),
-    State.DLQ: Look("DLQ", "bad", "dead"),
-    Fact.FAILED: Look("failed", "warn", "cross"),
-    Fact.LEASE_EXPIRED: Look("lease expired", "fenced", "clock"),
-    Fact.RELEASED: Look("released", "quiet", "back"),
-    Fact.REPLAYED: Look("replayed", "busy", "replay"),
-    Fact.DISCARDED: Look("discarded", "quiet", "bin"),
-    FENCED_OUT: Look("fenced out", "fenced", "noentry"),
+TRAIL_ROW_STYLES: Final[Mapping[str, StateStyle]] = {
+    State.RECEIVED: StateStyle("received", "quiet", "inbox"),
+    State.ENCRYPTED: StateStyle("encrypted", "quiet", "lock"),
+    State.LEASED: StateStyle("leased", "busy", "hand"),
+    State.ATTEMPTED: StateStyle("attempted", "busy", "arrow"),
+    State.RETRIED: StateStyle("retried", "warn", "loop"),
+    State.DELIVERED: StateStyle("delivered", "quiet", "check"),
+    State.DLQ: StateStyle("DLQ", "bad", "dead"),
+    Fact.FAILED: StateStyle("failed", "warn", "cross"),
+    Fact.LEASE_EXPIRED: StateStyle("lease expired", "fenced", "clock"),
+    Fact.RELEASED: StateStyle("released", "quiet", "back"),
+    Fact.REPLAYED: StateStyle("replayed", "busy", "replay"),
+    Fact.DISCARDED: StateStyle("discarded", "quiet", "bin"),
+    FENCED_OUT_LABEL: StateStyle("fenced out", "fenced", "noentry"),
 }
 """How each kind of trail row is displayed."""
 
-FILTERED: Final = Look("filtered out", "quiet", "square")
-NOT_SENT: Final = Look("Not sent", "quiet", "square")
-PENDING: Final = Look("Pending", "quiet", "clock")
-_DISCARDED: Final = replace(STATES[Fact.DISCARDED], label="Discarded")
+FILTERED_STYLE: Final = StateStyle("filtered out", "quiet", "square")
+NOT_SENT_STYLE: Final = StateStyle("Not sent", "quiet", "square")
+PENDING_STYLE: Final = StateStyle("Pending", "quiet", "clock")
+_DISCARDED_STYLE: Final = replace(TRAIL_ROW_STYLES[Fact.DISCARDED], label="Discarded")
 
-TRIALS: Final[Mapping[str, Look]] = {
-    "sent": Look("would be sent", "quiet", "check"),
-    "filtered": Look("left out", "quiet", "square"),
-    "filter_failed": Look("filter fails", "bad", "cross"),
-    "transform_failed": Look("transformation fails", "bad", "cross"),
-    "not_tried": Look("not tried", "warn", "clock"),
+FILTER_TRIAL_STYLES: Final[Mapping[str, StateStyle]] = {
+    "sent": StateStyle("would be sent", "quiet", "check"),
+    "filtered": StateStyle("left out", "quiet", "square"),
+    "filter_failed": StateStyle("filter fails", "bad", "cross"),
+    "transform_failed": StateStyle("transformation fails", "bad", "cross"),
+    "not_tried": StateStyle("not tried", "warn", "clock"),
 }
 """How each result of trying a filter or transformation on a past event is displayed."""
 
-TRANSFORMS: Final = {"slack": "Slack", "teams": "Microsoft Teams", "discord": "Discord"}
+TRANSFORM_LABELS: Final = {"slack": "Slack", "teams": "Microsoft Teams", "discord": "Discord"}
 
-STATUSES: Final[Mapping[State, Look]] = {
-    **dict.fromkeys((State.RECEIVED, State.ENCRYPTED), Look("Queued", "quiet", "clock")),
-    **dict.fromkeys((State.LEASED, State.ATTEMPTED), Look("In flight", "busy", "arrow")),
-    State.RETRIED: Look("Retrying", "warn", "loop"),
-    State.DELIVERED: Look("Delivered", "quiet", "check"),
-    State.DLQ: Look("Dead letter", "bad", "dead"),
+DELIVERY_STATUS_STYLES: Final[Mapping[State, StateStyle]] = {
+    **dict.fromkeys((State.RECEIVED, State.ENCRYPTED), StateStyle("Queued", "quiet", "clock")),
+    **dict.fromkeys((State.LEASED, State.ATTEMPTED), StateStyle("In flight", "busy", "arrow")),
+    State.RETRIED: StateStyle("Retrying", "warn", "loop"),
+    State.DELIVERED: StateStyle("Delivered", "quiet", "check"),
+    State.DLQ: StateStyle("Dead letter", "bad", "dead"),
 }
 """How a delivery's current state is displayed."""
 
-CAUSES: Final[Mapping[str, str]] = {
+ERROR_CLASS_LABELS: Final[Mapping[str, str]] = {
     ErrorClass.HTTP_5XX: "The endpoint answered with an error",
     ErrorClass.HTTP_4XX: "The endpoint rejected the request",
     ErrorClass.REDIRECT: "The endpoint redirects elsewhere",
@@ -282,19 +293,19 @@ CAUSES: Final[Mapping[str, str]] = {
 }
 """What each class of failure is called. Its code is in the API, in exports and in tooltips."""
 
-SEGMENTS: Final[Mapping[SegmentKind, Look]] = {
-    SegmentKind.INGEST: Look("receiving", "quiet", "inbox"),
-    SegmentKind.WAITING: Look("queued", "quiet", "clock"),
-    SegmentKind.SLEEPING: Look("waiting to retry", "warn", "loop"),
-    SegmentKind.HELD: Look("held, subscription paused", "quiet", "pause"),
-    SegmentKind.PREPARING: Look("preparing", "busy", "hand"),
-    SegmentKind.IN_FLIGHT: Look("in flight", "busy", "arrow"),
-    SegmentKind.FENCED: Look("running without its lease", "fenced", "noentry"),
-    SegmentKind.PARKED: Look("parked", "quiet", "square"),
+TIMELINE_SEGMENT_STYLES: Final[Mapping[SegmentKind, StateStyle]] = {
+    SegmentKind.INGEST: StateStyle("receiving", "quiet", "inbox"),
+    SegmentKind.WAITING: StateStyle("queued", "quiet", "clock"),
+    SegmentKind.SLEEPING: StateStyle("waiting to retry", "warn", "loop"),
+    SegmentKind.HELD: StateStyle("held, subscription paused", "quiet", "pause"),
+    SegmentKind.PREPARING: StateStyle("preparing", "busy", "hand"),
+    SegmentKind.IN_FLIGHT: StateStyle("in flight", "busy", "arrow"),
+    SegmentKind.FENCED: StateStyle("running without its lease", "fenced", "noentry"),
+    SegmentKind.PARKED: StateStyle("parked", "quiet", "square"),
 }
 
-FIGURES: Final[Mapping[str, str]] = {
-    **{kind: look.label for kind, look in SEGMENTS.items()},
+METRIC_LABELS: Final[Mapping[str, str]] = {
+    **{kind: look.label for kind, look in TIMELINE_SEGMENT_STYLES.items()},
     "total": "end to end",
     "delivered": "delivered",
     "failed": "failed, will retry",
@@ -303,15 +314,15 @@ FIGURES: Final[Mapping[str, str]] = {
 }
 """What each value of the filter ``counted`` is called, in charts too."""
 
-_PORTAL_STATUSES: Final[Mapping[str, Look]] = {
-    **dict.fromkeys(State, Look("Pending", "quiet", "clock")),
-    **dict.fromkeys(HELD, Look("Sending", "busy", "arrow")),
-    State.DELIVERED: Look("Delivered", "quiet", "check"),
-    State.DLQ: Look("Failed", "bad", "cross"),
-    Fact.FAILED: Look("Retrying", "warn", "loop"),
-    Fact.DISCARDED: Look("Cancelled", "quiet", "square"),
+_PORTAL_STATUS_STYLES: Final[Mapping[str, StateStyle]] = {
+    **dict.fromkeys(State, StateStyle("Pending", "quiet", "clock")),
+    **dict.fromkeys(HELD, StateStyle("Sending", "busy", "arrow")),
+    State.DELIVERED: StateStyle("Delivered", "quiet", "check"),
+    State.DLQ: StateStyle("Failed", "bad", "cross"),
+    Fact.FAILED: StateStyle("Retrying", "warn", "loop"),
+    Fact.DISCARDED: StateStyle("Cancelled", "quiet", "square"),
 }
-_PORTAL_SEGMENTS: Final = {
+_PORTAL_SEGMENT_LABELS: Final = {
     SegmentKind.INGEST: "event created",
     SegmentKind.WAITING: "in our queue",
     SegmentKind.SLEEPING: "retry scheduled",
@@ -320,101 +331,104 @@ _PORTAL_SEGMENTS: Final = {
     SegmentKind.IN_FLIGHT: "waiting for your server",
     SegmentKind.PARKED: "no further attempts",
 }
-_PORTAL_WAITS: Final[Mapping[str | None, str]] = {
+_PORTAL_WAIT_LABELS: Final[Mapping[str | None, str]] = {
     "slot": "waiting for other requests to finish",
     "rate": "waiting for the rate limit",
     "order": "waiting for an earlier delivery",
 }
 
-REPLAYS: Final[Mapping[str, Look]] = {
-    "DRAFT": Look("Draft", "quiet", "pen"),
-    "RUNNING": Look("Running", "busy", "arrow"),
-    "PAUSED": Look("Paused", "warn", "pause"),
-    "CANCELLED": Look("Cancelled", "quiet", "square"),
-    "UNKNOWN": Look("Unknown", "warn", "clock"),
-    "DONE": Look("Done", "quiet", "check"),
-    "FAILED": Look("Failed", "bad", "cross"),
+REPLAY_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
+    "DRAFT": StateStyle("Draft", "quiet", "pen"),
+    "RUNNING": StateStyle("Running", "busy", "arrow"),
+    "PAUSED": StateStyle("Paused", "warn", "pause"),
+    "CANCELLED": StateStyle("Cancelled", "quiet", "square"),
+    "UNKNOWN": StateStyle("Unknown", "warn", "clock"),
+    "DONE": StateStyle("Done", "quiet", "check"),
+    "FAILED": StateStyle("Failed", "bad", "cross"),
 }
 
-SUBSCRIPTIONS: Final[Mapping[str, Look]] = {
-    "active": Look("Active", "quiet", "check"),
-    "paused": Look("Paused", "quiet", "paused"),
-    "off": Look("Off", "quiet", "square"),
-    "removed": Look("Removed", "quiet", "square"),
+SUBSCRIPTION_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
+    "active": StateStyle("Active", "quiet", "check"),
+    "paused": StateStyle("Paused", "quiet", "paused"),
+    "off": StateStyle("Off", "quiet", "square"),
+    "removed": StateStyle("Removed", "quiet", "square"),
 }
 
-TENANTS: Final[Mapping[str, Look]] = {**SUBSCRIPTIONS, "removing": Look("Removing", "warn", "bin")}
-
-HEALTHS: Final[Mapping[str, Look]] = {
-    Health.HEALTHY: Look("Healthy", "ok", "healthy"),
-    Health.DEGRADED: Look("Degraded", "warn", "degraded"),
-    Health.RECOVERING: Look("Recovering", "busy", "recovering"),
-    Health.FAILING: Look("Failing", "bad", "failing"),
-    Health.PAUSED: SUBSCRIPTIONS["paused"],
-    "unknown": Look("Unknown", "quiet", "square"),
+TENANT_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
+    **SUBSCRIPTION_STATE_STYLES,
+    "removing": StateStyle("Removing", "warn", "bin"),
 }
 
-SOURCES: Final[Mapping[str, Look]] = {
-    SourceState.RELAYING: Look("Relaying", "ok", "healthy"),
-    SourceState.BEHIND: Look("Behind", "warn", "clock"),
-    SourceState.FAILING: Look("Failing", "bad", "failing"),
-    SourceState.UNREAD: Look("Not read", "warn", "degraded"),
-    SourceState.PAUSED: SUBSCRIPTIONS["paused"],
+HEALTH_STYLES: Final[Mapping[str, StateStyle]] = {
+    Health.HEALTHY: StateStyle("Healthy", "ok", "healthy"),
+    Health.DEGRADED: StateStyle("Degraded", "warn", "degraded"),
+    Health.RECOVERING: StateStyle("Recovering", "busy", "recovering"),
+    Health.FAILING: StateStyle("Failing", "bad", "failing"),
+    Health.PAUSED: SUBSCRIPTION_STATE_STYLES["paused"],
+    "unknown": StateStyle("Unknown", "quiet", "square"),
 }
 
-WORKERS: Final[Mapping[str, Look]] = {
-    "alive": Look("Alive", "ok", "healthy"),
-    "late": Look("Late", "warn", "clock"),
-    "silent": Look("Silent", "bad", "cross"),
-    "stopped": Look("Stopped", "quiet", "square"),
+SOURCE_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
+    SourceState.RELAYING: StateStyle("Relaying", "ok", "healthy"),
+    SourceState.BEHIND: StateStyle("Behind", "warn", "clock"),
+    SourceState.FAILING: StateStyle("Failing", "bad", "failing"),
+    SourceState.UNREAD: StateStyle("Not read", "warn", "degraded"),
+    SourceState.PAUSED: SUBSCRIPTION_STATE_STYLES["paused"],
 }
 
-OUTCOMES: Final[Mapping[str, Look]] = {
-    "done": Look("Done", "quiet", "check"),
-    "denied": Look("Denied", "bad", "noentry"),
-    "refused": Look("Refused", "warn", "cross"),
+WORKER_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
+    "alive": StateStyle("Alive", "ok", "healthy"),
+    "late": StateStyle("Late", "warn", "clock"),
+    "silent": StateStyle("Silent", "bad", "cross"),
+    "stopped": StateStyle("Stopped", "quiet", "square"),
+}
+
+AUDIT_OUTCOME_STYLES: Final[Mapping[str, StateStyle]] = {
+    "done": StateStyle("Done", "quiet", "check"),
+    "denied": StateStyle("Denied", "bad", "noentry"),
+    "refused": StateStyle("Refused", "warn", "cross"),
 }
 """How the outcome of an audit log entry is displayed."""
 
 
-def status(delivery: Delivery) -> Look:
+def status(delivery: Delivery) -> StateStyle:
     """Return the badge for a delivery's current state."""
     state = delivery.current_state
     if delivery.dead_reason == "filtered":
-        return replace(FILTERED, label="Filtered out")
+        return replace(FILTERED_STYLE, label="Filtered out")
     if not is_portal():
-        return _DISCARDED if delivery.discarded_at else STATUSES[state]
+        return _DISCARDED_STYLE if delivery.discarded_at else DELIVERY_STATUS_STYLES[state]
     if state is State.RETRIED and delivery.last_error:
-        return _PORTAL_STATUSES[Fact.FAILED]
-    return _PORTAL_STATUSES[Fact.DISCARDED if delivery.discarded_at else state]
+        return _PORTAL_STATUS_STYLES[Fact.FAILED]
+    return _PORTAL_STATUS_STYLES[Fact.DISCARDED if delivery.discarded_at else state]
 
 
-def result(delivery: Delivery) -> str:
+def describe_last_outcome(delivery: Delivery) -> str:
     """Describe a delivery's last outcome to a customer, or return "" if it has none."""
     if delivery.dead_reason == "filtered":
-        return customer_wording.FILTERED
+        return customer_wording.FILTERED_OUT_TEXT
     return outcome(delivery.last_status, delivery.last_error)
 
 
-def certificate(expires_at: datetime | None, now: datetime) -> Look | None:
+def certificate_warning(expires_at: datetime | None, now: datetime) -> StateStyle | None:
     """Return a warning if a client certificate has expired or soon will."""
-    if expires_at is None or expires_at - now > CERTIFICATE_WARNING:
+    if expires_at is None or expires_at - now > CERTIFICATE_WARNING_PERIOD:
         return None
     if expires_at <= now:
-        return Look("certificate expired", "bad", "cross")
-    return Look("certificate expires soon", "warn", "clock")
+        return StateStyle("certificate expired", "bad", "cross")
+    return StateStyle("certificate expires soon", "warn", "clock")
 
 
-def cause(error: str | None) -> str:
+def error_class_label(error: str | None) -> str:
     """Return an error class's label, deriving one for a class that this version does not know."""
-    return CAUSES.get(error or "", (error or "unknown").replace("_", " ").capitalize())
+    return ERROR_CLASS_LABELS.get(error or "", (error or "unknown").replace("_", " ").capitalize())
 
 
 def answer(status: int | None, error: str | None) -> str:
     """Return an attempt's status, or else its cause. Empty if there was no attempt."""
     if status:
         return f"{status}{' (not a success)' * (error == ErrorClass.BAD_RESPONSE)}"
-    return cause(error) if error else ""
+    return error_class_label(error) if error else ""
 
 
 def plural(number: int, one: str, many: str | None = None) -> str:
@@ -422,32 +436,38 @@ def plural(number: int, one: str, many: str | None = None) -> str:
     return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 
-def segment_look(kind: SegmentKind) -> Look:
+def segment_style(kind: SegmentKind) -> StateStyle:
     """Return how a kind of segment is displayed, with simpler labels in the portal."""
-    return replace(SEGMENTS[kind], label=_PORTAL_SEGMENTS[kind]) if is_portal() else SEGMENTS[kind]
+    return (
+        replace(TIMELINE_SEGMENT_STYLES[kind], label=_PORTAL_SEGMENT_LABELS[kind])
+        if is_portal()
+        else TIMELINE_SEGMENT_STYLES[kind]
+    )
 
 
-def row_look(row: TrailRow) -> Look:
+def trail_row_style(row: TrailRow) -> StateStyle:
     """Return how a trail row is shown. To a customer, an expired lease is one more failure."""
     is_end = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
-    if is_end or customer_wording.condition_of(row):
-        return FILTERED
-    return STATES[Fact.FAILED if is_portal() and row.state == Fact.LEASE_EXPIRED else row.state]
+    if is_end or customer_wording.failed_filter_condition(row):
+        return FILTERED_STYLE
+    return TRAIL_ROW_STYLES[
+        Fact.FAILED if is_portal() and row.state == Fact.LEASE_EXPIRED else row.state
+    ]
 
 
 def segment_label(segment: Segment) -> str:
     """Return a segment's label, including the reason for a wait."""
     if is_portal():
-        return _PORTAL_WAITS.get(segment.waited_for, _PORTAL_SEGMENTS[segment.kind])
+        return _PORTAL_WAIT_LABELS.get(segment.waited_for, _PORTAL_SEGMENT_LABELS[segment.kind])
     if segment.is_tenant_wait:
         return f"waiting for {wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
     if segment.kind is SegmentKind.WAITING and (
         reason := WAIT_REASONS.get(segment.waited_for or "")
     ):
         return f"waiting for {reason}"
-    return SEGMENTS[segment.kind].label
+    return TIMELINE_SEGMENT_STYLES[segment.kind].label
 
 
-def outcome_icon(ending: TrailRow | None) -> Look | None:
+def outcome_icon(ending: TrailRow | None) -> StateStyle | None:
     """Return the icon for the end of a bar, if the row that ended it is an outcome."""
-    return row_look(ending) if ending and ending.state in _OUTCOME_ROWS else None
+    return trail_row_style(ending) if ending and ending.state in _OUTCOME_STATES else None

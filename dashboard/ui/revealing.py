@@ -16,32 +16,42 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal, runtime
-from fencepost.dashboard.ui.exchange import Encoding, encoding_of, quote, read_content
+from fencepost.dashboard.ui.exchange import (
+    BodyEncoding,
+    body_excerpt,
+    prepare_body_for_display,
+    response_body_encoding,
+)
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.states import Fact
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Delivery, ErrorClass, Event
 from fencepost.shapes import Key
-from fencepost.store.configuration.subscriptions import open_urls
-from fencepost.store.history.timelines import Response, open_response, read_address, read_attempt
+from fencepost.store.configuration.subscriptions import unseal_urls
+from fencepost.store.history.timelines import (
+    StoredResponse,
+    decrypt_response,
+    read_attempt_ip,
+    read_attempt_rows,
+)
 from fencepost.store.statistics.backlog import read_last_failures
-from fencepost.subscriptions.egress import refusal
+from fencepost.subscriptions.egress import reason_blocked
 from fencepost.text import mask_url
 
-MAX_SHOWN: Final = 65_536  # bytes; the portal offers a larger payload as a download
+MAX_SHOWN_PAYLOAD_BYTES: Final = 65_536  # bytes; the portal offers a larger payload as a download
 
 
-def whole_urls(ids: Collection[UUID]) -> dict[UUID, str]:
+def unmasked_urls(ids: Collection[UUID]) -> dict[UUID, str]:
     """Return the unmasked endpoint URLs if the user is an admin, otherwise nothing."""
     if not g.actor.role.may(Role.ADMIN):
         return {}
-    return open_urls(connection(), runtime().endpoint_keyring, ids)
+    return unseal_urls(connection(), runtime().endpoint_keyring, ids)
 
 
-def whole_url(subscription_id: UUID) -> str | None:
+def unmasked_url(subscription_id: UUID) -> str | None:
     """Return one unmasked URL, or None if it must stay masked."""
-    return whole_urls([subscription_id]).get(subscription_id)
+    return unmasked_urls([subscription_id]).get(subscription_id)
 
 
 def keyrings() -> Mapping[str, Keyring]:
@@ -86,8 +96,8 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
     found = read_last_failures(connection(), [sub]).get(sub)
     if found is None:
         return None
-    attempt, said = _read_message(found.delivery_id, found.attempt)
-    hint = _hint(found.delivery_id, found.attempt, found.status, found.error, said)
+    attempt, said = _read_failure_message(found.delivery_id, found.attempt)
+    hint = _failure_hint(found.delivery_id, found.attempt, found.status, found.error, said)
     if is_portal():
         said = _outcome_for_customer(found.status, found.error, said)
     return LastFailure(
@@ -95,36 +105,38 @@ def _read_last_failure(sub: UUID) -> LastFailure | None:
         attempt,
         found.at,
         outcome=said or str(found.status or found.error.replace("_", " ")),
-        words=read_excerpt(found.delivery_id, attempt) if attempt else None,
+        words=read_response_excerpt(found.delivery_id, attempt) if attempt else None,
         hint=hint,
     )
 
 
-def read_outcome(delivery: Delivery) -> str:
+def describe_last_attempt(delivery: Delivery) -> str:
     """Return how a delivery's last attempt ended, in plain words."""
-    _, said = _read_message(delivery.id, delivery.attempt_count)
+    _, said = _read_failure_message(delivery.id, delivery.attempt_count)
     return _outcome_for_customer(delivery.last_status, delivery.last_error, said)
 
 
-def read_hint(delivery: Delivery) -> str:
+def read_failure_hint(delivery: Delivery) -> str:
     """Return what the receiver can do about a delivery's last failure."""
     id_ = delivery.id
     attempt = delivery.attempt_count
-    _, said = _read_message(id_, attempt)
-    return _hint(id_, attempt, delivery.last_status, delivery.last_error, said)
+    _, said = _read_failure_message(id_, attempt)
+    return _failure_hint(id_, attempt, delivery.last_status, delivery.last_error, said)
 
 
-def _hint(id_: UUID, attempt: int, status: int | None, error: str | None, said: str | None) -> str:
+def _failure_hint(
+    id_: UUID, attempt: int, status: int | None, error: str | None, said: str | None
+) -> str:
     """Return advice on a failure. It names a redirect's target only if the user may see that."""
     answer = read_visible_response(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
     targets = (v for name, v in (answer.headers if answer else ()) if name.lower() == "location")
-    return customer_wording.hint(status, error, said, next(map(mask_url, targets), None))
+    return customer_wording.suggest_fix(status, error, said, next(map(mask_url, targets), None))
 
 
-def _read_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:
+def _read_failure_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:
     """Return an attempt's number, if it was made, and the message of its failure."""
     try:
-        rows = read_attempt(connection(), delivery_id, attempt)
+        rows = read_attempt_rows(connection(), delivery_id, attempt)
     except NotFoundError:
         return None, None
     return attempt, next((row.error_message for row in rows if row.state == Fact.FAILED), None)
@@ -132,36 +144,44 @@ def _read_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | No
 
 def _outcome_for_customer(status: int | None, error: str | None, said: str | None) -> str:
     answer = f": {said}" if said and error == ErrorClass.TOKEN_UNAVAILABLE else ""
-    return customer_wording.outcome(status, error) + answer
+    return customer_wording.describe_attempt_outcome(status, error) + answer
 
 
-def read_visible_response(delivery_id: UUID, attempt: int) -> tuple[Response | None, str | None]:
+def read_visible_response(
+    delivery_id: UUID, attempt: int
+) -> tuple[StoredResponse | None, str | None]:
     """Return an attempt's response or why the user cannot see it, or neither if none is stored."""
     if not (is_portal() or g.actor.role.may(Role.OPERATOR)):
         return None, "Only operators can view responses."
     conn = connection()
     state = runtime()
     try:
-        found = open_response(conn, state.endpoint_keyring, delivery_id, attempt)
+        found = decrypt_response(conn, state.endpoint_keyring, delivery_id, attempt)
     except (KeyUnavailableError, UndecryptableError) as error:
-        return None, f"The answer cannot be opened: {ops.payloads.why_sealed(ctx, error)}."
-    address = read_address(conn, delivery_id, attempt) if found and g.actor.tenant else None
-    if address and refusal(address, allow_networks=state.settings.tenant_allow_networks):
+        return (
+            None,
+            f"The answer cannot be opened: {ops.payloads.explain_decryption_failure(ctx, error)}.",
+        )
+    address = read_attempt_ip(conn, delivery_id, attempt) if found and g.actor.tenant else None
+    if address and reason_blocked(address, allow_networks=state.settings.tenant_allow_networks):
         return None, "The answer is not shown, because it did not come from a public address."
     return found, None
 
 
-def read_excerpt(delivery_id: UUID, attempt: int) -> str | None:
+def read_response_excerpt(delivery_id: UUID, attempt: int) -> str | None:
     """Return the start of an attempt's response, if it is available and the user may see it."""
     found, _ = read_visible_response(delivery_id, attempt)
-    return quote(found.body, encoding_of(found)) if found else None
+    return body_excerpt(found.body, response_body_encoding(found)) if found else None
 
 
-def read_own_payload(event: Event, reveal: Callable[[], bytes]) -> dict[str, Any]:
+def customer_payload_context(event: Event, reveal: Callable[[], bytes]) -> dict[str, Any]:
     """Return the template context that shows a customer a payload, or why it cannot."""
-    if event.erased_at or event.payload_bytes > MAX_SHOWN:
+    if event.erased_at or event.payload_bytes > MAX_SHOWN_PAYLOAD_BYTES:
         return {"event": event}
     try:
-        return {"event": event, "content": read_content(reveal(), Encoding(event.content_type))}
+        return {
+            "event": event,
+            "content": prepare_body_for_display(reveal(), BodyEncoding(event.content_type)),
+        }
     except (ConflictError, NotFoundError):
         return {"event": event, "is_unreadable": True}

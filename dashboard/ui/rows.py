@@ -13,20 +13,25 @@ from flask import g
 from fencepost.dashboard.charts import rows as lines
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.names import one_of
+from fencepost.dashboard.ui.names import read_query_choice
 from fencepost.deliveries.states import Fact, State
 from fencepost.models import Delivery
 from fencepost.store.fleet import Node
 from fencepost.store.history import events
-from fencepost.store.history.row_timelines import FENCED, Mark, count_fenced, read_marks
+from fencepost.store.history.row_timelines import (
+    FENCED_STATE,
+    TimelineMarker,
+    count_fenced_writes,
+    read_timeline_markers,
+)
 
 
 class Row(NamedTuple):
     """A delivery as its list shows it."""
 
     delivery: Delivery
-    label: events.Label
-    line: lines.Line
+    label: events.ProducerIdentifiers
+    line: lines.RowTimeline
     outcome: str
     fenced: int  # the number of fenced writes
 
@@ -42,17 +47,21 @@ class Rows:
     @classmethod
     def of(cls, deliveries: Sequence[Delivery], nodes: Sequence[Node] | None = None) -> Rows:
         """Return rows on a scale that fits them."""
-        return cls(deliveries, nodes, lines.Scale.fitting(deliveries, g.now))
+        return cls(deliveries, nodes, lines.Scale.smallest_that_fits(deliveries, g.now))
 
     @classmethod
-    def refreshed(cls, deliveries: Sequence[Delivery], nodes: Sequence[Node]) -> Rows:
+    def on_current_time_scale(cls, deliveries: Sequence[Delivery], nodes: Sequence[Node]) -> Rows:
         """Return rows on the time scale that the page already shows. Raises InvalidInputError."""
-        return cls(deliveries, nodes, lines.Scale(int(one_of("end", [*map(str, lines.TICKS)]))))
+        return cls(
+            deliveries,
+            nodes,
+            lines.Scale(int(read_query_choice("end", [*map(str, lines.TICK_LABELS_BY_SCALE)]))),
+        )
 
-    def count_fenced(self) -> int:
+    def count_fenced_writes(self) -> int:
         """Count the fenced writes to these deliveries."""
         ids = [row.id for row in self.deliveries]
-        return sum(ctx.each(lambda conn: count_fenced(conn, ids), self.nodes))
+        return sum(ctx.each(lambda conn: count_fenced_writes(conn, ids), self.nodes))
 
     def __iter__(self) -> Iterator[Row]:
         """Load the events' labels and the trails, and yield a row for each delivery."""
@@ -62,20 +71,25 @@ class Rows:
             own = [mark for mark in marks.get(row.id, ()) if (mark.seq or 0) <= row.seq]
             yield Row(
                 row,
-                labels.get(row.event_id, events.Label()),
-                lines.draw(row, own, self.scale, g.now),
-                outcome(row, own),
-                sum(mark.state == FENCED for mark in own),
+                labels.get(row.event_id, events.ProducerIdentifiers()),
+                lines.lay_out_row_timeline(row, own, self.scale, g.now),
+                describe_outcome(row, own),
+                sum(mark.state == FENCED_STATE for mark in own),
             )
 
-    def _read(self) -> tuple[Mapping[UUID, events.Label], Mapping[UUID, Sequence[Mark]]]:
+    def _read(
+        self,
+    ) -> tuple[Mapping[UUID, events.ProducerIdentifiers], Mapping[UUID, Sequence[TimelineMarker]]]:
         ids = [row.id for row in self.deliveries]
         keyring = ctx.keyring
         event_ids = {row.event_id for row in self.deliveries}
-        labels: dict[UUID, events.Label] = {}
-        marks: dict[UUID, Sequence[Mark]] = {}
+        labels: dict[UUID, events.ProducerIdentifiers] = {}
+        marks: dict[UUID, Sequence[TimelineMarker]] = {}
         for named, found in ctx.each(
-            lambda conn: (events.read_labels(conn, keyring, event_ids), read_marks(conn, ids)),
+            lambda conn: (
+                events.read_producer_identifiers(conn, keyring, event_ids),
+                read_timeline_markers(conn, ids),
+            ),
             self.nodes,
         ):
             of_node = defaultdict(list)
@@ -86,7 +100,7 @@ class Rows:
         return labels, marks
 
 
-def outcome(row: Delivery, marks: Sequence[Mark]) -> str:
+def describe_outcome(row: Delivery, marks: Sequence[TimelineMarker]) -> str:
     """Describe the outcome of a delivery's attempts: ``503 on all 6 attempts``."""
     answer = presentation.answer(row.last_status, row.last_error)
     attempts = row.attempt_count
@@ -95,7 +109,7 @@ def outcome(row: Delivery, marks: Sequence[Mark]) -> str:
             return f"Preparing attempt {attempts + 1}"
         case State.ATTEMPTED:
             return f"Attempt {attempts}"
-        case State.DELIVERED if attempts == 1 and (took := _latency(marks)) is not None:
+        case State.DELIVERED if attempts == 1 and (took := _success_latency_ms(marks)) is not None:
             return f"{answer} in {presentation.milliseconds(took)}"
         case State.DELIVERED:
             return f"{answer} on attempt {attempts}"
@@ -106,5 +120,5 @@ def outcome(row: Delivery, marks: Sequence[Mark]) -> str:
     return answer
 
 
-def _latency(marks: Sequence[Mark]) -> int | None:
+def _success_latency_ms(marks: Sequence[TimelineMarker]) -> int | None:
     return next((mark.latency_ms for mark in marks if mark.state == State.DELIVERED), None)

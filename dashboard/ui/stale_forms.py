@@ -16,17 +16,17 @@ from werkzeug.datastructures import ImmutableMultiDict
 
 from fencepost.errors import InvalidInputError
 
-_FIELD: Final = "was"
-UNSEEN: Final = "*"
+_HASHES_FIELD_NAME: Final = "was"
+UNSHOWN_VALUE_SUFFIX: Final = "*"
 """The suffix for the name of a saved value that its field does not show, such as a secret."""
-_LISTS: Final = {"event_types": " ", "headers": "\n"}
+_LIST_FIELD_SEPARATORS: Final = {"event_types": " ", "headers": "\n"}
 """The fields that are merged item by item, and what separates their items."""
 _MAX_QUOTE_LENGTH: Final = 100
 
 
-def stamp(saved: Mapping[str, str]) -> str:
+def hidden_field_hashes(saved: Mapping[str, str]) -> str:
     """Return hashes of the saved values for a hidden field. A resubmitted form keeps its hashes."""
-    return request.form.get(_FIELD) or _stamp(saved)
+    return request.form.get(_HASHES_FIELD_NAME) or _hash_saved_values(saved)
 
 
 def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
@@ -36,62 +36,76 @@ def refuse_stale(saved: Mapping[str, str], **typed: str) -> None:
     so that it can be shown and saved again. ``typed`` overrides form fields, for values that are
     made up of several inputs.
     """
-    was = dict(parse_qsl(stamp(saved)))
+    was = dict(parse_qsl(hidden_field_hashes(saved)))
     form = request.form.to_dict() | typed
 
     def differs(values: Mapping[str, str], name: str) -> bool:
-        return _digest(name, values.get(name, "")) != was.get(name, _digest(name, ""))
+        return _hash_field(name, values.get(name, "")) != was.get(name, _hash_field(name, ""))
 
     if not (changed := [name for name in saved if differs(saved, name)]):
         return
     overruled = []
     for name in changed:
-        if name in _LISTS:
-            form[name] = _merge(name, was.get(name, ""), form.get(name, ""), saved[name])
+        if name in _LIST_FIELD_SEPARATORS:
+            form[name] = _merge_list_edits(name, was.get(name, ""), form.get(name, ""), saved[name])
         elif not differs(form, name):
             form[name] = saved[name]
-        elif not name.endswith(UNSEEN) and form.get(name, "").strip() != saved[name].strip():
-            overruled.append(f" Yours would replace the new {_label(name)}, {_quote(saved[name])}.")
-    request.form = ImmutableMultiDict(form | {_FIELD: _stamp(saved)})
-    names = dict.fromkeys(map(_label, changed))
+        elif (
+            not name.endswith(UNSHOWN_VALUE_SUFFIX)
+            and form.get(name, "").strip() != saved[name].strip()
+        ):
+            overruled.append(
+                f" Yours would replace the new {_field_label(name)},"
+                f" {_quote_truncated(saved[name])}."
+            )
+    request.form = ImmutableMultiDict(form | {_HASHES_FIELD_NAME: _hash_saved_values(saved)})
+    names = dict.fromkeys(map(_field_label, changed))
     raise InvalidInputError(
-        _FIELD,
+        _HASHES_FIELD_NAME,
         f"Nothing was saved, because this was changed elsewhere after you opened the form:"
         f" {', '.join(names)}. The form now has the new values, except where you typed your own."
         f"{''.join(overruled)} Check it, and save again.",
     )
 
 
-def _merge(name: str, was: str, typed: str, saved: str) -> str:
+def _merge_list_edits(name: str, was: str, typed: str, saved: str) -> str:
     """Return the typed list, less the items that the other edit removed, plus those it added."""
     old = set(was.split("."))
-    ours = _items(name, typed)
-    theirs = _items(name, saved)
+    ours = _list_items_by_hash(name, typed)
+    theirs = _list_items_by_hash(name, saved)
     kept = {hash_: item for hash_, item in ours.items() if hash_ in theirs or hash_ not in old}
     added = {hash_: item for hash_, item in theirs.items() if hash_ not in old}
-    return _LISTS[name].join((kept | added).values())
+    return _LIST_FIELD_SEPARATORS[name].join((kept | added).values())
 
 
-def _items(name: str, text: str) -> dict[str, str]:
-    return {_hash(item): item.strip() for item in text.split(_LISTS[name]) if item.strip()}
+def _list_items_by_hash(name: str, text: str) -> dict[str, str]:
+    return {
+        _hash_text(item): item.strip()
+        for item in text.split(_LIST_FIELD_SEPARATORS[name])
+        if item.strip()
+    }
 
 
-def _label(name: str) -> str:
-    return name.removesuffix(UNSEEN).replace("_", " ")
+def _field_label(name: str) -> str:
+    return name.removesuffix(UNSHOWN_VALUE_SUFFIX).replace("_", " ")
 
 
-def _quote(text: str) -> str:
+def _quote_truncated(text: str) -> str:
     rest = "…" if len(text) > _MAX_QUOTE_LENGTH else ""
     return f"“{text[:_MAX_QUOTE_LENGTH]}{rest}”" if text else "which is empty"
 
 
-def _stamp(saved: Mapping[str, str]) -> str:
-    return urlencode({name: _digest(name, text) for name, text in saved.items()})
+def _hash_saved_values(saved: Mapping[str, str]) -> str:
+    return urlencode({name: _hash_field(name, text) for name, text in saved.items()})
 
 
-def _digest(name: str, text: str) -> str:
-    return ".".join(sorted(_items(name, text))) if name in _LISTS else _hash(text)
+def _hash_field(name: str, text: str) -> str:
+    return (
+        ".".join(sorted(_list_items_by_hash(name, text)))
+        if name in _LIST_FIELD_SEPARATORS
+        else _hash_text(text)
+    )
 
 
-def _hash(text: str) -> str:
+def _hash_text(text: str) -> str:
     return hashlib.sha256(text.replace("\r\n", "\n").strip().encode()).hexdigest()[:12]

@@ -9,19 +9,19 @@ from typing import Any, Final
 from flask import request
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import own_tenant
+from fencepost.dashboard.auth import resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import is_portal, reword
+from fencepost.dashboard.runtime import is_portal, reword_for_portal
 from fencepost.dashboard.ui import picker, stale_forms
-from fencepost.dashboard.ui.revealing import whole_url
+from fencepost.dashboard.ui.revealing import unmasked_url
 from fencepost.errors import InvalidInputError
 from fencepost.models import Subscription
-from fencepost.store.configuration.subscriptions import read_secret_marks
-from fencepost.subscriptions.chat import TEMPLATES
+from fencepost.store.configuration.subscriptions import read_secret_fingerprints
+from fencepost.subscriptions.chat import BODY_TEMPLATES
 from fencepost.subscriptions.credentials import MASK
 from fencepost.subscriptions.options import OPTIONS, Option
-from fencepost.subscriptions.spec import BACKOFF
+from fencepost.subscriptions.spec import BACKOFF_FIELDS
 
 _FORM_OPTIONS: Final = {name: option for name, option in OPTIONS.items() if option.form}
 _OPERATOR_FIELDS: Final = tuple(
@@ -33,12 +33,14 @@ _COMMON_FIELDS: Final = (
     "headers",
     *(name for name in _FORM_OPTIONS if name not in _OPERATOR_FIELDS),
 )
-_OAUTH2: Final = (
+_OAUTH2_FIELDS: Final = (
     "token_url", "client_id", "client_secret", "scope", "audience", "resource", "parameters",
 )  # fmt: skip
-_FIRST_INPUTS: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
-_LABELS: Final = {
-    **{name: f"the {name.replace('_', ' ')}" for name in (*OPTIONS, *_OAUTH2, "client_auth")},
+_FIRST_INPUT_BY_FIELD: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
+_FIELD_LABELS: Final = {
+    **{
+        name: f"the {name.replace('_', ' ')}" for name in (*OPTIONS, *_OAUTH2_FIELDS, "client_auth")
+    },
     "client_certificate": "a client certificate",
     "deadline_seconds": "the deadline",
     "failure_text": "this text",
@@ -56,15 +58,15 @@ _LABELS: Final = {
     "set retry_preset to null": 'choose "no preset"',
 }
 """What the form calls the API's fields."""
-_API_FIELD_NAMES: Final = re.compile(
-    "|".join(rf"(?<!\S){name}\b" for name in _LABELS if "_" in name or name == "oauth2")
+_API_FIELD_PATTERN: Final = re.compile(
+    "|".join(rf"(?<!\S){name}\b" for name in _FIELD_LABELS if "_" in name or name == "oauth2")
 )
 
 
-def list_inputs() -> tuple[str, ...]:
+def list_input_names() -> tuple[str, ...]:
     """Return the names of the inputs whose errors are shown next to them."""
     own = () if is_portal() else ("tenant", *_OPERATOR_FIELDS)
-    return ("name", *_COMMON_FIELDS, *_OAUTH2, "certificate", "key", *own)
+    return ("name", *_COMMON_FIELDS, *_OAUTH2_FIELDS, "certificate", "key", *own)
 
 
 def list_options(group: str) -> list[Option]:
@@ -76,9 +78,9 @@ def list_options(group: str) -> list[Option]:
     ]
 
 
-def show_values(found: Subscription) -> dict[str, str]:
+def saved_form_values(found: Subscription) -> dict[str, str]:
     """Return a subscription's form values. Secrets are masked, as is the URL outside the portal."""
-    url = (is_portal() and whole_url(found.id)) or found.endpoint_masked
+    url = (is_portal() and unmasked_url(found.id)) or found.endpoint_masked
     values = {name: getattr(found, name, None) for name in (*_COMMON_FIELDS, *_OPERATOR_FIELDS)}
     values |= found.oauth2 or {}
     values |= {
@@ -89,14 +91,14 @@ def show_values(found: Subscription) -> dict[str, str]:
         "client_secret": None,
         "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
     }
-    if found.transform in TEMPLATES:
+    if found.transform in BODY_TEMPLATES:
         values |= {"transform_kind": found.transform, "transform": None}
     elif found.transform:
         values["transform_kind"] = "expression"
     return {name: _as_text(value) for name, value in values.items()}
 
 
-def show_defaults() -> dict[str, str]:
+def default_form_values() -> dict[str, str]:
     """Return the form values that a new subscription gets from the installation."""
     conventions = ctx.settings.conventions
     values = {name: _as_text(value) for name, value in conventions.signature.items()}
@@ -117,28 +119,30 @@ def _as_text(value: object) -> str:
             return "1" if value is True else str(value or "")
 
 
-def watched(found: Subscription, shown: Mapping[str, str]) -> dict[str, str]:
+def values_for_stale_check(found: Subscription, shown: Mapping[str, str]) -> dict[str, str]:
     """Return the values, including masked secrets, whose change makes an open form stale."""
-    defaults = dict.fromkeys(_OAUTH2, "") | {"client_auth": "basic", "transform_kind": ""}
+    defaults = dict.fromkeys(_OAUTH2_FIELDS, "") | {"client_auth": "basic", "transform_kind": ""}
     values = defaults | dict(shown) | {"event_types": " ".join(sorted(found.event_types))}
-    marks = read_secret_marks(connection(), found.id)
-    values |= {name + stale_forms.UNSEEN: mark for name, mark in marks.items()}
+    marks = read_secret_fingerprints(connection(), found.id)
+    values |= {name + stale_forms.UNSHOWN_VALUE_SUFFIX: mark for name, mark in marks.items()}
     hidden = _OPERATOR_FIELDS if is_portal() else ()
     return {name: text for name, text in values.items() if name not in hidden}
 
 
-def read_typed() -> dict[str, str]:
+def read_submitted_text() -> dict[str, str]:
     """Return the submitted text of each field. Browsers send line breaks as CRLF."""
     return {name: text.replace("\r\n", "\n") for name, text in request.form.items()}
 
 
-def read_fields(current: Subscription | None = None) -> dict[str, Any]:
+def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     """Return the submitted fields that differ from ``current``. Cleared ones reset to defaults."""
-    shown = show_values(current) if current else show_defaults()
+    shown = saved_form_values(current) if current else default_form_values()
     if current:
         chosen = " ".join(sorted(set(picker.read_patterns().split())))
-        stale_forms.refuse_stale(watched(current, shown), event_types=chosen, picked="")
-    given = {name: text.strip() for name, text in {**shown, **read_typed()}.items()}
+        stale_forms.refuse_stale(
+            values_for_stale_check(current, shown), event_types=chosen, picked=""
+        )
+    given = {name: text.strip() for name, text in {**shown, **read_submitted_text()}.items()}
     given["signature_prefix"] = request.form.get(
         "signature_prefix", shown.get("signature_prefix", "")
     ).lstrip()
@@ -153,20 +157,20 @@ def read_fields(current: Subscription | None = None) -> dict[str, Any]:
         fields["name"] = _choose_name(given.get("url", ""), current)
     for name in (*_COMMON_FIELDS, *(() if is_portal() else _OPERATOR_FIELDS)):
         if given.get(name, "") != shown.get(name, ""):
-            fields[name] = form_value(name, given[name])
+            fields[name] = to_api_value(name, given[name])
     if "signature_scheme" in fields and not given["standard_signature"]:
         # Otherwise the installation's default would override the unchecked box.
         fields["standard_signature"] = False
-    _check_preset(fields)
-    if tenant := own_tenant(request.form.get("tenant") or None):  # ids are never trimmed
+    _check_retry_preset(fields)
+    if tenant := resolve_acting_tenant(request.form.get("tenant") or None):  # ids are never trimmed
         fields["tenant"] = tenant
     return fields | _read_credentials(given, shown)
 
 
-def _check_preset(fields: Mapping[str, Any]) -> None:
+def _check_retry_preset(fields: Mapping[str, Any]) -> None:
     """Refuse a backoff change while a retry preset is selected, as it would clear the preset."""
     preset = request.form.get("retry_preset")
-    for name in BACKOFF if preset and "retry_preset" not in fields else ():
+    for name in BACKOFF_FIELDS if preset and "retry_preset" not in fields else ():
         if fields.get(name) is not None:
             raise InvalidInputError(name, f'{preset} sets this. Choose "no preset" to change it.')
 
@@ -183,11 +187,13 @@ def choose_transform(given: Mapping[str, str]) -> str:
 
 def _read_credentials(given: Mapping[str, str], shown: Mapping[str, str]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    if given.get("remove_oauth2") or not any(map(given.get, _OAUTH2)):
+    if given.get("remove_oauth2") or not any(map(given.get, _OAUTH2_FIELDS)):
         fields["oauth2"] = None
-    elif any(given.get(name, "") != shown.get(name, "") for name in (*_OAUTH2, "client_auth")):
-        fields["oauth2"] = {name: given.get(name) for name in (*_OAUTH2, "client_auth")}
-        fields["oauth2"]["parameters"] = _read_parameters(given.get("parameters", ""))
+    elif any(
+        given.get(name, "") != shown.get(name, "") for name in (*_OAUTH2_FIELDS, "client_auth")
+    ):
+        fields["oauth2"] = {name: given.get(name) for name in (*_OAUTH2_FIELDS, "client_auth")}
+        fields["oauth2"]["parameters"] = _read_oauth2_parameters(given.get("parameters", ""))
     if given.get("certificate") or given.get("key"):
         fields["client_certificate"] = {name: given.get(name) for name in ("certificate", "key")}
     elif given.get("remove_certificate"):
@@ -195,7 +201,7 @@ def _read_credentials(given: Mapping[str, str], shown: Mapping[str, str]) -> dic
     return fields
 
 
-def _read_parameters(text: str) -> dict[str, str]:
+def _read_oauth2_parameters(text: str) -> dict[str, str]:
     lines = [line.partition("=") for line in text.split("\n") if line.strip()]
     parameters = {name.strip(): value for name, equals, value in lines if equals}
     if len(parameters) < len(lines):
@@ -213,7 +219,7 @@ def _choose_name(url: str, current: Subscription | None) -> str:
     return ops.subscriptions.default_name(ctx, url, of=current.id if current else None)
 
 
-def form_value(name: str, text: str) -> object:
+def to_api_value(name: str, text: str) -> object:
     """Convert a form field to the type that the API takes."""
     written_as = OPTIONS[name].kind.written_as if name in OPTIONS else name
     if written_as == "flag":
@@ -226,11 +232,11 @@ def form_value(name: str, text: str) -> object:
         return _read_headers(text)
     if written_as in {"texts", "numbers"}:
         words = text.replace(",", " ").split()
-        return words if written_as == "texts" else list(map(_number, words))
-    return _number(text) if written_as == "number" else text
+        return words if written_as == "texts" else list(map(_parse_number_or_keep, words))
+    return _parse_number_or_keep(text) if written_as == "number" else text
 
 
-def _number(text: str) -> object:
+def _parse_number_or_keep(text: str) -> object:
     if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", text):
         return float(text) if "." in text else int(text)
     return text  # an invalid number is rejected later, with its field name
@@ -249,18 +255,18 @@ def _read_headers(text: str) -> dict[str, str]:
     return headers
 
 
-def locate(fault: InvalidInputError) -> dict[str, str]:
+def error_by_input(fault: InvalidInputError) -> dict[str, str]:
     """Return an error's message, keyed by the form input at which to show it."""
     field = fault.field
     message = str(fault).removeprefix(f"{fault.field}: ")
     # Errors in these fields quote the user's expression, so keep them as is.
     if field not in {"filter", "transform"}:
-        message = _API_FIELD_NAMES.sub(_reword, message)
+        message = _API_FIELD_PATTERN.sub(_field_name_to_label, message)
     if is_portal():
-        message = reword(message)
-    return {fault.part or _FIRST_INPUTS.get(field, field): message}
+        message = reword_for_portal(message)
+    return {fault.part or _FIRST_INPUT_BY_FIELD.get(field, field): message}
 
 
-def _reword(found: re.Match[str]) -> str:
-    words = _LABELS.get(found[0], found[0])
+def _field_name_to_label(found: re.Match[str]) -> str:
+    words = _FIELD_LABELS.get(found[0], found[0])
     return words if found.start() else words[0].upper() + words[1:]

@@ -11,53 +11,60 @@ from flask import has_request_context, request
 
 from fencepost.dashboard.runtime import cookie_prefix
 
-_KEPT: Final = "fencepost.zone"
-_IS_RELATIVE: Final = "fencepost.is_relative"
-HEADER: Final = "X-Time-Zone"
+_ZONE_CACHE_KEY: Final = "fencepost.zone"
+_IS_RELATIVE_CACHE_KEY: Final = "fencepost.is_relative"
+TIME_ZONE_HEADER: Final = "X-Time-Zone"
 """Sent by htmx, so that a fragment has the zone of the page around it."""
 
 
 @cache
-def known() -> frozenset[str]:
+def known_zone_names() -> frozenset[str]:
     """Return the IANA names of all zones. Without a tz database that is only UTC."""
     return frozenset(available_timezones() - {"localtime", "Factory"} | {"UTC"})
 
 
-def named(name: str) -> tzinfo:
+def zone_by_name(name: str) -> tzinfo:
     """Return a zone by one of the ``known`` names."""
     return UTC if name == "UTC" else ZoneInfo(name)
 
 
-def zone() -> tzinfo:
+def request_zone() -> tzinfo:
     """Return the zone for this request."""
     if not has_request_context():
         return UTC
     environ = request.environ  # cached per request, as one page needs the zone hundreds of times
-    if _KEPT not in environ:
-        environ[_KEPT] = _read_zone()
-    return cast("tzinfo", environ[_KEPT])
+    if _ZONE_CACHE_KEY not in environ:
+        environ[_ZONE_CACHE_KEY] = _read_zone()
+    return cast("tzinfo", environ[_ZONE_CACHE_KEY])
 
 
 def _read_zone() -> tzinfo:
-    if (name := request.headers.get(HEADER, "")) in known():
-        return named(name)
-    return UTC if _cookie("times") == "UTC" else named(preferred())
+    if (name := request.headers.get(TIME_ZONE_HEADER, "")) in known_zone_names():
+        return zone_by_name(name)
+    return UTC if _read_cookie("times") == "UTC" else zone_by_name(preferred_zone_name())
 
 
-def preferred() -> str:
+def preferred_zone_name() -> str:
     """Return the name of the zone chosen in the settings, or else the browser's, or else UTC."""
-    return next((name for name in map(_cookie, ("zone", "browser_zone")) if name in known()), "UTC")
+    return next(
+        (
+            name
+            for name in map(_read_cookie, ("zone", "browser_zone"))
+            if name in known_zone_names()
+        ),
+        "UTC",
+    )
 
 
-def is_relative() -> bool:
+def wants_relative_times() -> bool:
     """Return whether the reader wants recent times as ``12 s ago``."""
     if not has_request_context():
         return True
     environ = request.environ
-    if _IS_RELATIVE not in environ:
-        environ[_IS_RELATIVE] = _cookie("times") not in {"local", "UTC"}
-    return bool(environ[_IS_RELATIVE])
+    if _IS_RELATIVE_CACHE_KEY not in environ:
+        environ[_IS_RELATIVE_CACHE_KEY] = _read_cookie("times") not in {"local", "UTC"}
+    return bool(environ[_IS_RELATIVE_CACHE_KEY])
 
 
-def _cookie(name: str) -> str:
+def _read_cookie(name: str) -> str:
     return request.cookies.get(cookie_prefix() + name, "")

@@ -8,7 +8,7 @@ from pkgutil import iter_modules
 from flask import Flask
 
 
-def register(app: Flask) -> None:
+def register_blueprints(app: Flask) -> None:
     """Register each blueprint once, even if several modules share it."""
     views = [import_module(f"{__name__}.{module.name}") for module in iter_modules(__path__)]
     for blueprint in dict.fromkeys(view.blueprint for view in views):

@@ -12,21 +12,21 @@ from uuid import UUID
 from flask import Blueprint, Response, g, request, url_for
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.ui.htmx import render_list
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import names_of
-from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, parse_id
+from fencepost.dashboard.ui.names import subscription_names
+from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, parse_id
 from fencepost.errors import InvalidInputError
-from fencepost.models import Action
+from fencepost.models import AuditEntry
 
 blueprint = Blueprint("audit", __name__)
 
 # The blueprint that shows each kind of target. Its id parameter is ``<kind>_id``.
-_PAGES: Final = {
+_BLUEPRINT_BY_TARGET_KIND: Final = {
     "delivery": "deliveries",
     "replay": "replays",
     "subscription": "subscriptions",
@@ -37,16 +37,16 @@ _PAGES: Final = {
 
 
 @blueprint.get("/audit")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """List audit entries, newest first."""
-    scope = ActionFilter.from_params(request.args.to_dict(flat=False), known_only=True)
-    cursors = runtime().cursors()
+    scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), known_only=True)
+    cursors = runtime().pagination_cursors()
     mark = scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
         raise InvalidInputError("before", "give either after or before")
-    page = ops.audit.list_logged(
+    page = ops.audit.list_audit_entries(
         ctx,
         scope,
         limit=rows_per_page(),
@@ -55,20 +55,20 @@ def index() -> Response:
     )
     chosen: dict[str, Any] = dict(scope.to_params())
     targets = {id_ for each in page.rows if (id_ := parse_id(each.row.target))}
-    names = names_of(targets, with_tenants=True)
+    names = subscription_names(targets, with_tenants=True)
     return render_list(
         "audit/index.html",
         url=url_for(".index", **chosen, after=after or None, before=before or None),
         chosen=chosen,
-        entries=[_entry(each, names) for each in page.rows],
+        entries=[_to_display_entry(each, names) for each in page.rows],
         newest_url=url_for(".index", **chosen) if after or before else None,
-        prev_url=_at(chosen, before=cursors.write(page.prev, scope=mark)),
-        next_url=_at(chosen, after=cursors.write(page.next, scope=mark)),
+        prev_url=_page_url(chosen, before=cursors.write(page.prev, scope=mark)),
+        next_url=_page_url(chosen, after=cursors.write(page.next, scope=mark)),
         in_fleet=bool(fleet.fleet()),
     )
 
 
-def _at(chosen: dict[str, Any], **cursor: str | None) -> str | None:
+def _page_url(chosen: dict[str, Any], **cursor: str | None) -> str | None:
     return url_for(".index", **{**chosen, **cursor}) if any(cursor.values()) else None
 
 
@@ -76,7 +76,7 @@ def _at(chosen: dict[str, Any], **cursor: str | None) -> str | None:
 class Entry:
     """An audit entry prepared for display."""
 
-    row: Action
+    row: AuditEntry
     node: str | None
     url: str | None  # the URL of the target's page
     name: str | None  # the target's name
@@ -84,7 +84,7 @@ class Entry:
     params: str
 
 
-def _entry(logged: ops.audit.Logged, names: Mapping[UUID, str]) -> Entry:
+def _to_display_entry(logged: ops.audit.NodeAuditEntry, names: Mapping[UUID, str]) -> Entry:
     row = logged.row
     given = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason = given.pop("reason", None)
@@ -97,7 +97,7 @@ def _entry(logged: ops.audit.Logged, names: Mapping[UUID, str]) -> Entry:
     return Entry(
         row,
         logged.node,
-        url=url_for(f"{_PAGES[kind]}.show", **values) if kind and id_ else None,
+        url=url_for(f"{_BLUEPRINT_BY_TARGET_KIND[kind]}.show", **values) if kind and id_ else None,
         name=names.get(id_) if id_ else None,
         reason=None if reason is None else str(reason),
         params=", ".join(
@@ -106,10 +106,12 @@ def _entry(logged: ops.audit.Logged, names: Mapping[UUID, str]) -> Entry:
     )
 
 
-def _target_kind(row: Action) -> str | None:
+def _target_kind(row: AuditEntry) -> str | None:
     """Return the kind of target. Denied requests are logged under their route's name."""
     prefix = row.action.partition(".")[0]
-    return next((kind for kind, name in _PAGES.items() if prefix in (kind, name)), None)
+    return next(
+        (kind for kind, name in _BLUEPRINT_BY_TARGET_KIND.items() if prefix in (kind, name)), None
+    )
 
 
 def _format_param(name: str, value: object) -> str:

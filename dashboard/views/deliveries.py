@@ -5,80 +5,80 @@ from __future__ import annotations
 from flask import Blueprint, Response, g, request
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.ui import filters, layout
 from fencepost.dashboard.ui.filters import read_filter
-from fencepost.dashboard.ui.htmx import render_list, render_region
+from fencepost.dashboard.ui.htmx import render_list, render_refreshing_block
 from fencepost.dashboard.ui.lists import as_csv, count_new_rows, read_listing
-from fencepost.dashboard.ui.names import names_of, pack_ids, unpack_ids
+from fencepost.dashboard.ui.names import pack_ids, subscription_names, unpack_ids
 from fencepost.dashboard.ui.rows import Rows
-from fencepost.dashboard.views.overview import is_empty
-from fencepost.models import phase_of
+from fencepost.dashboard.views.overview import has_no_deliveries
+from fencepost.models import delivery_phase
 
 blueprint = Blueprint("deliveries", __name__)
 
 
 @blueprint.get("/deliveries")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def index() -> Response:
     """List deliveries, newest first, within the preferred time window by default."""
-    usual = None if is_portal() else layout.usual_window()
+    usual = None if is_portal() else layout.preferred_time_window()
     listing = read_listing(connection(), "deliveries.index", usual=usual)
     return render_list(
         "deliveries/list.html",
         url=listing.url,
         listing=listing,
         ids=pack_ids(row.id for row in listing.rows),
-        drawn=Rows.of(listing.rows, ops.deliveries.nodes_for(ctx, listing.scope)),
-        tabs=filters.tabs(listing.params),
+        drawn=Rows.of(listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)),
+        tabs=filters.status_tabs(listing.params),
         gone=frozenset(),
         form=filters.FilterForm(listing.params),
-        is_new=not listing.rows and is_empty(),
+        is_new=not listing.rows and has_no_deliveries(),
     )
 
 
 @blueprint.get("/deliveries/export.csv")
-@requires("viewer")
+@requires_role("viewer")
 def export() -> Response:
     """Export the matching deliveries as CSV."""
     return as_csv(read_filter(), name="deliveries")
 
 
 @blueprint.get("/_f/deliveries/rows")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope = read_filter()
     shown = request.args.get("ids", "")
-    current = ops.deliveries.refresh(ctx, scope, unpack_ids(shown))
+    current = ops.deliveries.reload_deliveries(ctx, scope, unpack_ids(shown))
     rows = [row for row, _ in current]
     gone = frozenset(row.id for row, matches in current if not matches)
-    drawn = Rows.refreshed(rows, ops.deliveries.nodes_for(ctx, scope))
-    states = [(row.id, row.seq, phase_of(row, g.now), row.id in gone) for row in rows]
-    return render_region(
+    drawn = Rows.on_current_time_scale(rows, ops.deliveries.nodes_for_list_filter(ctx, scope))
+    states = [(row.id, row.seq, delivery_phase(row, g.now), row.id in gone) for row in rows]
+    return render_refreshing_block(
         "deliveries/_body.html",
         "rows",
-        version=(states, 0 if g.actor.tenant else drawn.count_fenced()),
+        version=(states, 0 if g.actor.tenant else drawn.count_fenced_writes()),
         drawn=drawn,
         gone=gone,
         ids=shown,
         params=filters.to_params(scope),
-        names=names_of({row.subscription_id for row in rows}),
+        names=subscription_names({row.subscription_id for row in rows}),
     )
 
 
 @blueprint.get("/_f/deliveries/new")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def new_rows() -> Response:
     """Count the deliveries received since the list was loaded."""
     scope = read_filter()
     news = count_new_rows(scope)
-    return render_region(
+    return render_refreshing_block(
         "deliveries/list.html", "new_rows", version=news, news=news, params=filters.to_params(scope)
     )

@@ -14,46 +14,59 @@ from flask import Response, abort, g, jsonify, make_response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, portal_only, requires
+from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.exchange import (
-    Content,
-    Encoding,
-    headers_to_copy,
-    read_content,
+    BodyEncoding,
+    DisplayedBody,
+    headers_for_manual_resend,
+    prepare_body_for_display,
     read_exchange,
 )
-from fencepost.dashboard.ui.htmx import go, render, render_region
-from fencepost.dashboard.ui.lists import csv_file, csv_lines
-from fencepost.dashboard.ui.names import locate_delivery, one_of, read_attempt_number, shown_node
+from fencepost.dashboard.ui.htmx import (
+    redirect_after_post,
+    render_page_or_fragment,
+    render_refreshing_block,
+)
+from fencepost.dashboard.ui.lists import csv_download, csv_lines
+from fencepost.dashboard.ui.names import (
+    locate_delivery,
+    node_name_to_show,
+    read_attempt_number,
+    read_query_choice,
+)
 from fencepost.dashboard.ui.revealing import (
-    MAX_SHOWN,
-    read_excerpt,
-    read_hint,
-    read_own_payload,
+    MAX_SHOWN_PAYLOAD_BYTES,
+    customer_payload_context,
+    read_failure_hint,
+    read_response_excerpt,
     read_visible_response,
 )
 from fencepost.dashboard.views.deliveries import blueprint
 from fencepost.deliveries import customer_wording, explanation
-from fencepost.deliveries.filters import ActionFilter
+from fencepost.deliveries.filters import AuditLogFilter
 from fencepost.errors import (
     ConflictError,
     InvalidInputError,
     NotFoundError,
 )
-from fencepost.expressions.sandbox import Body
+from fencepost.expressions.sandbox import TransformedBody
 from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes import convert
 from fencepost.store.history import timelines
 from fencepost.store.history.deliveries import get_delivery, read_trail
-from fencepost.store.history.events import Label, get_event, read_labels
-from fencepost.store.history.timelines import ROWS_AT_ONCE, DetailedDelivery, read_detailed
-from fencepost.store.sending.bodies import read_contexts
-from fencepost.store.sending.refused_rows import read_refusals
+from fencepost.store.history.events import ProducerIdentifiers, get_event, read_producer_identifiers
+from fencepost.store.history.timelines import (
+    TRAIL_ROWS_PER_PAGE,
+    DetailedDelivery,
+    read_detailed_delivery,
+)
+from fencepost.store.sending.bodies import read_expression_contexts
+from fencepost.store.sending.refused_rows import read_refusals_of_row
 from fencepost.subscriptions import signing
 
 TABS: Final = {
@@ -63,9 +76,13 @@ TABS: Final = {
     "audit": "Trail",
 }
 PANEL_TABS: Final = {"timeline": "Timeline", "exchange": "Request and response", "trail": "Trail"}
-_SUFFIXES: Final = {"application/json": "json", "text/plain": "txt", "application/xml": "xml"}
+_EXTENSION_BY_MEDIA_TYPE: Final = {
+    "application/json": "json",
+    "text/plain": "txt",
+    "application/xml": "xml",
+}
 
-MAX_INLINE: Final = 8_192  # bytes; a command reads a larger body from a file
+MAX_INLINE_BODY_BYTES: Final = 8_192  # bytes; a command reads a larger body from a file
 _BASE64_KEY_COMMAND: Final = (
     'KEY=hexkey:$(printf %s "${WEBHOOK_SECRET#whsec_}" | openssl base64 -d -A'
     " | od -An -v -tx1 | tr -d ' \\n')"
@@ -94,7 +111,7 @@ class ViewOptions:
             "tab": self.tab, "scale": self.scale, "attempt": self.attempt, "before": self.before,
             "all": 1 if self.all else None, **other,
         }  # fmt: skip
-        defaults = {"tab": "timeline", "scale": _scales()[0]}
+        defaults = {"tab": "timeline", "scale": _timeline_scales()[0]}
         return {
             name: value
             for name, value in given.items()
@@ -105,21 +122,21 @@ class ViewOptions:
 def read_options() -> ViewOptions:
     """Parse the query string. Raises InvalidInputError."""
     return ViewOptions(
-        tab="timeline" if is_portal() else one_of("tab", tuple(TABS)),
-        scale=one_of("scale", _scales()),
-        attempt=_number("attempt"),
-        before=_number("before"),
+        tab="timeline" if is_portal() else read_query_choice("tab", tuple(TABS)),
+        scale=read_query_choice("scale", _timeline_scales()),
+        attempt=_read_int_param("attempt"),
+        before=_read_int_param("before"),
         all=request.args.get("all") == "1",
-        until=_number("until"),
+        until=_read_int_param("until"),
     )
 
 
-def _scales() -> tuple[str, str]:
+def _timeline_scales() -> tuple[str, str]:
     """Return the scales, the default first."""
     return ("compressed", "linear") if is_portal() else ("linear", "compressed")
 
 
-def _number(name: str) -> int | None:
+def _read_int_param(name: str) -> int | None:
     given = request.args.get(name)
     if not given:
         return None
@@ -129,110 +146,116 @@ def _number(name: str) -> int | None:
 
 
 @blueprint.get("/deliveries/<delivery_id>")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def show(delivery_id: str) -> Response:
     """Show one tab of a delivery. The portal has everything on one page."""
-    return _show(locate_delivery(delivery_id), read_options())
+    return _render_page(locate_delivery(delivery_id), read_options())
 
 
-def _show(delivery_id: UUID, view: ViewOptions) -> Response:
-    context = read_page(delivery_id, view)
+def _render_page(delivery_id: UUID, view: ViewOptions) -> Response:
+    context = read_page_context(delivery_id, view)
     if is_portal():
         context |= _read_payload(context["delivery"])
-    return render(f"deliveries/{view.tab}.html", **context)
+    return render_page_or_fragment(f"deliveries/{view.tab}.html", **context)
 
 
 def _read_payload(delivery: Delivery) -> dict[str, Any]:
     event = get_event(connection(), delivery.event_id)
-    context = read_own_payload(event, lambda: ops.payloads.reveal(ctx, delivery.id).payload)
+    context = customer_payload_context(
+        event, lambda: ops.payloads.reveal_delivery_payload(ctx, delivery.id).payload
+    )
     if _is_transformed(delivery.id):
         context["is_transformed"] = True
         with suppress(ConflictError, NotFoundError):
-            body = ops.payloads.reveal_body(ctx, delivery.id)
-            if len(body.data) <= MAX_SHOWN:
-                context |= _show_body(body)
+            body = ops.payloads.reveal_transformed_body(ctx, delivery.id)
+            if len(body.data) <= MAX_SHOWN_PAYLOAD_BYTES:
+                context |= _body_context(body)
     return context
 
 
 def _is_transformed(delivery_id: UUID) -> bool:
-    contexts = read_contexts(connection(), [delivery_id])
+    contexts = read_expression_contexts(connection(), [delivery_id])
     return any(each.sealed is not None for each in contexts.values())
 
 
-def _show_body(body: Body) -> dict[str, Any]:
-    content = read_content(body.data, Encoding(body.content_type))
+def _body_context(body: TransformedBody) -> dict[str, Any]:
+    content = prepare_body_for_display(body.data, BodyEncoding(body.content_type))
     return {"body": content, "body_type": body.content_type}
 
 
 @blueprint.get("/deliveries/<delivery_id>/payload")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def download(delivery_id: str) -> Response:
     """Download the payload in the portal, where viewers may read it. Operators use ``reveal``."""
     if not is_portal():
         abort(404)
-    return _download(locate_delivery(delivery_id), is_body=request.args.get("as") == "body")
+    return _download_payload_or_body(
+        locate_delivery(delivery_id), is_body=request.args.get("as") == "body"
+    )
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/timeline")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def timeline_region(delivery_id: str) -> Response:
     """Refresh the timeline."""
-    return _region(delivery_id, "deliveries/timeline.html", "timeline")
+    return _load_and_render_region(delivery_id, "deliveries/timeline.html", "timeline")
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/answer")
-@requires("viewer")
+@requires_role("viewer")
 @portal_only
 def answer_part(delivery_id: str) -> Response:
     """Show a delivery's last response and its payload inside the event log."""
     id_ = locate_delivery(delivery_id)  # call this first: it may switch the request's node
-    story = read_detailed(connection(), id_, limit=ROWS_AT_ONCE)
+    story = read_detailed_delivery(connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
     delivery = story.delivery
     context = _read_attempt(story, delivery.attempt_count) if delivery.attempt_count else {}
-    return render(
+    return render_page_or_fragment(
         "events/_answer.html",
         story=story,
         delivery=delivery,
         actions=_available_actions(story),
-        **context | _read_payload(delivery) | {"causes": _read_causes(story)},
+        **context | _read_payload(delivery) | {"causes": _troubleshooting_hints(story)},
     )
 
 
-def _read_causes(story: DetailedDelivery) -> Sequence[str]:
+def _troubleshooting_hints(story: DetailedDelivery) -> Sequence[str]:
     """Return troubleshooting hints for a customer, with a redirect's target if it is known."""
     delivery = story.delivery
     causes = story.explanation.causes
     if delivery.last_error != ErrorClass.REDIRECT:
         return causes
-    general = customer_wording.hint(delivery.last_status, delivery.last_error)
-    return [read_hint(delivery) if cause == general else cause for cause in causes]
+    general = customer_wording.suggest_fix(delivery.last_status, delivery.last_error)
+    return [read_failure_hint(delivery) if cause == general else cause for cause in causes]
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/head")
-@requires("viewer")
+@requires_role("viewer")
 def head_region(delivery_id: str) -> Response:
     """Refresh the summary above the other tabs."""
-    return _region(delivery_id, "deliveries/_tab.html", "head")
+    return _load_and_render_region(delivery_id, "deliveries/_tab.html", "head")
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/panel")
-@requires("viewer")
+@requires_role("viewer")
 def panel(delivery_id: str) -> Response:
     """Show or refresh a delivery beside its list."""
-    tab = one_of("tab", tuple(PANEL_TABS))
-    context = read_page(locate_delivery(delivery_id), ViewOptions(until=_number("until")))
+    tab = read_query_choice("tab", tuple(PANEL_TABS))
+    context = read_page_context(
+        locate_delivery(delivery_id), ViewOptions(until=_read_int_param("until"))
+    )
     if tab == "exchange" and (last := context["delivery"].attempt_count):
         context |= _read_attempt(context["story"], last)
     context |= {"tab": tab, "panel_tabs": PANEL_TABS}
     return _render_region("deliveries/_panel.html", "panel", context)
 
 
-def _region(delivery_id: str, template: str, block: str) -> Response:
+def _load_and_render_region(delivery_id: str, template: str, block: str) -> Response:
     view = replace(read_options(), tab=block) if block in TABS else read_options()
-    return _render_region(template, block, read_page(locate_delivery(delivery_id), view))
+    return _render_region(template, block, read_page_context(locate_delivery(delivery_id), view))
 
 
 def _render_region(template: str, block: str, context: dict[str, Any]) -> Response:
@@ -241,48 +264,52 @@ def _render_region(template: str, block: str, context: dict[str, Any]) -> Respon
     version = (
         story.delivery.seq, len(story.timeline.fenced), story.explanation, context["obstacle"],
         context["refusals"], request.query_string, g.actor, context["node"],
-        view.until is not None and _milliseconds(story.about.now) >= view.until,
+        view.until is not None and _to_epoch_ms(story.about.now) >= view.until,
     )  # fmt: skip
-    return render_region(template, block, version=version, **context)
+    return render_refreshing_block(template, block, version=version, **context)
 
 
 @blueprint.get("/deliveries/<delivery_id>/timeline.json")
-@requires("viewer")
+@requires_role("viewer")
 def as_json(delivery_id: str) -> Response:
     """Return the timeline in the API's format to a logged-in browser."""
     id_ = locate_delivery(delivery_id)
-    story = read_detailed(connection(), id_)
+    story = read_detailed_delivery(connection(), id_)
     return jsonify(convert.timeline_json(story.timeline, story.explanation))
 
 
 @blueprint.get("/deliveries/<delivery_id>/trail.csv")
-@requires("viewer")
+@requires_role("viewer")
 def as_csv(delivery_id: str) -> Response:
     """Export the trail as CSV."""
     id_ = locate_delivery(delivery_id)
     conn = connection()
     delivery = get_delivery(conn, id_)
-    rows = [convert.row_json(row) for row in read_trail(conn, delivery.id)]
-    lines = [{**row, "detail": waterfall.as_json(row["detail"])}.values() for row in rows]
-    return csv_file([csv_lines([*rows[:1], *lines])], name=f"delivery-{delivery.id}")
+    rows = [convert.trail_row_json(row) for row in read_trail(conn, delivery.id)]
+    lines = [
+        {**row, "detail": waterfall.format_detail_json(row["detail"])}.values() for row in rows
+    ]
+    return csv_download([csv_lines([*rows[:1], *lines])], name=f"delivery-{delivery.id}")
 
 
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def attempt(delivery_id: str, number: str) -> Response:
     """Show one attempt's request, response and timings."""
     which = read_attempt_number(number)
     id_ = locate_delivery(delivery_id)
     if is_portal():
-        return _show(id_, replace(read_options(), attempt=which))
-    context = read_page(id_, ViewOptions(tab="attempts"))
-    return render("deliveries/attempt.html", **_read_attempt(context["story"], which), **context)
+        return _render_page(id_, replace(read_options(), attempt=which))
+    context = read_page_context(id_, ViewOptions(tab="attempts"))
+    return render_page_or_fragment(
+        "deliveries/attempt.html", **_read_attempt(context["story"], which), **context
+    )
 
 
 def _read_attempt(story: DetailedDelivery, which: int) -> dict[str, Any]:
     conn = connection()
-    rows = timelines.read_attempt(conn, story.delivery.id, which)
+    rows = timelines.read_attempt_rows(conn, story.delivery.id, which)
     answer, fault = read_visible_response(story.delivery.id, which)
     exchange = read_exchange(
         rows,
@@ -292,32 +319,38 @@ def _read_attempt(story: DetailedDelivery, which: int) -> dict[str, Any]:
         subscription=story.about.subscription,
         response=answer,
     )
-    then = explanation.describe(exchange.after, before=exchange.outcome) if exchange.after else ""
+    then = (
+        explanation.describe_trail_row(exchange.after, before=exchange.outcome)
+        if exchange.after
+        else ""
+    )
     return {"exchange": exchange, "fault": fault, "then": then}
 
 
-def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
+def read_page_context(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
     """Load the template context for the summary and the selected tab."""
     conn = connection()
-    story = read_detailed(conn, delivery_id, before=view.before, limit=ROWS_AT_ONCE)
+    story = read_detailed_delivery(conn, delivery_id, before=view.before, limit=TRAIL_ROWS_PER_PAGE)
     delivery, about = story.delivery, story.about
     obstacle = explanation.why_not_sendable(about)
     shows_excerpt = delivery.last_error and not is_portal()
     context: dict[str, Any] = {
         "view": view,
-        "node": shown_node(),
+        "node": node_name_to_show(),
         "story": story,
         "delivery": delivery,
         "subscription": about.subscription,
         "timeline": story.timeline,
         "obstacle": obstacle,
-        "refusals": read_refusals(conn, delivery.id),
-        "is_held": explanation.is_held(delivery, about),
-        "words": read_excerpt(delivery.id, delivery.attempt_count) if shows_excerpt else None,
+        "refusals": read_refusals_of_row(conn, delivery.id),
+        "is_held": explanation.is_held_by_pause(delivery, about),
+        "words": read_response_excerpt(delivery.id, delivery.attempt_count)
+        if shows_excerpt
+        else None,
         "actions": _available_actions(story),
-        "causes": _read_causes(story) if is_portal() else (),
+        "causes": _troubleshooting_hints(story) if is_portal() else (),
         "tabs": TABS,
-        "label": None if is_portal() else _read_label(delivery.event_id),
+        "label": None if is_portal() else _read_event_label(delivery.event_id),
         "link": url_for(
             "deliveries.show", delivery_id=delivery.id, _external=True, **view.params()
         ),
@@ -326,18 +359,18 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
         case "timeline":
             context |= _read_timeline_tab(story, view)
         case "attempts":
-            stages = waterfall.stages(story.timeline)
+            stages = waterfall.split_into_stages(story.timeline)
             context["sent"] = [
                 waterfall.sending(story.timeline, one) for one in stages if one.was_sent
             ]
         case "payload":
             context["event"] = get_event(conn, delivery.event_id)
             context["is_transformed"] = _is_transformed(delivery.id)
-            context["by_api"] = replay_through_api(request.url_root.rstrip("/"), delivery.id)
+            context["by_api"] = replay_api_command(request.url_root.rstrip("/"), delivery.id)
         case _:
-            context["lines"] = list(waterfall.lines(story.timeline))
-            context["as_json"] = waterfall.as_json
-            logged = ops.audit.list_logged(ctx, ActionFilter(target=str(delivery.id)))
+            context["lines"] = list(waterfall.trail_lines(story.timeline))
+            context["as_json"] = waterfall.format_detail_json
+            logged = ops.audit.list_audit_entries(ctx, AuditLogFilter(target=str(delivery.id)))
             context["acts"] = [each.row for each in logged.rows]
     return context
 
@@ -345,42 +378,44 @@ def read_page(delivery_id: UUID, view: ViewOptions) -> dict[str, Any]:
 def _read_timeline_tab(story: DetailedDelivery, view: ViewOptions) -> dict[str, Any]:
     """Draw the waterfall. The portal draws all attempts, with one attempt's details below."""
     timeline = story.timeline
-    drawn = waterfall.draw(
+    drawn = waterfall.lay_out_waterfall(
         timeline,
         is_compressed=view.scale == "compressed",
         attempt=None if is_portal() else view.attempt,
         is_whole=view.all,
     )
-    until = None if drawn.room_ms is None else _milliseconds(story.about.now) + drawn.room_ms
+    until = None if drawn.room_ms is None else _to_epoch_ms(story.about.now) + drawn.room_ms
     context: dict[str, Any] = {
         "fall": drawn,
         "until": until,
-        "shares": waterfall.shares(timeline),
-        "lines": list(waterfall.lines(timeline)),
-        "text": explanation.as_text(timeline.rows, timeline.fenced),
+        "shares": waterfall.time_per_segment_kind(timeline),
+        "lines": list(waterfall.trail_lines(timeline)),
+        "text": explanation.format_trail(timeline.rows, timeline.fenced),
     }
     if is_portal() and (number := view.attempt or story.delivery.attempt_count):
         context |= _read_attempt(story, number)
     return context
 
 
-def _read_label(event_id: UUID) -> Label:
-    return read_labels(connection(), ctx.keyring, [event_id]).get(event_id, Label())
+def _read_event_label(event_id: UUID) -> ProducerIdentifiers:
+    return read_producer_identifiers(connection(), ctx.keyring, [event_id]).get(
+        event_id, ProducerIdentifiers()
+    )
 
 
-def _milliseconds(moment: datetime) -> int:
+def _to_epoch_ms(moment: datetime) -> int:
     return int(moment.timestamp() * 1000)
 
 
 # Shell commands to copy. They never contain secrets.
 
 
-def quote(text: str) -> str:
+def shell_quote(text: str) -> str:
     """Quote text for a POSIX shell."""
     return "'" + text.replace("'", "'\\''") + "'"
 
 
-def send_by_hand(
+def manual_send_commands(
     *,
     url: str,
     signature: signing.Signature,
@@ -396,7 +431,7 @@ def send_by_hand(
     The user fills in the masked parts of ``url`` and ``headers``. If ``body`` is None or too
     large, the commands read it from ``file_name``. ``headers`` must not include the timestamp.
     """
-    is_inline = body is not None and len(body.encode()) <= MAX_INLINE
+    is_inline = body is not None and len(body.encode()) <= MAX_INLINE_BODY_BYTES
     masked = "  # fill in the masked parts" if "***" in url else ""
     body_out = 'printf %s "$BODY"' if is_inline else 'cat "$BODY"'
     lines = [
@@ -404,17 +439,17 @@ def send_by_hand(
         if signature.scheme == "ed25519"
         else "# export WEBHOOK_SECRET=… first: it is not shown here",
         *["# fill in the masked headers"] * any("***" in value for _, value in headers),
-        f"URL={quote(url)}{masked}",
-        f"BODY={quote(body or '' if is_inline else file_name)}",
-        f"ID={quote(message_id)}; TS=$(date +%s)",
+        f"URL={shell_quote(url)}{masked}",
+        f"BODY={shell_quote(body or '' if is_inline else file_name)}",
+        f"ID={shell_quote(message_id)}; TS=$(date +%s)",
     ]
     commands, signed = _signing_commands(signature, body_out)
     lines += commands
     lines.append(f'{body_out} | curl -sS -i -X {method} "$URL" \\')
-    lines += [f"  -H {quote(f'{name}: {value}')} \\" for name, value in headers]
+    lines += [f"  -H {shell_quote(f'{name}: {value}')} \\" for name, value in headers]
     lines += [
         '  -H "webhook-id: $ID" -H "webhook-timestamp: $TS" \\',
-        *(f'  -H {quote(name + ": ")}"{value}" \\' for name, value in signed.items()),
+        *(f'  -H {shell_quote(name + ": ")}"{value}" \\' for name, value in signed.items()),
         *["  --cert client-certificate.pem --key client-key.pem \\"] * has_certificate,
         "  --data-binary @-",
     ]
@@ -444,7 +479,7 @@ def _signing_commands(
         return [_BASE64_KEY_COMMAND, f'SIGNATURE="{standard}"'], headers
     before = re.sub(r'["$]', r"\\\g<0>", signature.before_body("\0")).replace("\0", time)
     value = mac(before, signature.encoding, signature.algorithm)
-    prefix = quote(signature.prefix) if signature.is_single else '"t=$TS,v1="'
+    prefix = shell_quote(signature.prefix) if signature.is_single else '"t=$TS,v1="'
     lines = [_TEXT_KEY_COMMAND, f'SIGNATURE={prefix}"{value}"']
     if signature.with_standard:
         lines += [
@@ -455,10 +490,10 @@ def _signing_commands(
     return lines, headers
 
 
-def replay_through_api(base_url: str, delivery_id: object) -> str:
+def replay_api_command(base_url: str, delivery_id: object) -> str:
     """Return the command that replays a delivery."""
     return (
-        f"curl -sS -X POST {quote(f'{base_url}/api/v1/deliveries/{delivery_id}/replay')} \\\n"
+        f"curl -sS -X POST {shell_quote(f'{base_url}/api/v1/deliveries/{delivery_id}/replay')} \\\n"
         '  -H "Authorization: Bearer $FENCEPOST_TOKEN" -H "Content-Type: application/json" \\\n'
         '  --data \'{"reason": ""}\''
     )
@@ -468,84 +503,94 @@ def replay_through_api(base_url: str, delivery_id: object) -> str:
 
 
 @blueprint.get("/deliveries/<delivery_id>/confirm/<name>")
-@requires("operator")
-@in_portal
+@requires_role("operator")
+@also_in_portal
 def confirm(delivery_id: str, name: str) -> Response:
     """Ask for confirmation of an action."""
-    return _confirmation(locate_delivery(delivery_id), name)
+    return _render_confirmation(locate_delivery(delivery_id), name)
 
 
 @blueprint.post("/deliveries/<delivery_id>/<any(replay, discard):name>")
-@requires("operator")
-@in_portal
+@requires_role("operator")
+@also_in_portal
 def act(delivery_id: str, name: str) -> BaseResponse:
     """Replay or discard a delivery."""
     id_ = locate_delivery(delivery_id)
     if is_portal() and (name != "replay" or get_delivery(connection(), id_).discarded_at):
-        return _confirmation(id_, name, status=409)
+        return _render_confirmation(id_, name, status=409)
     do = ops.deliveries.replay if name == "replay" else ops.deliveries.discard
     try:
         do(ctx, id_, reason=request.form.get("reason"))
     except InvalidInputError as error:
-        return _confirmation(id_, name, faults={error.field: str(error)}, status=422)
+        return _render_confirmation(id_, name, faults={error.field: str(error)}, status=422)
     except ConflictError:
         if not is_portal():
             raise
-        if explanation.why_not_sendable(read_detailed(connection(), id_, limit=1).about):
-            return _confirmation(id_, name, status=409)
+        if explanation.why_not_sendable(read_detailed_delivery(connection(), id_, limit=1).about):
+            return _render_confirmation(id_, name, status=409)
         # The delivery is already being sent, as after a double click. Its page shows that.
-    return go(url_for("deliveries.show", delivery_id=id_))
+    return redirect_after_post(url_for("deliveries.show", delivery_id=id_))
 
 
 @blueprint.post("/deliveries/<delivery_id>/payload/reveal")
-@requires("operator")
+@requires_role("operator")
 def reveal(delivery_id: str) -> Response:
     """Show or download the payload and any transformed body, after recording the access."""
     id_ = locate_delivery(delivery_id)
     try:
         if request.form.get("as") in {"file", "body"}:
-            return _download(id_, is_body=request.form["as"] == "body")
-        revealed = ops.payloads.reveal(ctx, id_)
-        body = ops.payloads.reveal_body(ctx, id_) if _is_transformed(id_) else None
+            return _download_payload_or_body(id_, is_body=request.form["as"] == "body")
+        revealed = ops.payloads.reveal_delivery_payload(ctx, id_)
+        body = ops.payloads.reveal_transformed_body(ctx, id_) if _is_transformed(id_) else None
     except ConflictError as error:
-        context = read_page(id_, ViewOptions(tab="payload"))
-        return render("deliveries/payload.html", status=409, fault=str(error), **context)
-    context = read_page(id_, ViewOptions(tab="payload"))
+        context = read_page_context(id_, ViewOptions(tab="payload"))
+        return render_page_or_fragment(
+            "deliveries/payload.html", status=409, fault=str(error), **context
+        )
+    context = read_page_context(id_, ViewOptions(tab="payload"))
     content_type = revealed.event.content_type
-    context["content"] = sent = read_content(revealed.payload, Encoding(content_type))
+    context["content"] = sent = prepare_body_for_display(
+        revealed.payload, BodyEncoding(content_type)
+    )
     file_name = _file_name(f"event-{revealed.event.id}", content_type)
     if body is not None:
-        context |= _show_body(body)
+        context |= _body_context(body)
         sent = context["body"]
         content_type = body.content_type
         file_name = _file_name(f"body-{id_}", content_type)
-    command = _command(context["story"], sent, content_type, file_name, revealed.event.tenant)
-    return render("deliveries/payload.html", command=command, **context)
+    command = _manual_send_script(
+        context["story"], sent, content_type, file_name, revealed.event.tenant
+    )
+    return render_page_or_fragment("deliveries/payload.html", command=command, **context)
 
 
-def _command(
-    story: DetailedDelivery, content: Content, content_type: str, file_name: str, tenant: str | None
+def _manual_send_script(
+    story: DetailedDelivery,
+    content: DisplayedBody,
+    content_type: str,
+    file_name: str,
+    tenant: str | None,
 ) -> str:
     subscription = story.about.subscription
-    return send_by_hand(
+    return manual_send_commands(
         url=subscription.endpoint_masked,
         signature=subscription.signature,
         message_id=str(story.delivery.event_id),
         method=subscription.http_method,
-        headers=headers_to_copy(story.delivery, subscription, content_type, tenant),
-        body=content.text if content.fits_a_command else None,
+        headers=headers_for_manual_resend(story.delivery, subscription, content_type, tenant),
+        body=content.text if content.can_paste_into_shell else None,
         file_name=file_name,
         has_certificate=subscription.certificate_expires_at is not None,
     )
 
 
-def _download(delivery_id: UUID, *, is_body: bool) -> Response:
+def _download_payload_or_body(delivery_id: UUID, *, is_body: bool) -> Response:
     if is_body:
-        body = ops.payloads.reveal_body(ctx, delivery_id)
+        body = ops.payloads.reveal_transformed_body(ctx, delivery_id)
         data = body.data
         name = _file_name(f"body-{delivery_id}", body.content_type)
     else:
-        revealed = ops.payloads.reveal(ctx, delivery_id)
+        revealed = ops.payloads.reveal_delivery_payload(ctx, delivery_id)
         event = revealed.event
         data = revealed.payload
         name = _file_name(f"event-{event.id}", event.content_type)
@@ -557,28 +602,28 @@ def _download(delivery_id: UUID, *, is_body: bool) -> Response:
 
 def _file_name(stem: str, content_type: str) -> str:
     media_type = content_type.partition(";")[0].strip().lower()
-    return f"{stem}.{_SUFFIXES.get(media_type, 'bin')}"
+    return f"{stem}.{_EXTENSION_BY_MEDIA_TYPE.get(media_type, 'bin')}"
 
 
 def _available_actions(story: DetailedDelivery) -> list[actions.Action]:
-    possible = actions.of_delivery(
+    possible = actions.actions_for_delivery(
         story.delivery.current_state,
         is_discarded=story.delivery.discarded_at is not None,
         is_sendable=explanation.why_not_sendable(story.about) is None,
     )
-    return [each for each in possible if _is_offered(each.name)]
+    return [each for each in possible if _is_action_offered(each.name)]
 
 
-def _is_offered(name: str) -> bool:
+def _is_action_offered(name: str) -> bool:
     return name == "replay" or (name == "discard" and not is_portal())
 
 
-def _confirmation(
+def _render_confirmation(
     delivery_id: UUID, name: str, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
-    if not _is_offered(name):
+    if not _is_action_offered(name):
         abort(404)
-    told = read_detailed(connection(), delivery_id, limit=1)
+    told = read_detailed_delivery(connection(), delivery_id, limit=1)
     context: dict[str, Any] = {
         "delivery": told.delivery,
         "action": next((one for one in _available_actions(told) if one.name == name), None),
@@ -589,4 +634,4 @@ def _confirmation(
         "faults": faults,
         "reason": request.form.get("reason", ""),
     }
-    return render("deliveries/confirm.html", status=status, **context)
+    return render_page_or_fragment("deliveries/confirm.html", status=status, **context)

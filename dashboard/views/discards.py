@@ -10,9 +10,9 @@ from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.ui import bulk_pages
-from fencepost.dashboard.ui.htmx import render, render_region
+from fencepost.dashboard.ui.htmx import render_page_or_fragment, render_refreshing_block
 from fencepost.models import Discard
 from fencepost.store.sending import bulk
 
@@ -20,59 +20,63 @@ blueprint = Blueprint("discards", __name__)
 
 
 @blueprint.post("/discards")
-@requires("operator")
+@requires_role("operator")
 def draft() -> BaseResponse:
     """Create a draft and ask for confirmation."""
     return bulk_pages.draft(ops.bulk.draft_discard)
 
 
 @blueprint.get("/discards/<discard_id>")
-@requires("viewer")
+@requires_role("viewer")
 def show(discard_id: str) -> Response:
     """Show a draft's confirmation form, or a discard's progress."""
-    return _show(bulk_pages.find(Discard, discard_id))
+    return _render_discard(bulk_pages.find_bulk_action(Discard, discard_id))
 
 
 @blueprint.get("/_f/discards/<discard_id>/progress")
-@requires("viewer")
+@requires_role("viewer")
 def progress(discard_id: str) -> Response:
     """Refresh the progress."""
-    discard = bulk_pages.find(Discard, discard_id)
-    return render_region("discards/show.html", "progress", version=discard, **_context(discard))
+    discard = bulk_pages.find_bulk_action(Discard, discard_id)
+    return render_refreshing_block(
+        "discards/show.html", "progress", version=discard, **_template_context(discard)
+    )
 
 
 @blueprint.post("/discards/<discard_id>/start")
-@requires("operator")
+@requires_role("operator")
 def start(discard_id: str) -> BaseResponse:
     """Start a drafted discard."""
-    return bulk_pages.start(Discard, discard_id, _begin, _show)
+    return bulk_pages.start(Discard, discard_id, _start_discard, _render_discard)
 
 
 @blueprint.get("/discards/<discard_id>/confirm/cancel")
-@requires("operator")
+@requires_role("operator")
 def confirm_cancel(discard_id: str) -> Response:
     """Ask for confirmation before cancelling."""
     return bulk_pages.confirm_cancel(Discard, discard_id)
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
-@requires("operator")
+@requires_role("operator")
 def cancel(discard_id: str) -> BaseResponse:
     """Cancel a discard. Deliveries that it already discarded are not restored."""
-    return bulk_pages.move(Discard, discard_id, "cancel")
+    return bulk_pages.pause_resume_or_cancel(Discard, discard_id, "cancel")
 
 
-def _begin(discard: Discard, conn: Connection[Any], **given: Any) -> Discard:  # noqa: ANN401
+def _start_discard(discard: Discard, conn: Connection[Any], **given: Any) -> Discard:  # noqa: ANN401
     started: Discard = bulk.start(conn, Discard, discard.id, **given)
     return started
 
 
-def _show(
+def _render_discard(
     discard: Discard, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
     if discard.state != "DRAFT":
-        return render("discards/show.html", status=status, **_context(discard))
-    return bulk_pages.ask(
+        return render_page_or_fragment(
+            "discards/show.html", status=status, **_template_context(discard)
+        )
+    return bulk_pages.render_confirmation_form(
         discard,
         faults=faults,
         status=status,
@@ -81,5 +85,5 @@ def _show(
     )
 
 
-def _context(discard: Discard) -> Mapping[str, object]:
+def _template_context(discard: Discard) -> Mapping[str, object]:
     return {"discard": discard, "scope_in_words": bulk_pages.scope_in_words(discard)}

@@ -12,39 +12,48 @@ from flask import Blueprint, Response, g, request, url_for
 from sqlalchemy import select
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Event, Subscription, db
 from fencepost.dashboard.ui import filters
-from fencepost.dashboard.ui.dead_groups import Outlook, read_shown, to_sections
-from fencepost.dashboard.ui.filters import chips, dead_letters, pinned_url, read_filter
-from fencepost.dashboard.ui.htmx import render_list, render_region, shared
+from fencepost.dashboard.ui.dead_groups import (
+    ReplayableByHealth,
+    arrange_groups_by_cause,
+    read_displayed_hashes,
+)
+from fencepost.dashboard.ui.filters import (
+    active_filter_chips,
+    narrow_to_dead_letters,
+    read_filter,
+    url_with_absolute_times,
+)
+from fencepost.dashboard.ui.htmx import render_list, render_refreshing_block, shared
 from fencepost.dashboard.ui.lists import as_csv, count_new_rows, read_listing
-from fencepost.dashboard.ui.names import names_of
+from fencepost.dashboard.ui.names import subscription_names
 from fencepost.dashboard.ui.rows import Rows
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
-from fencepost.models import COUNT_CAP, Delivery, Discard
-from fencepost.stats.figures import Window
+from fencepost.models import MAX_ROWS_COUNTED, Delivery, Discard
+from fencepost.stats.figures import TimeWindow
 from fencepost.store.each_node import latest
-from fencepost.store.lists import read_clock
-from fencepost.store.statistics.backlog import read_last_entry
-from fencepost.store.statistics.figures import COUNTERS, read_figures
+from fencepost.store.lists import read_database_time
+from fencepost.store.statistics.backlog import read_last_dlq_entry_time
+from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures
 
 blueprint = Blueprint("dlq", __name__)
 
 _FLAT_LIST_PARAMS: Final = {"group": "none"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
-_MAX_RUNNING: Final = 20
+_MAX_RUNNING_DISCARDS_SHOWN: Final = 20
 HOUR: Final = timedelta(hours=1)
 WEEK: Final = timedelta(days=7)
 
 
 @blueprint.get("/dlq")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """Show the dead letters that have not been discarded."""
     # Pagination parameters imply the flat list.
@@ -52,95 +61,99 @@ def index() -> Response:
     group = request.args.get("group") or ("none" if is_paged else "signature")
     if group not in {"signature", "none"}:
         raise InvalidInputError("group", "group is one of signature, none")
-    return _list() if group == "none" else _groups()
+    return _render_flat_list() if group == "none" else _render_groups()
 
 
-def _list() -> Response:
+def _render_flat_list() -> Response:
     listing = read_listing(connection(), "dlq.index", is_dlq=True, kept=_FLAT_LIST_PARAMS)
     return render_list(
         "dlq/list.html",
         url=listing.url,
         listing=listing,
-        obstacles=obstacles(listing.rows),
-        drawn=Rows.of(listing.rows, ops.deliveries.nodes_for(ctx, listing.scope)),
-        past=None if listing.rows else read_past(),
+        obstacles=replay_obstacles(listing.rows),
+        drawn=Rows.of(listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)),
+        past=None if listing.rows else read_recent_history(),
         params=listing.params,
         kept=_FLAT_LIST_PARAMS,
-        **_frame(listing.params),
+        **_shared_context(listing.params),
         pinned_url=listing.pinned_url,
     )
 
 
-def _groups() -> Response:
+def _render_groups() -> Response:
     conn = connection()
-    chosen = _chosen()
+    chosen = _read_list_filter()
     params = chosen.to_params()
     query: dict[str, Any] = dict(params)
-    context = _grouped(chosen)
+    context = _groups_context(chosen)
     return render_list(
         "dlq/groups.html",
         url=url_for("dlq.index", **query),
         **context,
-        **_frame(params),
-        pinned_url=pinned_url(conn, "dlq.index", chosen, {}),
+        **_shared_context(params),
+        pinned_url=url_with_absolute_times(conn, "dlq.index", chosen, {}),
     )
 
 
-def _grouped(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
+def _groups_context(chosen: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
     """Load the groups, keeping the order of those in ``before``."""
     params = chosen.to_params()
     grouped, causes = ops.dead_letters.read_groups_and_causes(ctx, chosen)
-    healths = ops.health.of_subscriptions(ctx, {row.subscription_id for row in grouped.rows})
+    healths = ops.health.read_subscription_health(
+        ctx, {row.subscription_id for row in grouped.rows}
+    )
     return {
         "causes": causes,
         "healths": {id_: each.health for id_, each in healths.items()},
-        "outlook": Outlook.of(grouped, healths),
+        "outlook": ReplayableByHealth.of(grouped, healths),
         "chosen": chosen,
-        "dead": dead_letters(chosen),
+        "dead": narrow_to_dead_letters(chosen),
         "retrying": replace(chosen, state=(State.RETRIED,)),
         "grouped": grouped,
-        "sections": to_sections(grouped, causes.rows, dead_letters(chosen), before=before),
-        "scope": dead_letters(chosen).to_params(),
-        "chips": chips("dlq.index", params, names_of(set(chosen.sub)), {}),
-        "past": None if grouped.rows else read_past(),
+        "sections": arrange_groups_by_cause(
+            grouped, causes.rows, narrow_to_dead_letters(chosen), before=before
+        ),
+        "scope": narrow_to_dead_letters(chosen).to_params(),
+        "chips": active_filter_chips("dlq.index", params, subscription_names(set(chosen.sub)), {}),
+        "past": None if grouped.rows else read_recent_history(),
         "params": params,
         "kept": {},
     }
 
 
-def _frame(params: Mapping[str, list[str]]) -> dict[str, Any]:
+def _shared_context(params: Mapping[str, list[str]]) -> dict[str, Any]:
     """Return the context that both views share."""
     return {
         "totals": read_totals(),
-        "running": ops.bulk.list_running(ctx, Discard, _MAX_RUNNING),
+        "running": ops.bulk.list_running_actions(ctx, Discard, _MAX_RUNNING_DISCARDS_SHOWN),
         "form": filters.FilterForm(params),
     }
 
 
 @blueprint.get("/dlq/export.csv")
-@requires("viewer")
+@requires_role("viewer")
 def export() -> Response:
     """Export the matching dead letters as CSV."""
-    return as_csv(dead_letters(_chosen()), name="dead-letters")
+    return as_csv(narrow_to_dead_letters(_read_list_filter()), name="dead-letters")
 
 
 @blueprint.get("/_f/dlq/totals")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def totals() -> Response:
     """Refresh the totals in the heading."""
     counts = read_totals()
-    return render_region("dlq/_page.html", "totals", version=counts, totals=counts)
+    return render_refreshing_block("dlq/_page.html", "totals", version=counts, totals=counts)
 
 
 @blueprint.get("/_f/dlq/groups")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def groups() -> Response:
     """Refresh the groups without reordering the visible ones."""
-    before = read_shown()
-    context = _grouped(_chosen(), before)
-    return render_region(
+    before = read_displayed_hashes()
+    context = _groups_context(_read_list_filter(), before)
+    return render_refreshing_block(
         "dlq/groups.html",
         "groups",
         version=(context["grouped"], context["causes"], context["healths"], before),
@@ -149,15 +162,17 @@ def groups() -> Response:
 
 
 @blueprint.get("/_f/dlq/new")
-@requires("viewer")
+@requires_role("viewer")
 def new_rows() -> Response:
     """Count the dead letters added since the list was loaded."""
-    news = count_new_rows(dead_letters(_chosen()))
-    params = {**_chosen().to_params(), **_FLAT_LIST_PARAMS}
-    return render_region("dlq/list.html", "new_rows", version=news, news=news, params=params)
+    news = count_new_rows(narrow_to_dead_letters(_read_list_filter()))
+    params = {**_read_list_filter().to_params(), **_FLAT_LIST_PARAMS}
+    return render_refreshing_block(
+        "dlq/list.html", "new_rows", version=news, news=news, params=params
+    )
 
 
-def _chosen() -> DeliveryFilter:
+def _read_list_filter() -> DeliveryFilter:
     """Parse the filter, ignoring the conditions that this page imposes."""
     return replace(read_filter(), state=(), discarded=None)
 
@@ -166,7 +181,7 @@ def _chosen() -> DeliveryFilter:
 class Totals:
     """The size of the DLQ."""
 
-    count: int  # exact up to COUNT_CAP
+    count: int  # exact up to MAX_ROWS_COUNTED
     as_of: datetime | None  # set if the count is from an earlier time
     latest: int  # dead letters added in the last hour
 
@@ -175,50 +190,60 @@ class Totals:
         """The count, qualified if it is not exact."""
         if self.as_of is not None:
             return f"about {self.count:,}"
-        return f"more than {COUNT_CAP:,}" if self.count > COUNT_CAP else f"{self.count:,}"
+        return (
+            f"more than {MAX_ROWS_COUNTED:,}"
+            if self.count > MAX_ROWS_COUNTED
+            else f"{self.count:,}"
+        )
 
 
 def read_totals() -> Totals:
     """Count all dead letters, regardless of the filter."""
-    size, as_of = ops.dead_letters.count_dead(ctx)
-    recent = dead_letters(DeliveryFilter(since=HOUR))
+    size, as_of = ops.dead_letters.count_dead_letters(ctx)
+    recent = narrow_to_dead_letters(DeliveryFilter(since=HOUR))
     return Totals(size, as_of, ops.dead_letters.count(ctx, recent) if size else 0)
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class RecentHistory:
     """Recent history, shown when the DLQ is empty."""
 
     last_at: datetime | None  # when a delivery last entered the DLQ, if known
     replayed: int  # in the last seven days
 
 
-def read_past() -> Past:
+def read_recent_history() -> RecentHistory:
     """Load the DLQ's recent history from the statistics."""
     pasts = fleet.each(_read_node_history)
-    return Past(latest(each.last_at for each in pasts), sum(each.replayed for each in pasts))
+    return RecentHistory(
+        latest(each.last_at for each in pasts), sum(each.replayed for each in pasts)
+    )
 
 
-def _read_node_history() -> Past:
+def _read_node_history() -> RecentHistory:
     conn = connection()
-    now = read_clock(conn)
-    week = read_figures(conn, Window(now - WEEK, now), of=COUNTERS, tenant=g.actor.tenant)
-    return Past(read_last_entry(conn, tenant=g.actor.tenant), week.replayed)
+    now = read_database_time(conn)
+    week = read_figures(conn, TimeWindow(now - WEEK, now), of=COUNTERS_ONLY, tenant=g.actor.tenant)
+    return RecentHistory(read_last_dlq_entry_time(conn, tenant=g.actor.tenant), week.replayed)
 
 
-def obstacles(rows: Collection[Delivery]) -> Mapping[UUID, str]:
+def replay_obstacles(rows: Collection[Delivery]) -> Mapping[UUID, str]:
     """Return the reason for each delivery that cannot be replayed."""
-    removed = _ids(Subscription, {row.subscription_id for row in rows}, Subscription.removed_at)
+    removed = _ids_with_timestamp_set(
+        Subscription, {row.subscription_id for row in rows}, Subscription.removed_at
+    )
     events = {row.event_id for row in rows}
     erased = {
-        id_ for ids in fleet.each(lambda: _ids(Event, events, Event.erased_at)) for id_ in ids
+        id_
+        for ids in fleet.each(lambda: _ids_with_timestamp_set(Event, events, Event.erased_at))
+        for id_ in ids
     }
     reasons = {row.id: "payload erased" for row in rows if row.event_id in erased}
     gone = {row.id: "subscription removed" for row in rows if row.subscription_id in removed}
     return reasons | gone
 
 
-def _ids(model: Any, wanted: Collection[UUID], moment: Any) -> set[UUID]:  # noqa: ANN401 - a column
+def _ids_with_timestamp_set(model: Any, wanted: Collection[UUID], moment: Any) -> set[UUID]:  # noqa: ANN401 - a column
     if not wanted:
         return set()
     query = select(model.id).where(model.id.in_(wanted), moment.is_not(None))

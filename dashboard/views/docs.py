@@ -20,17 +20,17 @@ from flask.blueprints import BlueprintSetupState
 from werkzeug.wrappers import Response
 
 from fencepost.catalogue.entries import EventType
-from fencepost.catalogue.examples import resolve
+from fencepost.catalogue.examples import resolve_ref
 from fencepost.dashboard.access import customers
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.runtime import PORTAL, is_portal, portal_root, runtime
-from fencepost.dashboard.ui.htmx import render
+from fencepost.dashboard.runtime import PORTAL_PATH, is_portal, portal_root, runtime
+from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.picker import described_types, event_groups, picker_form
 from fencepost.deliveries import retry
 from fencepost.errors import NotFoundError
-from fencepost.health.notices import MAX_TOLD, Notice
-from fencepost.resources import resource
+from fencepost.health.notices import MAX_RECIPIENTS, Notice
+from fencepost.resources import resource_path
 from fencepost.store.configuration.event_types import get_event_type, get_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.subscriptions import signing, templates
@@ -38,64 +38,66 @@ from fencepost.subscriptions import signing, templates
 blueprint = Blueprint("docs", __name__)
 
 T = TypeVar("T")
-_LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
-_PLACEHOLDER: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
+_SNIPPET_LANGUAGES: Final = ("Python", "Node", "Go", "PHP", "Ruby", "Java")
+_ROUTE_PARAM_PATTERN: Final = re.compile(r"<(?:\w+:)?(?:\w+_)?(\w+)>")
 # A larger catalogue links to a page per type, instead of showing them inline.
-_MAX_INLINE: Final = 25
-_MAX_SCHEMAS: Final = 400  # the most subschemas visited to build one table of fields
-_NOTICES: Final = {
+_MAX_INLINE_EVENT_TYPES: Final = 25
+_MAX_SUBSCHEMAS_VISITED: Final = 400  # the most subschemas visited to build one table of fields
+_NOTICE_DESCRIPTIONS: Final = {
     "failing": "Another of your endpoints has kept failing for ten minutes.",
     "paused": "Another of your endpoints was paused. Its events wait until you resume it.",
 }
 
 
 @blueprint.get("/docs")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def index() -> Response:
     """Show the documentation, or one ``type``. With ``public_docs`` it needs no login."""
     if "actor" not in g and not is_portal():
-        return redirect(request.script_root + PORTAL + request.full_path.removesuffix("?"))
-    notices = {each.name: each for each in map(_describe_notice, _NOTICES)}
-    context: dict[str, Any] = {"fields": list_fields, "pretty": _pretty}
+        return redirect(request.script_root + PORTAL_PATH + request.full_path.removesuffix("?"))
+    notices = {each.name: each for each in map(_notice_event_type, _NOTICE_DESCRIPTIONS)}
+    context: dict[str, Any] = {"fields": list_payload_fields, "pretty": _pretty_json}
     if name := request.args.get("type"):
         found = notices.get(name) or get_event_type(connection(), name)
         if found.is_private and "actor" not in g:
             raise NotFoundError(f"There is no event type {name}.")
-        return render("docs/type.html", event_type=found, **context)
+        return render_page_or_fragment("docs/type.html", event_type=found, **context)
     groups = event_groups()
-    signatures, presets, lines = _in_use()
+    signatures, presets, lines = _delivery_settings_in_use()
     names = [each.name for group in groups for each in group.types]
-    inline = get_event_types(connection(), names) if len(names) <= _MAX_INLINE else ()
-    return render(
+    inline = get_event_types(connection(), names) if len(names) <= _MAX_INLINE_EVENT_TYPES else ()
+    return render_page_or_fragment(
         "docs/index.html",
         groups=groups,
         inline={each.name: each for each in inline} | notices,
         notices=notices.values(),
-        max_told=MAX_TOLD,
+        max_told=MAX_RECIPIENTS,
         retry=retry,
         signatures=signatures,
         header_templates=lines,
-        template_parts=templates.list_parts(lines),
+        template_parts=templates.list_used_placeholders(lines),
         conventions=runtime().settings.conventions,
         presets=presets,
         api_url=_api_url(),
-        routes=_list_routes(),
+        routes=_list_customer_routes(),
         settings=runtime().settings,
         **context,
     )
 
 
-def _in_use() -> tuple[list[signing.Signature], set[str | None], Sequence[str]]:
+def _delivery_settings_in_use() -> tuple[list[signing.Signature], set[str | None], Sequence[str]]:
     """Return the signature formats, retry presets and header templates to document for the user.
 
     These are what the customer uses or can choose. The most used signature format is first.
     """
     conventions = runtime().settings.conventions
     lines: Sequence[str] = conventions.header_templates
-    schemes = (None, "standard") if templates.use_secret(lines) else (None, "standard", "ed25519")
+    schemes = (None, "standard") if templates.needs_secret(lines) else (None, "standard", "ed25519")
     offered = [{"signature_scheme": scheme} for scheme in schemes]
-    signatures = [signing.read_signature(conventions.inherit_signature(each)) for each in offered]
+    signatures = [
+        signing.read_signature(conventions.fill_signature_defaults(each)) for each in offered
+    ]
     presets: set[str | None] = {conventions.retry_preset}
     if "actor" in g and g.actor.tenant:
         own = list_subscriptions(connection(), tenant=g.actor.tenant, limit=200).rows
@@ -106,21 +108,22 @@ def _in_use() -> tuple[list[signing.Signature], set[str | None], Sequence[str]]:
     return [signatures[0], *others], presets, lines
 
 
-def _list_routes() -> list[str]:
+def _list_customer_routes() -> list[str]:
     """Return the method and path of each route that a customer's token may call."""
     return [
-        f"{min(rule.methods - {'HEAD', 'OPTIONS'}):<6} {_PLACEHOLDER.sub(_in_braces, rule.rule)}"
-        for endpoint in customers.ROUTES
+        f"{min(rule.methods - {'HEAD', 'OPTIONS'}):<6}"
+        f" {_ROUTE_PARAM_PATTERN.sub(_route_param_in_braces, rule.rule)}"
+        for endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE
         for rule in current_app.url_map.iter_rules(endpoint)
         if rule.methods
     ]
 
 
-def _in_braces(placeholder: re.Match[str]) -> str:
+def _route_param_in_braces(placeholder: re.Match[str]) -> str:
     return f"{{{placeholder[1]}}}"
 
 
-def _describe_notice(kind: str) -> EventType:
+def _notice_event_type(kind: str) -> EventType:
     example = Notice(
         id=UUID("019b7d2e-5c40-7a11-8f3b-6d0c9e4a7b52"),
         kind=kind,
@@ -132,10 +135,10 @@ def _describe_notice(kind: str) -> EventType:
         url="https://example.com/webhooks",
     )
     payload = example.for_customer(runtime().settings.conventions)
-    return EventType(str(payload["type"]), _NOTICES[kind], example=payload)
+    return EventType(str(payload["type"]), _NOTICE_DESCRIPTIONS[kind], example=payload)
 
 
-def _pretty(document: object) -> str:
+def _pretty_json(document: object) -> str:
     return json.dumps(document, indent=2, ensure_ascii=False)
 
 
@@ -146,27 +149,29 @@ def _register_template_globals(state: BlueprintSetupState) -> None:
         event_groups=event_groups,
         described_types=described_types,
         picker_form=picker_form,
-        snippets=_snippets,
-        as_standard=signing.as_standard,
+        snippets=_verification_snippets,
+        as_standard=signing.to_standard_secret,
         public_keys_url=_public_keys_url,
     )
     jinja.globals["pick"] = jinja.get_template("_event_types.html").module
 
 
 @lru_cache(maxsize=64)
-def _snippets(signature: signing.Signature) -> Mapping[str, str]:
+def _verification_snippets(signature: signing.Signature) -> Mapping[str, str]:
     """Return code that verifies a signature, by language. Some schemes have none."""
     if not signature.header:  # the signature is sent only through header templates
         return {}
     if signature.is_single:
         return {
             name: render_template(f"verify/{name.lower()}.txt", how=signature)
-            for name in _LANGUAGES
+            for name in _SNIPPET_LANGUAGES
         }
     folder = (
-        resource("static") / "verify" / ("" if signature.has_key_in_base64 else signature.scheme)
+        resource_path("static")
+        / "verify"
+        / ("" if signature.has_key_in_base64 else signature.scheme)
     )
-    paths = {name: folder / f"{name.lower()}.txt" for name in _LANGUAGES}
+    paths = {name: folder / f"{name.lower()}.txt" for name in _SNIPPET_LANGUAGES}
     prefix = "svix-" if signature.scheme == "svix" else "webhook-"
     return {
         name: path.read_text("utf-8").replace("webhook-", prefix)
@@ -176,7 +181,7 @@ def _snippets(signature: signing.Signature) -> Mapping[str, str]:
 
 
 def _api_url() -> str:
-    root = request.host_url.rstrip("/") + portal_root().removesuffix(PORTAL)
+    root = request.host_url.rstrip("/") + portal_root().removesuffix(PORTAL_PATH)
     return (runtime().settings.public_url or root).rstrip("/")
 
 
@@ -188,7 +193,7 @@ def _public_keys_url(subscription_id: object) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Field:
+class PayloadField:
     """A field of a payload, at a path such as ``lines[].amount``."""
 
     path: str
@@ -200,13 +205,14 @@ class Field:
         """The field's JSON types in words: ``string or null``."""
         variants = [
             self.schema,
-            *_part(self.schema, "anyOf", list),
-            *_part(self.schema, "oneOf", list),
+            *_schema_keyword_value(self.schema, "anyOf", list),
+            *_schema_keyword_value(self.schema, "oneOf", list),
         ]
         kinds = (
             kind
             for one in variants
-            for kind in _part(one, "type", list) or [_part(one, "type", str)]
+            for kind in _schema_keyword_value(one, "type", list)
+            or [_schema_keyword_value(one, "type", str)]
         )
         return " or ".join(dict.fromkeys(str(kind) for kind in kinds if kind))
 
@@ -214,50 +220,58 @@ class Field:
     def choices(self) -> list[Any]:
         """The field's allowed values, if the schema lists them."""
         return (
-            [self.schema["const"]] if "const" in self.schema else _part(self.schema, "enum", list)
+            [self.schema["const"]]
+            if "const" in self.schema
+            else _schema_keyword_value(self.schema, "enum", list)
         )
 
 
-def list_fields(root: object) -> tuple[list[Field], bool]:
+def list_payload_fields(root: object) -> tuple[list[PayloadField], bool]:
     """Return the fields in the author's order, and whether the deepest were left out."""
-    found: dict[str, tuple[tuple[int, ...], Field]] = {}
-    queue: deque[tuple[Field, tuple[int, ...], set[str]]] = deque()
-    queue.append((_field("", root), (), {"#"}))
-    for _ in range(_MAX_SCHEMAS):
+    found: dict[str, tuple[tuple[int, ...], PayloadField]] = {}
+    queue: deque[tuple[PayloadField, tuple[int, ...], set[str]]] = deque()
+    queue.append((_make_payload_field("", root), (), {"#"}))
+    for _ in range(_MAX_SUBSCHEMAS_VISITED):
         if not queue:
             break
         field, place, followed = queue.popleft()
-        ref = _part(field.schema, "$ref", str)
-        field = replace(field, schema=resolve(root, ref) | field.schema)
+        ref = _schema_keyword_value(field.schema, "$ref", str)
+        field = replace(field, schema=resolve_ref(root, ref) | field.schema)
         if field.path and not field.path.endswith("[]"):
             found.setdefault(field.path, (place, field))
         if not ref or ref not in followed:
-            below = enumerate(_children(field))
+            below = enumerate(_child_fields(field))
             queue.extend((child, (*place, index), followed | {ref}) for index, child in below)
     return [field for _, field in sorted(found.values(), key=itemgetter(0))], bool(queue)
 
 
-def _children(parent: Field) -> Iterator[Field]:
+def _child_fields(parent: PayloadField) -> Iterator[PayloadField]:
     path, schema = parent.path, parent.schema
-    required = _part(schema, "required", list)
-    for each in _part(schema, "allOf", list):
-        yield _field(path, each)
-    for name, each in islice(_part(schema, "properties", dict).items(), _MAX_SCHEMAS):
+    required = _schema_keyword_value(schema, "required", list)
+    for each in _schema_keyword_value(schema, "allOf", list):
+        yield _make_payload_field(path, each)
+    for name, each in islice(
+        _schema_keyword_value(schema, "properties", dict).items(), _MAX_SUBSCHEMAS_VISITED
+    ):
         if each is not False:
-            yield _field(f"{path}.{name}" if path else name, each, is_required=name in required)
+            yield _make_payload_field(
+                f"{path}.{name}" if path else name, each, is_required=name in required
+            )
     if "items" in schema:
-        yield _field(f"{path}[]", schema["items"])
-    for each in _part(schema, "anyOf", list) + _part(schema, "oneOf", list):
+        yield _make_payload_field(f"{path}[]", schema["items"])
+    for each in _schema_keyword_value(schema, "anyOf", list) + _schema_keyword_value(
+        schema, "oneOf", list
+    ):
         if isinstance(each, dict):
             # A variant's fields count as required only if the parent requires them.
-            yield _field(path, each | {"required": required})
+            yield _make_payload_field(path, each | {"required": required})
 
 
-def _field(path: str, schema: object, *, is_required: bool = False) -> Field:
-    return Field(path, is_required, schema if isinstance(schema, dict) else {})
+def _make_payload_field(path: str, schema: object, *, is_required: bool = False) -> PayloadField:
+    return PayloadField(path, is_required, schema if isinstance(schema, dict) else {})
 
 
-def _part(schema: object, keyword: str, kind: type[T]) -> T:
+def _schema_keyword_value(schema: object, keyword: str, kind: type[T]) -> T:
     """Return a schema keyword's value, or an empty ``kind`` if it is missing or of another type."""
     value = schema.get(keyword) if isinstance(schema, dict) else None
     return value if isinstance(value, kind) else kind()

@@ -12,91 +12,97 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.catalogue import importing
-from fencepost.catalogue.entries import MAX_COUNTED, EventType, example_problem
-from fencepost.catalogue.importing.parsing import parse
-from fencepost.dashboard.auth import requires
+from fencepost.catalogue.entries import MAX_MISMATCHES_COUNTED, EventType, example_mismatch_warning
+from fencepost.catalogue.importing.parsing import parse_json_or_yaml
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.ui.errors import error_page, status_of
-from fencepost.dashboard.ui.htmx import go, render
-from fencepost.dashboard.ui.stale_forms import refuse_stale, stamp
+from fencepost.dashboard.ui.errors import error_page, http_status_for_error
+from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
+from fencepost.dashboard.ui.stale_forms import hidden_field_hashes, refuse_stale
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.store.configuration import event_types
 
 blueprint = Blueprint("event_types", __name__)
 
-_ROWS: Final = 100
-_MAX_READ: Final = importing.MAX_BYTES + 4_000_000
+_ROWS_PER_PAGE: Final = 100
+_MAX_UPLOAD_READ_BYTES: Final = importing.MAX_BYTES + 4_000_000
 """Larger than the accepted size, because browsers may show no response to an aborted upload."""
 
 
 @blueprint.url_value_preprocessor
 def _allow_large_forms(_endpoint: object, _values: object) -> None:
     """Raise the limits before the CSRF check parses the form."""
-    request.max_content_length = request.max_form_memory_size = _MAX_READ
+    request.max_content_length = request.max_form_memory_size = _MAX_UPLOAD_READ_BYTES
 
 
 @blueprint.errorhandler(RequestEntityTooLarge)
 def _too_large(_error: Exception) -> Response:
-    return error_page(413, importing.TOO_LARGE)
+    return error_page(413, importing.FILE_TOO_LARGE_MESSAGE)
 
 
 @blueprint.get("/event-types")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """List the event types by group, with the undescribed ones first."""
     wanted = request.args.get("find", "").strip()
     entries = [
         each
-        for each in ops.statistics.read(ctx, event_types.list_entries)
+        for each in ops.statistics.run_merged_query(ctx, event_types.list_entries)
         if wanted.casefold() in f"{each.name} {each.group} {each.description}".casefold()
     ]
     entries.sort(key=lambda each: each.described)
-    pages = -(-len(entries) // _ROWS)
+    pages = -(-len(entries) // _ROWS_PER_PAGE)
     page = max(1, min(request.args.get("page", 1, type=int), pages))
-    return render(
+    return render_page_or_fragment(
         "event_types/list.html",
-        rows=entries[(page - 1) * _ROWS : page * _ROWS],
+        rows=entries[(page - 1) * _ROWS_PER_PAGE : page * _ROWS_PER_PAGE],
         total=len(entries),
         page=page,
         pages=pages,
         wanted=wanted,
-        maximum=MAX_COUNTED,
+        maximum=MAX_MISMATCHES_COUNTED,
     )
 
 
 @blueprint.get("/event-types/<path:event_type>")
-@requires("viewer")
+@requires_role("viewer")
 def show(event_type: str) -> Response:
     """Show one event type, with the latest events that did not match its schema."""
-    entry = event_types.get_entry(connection(), event_type, ops.statistics.on_nodes(ctx))
-    return render(
+    entry = event_types.get_entry(
+        connection(), event_type, ops.statistics.make_node_query_runner(ctx)
+    )
+    return render_page_or_fragment(
         "event_types/show.html",
         entry=entry,
-        texts=_texts(entry),
-        problem=example_problem(entry.example, entry.schema),
-        maximum=MAX_COUNTED,
+        texts=_form_values(entry),
+        problem=example_mismatch_warning(entry.example, entry.schema),
+        maximum=MAX_MISMATCHES_COUNTED,
     )
 
 
 @blueprint.get("/event-types/~new")
-@requires("admin")
+@requires_role("admin")
 def new() -> Response:
     """Show the form that describes a type."""
-    return render("event_types/form.html", form=_texts(EventType(request.args.get("name", ""))))
+    return render_page_or_fragment(
+        "event_types/form.html", form=_form_values(EventType(request.args.get("name", "")))
+    )
 
 
 @blueprint.get("/event-types/<path:event_type>/~edit")
-@requires("admin")
+@requires_role("admin")
 def edit(event_type: str) -> Response:
     """Show the form that changes a type."""
-    form = _texts(event_types.get_event_type(connection(), event_type))
-    return render("event_types/form.html", form=form, existing=event_type, was=stamp(form))
+    form = _form_values(event_types.get_event_type(connection(), event_type))
+    return render_page_or_fragment(
+        "event_types/form.html", form=form, existing=event_type, was=hidden_field_hashes(form)
+    )
 
 
 @blueprint.post("/event-types")
-@requires("admin")
+@requires_role("admin")
 def add() -> BaseResponse:
     """Describe a type."""
     name = request.form.get("name", "").strip()
@@ -104,50 +110,50 @@ def add() -> BaseResponse:
         with ctx.acting("event_type.add", name) as (conn, actor):
             event_types.add_event_type(conn, {"name": name, **_read_form()}, actor=actor)
     except (InvalidInputError, ConflictError) as error:
-        return _form_again(error, None)
-    return go(url_for(".show", event_type=name))
+        return _render_form_with_error(error, None)
+    return redirect_after_post(url_for(".show", event_type=name))
 
 
 @blueprint.post("/event-types/<path:event_type>/update")
-@requires("admin")
+@requires_role("admin")
 def change(event_type: str) -> BaseResponse:
     """Change a type."""
     try:
         with ctx.acting("event_type.update", event_type) as (conn, actor):
-            refuse_stale(_texts(event_types.get_event_type(conn, event_type)))
+            refuse_stale(_form_values(event_types.get_event_type(conn, event_type)))
             event_types.update_event_type(conn, event_type, _read_form(), actor=actor)
     except InvalidInputError as error:
-        return _form_again(error, event_type)
-    return go(url_for(".show", event_type=event_type))
+        return _render_form_with_error(error, event_type)
+    return redirect_after_post(url_for(".show", event_type=event_type))
 
 
 @blueprint.get("/event-types/<path:event_type>/~remove")
-@requires("admin")
+@requires_role("admin")
 def confirm(event_type: str) -> Response:
     """Ask before removing a type."""
     found = event_types.get_event_type(connection(), event_type)
     event_types.check_removable(found)
-    return render("event_types/confirm.html", name=found.name)
+    return render_page_or_fragment("event_types/confirm.html", name=found.name)
 
 
 @blueprint.post("/event-types/<path:event_type>/remove")
-@requires("admin")
+@requires_role("admin")
 def remove(event_type: str) -> BaseResponse:
     """Remove a type from the catalogue."""
     with ctx.acting("event_type.remove", event_type) as (conn, actor):
         event_types.remove_event_type(conn, event_type, actor=actor)
-    return go(url_for(".index"))
+    return redirect_after_post(url_for(".index"))
 
 
 @blueprint.get("/event-types/~import")
-@requires("admin")
+@requires_role("admin")
 def choose_file() -> Response:
     """Show the form that imports a file."""
-    return render("event_types/import.html")
+    return render_page_or_fragment("event_types/import.html")
 
 
 @blueprint.post("/event-types/import")
-@requires("admin")
+@requires_role("admin")
 def import_file() -> Response:
     """Import a file, or show what that would change."""
     file = request.files.get("file")
@@ -164,11 +170,13 @@ def import_file() -> Response:
                 conn, contents, actor=actor, dry_run="dry_run" in request.form
             )
     except InvalidInputError as error:
-        return render("event_types/import.html", status=422, faults={"file": str(error)})
-    return render("event_types/import.html", result=result)
+        return render_page_or_fragment(
+            "event_types/import.html", status=422, faults={"file": str(error)}
+        )
+    return render_page_or_fragment("event_types/import.html", result=result)
 
 
-def _texts(event_type: EventType) -> Mapping[str, str]:
+def _form_values(event_type: EventType) -> Mapping[str, str]:
     """Return the form's values."""
     plain = ("name", "description", "group", "label", "validation", "feature")
     texts = {field: getattr(event_type, field) or "" for field in plain}
@@ -191,16 +199,18 @@ def _read_form() -> dict[str, object]:
     }
     for field in ("example", "schema"):
         try:
-            fields[field] = parse(form.get(field, ""))
+            fields[field] = parse_json_or_yaml(form.get(field, ""))
         except ValueError as error:
             raise InvalidInputError(field, f"{field}: {error}") from None
     return fields
 
 
-def _form_again(error: InvalidInputError | ConflictError, existing: str | None) -> Response:
-    return render(
+def _render_form_with_error(
+    error: InvalidInputError | ConflictError, existing: str | None
+) -> Response:
+    return render_page_or_fragment(
         "event_types/form.html",
-        status=status_of(error),
+        status=http_status_for_error(error),
         form=request.form,
         existing=existing,
         was=request.form.get("was", ""),

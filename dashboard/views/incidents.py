@@ -9,27 +9,33 @@ from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.ui import incidents
-from fencepost.dashboard.ui.htmx import go, render, render_list, render_region, shared
+from fencepost.dashboard.ui.htmx import (
+    redirect_after_post,
+    render_list,
+    render_page_or_fragment,
+    render_refreshing_block,
+    shared,
+)
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import names_of, read_id
+from fencepost.dashboard.ui.names import read_id, subscription_names
 from fencepost.health.story import headline
 
 blueprint = Blueprint("incidents", __name__)
 
 
 @blueprint.get("/incidents")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def index() -> Response:
     """List incidents, newest first."""
     names = ("sub", "unsettled") if is_portal() else ("tenant", "sub", "unsettled")
     chosen: dict[str, Any] = {name: request.args[name] for name in names if request.args.get(name)}
     scope, mark = incidents.read_incident_filter(MultiDict(chosen))
-    cursors = runtime().cursors()
+    cursors = runtime().pagination_cursors()
     after = request.args.get("after") or None
     page = ops.incidents.list_page(
         ctx, scope, limit=rows_per_page(), after=cursors.read(after, scope=mark, field="after")
@@ -40,14 +46,14 @@ def index() -> Response:
         url=url_for(".index", **chosen, after=after),
         chosen=chosen,
         incidents=page.rows,
-        names=names_of({incident.subscription_id for incident in page.rows}),
+        names=subscription_names({incident.subscription_id for incident in page.rows}),
         newest_url=after and url_for(".index", **chosen),
         older_url=following and url_for(".index", **chosen, after=following),
     )
 
 
 @blueprint.get("/incidents/latest")
-@requires("viewer")
+@requires_role("viewer")
 def latest() -> BaseResponse:
     """Redirect to the newest incident, optionally of a ``sub`` or ``tenant``. Made for runbooks."""
     scope, _ = incidents.read_incident_filter(request.args)
@@ -57,41 +63,41 @@ def latest() -> BaseResponse:
 
 
 @blueprint.get("/incidents/<incident_id>")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def show(incident_id: str) -> Response:
     """Show an incident."""
-    return render("incidents/show.html", **_read_page(incident_id))
+    return render_page_or_fragment("incidents/show.html", **_read_page_context(incident_id))
 
 
 @blueprint.get("/_f/incidents/<incident_id>")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 @shared
 def region(incident_id: str) -> Response:
     """Refresh an incident's page."""
-    context = _read_page(incident_id)
+    context = _read_page_context(incident_id)
     version = (context, str(g.actor.role))
-    return render_region("incidents/show.html", "incident", version=version, **context)
+    return render_refreshing_block("incidents/show.html", "incident", version=version, **context)
 
 
 @blueprint.post("/incidents/<incident_id>/send-missing")
-@requires("operator")
-@in_portal
+@requires_role("operator")
+@also_in_portal
 def send_missing(incident_id: str) -> BaseResponse:
     """Send the incident's missing events, and redirect to its page, which shows the progress."""
     id_ = read_id(incident_id, "incident")
-    ops.incidents.send_missing(ctx, id_)
-    return go(url_for(".show", incident_id=id_))
+    ops.incidents.send_missing_events(ctx, id_)
+    return redirect_after_post(url_for(".show", incident_id=id_))
 
 
-def _read_page(incident_id: str) -> dict[str, Any]:
-    story = ops.incidents.read_story(ctx, read_id(incident_id, "incident"))
+def _read_page_context(incident_id: str) -> dict[str, Any]:
+    story = ops.incidents.read_incident_report(ctx, read_id(incident_id, "incident"))
     return {
         "story": story,
         "subscription": story.subscription,
         "headline": headline(story, for_customer=g.actor.tenant is not None),
-        "counts": incidents.counts(story),
+        "counts": incidents.delivery_counts_by_outcome(story),
         "step": incidents.next_step(story),
-        "lines": incidents.lines(story),
+        "lines": incidents.timeline_lines(story),
     }

@@ -14,19 +14,19 @@ from uuid import UUID
 
 from flask import Blueprint, Response, current_app, g, request
 
-from fencepost.dashboard.auth import access_key, in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role, session_or_token_key
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.models import Delivery, Replay, db
-from fencepost.dashboard.live import Hub, Viewer
+from fencepost.dashboard.live import OpenStream, StreamHub
 from fencepost.dashboard.runtime import runtime
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
 
 blueprint = Blueprint("live", __name__)
 
-_UUID: Final = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
-_TOPIC: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUID}")
-_MARK: Final = re.compile("[0-9]{1,18}")
+_UUID_PATTERN: Final = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
+_TOPIC_PATTERN: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUID_PATTERN}")
+_LAST_EVENT_ID_PATTERN: Final = re.compile("[0-9]{1,18}")
 _MAX_TOPICS: Final = 16
 _HEARTBEAT_SECONDS: Final = 3.0  # heartbeats need no query; live.js gives up after missing three
 _STREAM_LIFETIME_SECONDS: Final = 13 * 60
@@ -36,46 +36,50 @@ _ACK_TIMEOUT_MS: Final = 15_000
 
 
 @blueprint.get("/live")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def stream() -> Response:
     """Open a stream for the topics in ``t``, unless this process is at its stream limit."""
     topics = frozenset(filter(None, request.args.get("t", "").split(",")))
-    if not all(_TOPIC.fullmatch(topic) for topic in topics) or len(topics) > _MAX_TOPICS:
+    if not all(_TOPIC_PATTERN.fullmatch(topic) for topic in topics) or len(topics) > _MAX_TOPICS:
         raise InvalidInputError("t", "Invalid or too many topics.")
     if g.actor.tenant is not None:
-        topics = frozenset(filter(_is_visible, topics))
+        topics = frozenset(filter(_may_see_topic, topics))
     hub = runtime().hub
     client = client_socket()
-    mark = None if g.actor.tenant else _mark()
-    viewer = hub.join(topics, mark=mark, session=access_key(), tenant=g.actor.tenant)
+    mark = None if g.actor.tenant else _read_last_event_id()
+    viewer = hub.join(topics, mark=mark, session=session_or_token_key(), tenant=g.actor.tenant)
     if viewer is None:
         if client is not None:
             _disable_keep_alive(client)  # so that the retry can reach a less busy process
         status = 429 if g.actor.tenant else 503
         return Response("All streams are taken.\n", status, {"Retry-After": "15"}, "text/plain")
     build: str = current_app.extensions["fencepost_assets"].build
-    response = Response(_events(hub, viewer, build, client), mimetype="text/event-stream")
+    response = Response(
+        _stream_sse_events(hub, viewer, build, client), mimetype="text/event-stream"
+    )
     # A "finally" in the generator would not run if the generator never started.
     response.call_on_close(lambda: hub.leave(viewer))
     response.headers["X-Accel-Buffering"] = "no"
     return response
 
 
-def _is_visible(topic: str) -> bool:
+def _may_see_topic(topic: str) -> bool:
     """Return whether the caller may see a topic's row. The hub itself reads all tenants' rows."""
     kind, _, id_ = topic.partition(":")
     model = Delivery if kind == "delivery" else Replay
     return not id_ or any(fleet.each(lambda: db.session.get(model, UUID(id_)) is not None))
 
 
-def _mark() -> int | None:
+def _read_last_event_id() -> int | None:
     """Return the last event id the page saw. Without a valid one, the page refreshes fully."""
     text = request.headers.get("Last-Event-ID") or request.args.get("last", "")
-    return int(text) if _MARK.fullmatch(text) else None
+    return int(text) if _LAST_EVENT_ID_PATTERN.fullmatch(text) else None
 
 
-def _events(hub: Hub, viewer: Viewer, build: str, client: socket.socket | None) -> Iterator[str]:
+def _stream_sse_events(
+    hub: StreamHub, viewer: OpenStream, build: str, client: socket.socket | None
+) -> Iterator[str]:
     """Yield signals and heartbeats for about 15 minutes.
 
     The page then reconnects, which rechecks its login, spreads the load and lets a deploy drain.
@@ -92,22 +96,22 @@ def _events(hub: Hub, viewer: Viewer, build: str, client: socket.socket | None) 
         # Tenants get no mark, since it reveals the total transaction count.
         mark = None if viewer.tenant else update.mark
         for name, data in update.signals.items():
-            yield _event(name, data, mark)
+            yield _format_sse_event(name, data, mark)
         if update.is_over:
             break
         if time.monotonic() >= beat_due:
             now = hub.now()
             beat = {"now": now.isoformat() if now else None, "build": build}
-            yield _event("hb", beat, mark)
+            yield _format_sse_event("hb", beat, mark)
             beat_due = time.monotonic() + _HEARTBEAT_SECONDS
         if client is not None and _is_disconnected(client):
             return
-    yield _event("bye", {}, None)
+    yield _format_sse_event("bye", {}, None)
     if client is not None:
         _disable_keep_alive(client)
 
 
-def _event(name: str, data: Mapping[str, Any], mark: int | None) -> str:
+def _format_sse_event(name: str, data: Mapping[str, Any], mark: int | None) -> str:
     """Format an event. Its id comes from the database, so it is valid in every process."""
     id_ = "" if mark is None else f"id: {mark}\n"
     return f"event: {name}\n{id_}data: {json.dumps(data, separators=(',', ':'))}\n\n"

@@ -9,53 +9,57 @@ from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.ui.htmx import go, is_htmx, render
+from fencepost.dashboard.ui.htmx import is_htmx, redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
-from fencepost.health.messages import NOT_TAKEN
+from fencepost.health.messages import NOT_SENT_YET_MESSAGE
 
 blueprint = Blueprint("mail", __name__)
 
-_LATE_AFTER: Final = timedelta(seconds=20)
+_TEST_MAIL_LATE_AFTER: Final = timedelta(seconds=20)
 
 
 @blueprint.get("/settings/mail")
-@requires("admin")
+@requires_role("admin")
 def index() -> Response:
     """Ask for the address of a test message."""
-    return render("settings/mail.html", recipient=next(iter(ctx.settings.alert_emails), ""))
+    return render_page_or_fragment(
+        "settings/mail.html", recipient=next(iter(ctx.settings.alert_emails), "")
+    )
 
 
 @blueprint.post("/settings/mail")
-@requires("admin")
+@requires_role("admin")
 def send_test() -> BaseResponse:
     """Queue a test message, and go to its result."""
     recipient = request.form.get("recipient", "")
     try:
-        message = ops.mail.send_test(ctx, recipient)
+        message = ops.mail.queue_test_mail(ctx, recipient)
     except InvalidInputError as error:
         faults = {error.field: str(error)}
-        return render("settings/mail.html", status=422, recipient=recipient, faults=faults)
-    return go(url_for(".show_test", mail_id=message.id))
+        return render_page_or_fragment(
+            "settings/mail.html", status=422, recipient=recipient, faults=faults
+        )
+    return redirect_after_post(url_for(".show_test", mail_id=message.id))
 
 
 @blueprint.get("/settings/mail/<mail_id>")
-@requires("admin")
+@requires_role("admin")
 def show_test(mail_id: str) -> Response:
     """Show a test email's status. The page polls until a worker has tried to send it."""
-    message = ops.mail.read_test(ctx, read_id(mail_id, "test message"))
+    message = ops.mail.read_test_mail_status(ctx, read_id(mail_id, "test message"))
     state: str = message.state
-    if state == "waiting" and g.now - message.created_at > _LATE_AFTER:
+    if state == "waiting" and g.now - message.created_at > _TEST_MAIL_LATE_AFTER:
         state = "late"
     if is_htmx() and request.args.get("shown") == state:
         # Unchanged: replacing the text would make screen readers repeat it.
         return Response(status=204)
-    return render(
+    return render_page_or_fragment(
         "settings/mail.html",
         recipient=message.recipient,
         message=message,
         state=state,
-        not_taken=NOT_TAKEN,
+        not_taken=NOT_SENT_YET_MESSAGE,
     )

@@ -8,40 +8,40 @@ from typing import Any
 from flask import Blueprint, Response, request
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.pools import current_node
-from fencepost.dashboard.ui.htmx import render, render_region, shared
+from fencepost.dashboard.ui.htmx import render_page_or_fragment, render_refreshing_block, shared
 from fencepost.store.fleet.moves import list_moves
 
 blueprint = Blueprint("nodes", __name__)
 
 
 @blueprint.get("/nodes")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """List the nodes."""
-    return render("nodes/index.html", **_read())
+    return render_page_or_fragment("nodes/index.html", **_read_page_context())
 
 
 @blueprint.get("/_f/nodes")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def table() -> Response:
     """Refresh the list."""
-    context = _read()
-    return render_region("nodes/index.html", "table", version=context, **context)
+    context = _read_page_context()
+    return render_refreshing_block("nodes/index.html", "table", version=context, **context)
 
 
 @blueprint.get("/_f/away")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def banner() -> Response:
     """Refresh the banner. ``partial`` means that the page was loaded without a node's data."""
-    away = fleet.unreachable()
-    response = render_region(
+    away = fleet.unreachable_node_names()
+    response = render_refreshing_block(
         "layout.html", "away", version=away, is_partial="partial" in request.args
     )
     if "shown" in request.args and not away:
@@ -49,11 +49,11 @@ def banner() -> Response:
     return response
 
 
-def _read() -> Mapping[str, Any]:
+def _read_page_context() -> Mapping[str, Any]:
     rows = ops.nodes.read_health(ctx)
     has_owner = rows and current_node() == rows[0].node
     return {
         "rows": rows,
-        "advice": ops.nodes.ADVICE,
+        "advice": ops.nodes.ADVICE_BY_PROBLEM,
         "moves": list_moves(connection()) if has_owner else (),
     }

@@ -15,68 +15,73 @@ from sqlalchemy import func, select
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, public, requires
-from fencepost.dashboard.charts.comparison import Comparison
+from fencepost.dashboard.auth import also_in_portal, public, requires_role
+from fencepost.dashboard.charts.comparison import ComparisonPeriod
 from fencepost.dashboard.charts.panels import CHART_CONTEXT, Charts
-from fencepost.dashboard.charts.retries import Retries, read_retries
+from fencepost.dashboard.charts.retries import RetryBreakdown, read_retry_breakdown
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_rows, db
 from fencepost.dashboard.ui import names
 from fencepost.dashboard.ui.errors import home_path
-from fencepost.dashboard.ui.htmx import render, render_list, render_region, shared
+from fencepost.dashboard.ui.htmx import (
+    render_list,
+    render_page_or_fragment,
+    render_refreshing_block,
+    shared,
+)
 from fencepost.dashboard.ui.layout import Navigation
-from fencepost.dashboard.ui.names import names_of
+from fencepost.dashboard.ui.names import subscription_names
 from fencepost.dashboard.ui.periods import Period, read_period
 from fencepost.dashboard.views.subscriptions import Table, read_table
-from fencepost.deliveries.explanation import FENCED_OUT
-from fencepost.deliveries.reasons import Whose
+from fencepost.deliveries.explanation import FENCED_OUT_LABEL
+from fencepost.deliveries.reasons import ResponsibleParty
 from fencepost.deliveries.states import UNFINISHED
 from fencepost.health.alerts import Alert, AlertKind
-from fencepost.health.diagnosis import Diagnosis, Survey
+from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import Health, Incident
-from fencepost.models import Keyless, Worker
-from fencepost.stats.figures import MEASURES, TOTAL, Figures, Window
-from fencepost.store.health.alerts import read_open
-from fencepost.store.health.diagnoses import read_survey
+from fencepost.models import DeliveriesMissingKey, Worker
+from fencepost.stats.figures import END_TO_END_KIND, MEASURES_IN_SEGMENT, Figures, TimeWindow
+from fencepost.store.health.alerts import read_open_alerts
+from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.sending.refused_rows import Refused, read_refused
-from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.sending.refused_rows import RefusedGroup, read_refused_groups
+from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.store.statistics.backlog import (
     Backlog,
-    Fenced,
-    count_fenced,
-    list_affected,
+    FencedWriteCount,
+    count_fenced_writes,
+    list_tenants_of,
     read_backlog,
 )
-from fencepost.store.statistics.figures import COUNTERS, read_figures, read_pulse
-from fencepost.store.statistics.trends import list_overdue, read_outbox_head
+from fencepost.store.statistics.figures import COUNTERS_ONLY, read_change_checksum, read_figures
+from fencepost.store.statistics.trends import list_overdue, read_oldest_outbox_event
 
 blueprint = Blueprint("overview", __name__)
 
-_ROWS: Final = 10
-_OVERDUE_ROWS: Final = 50
+_MAX_SUBSCRIPTION_ROWS: Final = 10
+_MAX_OVERDUE_ROWS: Final = 50
 _MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 # Tables refresh at this interval, because deliveries become due without any write.
 _TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
-_RECENT: Final = timedelta(minutes=5)  # a success this recent counts as "Delivering"
-_LONG_WAIT: Final = timedelta(minutes=1)
-_NAMED: Final = 3  # failing subscriptions listed by name
+_RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent counts as "Delivering"
+_LONG_WAIT_THRESHOLD: Final = timedelta(minutes=1)
+_MAX_NAMED_SUBSCRIPTIONS: Final = 3  # failing subscriptions listed by name
 _MAX_LISTED_TENANTS: Final = 10
 _HIDE_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
 
 
 @blueprint.get("/")
 @public
-@in_portal
+@also_in_portal
 def home() -> BaseResponse:
     """Redirect to the first page."""
     return redirect(request.script_root + home_path())
 
 
 @blueprint.get("/overview")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """Show the overview."""
     period = read_period()
@@ -85,7 +90,7 @@ def index() -> Response:
     return render_list(
         "overview/index.html",
         url=url_for(".index", **period.params()),
-        **_frame(period),
+        **_shared_context(period),
         **tiles,
         charts=charts,
         **_tables_context(period, tiles["overview"]),
@@ -93,49 +98,51 @@ def index() -> Response:
 
 
 @blueprint.get("/overview/waiting")
-@requires("viewer")
+@requires_role("viewer")
 def waiting() -> Response:
     """List the deliveries that have been due the longest, except those that are held."""
     period = read_period()
-    is_live = bool(names.one_of("live", ("", "1")))
-    reads = ops.statistics.Reads(ctx, period.whose)
+    is_live = bool(names.read_query_choice("live", ("", "1")))
+    reads = ops.statistics.QueryBatch(ctx, period.whose)
     sub = period.sub
     tenant = period.whose
-    outbox = None if sub or tenant else reads.add(read_outbox_head)
-    rows = reads.add(list_overdue, sub, tenant=tenant, is_live=is_live, limit=_OVERDUE_ROWS + 1)()
-    return render(
+    outbox = None if sub or tenant else reads.add(read_oldest_outbox_event)
+    rows = reads.add(
+        list_overdue, sub, tenant=tenant, is_live=is_live, limit=_MAX_OVERDUE_ROWS + 1
+    )()
+    return render_page_or_fragment(
         "overview/waiting.html",
         period=period,
         is_live=is_live,
-        rows=rows[:_OVERDUE_ROWS],
-        is_cut=len(rows) > _OVERDUE_ROWS,
-        names=names_of({row.subscription_id for row in rows} | ({sub} if sub else set())),
+        rows=rows[:_MAX_OVERDUE_ROWS],
+        is_cut=len(rows) > _MAX_OVERDUE_ROWS,
+        names=subscription_names({row.subscription_id for row in rows} | ({sub} if sub else set())),
         outbox=outbox and outbox(),
     )
 
 
 @blueprint.get("/_f/overview/tiles")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def tiles() -> Response:
     """Refresh the verdict, the figures and what needs attention."""
     period = read_period()
     context = _tiles_context(period)
     version = (context["overview"].version, str(g.actor.role))
-    return render_region(
-        "overview/index.html", "tiles", version=version, **_frame(period), **context
+    return render_refreshing_block(
+        "overview/index.html", "tiles", version=version, **_shared_context(period), **context
     )
 
 
 @blueprint.get("/_f/overview/charts")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def charts() -> Response:
     """Refresh the charts and the percentiles."""
     period = read_period()
-    frame = _frame(period)
-    pulse = ops.statistics.Reads(ctx, period.whose).add(
-        read_pulse, period.drawn, period.sub, tenant=period.whose
+    frame = _shared_context(period)
+    pulse = ops.statistics.QueryBatch(ctx, period.whose).add(
+        read_change_checksum, period.drawn, period.sub, tenant=period.whose
     )()
     charts = Charts(period)
     version = (
@@ -145,47 +152,51 @@ def charts() -> Response:
         frame["is_empty"],
         charts.incident_ids,
     )
-    return render_region("overview/index.html", "charts", version=version, charts=charts, **frame)
+    return render_refreshing_block(
+        "overview/index.html", "charts", version=version, charts=charts, **frame
+    )
 
 
 @blueprint.get("/_f/overview/tables")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def tables() -> Response:
     """Refresh the workers and the subscriptions."""
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
-    pulse = ops.statistics.read(ctx, read_pulse, period.window, period.sub, tenant=period.whose)
+    pulse = ops.statistics.run_merged_query(
+        ctx, read_change_checksum, period.window, period.sub, tenant=period.whose
+    )
     version = (period.params(), pulse, rows, _time_bucket(_TABLE_REFRESH_INTERVAL))
-    return render_region(
-        "overview/index.html", "tables", version=version, **_frame(period), **context
+    return render_refreshing_block(
+        "overview/index.html", "tables", version=version, **_shared_context(period), **context
     )
 
 
 @blueprint.get("/_f/nav")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def nav_count() -> Response:
     """Refresh the DLQ count in the navigation bar."""
     nav = Navigation()
-    return render_region("layout.html", "nav_count", version=nav.dead, nav=nav)
+    return render_refreshing_block("layout.html", "nav_count", version=nav.dead, nav=nav)
 
 
-def _frame(period: Period) -> dict[str, Any]:
+def _shared_context(period: Period) -> dict[str, Any]:
     def link(**other: str) -> str:
         return url_for(".index", **period.params(**other))
 
-    return {"period": period, "link": link, "is_empty": is_empty(), **CHART_CONTEXT}
+    return {"period": period, "link": link, "is_empty": has_no_deliveries(), **CHART_CONTEXT}
 
 
 def _tiles_context(period: Period, figures: Figures | None = None) -> dict[str, Any]:
-    newest = names.subscriptions_of(period.whose)
+    newest = names.select_subscription_ids(period.whose)
     return {
         "overview": read_overview(period, g.now, figures),
         "newest": db.session.scalar(newest.order_by(Subscription.id.desc()).limit(1)),
         "max_named": _MAX_LISTED_TENANTS,
-        "fenced_out": FENCED_OUT,
+        "fenced_out": FENCED_OUT_LABEL,
         "unfinished": [state.lower() for state in UNFINISHED],
     }
 
@@ -194,23 +205,23 @@ def _tables_context(period: Period, told: Overview | None = None) -> dict[str, A
     """Return the context for the tables, reusing the tiles' data if available."""
 
     @cache
-    def survey() -> Survey:
+    def survey() -> UnhealthySubscriptions:
         if told is not None:
             return told.survey
-        return ops.health.survey(ctx, period.whose, period.sub)
+        return ops.health.find_unhealthy(ctx, period.whose, period.sub)
 
     @cache
-    def retries() -> Retries:
-        return read_retries(period, survey().ranked(), told.figures if told else None)
+    def retries() -> RetryBreakdown:
+        return read_retry_breakdown(period, survey().ranked(), told.figures if told else None)
 
     def table() -> Table:
         retrying = [row.id for row, _ in retries().rows]
-        return read_table(period, limit=_ROWS, survey=survey(), then=retrying)
+        return read_table(period, limit=_MAX_SUBSCRIPTION_ROWS, survey=survey(), then=retrying)
 
     return {
         "workers": read_workers(g.now) if told is None else told.workers,
         "read_table": table,
-        "read_retries": retries,
+        "read_retry_breakdown": retries,
     }
 
 
@@ -236,7 +247,7 @@ class Workers:
         return sum(health in {"alive", "late"} for _, health in self.rows)
 
     @property
-    def able(self) -> int:
+    def healthy_count(self) -> int:
         """The number of working workers that report no trouble."""
         return self.working - sum(map(len, self.troubled.values()))
 
@@ -292,32 +303,32 @@ class Overview:
     figures: Figures
     before: Figures  # of the period that it is compared with; empty without one
     recent: int  # deliveries that succeeded within _RECENT
-    fenced: Fenced
+    fenced: FencedWriteCount
     workers: Workers
     census: SubscriptionCounts
-    keyless: Sequence[Keyless]
-    refused: Sequence[Refused]
-    alerts: Sequence[AlertNote]
+    keyless: Sequence[DeliveriesMissingKey]
+    refused: Sequence[RefusedGroup]
+    alerts: Sequence[AlertSummary]
     # Unsettled incidents that ``census.attention`` omits, with their subscription's name.
     unsettled: Sequence[tuple[str, Incident]] = ()
     is_bound: bool = False  # seen by a tenant, who is told nothing about workers, keys and alerts
     is_partial: bool = False  # a node is unreachable, so some data is missing
-    survey: Survey = field(default_factory=Survey)
+    survey: UnhealthySubscriptions = field(default_factory=UnhealthySubscriptions)
 
     @property
     def per_minute(self) -> float:
         """Successful deliveries per minute."""
-        return self.figures.delivered / self.period.minutes_of(self.census.since)
+        return self.figures.delivered / self.period.minutes_since_creation(self.census.since)
 
     @property
-    def comparison(self) -> Comparison:
+    def comparison(self) -> ComparisonPeriod:
         """The period that the changes are relative to."""
-        return Comparison(self.period)
+        return ComparisonPeriod(self.period)
 
     @property
     def delivered_change(self) -> float | None:
         """The change in successful deliveries per minute, in percent."""
-        if not (self.before.delivered and self._is_comparable):
+        if not (self.before.delivered and self._can_compare_periods):
             return None
         window = self.comparison.window
         since = max(window.since, self.census.since or window.since)
@@ -329,12 +340,12 @@ class Overview:
         """The change in the first-attempt success rate, in percentage points."""
         now = self.figures.first_try_rate
         before = self.before.first_try_rate
-        if now is None or before is None or not self._is_comparable:
+        if now is None or before is None or not self._can_compare_periods:
             return None
         return 100 * (now - before)
 
     @property
-    def _is_comparable(self) -> bool:
+    def _can_compare_periods(self) -> bool:
         """Whether there were subscriptions for at least half of the earlier period."""
         window = self.comparison.window
         since = self.census.since
@@ -343,7 +354,7 @@ class Overview:
     @property
     def verdict(self) -> str:
         """A short statement of whether deliveries are being sent."""
-        if not (self.workers.able or self.is_bound or self.is_partial):
+        if not (self.workers.healthy_count or self.is_bound or self.is_partial):
             return "Not delivering"
         if self.exception:
             return "Delivering to everyone except"
@@ -358,7 +369,7 @@ class Overview:
         if self.keyless:
             return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes"
         oldest = self.standing.oldest_due_at
-        if oldest is not None and self.now - oldest > _LONG_WAIT:
+        if oldest is not None and self.now - oldest > _LONG_WAIT_THRESHOLD:
             return "Deliveries are waiting, and none succeeded in the last 5 minutes"
         if self.census.failing:
             return "Nothing was delivered in the last 5 minutes"
@@ -371,7 +382,7 @@ class Overview:
     def exception(self) -> str:
         """The name or number of the failing subscriptions if all the others work, or else ""."""
         census = self.census
-        is_working = self.recent and (self.workers.able or self.is_bound)
+        is_working = self.recent and (self.workers.healthy_count or self.is_bound)
         is_known = not (self.period.sub or self.is_partial or census.estimated or census.paused)
         if not (is_working and is_known and 0 < census.failing < census.total):
             return ""
@@ -380,14 +391,14 @@ class Overview:
         return next(iter(census.worst.values()))
 
     @property
-    def whose(self) -> Whose | None:
+    def whose(self) -> ResponsibleParty | None:
         """Which side is at fault for the failures, if that is clear without comparing causes."""
         failing = [each for _, each in self.census.attention if each.health is Health.FAILING]
         sides = {problem.reason.whose for each in failing for problem in each.problems[:1]}
-        if self.is_bound or self.census.failing >= _NAMED or len(sides) != 1:
+        if self.is_bound or self.census.failing >= _MAX_NAMED_SUBSCRIPTIONS or len(sides) != 1:
             return None
         is_sound = self.exception and not (self.workers.overdue or self.workers.troubled)
-        return next(iter(sides)) if is_sound or sides == {Whose.SENDER} else None
+        return next(iter(sides)) if is_sound or sides == {ResponsibleParty.SENDER} else None
 
     @property
     def version(self) -> object:
@@ -406,24 +417,34 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
     sub = period.sub
     tenant = period.whose
     is_bound = g.actor.tenant is not None
-    reads = ops.statistics.Reads(ctx, tenant)
-    everywhere = ops.statistics.Reads(ctx) if tenant else reads
+    reads = ops.statistics.QueryBatch(ctx, tenant)
+    everywhere = ops.statistics.QueryBatch(ctx) if tenant else reads
     # A filtered view shows missing keys and refused rows through its subscriptions' health.
     is_filtered = bool(sub or tenant)
-    keyless = tuple if is_filtered else reads.add(read_keyless)
-    refused = tuple if is_filtered else reads.add(read_refused)
-    alerts = tuple if is_bound else everywhere.add(read_open)
+    keyless = tuple if is_filtered else reads.add(read_missing_keys)
+    refused = tuple if is_filtered else reads.add(read_refused_groups)
+    alerts = tuple if is_bound else everywhere.add(read_open_alerts)
     before: Callable[[], Figures] = Figures
     if period.vs:
-        earlier = Comparison(period).window
-        before = reads.add(read_figures, earlier, sub, of=MEASURES[TOTAL], tenant=tenant)
-    recent = reads.add(read_figures, Window(now - _RECENT, now), sub, of=COUNTERS, tenant=tenant)
+        earlier = ComparisonPeriod(period).window
+        before = reads.add(
+            read_figures, earlier, sub, of=MEASURES_IN_SEGMENT[END_TO_END_KIND], tenant=tenant
+        )
+    recent = reads.add(
+        read_figures,
+        TimeWindow(now - _RECENT_SUCCESS_WINDOW, now),
+        sub,
+        of=COUNTERS_ONLY,
+        tenant=tenant,
+    )
     standing = reads.add(read_backlog, sub, tenant=tenant)
-    fenced = reads.add(count_fenced, sub, tenant=tenant)
-    survey = reads.add(read_survey, tenant=tenant, sub=sub)
+    fenced = reads.add(count_fenced_writes, sub, tenant=tenant)
+    survey = reads.add(survey_subscription_health, tenant=tenant, sub=sub)
     if figures is None:
-        figures = reads.add(read_figures, period.window, sub, of=MEASURES[TOTAL], tenant=tenant)()
-    unhealthy = ops.health.current(ctx, survey())
+        figures = reads.add(
+            read_figures, period.window, sub, of=MEASURES_IN_SEGMENT[END_TO_END_KIND], tenant=tenant
+        )()
+    unhealthy = ops.health.drop_paused_and_removed(ctx, survey())
     census = count_subscriptions(tenant, unhealthy, sub)
     return Overview(
         period=period,
@@ -437,25 +458,31 @@ def read_overview(period: Period, now: datetime, figures: Figures | None = None)
         census=census,
         keyless=keyless(),
         refused=refused(),
-        alerts=to_notes(each for each in alerts() if _should_show_alert(each, period, census)),
-        unsettled=_read_unsettled(period, unhealthy),
+        alerts=summarize_alerts(
+            each for each in alerts() if _should_show_alert(each, period, census)
+        ),
+        unsettled=_read_stalled_incidents(period, unhealthy),
         is_bound=is_bound,
         is_partial=bool(fleet.away()),
         survey=unhealthy,
     )
 
 
-def _read_unsettled(period: Period, unhealthy: Survey) -> Sequence[tuple[str, Incident]]:
+def _read_stalled_incidents(
+    period: Period, unhealthy: UnhealthySubscriptions
+) -> Sequence[tuple[str, Incident]]:
     """Return the newest incidents that are paused, or have recovered but still miss events."""
     scope = IncidentFilter(sub=period.sub, tenant=period.whose, only="stalled")
-    found = ops.incidents.list_page(ctx, scope, limit=2 * _NAMED).rows
-    shown = {unhealthy.found[id_].incident_id for id_ in unhealthy.worst(_NAMED)}
-    others = [each for each in found if each.id not in shown][:_NAMED]
-    named = names_of({each.subscription_id for each in others}, with_tenants=not period.whose)
+    found = ops.incidents.list_page(ctx, scope, limit=2 * _MAX_NAMED_SUBSCRIPTIONS).rows
+    shown = {unhealthy.found[id_].incident_id for id_ in unhealthy.worst(_MAX_NAMED_SUBSCRIPTIONS)}
+    others = [each for each in found if each.id not in shown][:_MAX_NAMED_SUBSCRIPTIONS]
+    named = subscription_names(
+        {each.subscription_id for each in others}, with_tenants=not period.whose
+    )
     return [(named[each.subscription_id], each) for each in others if each.subscription_id in named]
 
 
-def is_empty() -> bool:
+def has_no_deliveries() -> bool:
     """Return whether there are no deliveries at all. A node that is away may have some."""
     newest = select(Delivery.id).order_by(Delivery.id.desc()).limit(1)
     if db.session.scalar(newest) is not None:
@@ -477,10 +504,10 @@ def read_workers(now: datetime) -> Workers:
 
 
 def count_subscriptions(
-    tenant: str | None, unhealthy: Survey, sub: UUID | None = None
+    tenant: str | None, unhealthy: UnhealthySubscriptions, sub: UUID | None = None
 ) -> SubscriptionCounts:
     """Count subscriptions by state, limited to ``tenant`` or ``sub`` if given."""
-    present = names.subscriptions_of(tenant)
+    present = names.select_subscription_ids(tenant)
     first = select(func.min(Subscription.created_at)).where(Subscription.tenant == tenant)
     paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
     if tenant is not None:
@@ -489,9 +516,9 @@ def count_subscriptions(
         present = present.where(Subscription.id == sub)
         first = select(Subscription.created_at).where(Subscription.id == sub)
         paused = paused.where(Tenant.id.in_(present.with_only_columns(Subscription.tenant)))
-    failing = unhealthy.having(Health.FAILING)
+    failing = unhealthy.ids_with_health(Health.FAILING)
     ranked = unhealthy.ranked()
-    worst = {id_: unhealthy.found[id_] for id_ in failing[:_NAMED]}
+    worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_NAMED_SUBSCRIPTIONS]}
     # Use a UNION, because each condition has an index, but an OR of both could use none.
     held = present.where(Subscription.state == "paused", Subscription.off_at.is_(None)).union(
         present.where(Subscription.tenant.in_(paused))
@@ -499,16 +526,16 @@ def count_subscriptions(
     return SubscriptionCounts(
         total=count_rows(present),
         paused=count_rows(held),
-        since=db.session.scalar(first) if tenant or sub else names.first_added(),
+        since=db.session.scalar(first) if tenant or sub else names.first_subscription_time(),
         ids_failing=failing,
         worst={id_: each.name if tenant else each.full_name for id_, each in worst.items()},
-        affected=list_affected(connection(), failing) if tenant is None else (),
+        affected=list_tenants_of(connection(), failing) if tenant is None else (),
         paused_tenants=db.session.scalars(
             paused.order_by(Tenant.id).limit(_MAX_LISTED_TENANTS + 1)
         ).all(),
         estimated=unhealthy.estimates[Health.FAILING],
         degraded=unhealthy.count()[Health.DEGRADED],
-        attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_NAMED]],
+        attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_MAX_NAMED_SUBSCRIPTIONS]],
     )
 
 
@@ -533,7 +560,7 @@ class AlertLink:
     params: Mapping[str, str] = field(default_factory=dict)
 
 
-_LISTS: Final[Mapping[AlertKind, AlertLink]] = {
+_LIST_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
     AlertKind.DLQ_GROWING: AlertLink("Dead letters", "dlq.index", {"from": "-1h"}),
     AlertKind.RETRIES_HIGH: AlertLink(
         "Retry rates", "subscriptions.index", {"sort": "retry_rate", "from": "-15m"}
@@ -551,7 +578,7 @@ _LISTS: Final[Mapping[AlertKind, AlertLink]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class AlertNote:
+class AlertSummary:
     """The first open alert of a kind, and the number of others like it."""
 
     text: str
@@ -560,7 +587,7 @@ class AlertNote:
     link: AlertLink
 
 
-_ABOUT_ALL_TRAFFIC: Final = frozenset(
+_ALL_TRAFFIC_ALERT_KINDS: Final = frozenset(
     {
         AlertKind.DLQ_GROWING,
         AlertKind.RETRIES_HIGH,
@@ -572,7 +599,7 @@ _ABOUT_ALL_TRAFFIC: Final = frozenset(
 
 def _should_show_alert(alert: Alert, period: Period, census: SubscriptionCounts) -> bool:
     """Return whether to show an alert: not if it is filtered out or its subscription is listed."""
-    if alert.kind in _ABOUT_ALL_TRAFFIC:
+    if alert.kind in _ALL_TRAFFIC_ALERT_KINDS:
         return not (period.sub or period.whose)
     if alert.kind is not AlertKind.SUBSCRIPTION_FAILING:
         return True
@@ -580,7 +607,7 @@ def _should_show_alert(alert: Alert, period: Period, census: SubscriptionCounts)
     return is_chosen and alert.subscription_id not in dict(census.attention)
 
 
-def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
+def summarize_alerts(alerts: Iterable[Alert]) -> Sequence[AlertSummary]:
     """Merge alerts by kind, since one network outage can fail a thousand subscriptions.
 
     Alerts that are about to close are left out if others of their kind are still active.
@@ -591,17 +618,17 @@ def to_notes(alerts: Iterable[Alert]) -> Sequence[AlertNote]:
         if not alike or alike[0].is_quiet == alert.is_quiet:
             alike.append(alert)
     return [
-        AlertNote(each[0].summary, len(each) - 1, each[0].since, _link(each))
+        AlertSummary(each[0].summary, len(each) - 1, each[0].since, _link_for_alerts(each))
         for kind, each in by_kind.items()
-        if kind in _LISTS
+        if kind in _LIST_LINK_BY_ALERT_KIND
     ]
 
 
-def _link(alerts: Sequence[Alert]) -> AlertLink:
+def _link_for_alerts(alerts: Sequence[Alert]) -> AlertLink:
     """Link to the incident or subscription of a single alert, and otherwise to a list."""
     first = alerts[0]
     if len(alerts) > 1 or first.subscription_id is None:
-        return _LISTS[first.kind]
+        return _LIST_LINK_BY_ALERT_KIND[first.kind]
     if first.incident_id:
         return AlertLink("Incident", "incidents.show", {"incident_id": str(first.incident_id)})
     params = {"subscription_id": str(first.subscription_id)}

@@ -10,11 +10,11 @@ from flask import Blueprint, Response, g, request, url_for
 from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.access.accounts import CUSTOMER
-from fencepost.dashboard.auth import portal_only, requires
+from fencepost.access.accounts import CUSTOMER_ROLE
+from fencepost.dashboard.auth import portal_only, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.models import ApiToken
@@ -33,37 +33,37 @@ _LIFETIME_CHOICES: Final = {
 
 
 @blueprint.get("")
-@requires("admin")
+@requires_role("admin")
 @portal_only
 def index() -> Response:
     """List the customer's valid tokens."""
-    return _list()
+    return _render_token_list()
 
 
 @blueprint.post("")
-@requires("admin")
+@requires_role("admin")
 @portal_only
 def create() -> Response:
     """Create a token and show it once."""
     name = request.form.get("name", "")
     days = request.form.get("days", "90")
     if days not in _LIFETIME_CHOICES:
-        return _list({"days": "Choose when it expires."})
+        return _render_token_list({"days": "Choose when it expires."})
     life = timedelta(days=int(days)) if days.isdecimal() else None
     try:
         with ctx.acting("token.create") as (conn, actor):
             _check_token_limit(conn)
             made, text = accounts.create_token(
-                conn, name, role=CUSTOMER, life=life, tenant=g.actor.tenant, actor=actor
+                conn, name, role=CUSTOMER_ROLE, life=life, tenant=g.actor.tenant, actor=actor
             )
             refuse_duplicate_token(conn, made)
     except InvalidInputError as error:
-        return _list({"name": str(error)})
-    return render("settings/token.html", made=made, text=text, status=201)
+        return _render_token_list({"name": str(error)})
+    return render_page_or_fragment("settings/token.html", made=made, text=text, status=201)
 
 
 @blueprint.post("/<token_id>/revoke")
-@requires("admin")
+@requires_role("admin")
 @portal_only
 def revoke(token_id: str) -> BaseResponse:
     """Revoke one of the customer's tokens immediately."""
@@ -72,7 +72,7 @@ def revoke(token_id: str) -> BaseResponse:
         if all(token.id != wanted for token in _valid_tokens(conn)):
             raise NotFoundError(f"There is no token {wanted} to revoke.")
         accounts.revoke_token(conn, wanted, actor=actor)
-    return go(url_for(".index"))
+    return redirect_after_post(url_for(".index"))
 
 
 def _check_token_limit(conn: Connection[Any]) -> None:
@@ -85,13 +85,13 @@ def _valid_tokens(conn: Connection[Any]) -> list[ApiToken]:
     return [
         token
         for token in accounts.list_tokens(conn, tenant=g.actor.tenant)
-        if token.role == CUSTOMER and not token.revoked_at
+        if token.role == CUSTOMER_ROLE and not token.revoked_at
         if token.expires_at is None or token.expires_at > g.now
     ]
 
 
-def _list(faults: Mapping[str, str] | None = None) -> Response:
-    return render(
+def _render_token_list(faults: Mapping[str, str] | None = None) -> Response:
+    return render_page_or_fragment(
         "settings/own_tokens.html",
         status=422 if faults else 200,
         tokens=_valid_tokens(connection()),

@@ -8,18 +8,18 @@ from flask import Blueprint, abort, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import runtime
-from fencepost.dashboard.ui.htmx import go, is_htmx, render
+from fencepost.dashboard.ui.htmx import is_htmx, redirect_after_post, render_page_or_fragment
 from fencepost.errors import InvalidInputError
 from fencepost.local import practice
 
 blueprint = Blueprint("practice", __name__)
 
-_SUBSCRIPTION: Final = {
+_SUBSCRIPTION_FIELDS: Final = {
     "name": "practice",
-    "event_types": [f"{practice.TYPE_PREFIX}*"],
+    "event_types": [f"{practice.EVENT_TYPE_PREFIX}*"],
     # Retries are quick, so that a new user can watch them happen.
     "max_attempts": 5,
     "backoff_base_seconds": 2,
@@ -28,30 +28,36 @@ _SUBSCRIPTION: Final = {
 
 
 @blueprint.post("/practice/subscription")
-@requires("admin")
+@requires_role("admin")
 def subscribe() -> BaseResponse:
     """Subscribe the practice receiver if necessary, and redirect to the publishing form."""
-    fields = _SUBSCRIPTION | {"url": practice.url_of(_port())}
+    fields = _SUBSCRIPTION_FIELDS | {"url": practice.receiver_url(_receiver_port())}
     ops.subscriptions.add(ctx, fields, if_exists="keep")
-    return _go_to_form()
+    return _redirect_to_publish_form()
 
 
 @blueprint.post("/practice/status")
-@requires("operator")
+@requires_role("operator")
 def set_status() -> BaseResponse:
     """Set the HTTP status that the practice receiver returns from now on."""
-    port = _port()
-    statuses = {str(status): status for status in practice.STATUSES}
+    port = _receiver_port()
+    statuses = {str(status): status for status in practice.OUTCOME_BY_HTTP_STATUS}
     status = statuses.get(request.form.get("status", ""))
     if status is None:
         raise InvalidInputError("status", f"status is one of {', '.join(statuses)}")
-    practice.set_status(port, status)
-    return render("practice/_switch.html") if is_htmx() else _go_to_form()
+    practice.set_response_status(port, status)
+    return (
+        render_page_or_fragment("practice/_switch.html")
+        if is_htmx()
+        else _redirect_to_publish_form()
+    )
 
 
-def _port() -> int:
+def _receiver_port() -> int:
     return runtime().settings.practice_port or abort(404)
 
 
-def _go_to_form() -> BaseResponse:
-    return go(url_for("events.new", event_type=f"{practice.TYPE_PREFIX}hello"))
+def _redirect_to_publish_form() -> BaseResponse:
+    return redirect_after_post(
+        url_for("events.new", event_type=f"{practice.EVENT_TYPE_PREFIX}hello")
+    )

@@ -15,37 +15,41 @@ from sqlalchemy import func, select
 
 from fencepost import operations as ops
 from fencepost.dashboard.access import disclosure
-from fencepost.dashboard.auth import public, requires
+from fencepost.dashboard.auth import public, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import connection, errors_as_ours
-from fencepost.dashboard.db.models import Delivery, db, is_in
+from fencepost.dashboard.db.database import connection, translating_db_errors
+from fencepost.dashboard.db.models import Delivery, db, delivery_state_in
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import runtime
-from fencepost.deliveries.reasons import REASONS, reason_of
+from fencepost.deliveries.reasons import REASONS, reason_for_code
 from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
 from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
-from fencepost.models import SILENT_AFTER
-from fencepost.relay.sources import EXACT_BACKLOG, SourceState
-from fencepost.stats.figures import Figures, Window
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
+from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, SourceState
+from fencepost.stats.figures import Figures, TimeWindow
 from fencepost.store.fleet import Node, nodes
 from fencepost.store.health import diagnoses, notices
 from fencepost.store.installation import checks
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.schema import check_revision
-from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.figures import read_as_of, read_figures, read_totals
+from fencepost.store.statistics.figures import (
+    read_all_time_counters,
+    read_figures,
+    read_rolled_up_until,
+)
 
 blueprint = Blueprint("health", __name__)
 
-LATELY: Final = timedelta(minutes=5)  # the window of the percentiles
+RECENT_METRICS_WINDOW: Final = timedelta(minutes=5)  # the window of the percentiles
 # Not "node", because Kubernetes setups already put that label on every target.
-NODE: Final = "fleet_node"
+NODE_LABEL_NAME: Final = "fleet_node"
 
-COUNTERS: Final = {
+COUNTER_HELP_TEXTS: Final = {
     "received": "Deliveries created.",
     "attempts": "Requests sent.",
     "retries": "Attempts after a delivery's first.",
@@ -59,7 +63,7 @@ COUNTERS: Final = {
 }
 """Help texts by ``Figures`` attribute."""
 
-OF_NODES: Final = {
+NODE_GAUGE_HELP_TEXTS: Final = {
     "node_up": "1 if the node answered this scrape, otherwise 0.",
     "node_copy_age_seconds": "Age of the node's copy of the configuration. Up to 10 s is normal.",
     "node_slot_wal_bytes": "WAL that the owner keeps for the node's replication slot.",
@@ -68,10 +72,11 @@ OF_NODES: Final = {
 """Help texts of the gauges that only a fleet has."""
 
 
-OF_SOURCES: Final = {
+SOURCE_GAUGE_HELP_TEXTS: Final = {
     "source_up": "1 if a worker reads the source or it is paused, otherwise 0.",
     "source_paused": "1 if the source is paused, otherwise 0.",
-    "source_backlog": f"Rows that waited at the last read, estimated above {EXACT_BACKLOG:,}.",
+    "source_backlog": "Rows that waited at the last read, estimated above"
+    f" {MAX_EXACT_BACKLOG_COUNT:,}.",
     "source_lag_seconds": "The longest that a row may have waited in the source's outbox.",
     "source_refused_rows": "Refused rows that wait for a retry or a discard.",
 }
@@ -103,72 +108,75 @@ def healthz() -> ProbeResult:
 def readyz() -> ProbeResult | tuple[Unready, Literal[503]]:
     """Check that the database is reachable and has the required schema."""
     try:
-        with errors_as_ours():
-            fleet.failing_over(lambda: check_revision(connection()))
+        with translating_db_errors():
+            fleet.run_with_failover(lambda: check_revision(connection()))
     except FencepostError as error:
-        return {"status": "unavailable", "reason": disclosure.reason(error)}, 503
+        return {"status": "unavailable", "reason": disclosure.message_for_caller(error)}, 503
     return {"status": "ok"}
 
 
 @blueprint.get("/metrics")
-@requires("viewer")
+@requires_role("viewer")
 def metrics() -> Response:
     """Return metrics in the Prometheus text format."""
     registry = CollectorRegistry()
-    registry.register(Numbers())
+    registry.register(MetricsCollector())
     return Response(generate_latest(registry), content_type=CONTENT_TYPE_LATEST)
 
 
-class Numbers(Collector):
+class MetricsCollector(Collector):
     """Reads metrics from the database on each scrape, so that all processes agree."""
 
     def collect(self) -> Iterable[Metric]:
         """Yield all metrics. This takes tens of milliseconds of database time."""
-        scrapes = fleet.each(_scrape)
+        scrapes = fleet.each(_read_node_metrics)
         *others, age = map(_merge_samples, zip(*(each.metrics for each in scrapes), strict=True))
-        yield from (*others, _certificates(), age)
+        yield from (*others, _certificate_expiry_gauge(), age)
         yield from _health_gauges(
-            ops.health.current(ctx, diagnoses.merge_surveys([each.survey for each in scrapes]))
+            ops.health.drop_paused_and_removed(
+                ctx, diagnoses.merge_surveys([each.survey for each in scrapes])
+            )
         )
-        yield _percentiles(Figures.added_up(each.lately for each in scrapes))
+        yield _latency_percentiles(Figures.added_up(each.lately for each in scrapes))
         yield _gauge("live_streams", "Open streams of this process.", runtime().hub.viewers)
         if fleet.fleet():
-            yield from _nodes(scrapes)
+            yield from _node_gauges(scrapes)
 
 
 @dataclass(frozen=True, slots=True)
-class _Scrape:
+class _NodeMetrics:
     """What one database reports."""
 
     node: Node | None
     metrics: Sequence[Metric]
     lately: Figures
     status: nodes.Status | None
-    slots: dict[str, nodes.Slot]
-    survey: rules.Survey
+    slots: dict[str, nodes.ReplicationSlot]
+    survey: rules.UnhealthySubscriptions
 
 
-def _scrape() -> _Scrape:
+def _read_node_metrics() -> _NodeMetrics:
     """Read the current node's metrics, labelled by node so that no counter drops in an outage."""
     conn = connection()
     node = current_node()
-    totals = read_totals(conn)
+    totals = read_all_time_counters(conn)
     own: list[Metric] = [
         CounterMetricFamily(f"fencepost_{name}", description, value=getattr(totals, name))
-        for name, description in COUNTERS.items()
+        for name, description in COUNTER_HELP_TEXTS.items()
     ]
     own += _backlog_and_worker_gauges()
-    own += _sources()
-    lately = read_figures(conn, Window(g.now - LATELY, g.now))
-    survey = diagnoses.read_survey(conn)
+    own += _source_gauges()
+    lately = read_figures(conn, TimeWindow(g.now - RECENT_METRICS_WINDOW, g.now))
+    survey = diagnoses.survey_subscription_health(conn)
     if node is None:
-        return _Scrape(None, own, lately, None, {}, survey)
+        return _NodeMetrics(None, own, lately, None, {}, survey)
     for metric in own:
         metric.samples = [
-            each._replace(labels=each.labels | {NODE: node.name}) for each in metric.samples
+            each._replace(labels=each.labels | {NODE_LABEL_NAME: node.name})
+            for each in metric.samples
         ]
-    slots = nodes.read_slots(conn, fleet.fleet()) if node.is_owner else {}
-    return _Scrape(node, own, lately, nodes.read_status(conn), slots, survey)
+    slots = nodes.read_replication_slots(conn, fleet.fleet()) if node.is_owner else {}
+    return _NodeMetrics(node, own, lately, nodes.read_status(conn), slots, survey)
 
 
 def _merge_samples(same: Sequence[Metric]) -> Metric:
@@ -176,7 +184,7 @@ def _merge_samples(same: Sequence[Metric]) -> Metric:
     return same[0]
 
 
-def _nodes(scrapes: Sequence[_Scrape]) -> Iterator[Metric]:
+def _node_gauges(scrapes: Sequence[_NodeMetrics]) -> Iterator[Metric]:
     statuses = {each.node.name: each.status for each in scrapes if each.node and each.status}
     slots = {name: slot for each in scrapes for name, slot in each.slots.items()}
     values: dict[str, dict[str, float | None]] = {
@@ -185,18 +193,18 @@ def _nodes(scrapes: Sequence[_Scrape]) -> Iterator[Metric]:
         "node_slot_wal_bytes": {name: each.wal_bytes for name, each in slots.items()},
         "node_slot_lost": {name: each.state in {"lost", "missing"} for name, each in slots.items()},
     }
-    for name, description in OF_NODES.items():
-        family = GaugeMetricFamily(f"fencepost_{name}", description, labels=[NODE])
+    for name, description in NODE_GAUGE_HELP_TEXTS.items():
+        family = GaugeMetricFamily(f"fencepost_{name}", description, labels=[NODE_LABEL_NAME])
         for node, value in values[name].items():
             if value is not None:
                 family.add_metric([node], value)
         yield family
 
 
-def _sources() -> Iterator[Metric]:
+def _source_gauges() -> Iterator[Metric]:
     families = {
         name: GaugeMetricFamily(f"fencepost_{name}", description, labels=["source"])
-        for name, description in OF_SOURCES.items()
+        for name, description in SOURCE_GAUGE_HELP_TEXTS.items()
     }
     for source in list_sources(connection()):
         values = {
@@ -219,15 +227,18 @@ def _gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
 def _backlog_and_worker_gauges() -> Iterator[Metric]:
     conn = connection()
     now = g.now
-    counts = backlog.measure_backlog(conn)
+    counts = backlog.count_or_estimate_backlog(conn)
     states = GaugeMetricFamily(
-        "fencepost_deliveries", f"Deliveries by phase, estimated above {backlog.EXACT_UPTO:,}.",
+        "fencepost_deliveries",
+        f"Deliveries by phase, estimated above {backlog.MAX_EXACT_COUNT:,}.",
         labels=["doing"],
-    )  # fmt: skip
-    for phase in backlog.PHASES:
+    )
+    for phase in backlog.DELIVERY_PHASES:
         states.add_metric([phase], getattr(counts, phase))
     yield states
-    yield _gauge("dead_letters", "Deliveries in the DLQ that are not discarded.", _count_dead())
+    yield _gauge(
+        "dead_letters", "Deliveries in the DLQ that are not discarded.", _count_dead_letters()
+    )
     waited = timedelta() if counts.oldest_due_at is None else now - counts.oldest_due_at
     yield _gauge(
         "oldest_due_seconds", "How long the oldest due delivery has waited.",
@@ -235,13 +246,13 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
     )  # fmt: skip
     yield _gauge(
         "outbox_oldest_seconds", "How long the oldest event has waited for fan-out.",
-        checks.oldest_in_outbox(conn) or 0.0,
+        checks.oldest_outbox_event_age(conn) or 0.0,
     )  # fmt: skip
     yield _gauge(
         "deliveries_without_key", "Deliveries waiting for a key that no worker has.",
-        sum(each.count for each in read_keyless(conn)),
+        sum(each.count for each in read_missing_keys(conn)),
     )  # fmt: skip
-    silence = SILENT_AFTER.total_seconds()
+    silence = WORKER_HEARTBEAT_TIMEOUT.total_seconds()
     alive = [each for each in checks.read_workers(conn) if each.silent_seconds < silence]
     yield _gauge("workers", "Workers with a recent heartbeat.", len(alive))
     yield _gauge(
@@ -251,13 +262,13 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
     yield _gauge(
         "oldest_transaction_seconds",
         "Age of the oldest open transaction, which keeps dead rows from being vacuumed.",
-        checks.oldest_transaction(conn),
+        checks.oldest_transaction_age(conn),
     )
-    age = now - read_as_of(conn)
+    age = now - read_rolled_up_until(conn)
     yield _gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())
 
 
-def _health_gauges(survey: rules.Survey) -> Iterator[Metric]:
+def _health_gauges(survey: rules.UnhealthySubscriptions) -> Iterator[Metric]:
     """Count subscriptions by health across all nodes, since one can have deliveries on several."""
     totals = diagnoses.count_subscriptions(connection())
     counts = survey.count()
@@ -276,32 +287,34 @@ def _health_gauges(survey: rules.Survey) -> Iterator[Metric]:
         "Subscriptions whose deliveries fail or wait, by reason, its owner, and its alert.",
         labels=["reason", "whose", "alert"],
     )
-    for reason in map(reason_of, dict.fromkeys([*REASONS, *counts])):
+    for reason in map(reason_for_code, dict.fromkeys([*REASONS, *counts])):
         family.add_metric([reason.code, reason.whose, reason.alert], counts[reason.code])
     yield family
 
 
-def _certificates() -> Metric:
+def _certificate_expiry_gauge() -> Metric:
     certificates = GaugeMetricFamily(
         "fencepost_certificates_expiring",
         "Client certificates that expire within so many days, or have expired.",
         labels=["days"],
     )
-    for days, count in notices.count_certificates(connection()).items():
+    for days, count in notices.count_expiring_certs(connection()).items():
         certificates.add_metric([str(days)], count)
     return certificates
 
 
-def _count_dead() -> int:
+def _count_dead_letters() -> int:
     """Count dead letters. For a large DLQ, use a worker's recent count if there is one."""
-    count, as_of = backlog.count_dead(connection())
-    if as_of is None and count > backlog.FEW:
-        every = select(func.count()).where(is_in(State.DLQ), Delivery.discarded_at.is_(None))
+    count, as_of = backlog.count_dead_letters(connection())
+    if as_of is None and count > backlog.MAX_DLQ_COUNTED_LIVE:
+        every = select(func.count()).where(
+            delivery_state_in(State.DLQ), Delivery.discarded_at.is_(None)
+        )
         return db.session.scalar(every) or 0
     return count
 
 
-def _percentiles(lately: Figures) -> Metric:
+def _latency_percentiles(lately: Figures) -> Metric:
     """Return percentiles across all nodes, which PromQL could not derive from per-node values."""
     family = GaugeMetricFamily(
         "fencepost_segment_seconds",

@@ -15,31 +15,31 @@ from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Delivery, db
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.ui import bulk_pages, names, window
 from fencepost.dashboard.ui.filters import read_filter
-from fencepost.dashboard.ui.htmx import render, render_region
+from fencepost.dashboard.ui.htmx import render_page_or_fragment, render_refreshing_block
 from fencepost.dashboard.ui.layout import Navigation
-from fencepost.dashboard.ui.names import names_of
-from fencepost.dashboard.ui.presentation import about
+from fencepost.dashboard.ui.names import subscription_names
+from fencepost.dashboard.ui.presentation import format_time_estimate
 from fencepost.deliveries import explanation
-from fencepost.deliveries.filters import DeliveryFilter, moment
+from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
 from fencepost.errors import InvalidInputError
 from fencepost.health.incidents import Health
 from fencepost.models import Replay
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
 
 blueprint = Blueprint("replays", __name__)
 
-_PARTS_SHOWN: Final = 8
-_SCOPE: Final = "replays"
-_CUSTOMERS_REASONS: Final = {
+_MAX_SUBSCRIPTIONS_SHOWN: Final = 8
+_CURSOR_SCOPE: Final = "replays"
+_PORTAL_SKIP_REASONS: Final = {
     "discarded": "cancelled",
     "held": "being sent now",
     "waiting": "not attempted yet",
@@ -50,60 +50,62 @@ _CUSTOMERS_REASONS: Final = {
 
 
 @blueprint.get("/replays")
-@in_portal
-@requires("viewer")
+@also_in_portal
+@requires_role("viewer")
 def index() -> Response:
     """List replays, newest first."""
-    cursors = runtime().cursors()
-    page = ops.bulk.list_started(
+    cursors = runtime().pagination_cursors()
+    page = ops.bulk.list_started_actions(
         ctx,
         Replay,
-        after=cursors.read(request.args.get("after") or None, scope=_SCOPE, field="after"),
-        before=cursors.read(request.args.get("before") or None, scope=_SCOPE, field="before"),
+        after=cursors.read(request.args.get("after") or None, scope=_CURSOR_SCOPE, field="after"),
+        before=cursors.read(
+            request.args.get("before") or None, scope=_CURSOR_SCOPE, field="before"
+        ),
     )
-    return render(
+    return render_page_or_fragment(
         "replays/list.html",
         rows=page.rows,
         words={row.id: bulk_pages.scope_in_words(row) for row in page.rows},
-        next=cursors.write(page.next, scope=_SCOPE),
-        prev=cursors.write(page.prev, scope=_SCOPE),
+        next=cursors.write(page.next, scope=_CURSOR_SCOPE),
+        prev=cursors.write(page.prev, scope=_CURSOR_SCOPE),
     )
 
 
 @blueprint.post("/replays")
-@requires("operator")
+@requires_role("operator")
 def draft() -> BaseResponse:
     """Create a draft and ask for confirmation."""
     return bulk_pages.draft(ops.bulk.draft_replay)
 
 
 @blueprint.route("/replays/new", methods=["GET", "POST"])
-@in_portal
-@requires("operator")
+@also_in_portal
+@requires_role("operator")
 def new() -> BaseResponse:
     """Ask for a period, then draft a replay of everything that failed in it."""
     given = read_filter(MultiDict({key: request.values.getlist(key) for key in ("sub", "tenant")}))
     scope = DeliveryFilter(sub=given.sub[:1], tenant=given.tenant)
     chosen = [get_subscription(connection(), each) for each in scope.sub]
-    return _draft_since(
+    return _handle_draft_period_form(
         # ``until`` limits when a delivery was received, not when it failed, because retries
         # continue after an outage ends.
         lambda since, until: ops.bulk.draft_replay(
             ctx, replace(scope, until=until), failed_since=since, may_leave_out=True
         ),
         scope,
-        choices={each.id: each.name for each in chosen} | dict(names.choices()),
+        choices={each.id: each.name for each in chosen} | dict(names.subscription_choices()),
     )
 
 
 @blueprint.route("/subscriptions/<subscription_id>/backfill", methods=["GET", "POST"])
-@in_portal
-@requires("operator")
+@also_in_portal
+@requires_role("operator")
 def backfill(subscription_id: str) -> BaseResponse:
     """Ask for a period, then draft a backfill of the events that a subscription missed in it."""
     sub = get_subscription(connection(), names.read_id(subscription_id, "subscription"))
-    now = read_clock(connection())
-    return _draft_since(
+    now = read_database_time(connection())
+    return _handle_draft_period_form(
         lambda since, until: ops.bulk.draft_backfill(
             ctx, sub.id, since, until or now, may_leave_out=True
         ),
@@ -112,19 +114,21 @@ def backfill(subscription_id: str) -> BaseResponse:
     )
 
 
-def _draft_since(
+def _handle_draft_period_form(
     make: Callable[[datetime, datetime | None], Replay],
     scope: DeliveryFilter,
     **context: Any,  # noqa: ANN401
 ) -> BaseResponse:
     if request.method != "POST":
-        return render("replays/new.html", scope=scope, **context)
+        return render_page_or_fragment("replays/new.html", scope=scope, **context)
     try:
         since, until = _read_period(scope)
     except InvalidInputError as error:
         faults = {error.field: str(error)}
-        return render("replays/new.html", status=422, faults=faults, scope=scope, **context)
-    return bulk_pages.to_draft(make(since, until))
+        return render_page_or_fragment(
+            "replays/new.html", status=422, faults=faults, scope=scope, **context
+        )
+    return bulk_pages.redirect_to_draft(make(since, until))
 
 
 def _read_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
@@ -133,105 +137,109 @@ def _read_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
     if "shown" in form:
         sub = next(iter(scope.sub), None)
         tenant = next(iter(scope.tenant), None)
-        first, last = window.read(form, sub=sub, tenant=tenant)
+        first, last = window.read_time_range(form, sub=sub, tenant=tenant)
     else:
         first = form.get("exact") or form.get("since", "")
         last = form.get("to", "")
     try:
-        since = bulk.read_past(connection(), "from", first)
+        since = bulk.parse_past_time(connection(), "from", first)
     except InvalidInputError:
         raise InvalidInputError("from", "From must be a date and time in the past.") from None
-    until = DeliveryFilter(until=moment("to", last or None)).pinned(g.now).until
+    until = DeliveryFilter(until=parse_time_bound("to", last or None)).pinned(g.now).until
     if not isinstance(until, datetime) or until > g.now:
         return since, None
-    window.check_order(since, until)
+    window.check_start_before_end(since, until)
     return since, until
 
 
 @blueprint.get("/replays/<replay_id>")
-@in_portal
-@requires("viewer")
+@also_in_portal
+@requires_role("viewer")
 def show(replay_id: str) -> Response:
     """Show a draft's confirmation form, or a replay's progress."""
-    return _show(bulk_pages.find(Replay, replay_id))
+    return _render_replay(bulk_pages.find_bulk_action(Replay, replay_id))
 
 
 @blueprint.get("/_f/replays/<replay_id>/progress")
-@in_portal
-@requires("viewer")
+@also_in_portal
+@requires_role("viewer")
 def progress(replay_id: str) -> Response:
     """Refresh the progress."""
-    replay = bulk_pages.find(Replay, replay_id)
-    failures = _failures(replay)
+    replay = bulk_pages.find_bulk_action(Replay, replay_id)
+    failures = _first_failed_deliveries(replay)
     version = (replay, [(each.id, each.current_state, each.last_status) for each in failures])
-    context = _context(replay, failures)
-    return render_region("replays/show.html", "progress", version=version, **context)
+    context = _template_context(replay, failures)
+    return render_refreshing_block("replays/show.html", "progress", version=version, **context)
 
 
 @blueprint.get("/_f/replays/running")
-@in_portal
-@requires("viewer")
+@also_in_portal
+@requires_role("viewer")
 def running() -> Response:
     """Refresh the banner of running replays."""
     nav = Navigation()
     version = [(row.id, row.state, row.requeued, row.skipped) for row in nav.running]
-    return render_region("layout.html", "running", version=version, nav=nav, refreshed=True)
+    return render_refreshing_block(
+        "layout.html", "running", version=version, nav=nav, refreshed=True
+    )
 
 
 @blueprint.get("/_f/replays/<replay_id>/estimate")
-@requires("operator")
+@requires_role("operator")
 def estimate_of(replay_id: str) -> Response:
     """Estimate a draft's duration at the rate being typed."""
-    parts = ops.bulk.measure_parts(ctx, bulk_pages.find(Replay, replay_id))
+    parts = ops.bulk.measure_replay_parts(ctx, bulk_pages.find_bulk_action(Replay, replay_id))
     try:
-        text = estimate(parts.largest, bulk.check_rate(_rate(request.args.get("rate", ""))))
+        text = estimate_requeue_time(
+            parts.largest, bulk.check_replay_rate(_parse_rate(request.args.get("rate", "")))
+        )
     except InvalidInputError:
         text = ""
-    return render_region("replays/_terms.html", "estimate", version=text, estimate=text)
+    return render_refreshing_block("replays/_terms.html", "estimate", version=text, estimate=text)
 
 
 @blueprint.post("/replays/<replay_id>/start")
-@in_portal
-@requires("operator")
+@also_in_portal
+@requires_role("operator")
 def start(replay_id: str) -> BaseResponse:
     """Start a drafted replay."""
-    return bulk_pages.start(Replay, replay_id, _begin, _show)
+    return bulk_pages.start(Replay, replay_id, _start_replay, _render_replay)
 
 
 @blueprint.get("/replays/<replay_id>/confirm/cancel")
-@in_portal
-@requires("operator")
+@also_in_portal
+@requires_role("operator")
 def confirm_cancel(replay_id: str) -> Response:
     """Ask for confirmation before cancelling."""
     return bulk_pages.confirm_cancel(Replay, replay_id)
 
 
 @blueprint.post("/replays/<replay_id>/<any(pause, resume, cancel):verb>")
-@in_portal
-@requires("operator")
+@also_in_portal
+@requires_role("operator")
 def move(replay_id: str, verb: bulk.Move) -> BaseResponse:
     """Pause, resume or cancel a replay."""
-    return bulk_pages.move(Replay, replay_id, verb)
+    return bulk_pages.pause_resume_or_cancel(Replay, replay_id, verb)
 
 
 @blueprint.post("/replays/<replay_id>/redraft")
-@in_portal
-@requires("operator")
+@also_in_portal
+@requires_role("operator")
 def redraft(replay_id: str) -> BaseResponse:
     """Draft a stopped replay's remaining deliveries, or redo a draft without delivered ones."""
-    replay = ops.bulk.redraft(
+    replay = ops.bulk.draft_rest_of_replay(
         ctx,
         names.read_id(replay_id, "replay"),
         without_delivered=request.form.get("without") == "delivered",
         may_leave_out=True,
     )
-    return bulk_pages.to_draft(replay)
+    return bulk_pages.redirect_to_draft(replay)
 
 
-def _begin(replay: Replay, conn: Connection[Any], **given: Any) -> Replay:  # noqa: ANN401
+def _start_replay(replay: Replay, conn: Connection[Any], **given: Any) -> Replay:  # noqa: ANN401
     if replay.already_delivered and not request.form.get("again"):
         raise InvalidInputError("again", "Confirm resending the deliveries that already succeeded.")
-    rate = _rate(request.form.get("rate", ""))
+    rate = _parse_rate(request.form.get("rate", ""))
     return bulk.start_replay(
         conn,
         replay.id,
@@ -242,25 +250,29 @@ def _begin(replay: Replay, conn: Connection[Any], **given: Any) -> Replay:  # no
     )
 
 
-def _show(
+def _render_replay(
     replay: Replay, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
     if replay.state != "DRAFT":
-        return render("replays/show.html", status=status, **_context(replay, _failures(replay)))
-    parts = ops.bulk.measure_parts(ctx, replay)
-    shown = ops.bulk.list_parts(ctx, replay, limit=_PARTS_SHOWN)
-    names = names_of({part.subscription_id for part in shown}, with_tenants=True)
-    healths = ops.health.of_subscriptions(ctx, list(names))
+        return render_page_or_fragment(
+            "replays/show.html",
+            status=status,
+            **_template_context(replay, _first_failed_deliveries(replay)),
+        )
+    parts = ops.bulk.measure_replay_parts(ctx, replay)
+    shown = ops.bulk.list_replay_parts(ctx, replay, limit=_MAX_SUBSCRIPTIONS_SHOWN)
+    names = subscription_names({part.subscription_id for part in shown}, with_tenants=True)
+    healths = ops.health.read_subscription_health(ctx, list(names))
 
     def that_are(health: Health) -> list[str]:
         return sorted(names[id_] for id_, each in healths.items() if each.health is health)
 
-    return bulk_pages.ask(
+    return bulk_pages.render_confirmation_form(
         replay,
         faults=faults,
         status=status,
-        effect=_effect(replay),
-        reasons=_reasons(replay.not_eligible),
+        effect=_describe_effect(replay),
+        reasons=_describe_skip_reasons(replay.not_eligible),
         parts=shown,
         part_names=names,
         paused=that_are(Health.PAUSED),
@@ -268,14 +280,14 @@ def _show(
         part_count=round(parts.count),
         estimate=""
         if request.form.get("rate")
-        else estimate(parts.largest, replay.rate_per_second),
+        else estimate_requeue_time(parts.largest, replay.rate_per_second),
     )
 
 
-def _effect(replay: Replay) -> str:
-    if bulk.MISSED_SINCE in replay.filter:
+def _describe_effect(replay: Replay) -> str:
+    if bulk.MISSED_SINCE_KEY in replay.filter:
         return "They are sent oldest first, with their original payloads."
-    if is_portal() or bulk.FAILED_SINCE in replay.filter:
+    if is_portal() or bulk.FAILED_SINCE_KEY in replay.filter:
         return "Each keeps its webhook-id. Those waiting for a retry are attempted now."
     return (
         "Each gets a fresh set of attempts and keeps its webhook-id: a receiver that already"
@@ -283,33 +295,35 @@ def _effect(replay: Replay) -> str:
     )
 
 
-def _reasons(not_eligible: Mapping[str, int]) -> str:
+def _describe_skip_reasons(not_eligible: Mapping[str, int]) -> str:
     if not is_portal():
-        return explanation.in_words(not_eligible)
-    return ", ".join(f"{count:,} {_CUSTOMERS_REASONS[why]}" for why, count in not_eligible.items())
+        return explanation.summarize_skip_reasons(not_eligible)
+    return ", ".join(
+        f"{count:,} {_PORTAL_SKIP_REASONS[why]}" for why, count in not_eligible.items()
+    )
 
 
-def _context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[str, object]:
+def _template_context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[str, object]:
     return {
         "replay": replay,
-        "is_backfill": bulk.MISSED_SINCE in replay.filter,
+        "is_backfill": bulk.MISSED_SINCE_KEY in replay.filter,
         "scope_in_words": bulk_pages.scope_in_words(replay),
         "failures": failures,
         "left": _time_left(replay),
     }
 
 
-def _failures(replay: Replay) -> Sequence[Delivery]:
+def _first_failed_deliveries(replay: Replay) -> Sequence[Delivery]:
     """Return the current rows of the first deliveries that failed."""
     if not replay.first_failures:
         return []
     places: dict[UUID, int] = {id_: place for place, id_ in enumerate(replay.first_failures)}
     query = select(Delivery).where(Delivery.id.in_(places))
-    found = ops.bulk.on_portions(ctx, replay, lambda _: db.session.scalars(query).all())
+    found = ops.bulk.run_on_action_nodes(ctx, replay, lambda _: db.session.scalars(query).all())
     return sorted((row for rows in found for row in rows), key=lambda row: places[row.id])
 
 
-def _rate(text: str) -> float | None:
+def _parse_rate(text: str) -> float | None:
     if not text.strip():
         return None
     try:
@@ -318,12 +332,12 @@ def _rate(text: str) -> float | None:
         raise InvalidInputError("rate_per_second", "The rate must be a number.") from None
 
 
-def estimate(longest: int, rate: float | None) -> str:
+def estimate_requeue_time(longest: int, rate: float | None) -> str:
     """Estimate the requeueing time from the largest subscription's count and the rate limit."""
     return (
         "requeued immediately, sent as fast as receivers respond"
         if rate is None
-        else about(longest / rate)
+        else format_time_estimate(longest / rate)
     )
 
 
@@ -332,9 +346,11 @@ def _time_left(replay: Replay) -> str | None:
     if replay.state not in ("RUNNING", "PAUSED") or not replay.remaining:
         return None
     if replay.rate_per_second is not None:
-        longest = ops.bulk.measure_parts(ctx, replay).longest
-        return about(longest / replay.rate_per_second)
+        longest = ops.bulk.measure_replay_parts(ctx, replay).longest
+        return format_time_estimate(longest / replay.rate_per_second)
     done = replay.requeued + replay.skipped
     if replay.state == "PAUSED" or replay.started_at is None or not done:
         return None
-    return about((g.now - replay.started_at).total_seconds() * replay.remaining / done)
+    return format_time_estimate(
+        (g.now - replay.started_at).total_seconds() * replay.remaining / done
+    )

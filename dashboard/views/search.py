@@ -9,28 +9,28 @@ from flask import Blueprint, g, redirect, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import runtime
-from fencepost.dashboard.ui.htmx import render
+from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.names import read_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.publish import time_of
 from fencepost.store.history.deliveries import (
-    MAX_HITS,
-    NAMES_SEARCHED,
-    Found,
-    merge_results,
+    MAX_NAMES_SEARCHED,
+    MAX_SEARCH_HITS,
+    SearchHit,
+    merge_search_results,
     search,
 )
 
 blueprint = Blueprint("search", __name__)
 
 _MAX_QUERY_LENGTH: Final = 2_000
-_PAGES: Final[Mapping[str, Callable[[Found], str]]] = {
+_URL_BUILDER_BY_KIND: Final[Mapping[str, Callable[[SearchHit], str]]] = {
     "delivery": lambda it: url_for("deliveries.show", delivery_id=it.id),
     "event": lambda it: url_for("events.show", event_id=it.id),
     "replay": lambda it: url_for("replays.show", replay_id=it.id),
@@ -41,14 +41,14 @@ _PAGES: Final[Mapping[str, Callable[[Found], str]]] = {
 
 
 @blueprint.get("/search")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> BaseResponse:
     """List the results. If a complete search has exactly one result, redirect to it."""
     text = request.args.get("q", "").strip()[:_MAX_QUERY_LENGTH]
     start = read_id(request.args["start"], "event") if request.args.get("start") else None
     keyring = runtime().keyring
     is_bound = bool(g.actor.tenant)
-    results = merge_results(
+    results = merge_search_results(
         fleet.each(
             lambda: search(connection(), text, keyring=keyring, is_bound=is_bound, start=start)
         )
@@ -57,22 +57,22 @@ def index() -> BaseResponse:
     may_lack = fleet.away() and not any(hit.id in text for hit in results.exact)
     is_partial = start or results.next_event or results.has_more_names or may_lack
     if len(hits) == 1 and not (results.types or is_partial):
-        return redirect(_PAGES[hits[0].kind](hits[0]), 303)
-    return render(
+        return redirect(_URL_BUILDER_BY_KIND[hits[0].kind](hits[0]), 303)
+    return render_page_or_fragment(
         "search/index.html",
         text=text,
-        hits=[(each, _PAGES[each.kind](each)) for each in hits],
+        hits=[(each, _URL_BUILDER_BY_KIND[each.kind](each)) for each in hits],
         results=results,
         is_continued=start is not None,
         searched_to=results.next_event and time_of(results.next_event),
-        maximum=MAX_HITS,
-        names_searched=NAMES_SEARCHED,
-        types=None if hits else _as_types(text),
-        refusal=None if hits else ops.sources.explain_missing(ctx, text),
+        maximum=MAX_SEARCH_HITS,
+        names_searched=MAX_NAMES_SEARCHED,
+        types=None if hits else _as_event_type_pattern(text),
+        refusal=None if hits else ops.sources.explain_missing_event(ctx, text),
     )
 
 
-def _as_types(text: str) -> str | None:
+def _as_event_type_pattern(text: str) -> str | None:
     """Return the text as an event type prefix pattern, if that is valid."""
     try:
         return DeliveryFilter.from_params({"type": [f"{text}*"]}).type[0] if text else None

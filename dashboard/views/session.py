@@ -19,19 +19,19 @@ from flask_wtf.csrf import CSRFError
 from werkzeug.exceptions import NotFound
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.access.accounts import fold_name
+from fencepost.access.accounts import normalize_user_name
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import tabs
-from fencepost.dashboard.auth import in_portal, public
+from fencepost.dashboard.auth import also_in_portal, public
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import cookie_options, is_framed, is_portal, portal_root, runtime
-from fencepost.dashboard.security import refuse_token
+from fencepost.dashboard.security import csrf_failure_response
 from fencepost.dashboard.ui import layout
-from fencepost.dashboard.ui.errors import entrance, error_page, safe_next
-from fencepost.deliveries.retry import clean_text
+from fencepost.dashboard.ui.errors import error_page, portal_logged_out_page, safe_redirect_path
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import NodeAwayError
 from fencepost.models import User
 from fencepost.settings import Settings
@@ -50,48 +50,56 @@ _LOGOUT_FAILED_MESSAGE: Final = (
     "This browser has forgotten your login, but the session could not be ended on the server."
     " It stays valid until it expires."
 )
-_MAX_NEXT_BYTES: Final = 1500  # bytes; it must fit into a cookie
+_MAX_NEXT_URL_BYTES: Final = 1500  # bytes; it must fit into a cookie
 _MAX_CLAIM_VALUES_LOGGED: Final = 20
 
 
 @blueprint.get("/login")
 @public
-@in_portal
+@also_in_portal
 def login() -> BaseResponse:
     """Show the login form, or redirect a user who is logged in. The portal has no form."""
-    if auth.by_session() is not None:
-        return redirect(_next_page(auth.session_cookie()), 303)
-    return entrance("out") if is_portal() else _form()
+    if auth.actor_from_session() is not None:
+        return redirect(_url_after_login(auth.session_cookie()), 303)
+    return portal_logged_out_page("out") if is_portal() else _render_login_form()
 
 
 @blueprint.post("/login")
 @public
 def log_in() -> BaseResponse:
     """Log in. An unknown name gets the same response and timing as a wrong password."""
-    fleet.use_owner()
+    fleet.use_owner_node()
     name = request.form.get("name", "")
     password = request.form.get("password", "")
     result = logins.log_in(
-        transaction, name, password, client=auth.client(), device=auth.known_device()
+        transaction,
+        name,
+        password,
+        client=auth.client_address_and_agent(),
+        device=auth.known_device(),
     )
     if result.wait_seconds:
-        response = _form(f"Too many attempts. Wait {result.wait_seconds} s, then try again.", 429)
+        response = _render_login_form(
+            f"Too many attempts. Wait {result.wait_seconds} s, then try again.", 429
+        )
         response.headers["Retry-After"] = str(result.wait_seconds)
         return response
     if result.user is None or result.session is None:
-        return _form(_WRONG_LOGIN_MESSAGE, 422)
-    return _enter(result.user, result.session)
+        return _render_login_form(_WRONG_LOGIN_MESSAGE, 422)
+    return _log_in_and_redirect(result.user, result.session)
 
 
 @blueprint.errorhandler(CSRFError)
 def renew_form(error: CSRFError) -> BaseResponse:
     """Handle a login form whose CSRF token is stale after a login or logout in another tab."""
     if request.endpoint != "session.log_in" or is_portal():
-        return refuse_token(error)
-    actor = auth.by_session()
-    if actor and fold_name(actor.name) == fold_name(request.form.get("name", "")):
-        return redirect(_next_page(), 303)
-    return _form("This form was out of date. Enter your password again.", 403)
+        return csrf_failure_response(error)
+    actor = auth.actor_from_session()
+    if actor and normalize_user_name(actor.name) == normalize_user_name(
+        request.form.get("name", "")
+    ):
+        return redirect(_url_after_login(), 303)
+    return _render_login_form("This form was out of date. Enter your password again.", 403)
 
 
 @blueprint.get("/login/sso")
@@ -99,21 +107,21 @@ def renew_form(error: CSRFError) -> BaseResponse:
 def start_sso() -> BaseResponse:
     """Redirect to the OpenID provider. This is a GET, as the CSP keeps forms on this site."""
     settings = _sso_settings()
-    wanted = _next_page()
-    if auth.by_session() is not None:
+    wanted = _url_after_login()
+    if auth.actor_from_session() is not None:
         return redirect(wanted, 303)
-    fleet.use_owner()
+    fleet.use_owner_node()
     from fencepost.access import oidc  # noqa: PLC0415  # only if it is configured
 
     try:
-        url, attempt = oidc.begin(settings, url_for(".finish_sso", _external=True))
+        url, attempt = oidc.begin_login(settings, url_for(".finish_sso", _external=True))
     except oidc.ProviderError as error:
-        return _sso_failed(str(error), wanted)
-    if len(wanted.encode()) > _MAX_NEXT_BYTES:
-        wanted = safe_next(None, request.script_root)
+        return _render_sso_failure(str(error), wanted)
+    if len(wanted.encode()) > _MAX_NEXT_URL_BYTES:
+        wanted = safe_redirect_path(None, request.script_root)
     response = make_response(redirect(url, 303))
     begun = {attempt.state: [attempt.nonce, attempt.verifier, wanted]}
-    auth.keep_pending_logins(response, auth.pending_logins() | begun)
+    auth.store_pending_sso_logins(response, auth.pending_sso_logins() | begun)
     return response
 
 
@@ -122,22 +130,24 @@ def start_sso() -> BaseResponse:
 def finish_sso() -> BaseResponse:
     """Log in the person whom the provider sent back, if this browser began that login."""
     settings = _sso_settings()
-    pending = auth.pending_logins()
+    pending = auth.pending_sso_logins()
     state = request.args.get("state", "")
     if state in pending:
-        fleet.use_owner()
+        fleet.use_owner_node()
         response = _redeem_sso_code(settings, state, *pending.pop(state))
-        auth.keep_pending_logins(response, pending)
+        auth.store_pending_sso_logins(response, pending)
         return response
-    if auth.by_session() is not None:  # already logged in, as after pressing the Back button
-        return redirect(safe_next(None, request.script_root), 303)
+    if (
+        auth.actor_from_session() is not None
+    ):  # already logged in, as after pressing the Back button
+        return redirect(safe_redirect_path(None, request.script_root), 303)
     fault = "This login was cancelled, has expired, or began in another browser. Try again."
-    return _form(status=400, sso_fault=fault)
+    return _render_login_form(status=400, sso_fault=fault)
 
 
 @blueprint.get("/login/<token>")
 @public
-@in_portal
+@also_in_portal
 def link(token: str) -> BaseResponse:
     """Show a one-time link's confirmation page, so that link previews do not use it up.
 
@@ -145,41 +155,41 @@ def link(token: str) -> BaseResponse:
     """
     if not is_portal():
         return make_response(render_template("session/link.html"))
-    if not logins.is_portal_link(connection(), token):
+    if not logins.is_portal_link_usable(connection(), token):
         return _unusable_link_response(token)
-    response = entrance("ready")
+    response = portal_logged_out_page("ready")
     if is_framed():
-        auth.set_probe(response)
+        auth.set_test_cookie(response)
     return response
 
 
 @blueprint.post("/login/<token>")
 @public
-@in_portal
+@also_in_portal
 def use_link(token: str) -> BaseResponse:
     """Log in by a one-time link."""
-    fleet.use_owner()
+    fleet.use_owner_node()
     if is_portal():
         return _enter_portal(token)
     with transaction() as conn:
-        result = logins.use_login_link(conn, token, client=auth.client())
+        result = logins.use_login_link(conn, token, client=auth.client_address_and_agent())
     if result.user is None or result.session is None:
         fault = (
             "This link was used already, has expired, or was replaced by a newer one."
             " Portal links do not work here."
         )
         return make_response(render_template("session/link.html", fault=fault), 422)
-    return _enter(result.user, result.session)
+    return _log_in_and_redirect(result.user, result.session)
 
 
 @blueprint.post("/logout")
 @public
-@in_portal
+@also_in_portal
 def logout() -> BaseResponse:
     """End the session."""
     response = make_response(redirect(url_for("session.login"), 303))
     try:
-        fleet.use_owner()
+        fleet.use_owner_node()
         with fleet.on(current_node()):
             auth.end_session()
     except NodeAwayError as error:
@@ -188,17 +198,19 @@ def logout() -> BaseResponse:
         )
     else:
         ctx.put_in_force()
-    auth.forget_session(response)
+    auth.delete_session_cookies(response)
     return response
 
 
-def _next_page(session: str | None = None) -> str:
+def _url_after_login(session: str | None = None) -> str:
     if is_portal() and session:
-        return tabs.move(safe_next(request.args.get("next"), portal_root()), session)
-    return safe_next(request.args.get("next"), request.script_root)
+        return tabs.with_login_prefix(
+            safe_redirect_path(request.args.get("next"), portal_root()), session
+        )
+    return safe_redirect_path(request.args.get("next"), request.script_root)
 
 
-def _form(
+def _render_login_form(
     fault: str | None = None,
     status: int = 200,
     *,
@@ -217,8 +229,8 @@ def _form(
     return make_response(page, status)
 
 
-def _enter(user: User, session: str) -> Response:
-    response = make_response(redirect(_next_page(), 303))
+def _log_in_and_redirect(user: User, session: str) -> Response:
+    response = make_response(redirect(_url_after_login(), 303))
     auth.begin_session(response, session)
     auth.remember_device(response, user.id)
     return response
@@ -237,36 +249,40 @@ def _redeem_sso_code(
 
     if not (code := request.args.get("code")):
         reason = ": ".join(filter(None, map(request.args.get, ("error", "error_description"))))
-        reason = clean_text(reason or "no code", limit=300)
-        return _sso_failed(f"it did not log you in ({reason})", wanted, 403)
-    attempt = oidc.Attempt(state, nonce, verifier)
+        reason = escape_and_truncate(reason or "no code", limit=300)
+        return _render_sso_failure(f"it did not log you in ({reason})", wanted, 403)
+    attempt = oidc.PendingLogin(state, nonce, verifier)
     try:
-        identity = oidc.finish(settings, url_for(".finish_sso", _external=True), attempt, code)
+        identity = oidc.finish_login(
+            settings, url_for(".finish_sso", _external=True), attempt, code
+        )
     except oidc.InvalidTokenError as error:
         _log_refusal("single sign-on", "-", str(error))
-        return _sso_failed(str(error), wanted, 403)
+        return _render_sso_failure(str(error), wanted, 403)
     except oidc.ProviderError as error:
-        return _sso_failed(str(error), wanted)
-    return _admit(identity, wanted)
+        return _render_sso_failure(str(error), wanted)
+    return _log_in_sso_identity(identity, wanted)
 
 
-def _admit(identity: Identity, wanted: str) -> Response:
+def _log_in_sso_identity(identity: Identity, wanted: str) -> Response:
     with transaction() as conn:
-        user = accounts.sync_user(
+        user = accounts.sync_sso_user(
             conn,
             issuer=identity.issuer,
             subject=identity.subject,
             name=identity.name,
             role=identity.role,
         )
-        login = logins.Login()
+        login = logins.LoginResult()
         if user and identity.role and not user.disabled_at:
-            login = logins.enter(conn, user, auth.client(), by="sso")
+            login = logins.open_audited_session(
+                conn, user, auth.client_address_and_agent(), by="sso"
+            )
     if login.session:
         response = make_response(redirect(wanted, 303))
         auth.begin_session(response, login.session)
         return response
-    name = user.name if user else clean_text(identity.name, limit=64)
+    name = user.name if user else escape_and_truncate(identity.name, limit=64)
     reason = "is disabled" if user and user.disabled_at else "has no role"
     _log_refusal(
         f"user {name}" if user else "single sign-on",
@@ -275,11 +291,12 @@ def _admit(identity: Identity, wanted: str) -> Response:
         subject=identity.subject,
         claim=runtime().settings.oidc_role_claim,
         values=[
-            clean_text(value, limit=200) for value in identity.values[:_MAX_CLAIM_VALUES_LOGGED]
+            escape_and_truncate(value, limit=200)
+            for value in identity.values[:_MAX_CLAIM_VALUES_LOGGED]
         ],
     )
     fault = f"{name} {reason} in Fencepost. Ask an admin for access."
-    return _form(status=403, sso_fault=fault, wanted=wanted)
+    return _render_login_form(status=403, sso_fault=fault, wanted=wanted)
 
 
 def _log_refusal(actor: str, target: str, reason: str, **details: object) -> None:
@@ -290,10 +307,10 @@ def _log_refusal(actor: str, target: str, reason: str, **details: object) -> Non
         )
 
 
-def _sso_failed(reason: str, wanted: str, status: int = 503) -> Response:
+def _render_sso_failure(reason: str, wanted: str, status: int = 503) -> Response:
     log.warning("web.sso_failed reason=%r", reason)
     fault = f"Login with the identity provider failed: {reason}. You can still use a password."
-    return _form(status=status, sso_fault=fault, wanted=wanted)
+    return _render_login_form(status=status, sso_fault=fault, wanted=wanted)
 
 
 def _enter_portal(token: str) -> BaseResponse:
@@ -301,24 +318,28 @@ def _enter_portal(token: str) -> BaseResponse:
         result = logins.use_portal_link(conn, token)
     if result.session is None:
         return _unusable_link_response(token)
-    url = _next_page(result.session)
+    url = _url_after_login(result.session)
     response = make_response(redirect(url, 303))
     # A script is logging in, and handles the navigation itself.
     if request.accept_mimetypes.best == "application/json":
-        root = tabs.root_of(result.session)
+        root = tabs.login_root_path(result.session)
         form_token = tabs.form_token_of(result.session)
         response = jsonify(url=url, root=root, token=form_token, tenant=result.tenant)
     auth.begin_session(response, result.session, result.tenant, result.role)
     if result.return_url:
-        auth.remember_way_back(response, result.session, result.return_url)
+        auth.remember_return_url(response, result.session, result.return_url)
     if "theme" in request.args:
-        response.set_cookie(layout.cookie("theme"), layout.chosen()["theme"], **cookie_options())
+        response.set_cookie(
+            layout.preference_cookie_name("theme"),
+            layout.current_preferences()["theme"],
+            **cookie_options(),
+        )
     return response
 
 
 def _unusable_link_response(token: str) -> BaseResponse:
     """Respond to an unusable portal link. If this browser has used it, redirect to its session."""
-    actor = auth.by_session()
-    if actor and actor.guest and actor.guest.link_hash == logins.session_key(token):
-        return redirect(_next_page(auth.session_cookie()), 303)
-    return entrance("gone", 410, current=actor)
+    actor = auth.actor_from_session()
+    if actor and actor.guest and actor.guest.link_hash == logins.hash_session_token(token):
+        return redirect(_url_after_login(auth.session_cookie()), 303)
+    return portal_logged_out_page("gone", 410, current=actor)

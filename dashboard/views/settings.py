@@ -9,12 +9,12 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.access.accounts import hash_password
 from fencepost.dashboard import auth
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection, transaction
 from fencepost.dashboard.ui import layout
-from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import read_id
 from fencepost.dashboard.ui.revealing import list_keys, list_kms_errors
 from fencepost.errors import InvalidInputError
@@ -25,18 +25,18 @@ blueprint = Blueprint("settings", __name__)
 
 
 @blueprint.get("/settings")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """Show the settings page."""
-    return show()
+    return render_settings_page()
 
 
-def show(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
+def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
     """Render the settings page with any form errors."""
     sessions = []
     if g.actor.kind == "user":
         sessions = list_sessions(connection(), g.actor.id, current=auth.session_key())
-    return render(
+    return render_page_or_fragment(
         "settings/index.html",
         status=status,
         preferences=layout.PREFERENCES,
@@ -49,16 +49,16 @@ def show(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Respo
 
 
 @blueprint.post("/settings")
-@requires("viewer")
+@requires_role("viewer")
 def save() -> BaseResponse:
     """Store the preferences in cookies. Default values need no cookie."""
-    response = go(url_for(".index", saved=1))
-    for name, value in layout.read_form().items():
+    response = redirect_after_post(url_for(".index", saved=1))
+    for name, value in layout.read_preferences_form().items():
         if value == layout.PREFERENCES[name].default:
-            response.delete_cookie(layout.cookie(name), samesite="Lax")
+            response.delete_cookie(layout.preference_cookie_name(name), samesite="Lax")
             continue
         response.set_cookie(
-            layout.cookie(name),
+            layout.preference_cookie_name(name),
             value,
             max_age=layout.YEAR_SECONDS,
             secure=request.is_secure,
@@ -68,37 +68,37 @@ def save() -> BaseResponse:
 
 
 @blueprint.post("/settings/password")
-@requires("viewer")
+@requires_role("viewer")
 def change_password() -> BaseResponse:
     """Change the password and end all other sessions.
 
     The current password is required unless this session came from a one-time link.
     """
-    fleet.use_owner()
+    fleet.use_owner_node()
     with transaction() as conn:
         sessions = logins.list_sessions(conn, g.actor.id, current=auth.session_key())
     if not any(one.is_current and one.by_link for one in sessions):
-        fault = _check(request.form.get("current", ""))
+        fault = _check_current_password(request.form.get("current", ""))
         if fault is not None:
-            return show(faults={"current": fault}, status=422)
+            return render_settings_page(faults={"current": fault}, status=422)
     try:
         password_hash = hash_password(request.form.get("password", ""))
     except InvalidInputError as error:
-        return show(faults={error.field: str(error)}, status=422)
+        return render_settings_page(faults={error.field: str(error)}, status=422)
     with transaction() as conn:
         accounts.set_password(conn, g.actor.id, password_hash, actor=str(g.actor))
-        session = logins.open_session(conn, g.actor.id, client=auth.client())
-    response = go(url_for("settings.index", saved=1))
+        session = logins.open_session(conn, g.actor.id, client=auth.client_address_and_agent())
+    response = redirect_after_post(url_for("settings.index", saved=1))
     auth.begin_session(response, session)
     auth.remember_device(response, g.actor.id)
     return response
 
 
 @blueprint.post("/settings/end-sessions")
-@requires("viewer")
+@requires_role("viewer")
 def end_sessions() -> BaseResponse:
     """End one of the user's sessions, or all except the current one."""
-    fleet.use_owner()
+    fleet.use_owner_node()
     with transaction() as conn:
         if chosen := request.form.get("session_id"):
             session_id = read_id(chosen, "session")
@@ -106,14 +106,18 @@ def end_sessions() -> BaseResponse:
         else:
             logins.end_sessions(conn, g.actor.id, actor=str(g.actor), but=auth.session_key())
     ctx.put_in_force()
-    return go(url_for("settings.index", saved=1))
+    return redirect_after_post(url_for("settings.index", saved=1))
 
 
-def _check(password: str) -> str | None:
+def _check_current_password(password: str) -> str | None:
     """Verify the current password. Return an error message if that fails."""
     name = g.actor.name
     result = logins.check_login(
-        transaction, name, password, client=auth.client(), device=auth.known_device()
+        transaction,
+        name,
+        password,
+        client=auth.client_address_and_agent(),
+        device=auth.known_device(),
     )
     if result.wait_seconds:
         return f"Too many attempts. Wait {result.wait_seconds} s, then try again."

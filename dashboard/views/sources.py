@@ -9,94 +9,101 @@ from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.ui.htmx import go, render, render_region, shared
+from fencepost.dashboard.ui.htmx import (
+    redirect_after_post,
+    render_page_or_fragment,
+    render_refreshing_block,
+    shared,
+)
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
-from fencepost.store.lists import read_clock
-from fencepost.store.relay.refusals import Choice
+from fencepost.store.lists import read_database_time
+from fencepost.store.relay.refusals import RowSelection
 
 blueprint = Blueprint("sources", __name__)
 
-_SHOWN: Final = 100
+_MAX_REFUSED_ROWS_SHOWN: Final = 100
 
 
 @blueprint.get("/sources")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """List the sources."""
-    return render("sources/list.html", sources=ops.sources.list_all(ctx))
+    return render_page_or_fragment("sources/list.html", sources=ops.sources.list_all(ctx))
 
 
 @blueprint.get("/_f/sources")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def table() -> Response:
     """Refresh the list."""
     sources = ops.sources.list_all(ctx)
-    return render_region("sources/list.html", "table", version=sources, sources=sources)
+    return render_refreshing_block("sources/list.html", "table", version=sources, sources=sources)
 
 
 @blueprint.get("/sources/<name>")
-@requires("viewer")
+@requires_role("viewer")
 def show(name: str) -> Response:
     """Show a source and its refused rows."""
-    return render("sources/show.html", **_read_page(name))
+    return render_page_or_fragment("sources/show.html", **_read_page_context(name))
 
 
 @blueprint.get("/_f/sources/<name>")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def region(name: str) -> Response:
     """Refresh a source's page."""
-    context = _read_page(name)
+    context = _read_page_context(name)
     version = (context, str(g.actor.role))
-    return render_region("sources/show.html", "source", version=version, **context)
+    return render_refreshing_block("sources/show.html", "source", version=version, **context)
 
 
-def _read_page(name: str) -> dict[str, Any]:
+def _read_page_context(name: str) -> dict[str, Any]:
     return {
         "source": ops.sources.get(ctx, name),
-        "refusals": ops.sources.list_refused(ctx, name, limit=_SHOWN).rows,
+        "refusals": ops.sources.list_refused_rows(ctx, name, limit=_MAX_REFUSED_ROWS_SHOWN).rows,
     }
 
 
 @blueprint.post("/sources/<name>/<any(pause, resume):verb>")
-@requires("admin")
+@requires_role("admin")
 def set_paused(name: str, verb: str) -> BaseResponse:
     """Pause or resume a source."""
     ops.sources.set_paused(ctx, name, is_paused=verb == "pause")
-    return go(url_for(".show", name=name))
+    return redirect_after_post(url_for(".show", name=name))
 
 
 @blueprint.get("/sources/<name>/discard")
-@requires("operator")
+@requires_role("operator")
 def confirm_discard(name: str) -> Response:
     """Ask for confirmation before discarding one refused row, or all current ones."""
     source = ops.sources.get(ctx, name)
     row = request.args.get("row")
-    return render(
+    return render_page_or_fragment(
         "sources/discard.html",
         source=source,
         row_id=row and read_id(row, "refused row"),
-        until=read_clock(ctx.conn).isoformat(),
+        until=read_database_time(ctx.conn).isoformat(),
     )
 
 
 @blueprint.post("/sources/<name>/<any(retry, discard):verb>")
-@requires("operator")
+@requires_role("operator")
 def decide(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
     """Retry or discard one refused row, or all."""
     row = request.form.get("row")
-    choice = Choice(ids=[read_id(row, "refused row")] if row else None, until=_read_until())
-    if verb == "discard" and choice == Choice():
+    choice = RowSelection(
+        ids=[read_id(row, "refused row")] if row else None, until=_read_until_field()
+    )
+    if verb == "discard" and choice == RowSelection():
         raise InvalidInputError("until", "Confirm the discard on the source's page.")
-    ops.sources.decide(ctx, name, verb, choice)
-    return go(url_for(".show", name=name))
+    ops.sources.retry_or_discard_rows(ctx, name, verb, choice)
+    return redirect_after_post(url_for(".show", name=name))
 
 
-def _read_until() -> datetime | None:
+def _read_until_field() -> datetime | None:
     text = request.form.get("until")
     try:
         return datetime.fromisoformat(text) if text else None

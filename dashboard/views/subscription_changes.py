@@ -13,14 +13,14 @@ from werkzeug.exceptions import Forbidden
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.ui import actions, picker, stale_forms
 from fencepost.dashboard.ui import subscription_form as form
-from fencepost.dashboard.ui.exchange import read_content
-from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.exchange import prepare_body_for_display
+from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import read_id
 from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries.retry import PRESETS
@@ -28,27 +28,27 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import Event, Subscription
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.event_log import EventFilter
-from fencepost.store.sending.bodies import Trial
+from fencepost.store.sending.bodies import ExpressionTrial
 from fencepost.store.statistics import backlog
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.options import Terms
+from fencepost.subscriptions.options import SubscriptionOptions
 
-_OVERLAPS: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
+_SECRET_OVERLAP_CHOICES: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
 _MAX_EVENTS_SAMPLED: Final = 25
-_DEFAULT_OVERLAP: Final = f"{signing.OVERLAP.total_seconds():.0f}"
+_DEFAULT_OVERLAP_SECONDS: Final = f"{signing.DEFAULT_ROTATION_OVERLAP.total_seconds():.0f}"
 
 
 @blueprint.get("/subscriptions/<subscription_id>/confirm/<name>")
-@requires("operator")
-@in_portal
+@requires_role("operator")
+@also_in_portal
 def confirm(subscription_id: str, name: str) -> Response:
     """Ask for confirmation of an action."""
-    return _confirmation(read_id(subscription_id, "subscription"), name)
+    return _render_confirmation(read_id(subscription_id, "subscription"), name)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/<any(pause, resume):name>")
-@requires("operator")
-@in_portal
+@requires_role("operator")
+@also_in_portal
 def act(subscription_id: str, name: str) -> BaseResponse:
     """Pause a subscription or turn it off, or resume it."""
     id_ = read_id(subscription_id, "subscription")
@@ -62,26 +62,28 @@ def act(subscription_id: str, name: str) -> BaseResponse:
             with ctx.acting("subscription.pause", id_) as (conn, actor):
                 stop(conn, id_, reason=request.form.get("reason", "").strip() or None, actor=actor)
     except InvalidInputError as error:
-        return _confirmation(id_, "turn-off" if is_off else name, fault=error)
-    return go(url_for(".show", subscription_id=id_))
+        return _render_confirmation(id_, "turn-off" if is_off else name, fault=error)
+    return redirect_after_post(url_for(".show", subscription_id=id_))
 
 
 @blueprint.post("/subscriptions/<subscription_id>/test")
-@requires("operator")
-@in_portal
+@requires_role("operator")
+@also_in_portal
 def send_test(subscription_id: str) -> BaseResponse:
     """Send a test event, and go to its result."""
     id_ = read_id(subscription_id, "subscription")
     try:
-        event_id = ops.subscriptions.send_test(ctx, id_, request.form.get("event_type") or None)
+        event_id = ops.subscriptions.send_test_event(
+            ctx, id_, request.form.get("event_type") or None
+        )
     except InvalidInputError as error:
-        return _confirmation(id_, "test", fault=error)
-    return go(url_for(".test_result", subscription_id=id_, event_id=event_id))
+        return _render_confirmation(id_, "test", fault=error)
+    return redirect_after_post(url_for(".test_result", subscription_id=id_, event_id=event_id))
 
 
 @blueprint.post("/subscriptions/<subscription_id>/reveal-secret")
-@requires("admin")
-@in_portal
+@requires_role("admin")
+@also_in_portal
 def reveal(subscription_id: str) -> Response:
     """Show the signing secret, after recording the access in the audit log."""
     id_ = read_id(subscription_id, "subscription")
@@ -89,43 +91,43 @@ def reveal(subscription_id: str) -> Response:
         subscription, secret = subscriptions.reveal_secret(
             conn, runtime().endpoint_keyring, id_, actor=actor
         )
-    return render(
+    return render_page_or_fragment(
         "subscriptions/secret.html",
         subscription=subscription,
         secret=secret,
-        stops_at=subscriptions.read_overlap_end(connection(), id_),
+        stops_at=subscriptions.read_old_secrets_expiry(connection(), id_),
     )
 
 
 @blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
-@requires("admin")
-@in_portal
+@requires_role("admin")
+@also_in_portal
 def rotate(subscription_id: str) -> Response:
     """Create a new signing secret and show it."""
     id_ = read_id(subscription_id, "subscription")
-    seconds = request.form.get("overlap_seconds", _DEFAULT_OVERLAP)
-    if seconds not in _OVERLAPS:
+    seconds = request.form.get("overlap_seconds", _DEFAULT_OVERLAP_SECONDS)
+    if seconds not in _SECRET_OVERLAP_CHOICES:
         fault = InvalidInputError("overlap_seconds", "Choose when the old secret stops.")
-        return _confirmation(id_, "rotate-secret", fault=fault)
+        return _render_confirmation(id_, "rotate-secret", fault=fault)
     given = request.form.get("secret", "").strip() or None
     try:
         subscription, secret = ops.subscriptions.rotate_secret(
             ctx, id_, timedelta(seconds=int(seconds)), secret=given
         )
     except InvalidInputError as error:
-        return _confirmation(id_, "rotate-secret", fault=error)
-    return render(
+        return _render_confirmation(id_, "rotate-secret", fault=error)
+    return render_page_or_fragment(
         "subscriptions/secret.html",
         subscription=subscription,
         secret=secret,
-        stops=_OVERLAPS[seconds],
-        stops_at=subscriptions.read_overlap_end(connection(), id_),
+        stops=_SECRET_OVERLAP_CHOICES[seconds],
+        stops_at=subscriptions.read_old_secrets_expiry(connection(), id_),
     )
 
 
 @blueprint.post("/subscriptions/<subscription_id>/<any('revoke-secret', remove):name>")
-@requires("admin")
-@in_portal
+@requires_role("admin")
+@also_in_portal
 def administer(subscription_id: str, name: str) -> BaseResponse:
     """Revoke a subscription's old secrets, or remove the subscription."""
     id_ = read_id(subscription_id, "subscription")
@@ -133,33 +135,37 @@ def administer(subscription_id: str, name: str) -> BaseResponse:
         if name == "remove":
             subscriptions.remove_subscription(conn, id_, actor=actor)
         else:
-            subscriptions.revoke_secret(conn, id_, actor=actor)
-    return go(url_for(".show", subscription_id=id_))
+            subscriptions.revoke_old_secrets(conn, id_, actor=actor)
+    return redirect_after_post(url_for(".show", subscription_id=id_))
 
 
-def _confirmation(id_: UUID, name: str, *, fault: InvalidInputError | None = None) -> Response:
-    action = next((each for each in actions.OF_SUBSCRIPTIONS if each.name == name), None)
+def _render_confirmation(
+    id_: UUID, name: str, *, fault: InvalidInputError | None = None
+) -> Response:
+    action = next((each for each in actions.SUBSCRIPTION_ACTIONS if each.name == name), None)
     if action is None:
         abort(404)
     if not g.actor.role.may(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
     found = subscriptions.get_subscription(connection(), id_)
-    standing = ops.statistics.read(
+    standing = ops.statistics.run_merged_query(
         ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
     )
     waiting = None
     if name == "resume":
-        waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_subscription(id_))
-    return render(
+        waiting = ops.pauses.count_waiting_deliveries(
+            ctx, ops.pauses.subscription_backlog_filter(id_)
+        )
+    return render_page_or_fragment(
         "subscriptions/confirm.html",
         status=422 if fault else 200,
         subscription=found,
-        action=actions.worded_for(found, action),
+        action=actions.reword_for_subscription(found, action),
         standing=standing,
         waiting=waiting,
         faults={fault.field: str(fault)} if fault else {},
-        overlaps=_OVERLAPS,
-        usual_overlap=_DEFAULT_OVERLAP,
+        overlaps=_SECRET_OVERLAP_CHOICES,
+        usual_overlap=_DEFAULT_OVERLAP_SECONDS,
         reason=request.form.get("reason", ""),
     )
 
@@ -168,65 +174,69 @@ def _confirmation(id_: UUID, name: str, *, fault: InvalidInputError | None = Non
 
 
 @blueprint.get("/subscriptions/new")
-@requires("admin")
-@in_portal
+@requires_role("admin")
+@also_in_portal
 def new() -> Response:
     """Show the form for a new subscription."""
-    return _form()
+    return _render_form()
 
 
 @blueprint.post("/subscriptions")
-@requires("admin")
-@in_portal
+@requires_role("admin")
+@also_in_portal
 def add() -> Response:
     """Create a subscription and show its secret, or only try its expressions."""
     if "try" in request.form:
-        return _try(None)
+        return _preview_on_past_events(None)
     try:
-        added, secret = ops.subscriptions.add(ctx, form.read_fields(), review=_confirm_types)
+        added, secret = ops.subscriptions.add(
+            ctx, form.read_changed_fields(), review=_confirm_unknown_types
+        )
     except ops.subscriptions.DuplicateError as error:
-        return _form(fault=InvalidInputError("url", str(error)))
+        return _render_form(fault=InvalidInputError("url", str(error)))
     except InvalidInputError as error:
-        return _form(fault=error)
-    return render(
+        return _render_form(fault=error)
+    return render_page_or_fragment(
         "subscriptions/secret.html", subscription=added, secret=secret, is_new=True, status=201
     )
 
 
 @blueprint.get("/subscriptions/<subscription_id>/edit")
-@requires("admin")
-@in_portal
+@requires_role("admin")
+@also_in_portal
 def edit(subscription_id: str) -> Response:
     """Show the edit form."""
     subscription = subscriptions.get_subscription(
         connection(), read_id(subscription_id, "subscription")
     )
-    return _form(subscription)
+    return _render_form(subscription)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/update")
-@requires("admin")
-@in_portal
+@requires_role("admin")
+@also_in_portal
 def change(subscription_id: str) -> BaseResponse:
     """Update only the fields that the user changed, or only try the expressions."""
     id_ = read_id(subscription_id, "subscription")
     if "try" in request.form:
-        return _try(subscriptions.get_subscription(connection(), id_))
+        return _preview_on_past_events(subscriptions.get_subscription(connection(), id_))
     try:
-        fields = form.read_fields(subscriptions.get_subscription(connection(), id_))
-        ops.subscriptions.update(ctx, id_, fields, review=_confirm_types)
+        fields = form.read_changed_fields(subscriptions.get_subscription(connection(), id_))
+        ops.subscriptions.update(ctx, id_, fields, review=_confirm_unknown_types)
     except InvalidInputError as error:
-        return _form(subscriptions.get_subscription(connection(), id_), fault=error)
-    return go(url_for(".show", subscription_id=id_, tab=None if is_portal() else "settings"))
+        return _render_form(subscriptions.get_subscription(connection(), id_), fault=error)
+    return redirect_after_post(
+        url_for(".show", subscription_id=id_, tab=None if is_portal() else "settings")
+    )
 
 
-def _confirm_types(terms: Terms, old: Subscription | None) -> None:
-    picker.confirm_unknown(terms.event_types, saved=old.event_types if old else ())
+def _confirm_unknown_types(terms: SubscriptionOptions, old: Subscription | None) -> None:
+    picker.confirm_unknown_patterns(terms.event_types, saved=old.event_types if old else ())
 
 
-def _try(current: Subscription | None) -> Response:
+def _preview_on_past_events(current: Subscription | None) -> Response:
     """Show the form again with its filter and transformation tried on past events, unsaved."""
-    typed = form.read_typed()
+    typed = form.read_submitted_text()
     fields = {
         "event_types": picker.read_patterns().split(),
         "tenant": (current and current.tenant) or typed.get("tenant") or None,
@@ -238,45 +248,47 @@ def _try(current: Subscription | None) -> Response:
             ctx, fields | {"transform": form.choose_transform(typed)}
         )
     except InvalidInputError as error:
-        return _form(current, fault=error)
-    return _form(current, trials=trials)
+        return _render_form(current, fault=error)
+    return _render_form(current, trials=trials)
 
 
-def _form(
+def _render_form(
     current: Subscription | None = None,
     *,
     fault: InvalidInputError | None = None,
-    trials: Sequence[Trial] | None = None,
+    trials: Sequence[ExpressionTrial] | None = None,
 ) -> Response:
     """Render the form with what was just submitted, or else with the saved values."""
-    saved = form.show_values(current) if current else {}
+    saved = form.saved_form_values(current) if current else {}
     if request.method == "POST":
-        given = form.read_typed()
+        given = form.read_submitted_text()
     else:
-        given = saved or form.show_defaults() | {"tenant": request.args.get("tenant", "")}
-    return render(
+        given = saved or form.default_form_values() | {"tenant": request.args.get("tenant", "")}
+    return render_page_or_fragment(
         "subscriptions/form.html",
         status=422 if fault else 200,
         current=current,
         given=given,
-        was=stale_forms.stamp(form.watched(current, saved)) if current else "",
-        inputs=form.list_inputs(),
+        was=stale_forms.hidden_field_hashes(form.values_for_stale_check(current, saved))
+        if current
+        else "",
+        inputs=form.list_input_names(),
         options_of=form.list_options,
         fixed_tenant=g.actor.tenant or (current and current.tenant),
-        faults=form.locate(fault) if fault else {},
-        schemes=ops.subscriptions.customer_schemes(ctx, current)
+        faults=form.error_by_input(fault) if fault else {},
+        schemes=ops.subscriptions.customer_signature_schemes(ctx, current)
         if is_portal()
         else signing.SCHEMES,
         usual_scheme=ctx.settings.conventions.scheme,
         presets=list(PRESETS),
         usual_deadline=runtime().settings.deadline_seconds,
         trials=trials,
-        sample=_find_sample(given.get("event_types", "").split()),
-        read_content=read_content,
+        sample=_find_sample_event(given.get("event_types", "").split()),
+        read_content=prepare_body_for_display,
     )
 
 
-def _find_sample(patterns: Sequence[str]) -> Event | None:
+def _find_sample_event(patterns: Sequence[str]) -> Event | None:
     """Return a customer's newest event of these types, to write a filter against."""
     if not is_portal():
         return None

@@ -14,153 +14,172 @@ from sqlalchemy import ColumnElement, Select, select
 
 from fencepost import models
 from fencepost import operations as ops
-from fencepost.dashboard.auth import in_portal, requires
+from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.charts.panels import CHART_CONTEXT, Charts
-from fencepost.dashboard.charts.success import read_success
+from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Subscription as SubscriptionRow
-from fencepost.dashboard.db.models import Tenant, count_rows, db, is_among
+from fencepost.dashboard.db.models import Tenant, count_rows, db, equals_any_id
 from fencepost.dashboard.runtime import is_portal, runtime
 from fencepost.dashboard.ui import actions, picker
-from fencepost.dashboard.ui.event_log import SHORT, read_log
-from fencepost.dashboard.ui.exchange import encoding_of, read_content
-from fencepost.dashboard.ui.htmx import is_htmx, render, render_list, render_region, shared
-from fencepost.dashboard.ui.names import locate_event, one_of, read_id, subscriptions_of
+from fencepost.dashboard.ui.event_log import SHORT_LOG_ROWS, load_log_context
+from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_body_encoding
+from fencepost.dashboard.ui.htmx import (
+    is_htmx,
+    render_list,
+    render_page_or_fragment,
+    render_refreshing_block,
+    shared,
+)
+from fencepost.dashboard.ui.names import (
+    locate_event,
+    read_id,
+    read_query_choice,
+    select_subscription_ids,
+)
 from fencepost.dashboard.ui.periods import Period, read_period
-from fencepost.dashboard.ui.presentation import minute
+from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.revealing import (
-    read_hint,
+    describe_last_attempt,
+    read_failure_hint,
     read_last_failure,
-    read_outcome,
     read_visible_response,
-    whole_url,
+    unmasked_url,
 )
 from fencepost.dashboard.ui.rows import Rows
 from fencepost.deliveries import customer_wording, filters
-from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, Page
+from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, Page
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
-from fencepost.events import EVERY_TENANT, tested_type
-from fencepost.health.diagnosis import Diagnosis, Survey
+from fencepost.events import EVERY_TENANT, type_of_test_event
+from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions
 from fencepost.health.incidents import Health
-from fencepost.models import COUNT_CAP, Delivery, Subscription
-from fencepost.stats.figures import MEASURES, TOTAL, Figures, Percentiles
+from fencepost.models import MAX_ROWS_COUNTED, Delivery, Subscription
+from fencepost.stats.figures import END_TO_END_KIND, MEASURES_IN_SEGMENT, Figures, Percentiles
 from fencepost.store.configuration import subscriptions
 from fencepost.store.configuration.subscriptions import has_old_secrets
 from fencepost.store.configuration.tenants import get_tenant
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history import deliveries
 from fencepost.store.history.events import get_event
-from fencepost.store.history.timelines import read_detailed
+from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.figures import COUNTERS, read_figures_of_each, read_pulse
-from fencepost.store.statistics.trends import read_trend
+from fencepost.store.statistics.figures import (
+    COUNTERS_ONLY,
+    read_change_checksum,
+    read_subscription_figures,
+)
+from fencepost.store.statistics.trends import read_backlog_trend
 
 blueprint = Blueprint("subscriptions", __name__)
 
-_SCOPE: Final = "subscriptions"
+_CURSOR_SCOPE: Final = "subscriptions"
 _SHOW_TEMPLATE: Final = "subscriptions/show.html"
 TABS: Final = ("activity", "deliveries", "settings")
-_ROWS: Final = 100  # shown when sorting by a metric, worst first
-SORTS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
-STATES: Final = ("failing", "recovering", "degraded", "paused")
-NEWEST: Final = "newest"  # the only order that supports pagination
+_MAX_TABLE_ROWS: Final = 100  # shown when sorting by a metric, worst first
+SORT_ORDERS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
+STATE_FILTER_CHOICES: Final = ("failing", "recovering", "degraded", "paused")
+NEWEST_FIRST_SORT: Final = "newest"  # the only order that supports pagination
 # Sorting by a metric considers only the first this many subscriptions by name, plus the worst
 # failing or waiting ones.
-_MAX_SORTED: Final = 1_000
-_RECENT_DELIVERIES: Final = 20
-_RECENT_INCIDENTS: Final = 5
+_MAX_SORTED_SUBSCRIPTIONS: Final = 1_000
+_MAX_RECENT_DELIVERIES: Final = 20
+_MAX_RECENT_INCIDENTS: Final = 5
 _ATTEMPTS_SHOWN: Final = 12
 _LATE_DELIVERY_AGE: Final = timedelta(seconds=5)
 _TEST_LATE_AFTER: Final = timedelta(minutes=1)
 
 
 @blueprint.get("/subscriptions")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def index() -> Response:
     """List the top subscriptions by a metric, or page through all of them by age."""
-    context = _list_endpoints() | read_log(SHORT, is_paged=False) if is_portal() else _list()
+    context = (
+        _portal_list_context() | load_log_context(SHORT_LOG_ROWS, is_paged=False)
+        if is_portal()
+        else _list_context()
+    )
     return render_list("subscriptions/list.html", url=context["here"], **context)
 
 
 @blueprint.get("/_f/subscriptions")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 @shared
 def list_region() -> Response:
     """Refresh the table."""
-    context = _list_endpoints() if is_portal() else _list()
+    context = _portal_list_context() if is_portal() else _list_context()
     version = (context["table"], context["here"], str(g.actor.role))
-    return render_region("subscriptions/list.html", "rows", version=version, **context)
+    return render_refreshing_block("subscriptions/list.html", "rows", version=version, **context)
 
 
 @blueprint.get("/subscriptions/<subscription_id>")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def show(subscription_id: str) -> Response:
     """Show one subscription."""
-    frame = _frame(subscription_id)
+    frame = _shared_context(subscription_id)
     id_ = frame["id"]
     period = frame["period"]
-    context = frame | read_state(id_) | read_lists(id_, period, frame["tab"])
+    context = frame | read_status_context(id_) | read_tab_lists(id_, period, frame["tab"])
     return render_list(_SHOW_TEMPLATE, url=frame["link"](), charts=Charts(period), **context)
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/state")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 @shared
 def state_region(subscription_id: str) -> Response:
     """Refresh the settings and backlog."""
-    frame = _frame(subscription_id)
-    context = read_state(frame["id"])
+    frame = _shared_context(subscription_id)
+    context = read_status_context(frame["id"])
     version = (context, frame["params"], str(g.actor.role))
-    return render_region(_SHOW_TEMPLATE, "state", version=version, **frame | context)
+    return render_refreshing_block(_SHOW_TEMPLATE, "state", version=version, **frame | context)
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/charts")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def charts_region(subscription_id: str) -> Response:
     """Refresh the charts."""
-    frame = _frame(subscription_id)
+    frame = _shared_context(subscription_id)
     id_ = frame["id"]
     period = frame["period"]
     subscription = subscriptions.get_subscription(connection(), id_, with_removed=True)
-    pulse = ops.statistics.Reads(ctx, period.whose).add(
-        read_pulse, period.drawn, id_, tenant=period.whose
+    pulse = ops.statistics.QueryBatch(ctx, period.whose).add(
+        read_change_checksum, period.drawn, id_, tenant=period.whose
     )()
     charts = Charts(period)
-    version = (pulse, minute(g.now), period.params(), charts.incident_ids)
-    return render_region(
+    version = (pulse, format_time_to_minute(g.now), period.params(), charts.incident_ids)
+    return render_refreshing_block(
         _SHOW_TEMPLATE, "charts", version=version, subscription=subscription, charts=charts, **frame
     )
 
 
 @blueprint.get("/_f/subscriptions/<subscription_id>/lists")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 @shared
 def lists_region(subscription_id: str) -> Response:
     """Refresh the responses, dead letters and newest deliveries."""
-    frame = _frame(subscription_id)
-    context = read_lists(frame["id"], frame["period"], frame["tab"])
+    frame = _shared_context(subscription_id)
+    context = read_tab_lists(frame["id"], frame["period"], frame["tab"])
     newest = [(row.id, row.seq) for row in context.get("rows", ())]
     stages = [(each.id, each.stage, each.cause) for each in context.get("incidents", ())]
     version = (context.get("answers"), context.get("groups"), newest, stages, frame["params"])
-    return render_region(_SHOW_TEMPLATE, "lists", version=version, **frame | context)
+    return render_refreshing_block(_SHOW_TEMPLATE, "lists", version=version, **frame | context)
 
 
-def _frame(subscription_id: str) -> dict[str, Any]:
+def _shared_context(subscription_id: str) -> dict[str, Any]:
     """Return the context that all regions of a subscription's page share."""
     id_ = read_id(subscription_id, "subscription")
     period = read_period(id_)
-    tab = None if is_portal() else one_of("tab", TABS)  # the portal has one page
+    tab = None if is_portal() else read_query_choice("tab", TABS)  # the portal has one page
 
     def params(**other: str | None) -> dict[str, Any]:
         given = period.params(**{"sub": None, "tab": tab, **other})
@@ -173,13 +192,15 @@ def _frame(subscription_id: str) -> dict[str, Any]:
     return shown | {"params": params(), "link": link, **CHART_CONTEXT}
 
 
-def _list() -> dict[str, Any]:
+def _list_context() -> dict[str, Any]:
     """Load the template context for the list."""
     period = read_period(allow_every=True)
-    sort = one_of("sort", (*SORTS, NEWEST))
-    state = one_of("state", ("", *STATES)) or None
+    sort = read_query_choice("sort", (*SORT_ORDERS, NEWEST_FIRST_SORT))
+    state = read_query_choice("state", ("", *STATE_FILTER_CHOICES)) or None
     name = filters.text("q", request.args.get("q", "").strip() or None)
-    if sort == NEWEST and (name or state):  # the "newest" order cannot filter by name or state
+    if sort == NEWEST_FIRST_SORT and (
+        name or state
+    ):  # the "newest" order cannot filter by name or state
         sort = "name"
 
     def link(**other: str | None) -> str:
@@ -195,59 +216,67 @@ def _list() -> dict[str, Any]:
         "period": period, "link": link, "sort": sort, "state": state, "here": link(),
         "q": name, "prev": None, "next": None, **CHART_CONTEXT,
     }  # fmt: skip
-    if sort != NEWEST:
-        table = read_table(period, sort=sort, state=state, name=name, limit=_ROWS)
+    if sort != NEWEST_FIRST_SORT:
+        table = read_table(period, sort=sort, state=state, name=name, limit=_MAX_TABLE_ROWS)
         return context | {"table": table}
     page, links = _read_page(period.tenant, link)
     rows = _read_rows([row.id for row in page.rows], period, None)
-    return context | links | {"table": Table(rows, len(page.rows), NEWEST)}
+    return context | links | {"table": Table(rows, len(page.rows), NEWEST_FIRST_SORT)}
 
 
-def _list_endpoints() -> dict[str, Any]:
+def _portal_list_context() -> dict[str, Any]:
     """Load the portal's list."""
     page, links = _read_page(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
-    answers = _add_unreplicated(ops.statistics.read(ctx, backlog.read_health, ids), ids)
-    healths = ops.health.of_subscriptions(ctx, ids)
-    success = read_success(ids)
-    standing = ops.statistics.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
+    answers = _add_unreplicated_status(
+        ops.statistics.run_merged_query(ctx, backlog.read_subscription_health, ids), ids
+    )
+    healths = ops.health.read_subscription_health(ctx, ids)
+    success = read_success_charts(ids)
+    standing = ops.statistics.run_merged_query(
+        ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
+    )
     is_paused = any(each.tenant_paused_at for each in answers.values())
     return links | {
         "table": [
             (row, answers[row.id], healths.get(row.id), success[row.id], standing[row.id])
             for row in page.rows
         ],
-        "maximum": backlog.CAP_OF_EACH,
+        "maximum": backlog.COUNT_CAP_PER_SUBSCRIPTION,
         "paused_reason": is_paused and get_tenant(connection(), g.actor.tenant).paused_reason,
-        "why_full": ops.subscriptions.why_full(ctx),
+        "why_full": ops.subscriptions.endpoint_limit_message(ctx),
     }
 
 
-def _add_unreplicated(
-    healths: Mapping[UUID, backlog.LastKnown], ids: Sequence[UUID]
-) -> Mapping[UUID, backlog.LastKnown]:
+def _add_unreplicated_status(
+    healths: Mapping[UUID, backlog.SubscriptionHealth], ids: Sequence[UUID]
+) -> Mapping[UUID, backlog.SubscriptionHealth]:
     """Add the status of subscriptions that have not yet been replicated to their tenant's node."""
     missing = [id_ for id_ in ids if id_ not in healths]
-    return {**healths, **backlog.read_health(connection(), missing)} if missing else healths
+    return (
+        {**healths, **backlog.read_subscription_health(connection(), missing)}
+        if missing
+        else healths
+    )
 
 
 def _read_page(
     tenant: str | None, link: Callable[..., str]
 ) -> tuple[Page[Subscription], dict[str, Any]]:
     """Return the requested page, newest first, and the links to it and its neighbours."""
-    cursors = runtime().cursors()
+    cursors = runtime().pagination_cursors()
     after = request.args.get("after") or None
     before = request.args.get("before") or None
     page = subscriptions.list_subscriptions(
         connection(),
-        after=cursors.read(after, scope=_SCOPE, field="after"),
-        before=cursors.read(before, scope=_SCOPE, field="before"),
+        after=cursors.read(after, scope=_CURSOR_SCOPE, field="after"),
+        before=cursors.read(before, scope=_CURSOR_SCOPE, field="before"),
         tenant=tenant,
     )
     return page, {
         "here": link(after=after, before=before),
-        "next": link(after=cursors.write(page.next, scope=_SCOPE)) if page.next else None,
-        "prev": link(before=cursors.write(page.prev, scope=_SCOPE)) if page.prev else None,
+        "next": link(after=cursors.write(page.next, scope=_CURSOR_SCOPE)) if page.next else None,
+        "prev": link(before=cursors.write(page.prev, scope=_CURSOR_SCOPE)) if page.prev else None,
     }
 
 
@@ -268,9 +297,9 @@ class Row:
     figures: Figures
     per_minute: float  # successful deliveries
     total: Percentiles | None  # end-to-end time
-    standing: backlog.StandingOfOne
-    failure: backlog.Failure | None  # the most recent one
-    streak: backlog.Streak
+    standing: backlog.SubscriptionBacklog
+    failure: backlog.LastFailure | None  # the most recent one
+    streak: backlog.FailureStreak
     away: str | None  # the name of its tenant's node, if that node is unreachable
     diagnosis: Diagnosis | None = None
 
@@ -296,7 +325,7 @@ def read_table(
     state: str | None = None,
     name: str | None = None,
     limit: int,
-    survey: Survey | None = None,
+    survey: UnhealthySubscriptions | None = None,
     then: Sequence[UUID] = (),
 ) -> Table:
     """Load the table of subscriptions.
@@ -304,61 +333,67 @@ def read_table(
     Pass ``survey`` if it is already loaded. The ids in ``then`` rank after the unhealthy ones.
     """
     if survey is None:
-        survey = ops.health.survey(ctx, period.whose, period.sub)
+        survey = ops.health.find_unhealthy(ctx, period.whose, period.sub)
     worst = list(dict.fromkeys([*survey.ranked(), *then]))
     unexamined = 0
     if state and state != Health.PAUSED:
-        worst = survey.having(Health(state))
+        worst = survey.ids_with_health(Health(state))
         unexamined = 0 if name else survey.estimates[state]
-    query = _select(period, state, name, worst)
+    query = _select_matching_ids(period, state, name, worst)
     if sort == "waiting":
         worst = [
             each.id
-            for each in ops.statistics.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
+            for each in ops.statistics.run_merged_query(
+                ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
+            )
         ]
     # No filter drops any of the worst, so the first ``limit`` are enough.
     if sort == "failing" and not name and state != Health.PAUSED:
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
-        wanted, total = _find(query, limit, worst[:_MAX_SORTED])
+        wanted, total = _find_ids_and_total(query, limit, worst[:_MAX_SORTED_SUBSCRIPTIONS])
     else:
-        wanted, total = _find(query, _MAX_SORTED, worst[:_ROWS])
-    ids = _sorted(wanted, sort, worst, period)[:limit]
+        wanted, total = _find_ids_and_total(
+            query, _MAX_SORTED_SUBSCRIPTIONS, worst[:_MAX_TABLE_ROWS]
+        )
+    ids = _sort_ids_by_metric(wanted, sort, worst, period)[:limit]
     return Table(_read_rows(ids, period, survey), total + unexamined, sort)
 
 
-def _select(
+def _select_matching_ids(
     period: Period, state: str | None, name: str | None, having: Sequence[UUID]
 ) -> Select[Any]:
-    query = subscriptions_of(period.whose)
+    query = select_subscription_ids(period.whose)
     if name:
         query = query.where(SubscriptionRow.name.icontains(name, autoescape=True))
     if period.sub is not None:
         query = query.where(SubscriptionRow.id == period.sub)
     if state == "paused":
-        query = query.where(_is_paused())
+        query = query.where(_paused_sql_condition())
     elif state:
-        query = query.where(is_among(SubscriptionRow.id, having[: COUNT_CAP + 1]))
+        query = query.where(equals_any_id(SubscriptionRow.id, having[: MAX_ROWS_COUNTED + 1]))
     return query
 
 
-def _is_paused() -> ColumnElement[bool]:
+def _paused_sql_condition() -> ColumnElement[bool]:
     """Return the condition that a subscription or its tenant is paused."""
     paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
     return (SubscriptionRow.state == "paused") | SubscriptionRow.tenant.in_(paused)
 
 
-def _find(query: Select[Any], maximum: int, worst: Sequence[UUID]) -> tuple[Sequence[UUID], int]:
+def _find_ids_and_total(
+    query: Select[Any], maximum: int, worst: Sequence[UUID]
+) -> tuple[Sequence[UUID], int]:
     """Return the first matching ids by name plus those among ``worst``, and the total count."""
     named = query.order_by(SubscriptionRow.name, SubscriptionRow.id)
     ids = list(db.session.scalars(named.limit(maximum)))
     if len(ids) < maximum:
         return ids, len(ids)
-    ids += db.session.scalars(named.where(is_among(SubscriptionRow.id, worst)))
+    ids += db.session.scalars(named.where(equals_any_id(SubscriptionRow.id, worst)))
     return list(dict.fromkeys(ids)), count_rows(query)
 
 
-def _sorted(
+def _sort_ids_by_metric(
     ids: Sequence[UUID], sort: str, worst: Sequence[UUID], period: Period
 ) -> Sequence[UUID]:
     """Sort ids that are in name order by a metric: worst first, missing values last."""
@@ -367,38 +402,51 @@ def _sorted(
         case "failing" | "waiting":
             scores = {id_: len(worst) - rank for rank, id_ in enumerate(worst)}
         case "retry_rate":
-            figures = ops.statistics.read(
-                ctx, read_figures_of_each, period.window, ids, of=COUNTERS, tenant=period.whose
+            figures = ops.statistics.run_merged_query(
+                ctx,
+                read_subscription_figures,
+                period.window,
+                ids,
+                of=COUNTERS_ONLY,
+                tenant=period.whose,
             )
             scores = {id_: each.retry_rate for id_, each in figures.items()}
         case "p95":
-            figures = ops.statistics.read(
+            figures = ops.statistics.run_merged_query(
                 ctx,
-                read_figures_of_each,
+                read_subscription_figures,
                 period.window,
                 ids,
-                of=MEASURES[TOTAL],
+                of=MEASURES_IN_SEGMENT[END_TO_END_KIND],
                 tenant=period.whose,
             )
-            totals = {id_: each.percentiles_of(TOTAL) for id_, each in figures.items()}
+            totals = {id_: each.percentiles_of(END_TO_END_KIND) for id_, each in figures.items()}
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
-            standing = ops.statistics.read(ctx, backlog.read_backlogs, ids, tenant=g.actor.tenant)
+            standing = ops.statistics.run_merged_query(
+                ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
+            )
             scores = {id_: each.dead for id_, each in standing.items()}
         case _:
             return ids
     return sorted(ids, key=lambda id_: 1.0 if (score := scores.get(id_)) is None else -score)
 
 
-def _read_rows(ids: Sequence[UUID], period: Period, survey: Survey | None) -> Sequence[Row]:
-    reads = ops.statistics.Reads(ctx)
+def _read_rows(
+    ids: Sequence[UUID], period: Period, survey: UnhealthySubscriptions | None
+) -> Sequence[Row]:
+    reads = ops.statistics.QueryBatch(ctx)
     asked = (
         reads.add(
-            read_figures_of_each, period.window, ids, of=MEASURES[TOTAL], tenant=period.whose
+            read_subscription_figures,
+            period.window,
+            ids,
+            of=MEASURES_IN_SEGMENT[END_TO_END_KIND],
+            tenant=period.whose,
         ),
-        reads.add(backlog.read_backlogs, ids, tenant=g.actor.tenant),
+        reads.add(backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant),
         reads.add(backlog.read_last_failures, ids),
-        reads.add(backlog.read_streaks, ids),
+        reads.add(backlog.read_failure_streaks, ids),
     )
     figures = asked[0]()
     standing = asked[1]()
@@ -412,13 +460,13 @@ def _read_rows(ids: Sequence[UUID], period: Period, survey: Survey | None) -> Se
         SubscriptionRow.tenant,
         SubscriptionRow.certificate_expires_at,
         SubscriptionRow.created_at,
-    ).where(is_among(SubscriptionRow.id, ids))
+    ).where(equals_any_id(SubscriptionRow.id, ids))
     about = {row.id: row for row in db.session.execute(query)}
-    away = ops.tenants.find_away(ctx, {row.tenant for row in about.values()})
+    away = ops.tenants.find_unreachable_tenants(ctx, {row.tenant for row in about.values()})
     known = survey.found if survey else {}
     healths = {id_: known[id_] for id_ in about if id_ in known and about[id_].tenant not in away}
     others = [id_ for id_ in ids if id_ not in healths]
-    healths |= ops.health.of_subscriptions(
+    healths |= ops.health.read_subscription_health(
         ctx, others, may_wait=not survey or bool(survey.estimates)
     )
     return [
@@ -426,8 +474,9 @@ def _read_rows(ids: Sequence[UUID], period: Period, survey: Survey | None) -> Se
             *about[each][:6],
             is_failing=each in healths and healths[each].health is Health.FAILING,
             figures=figures[each],
-            per_minute=figures[each].delivered / period.minutes_of(about[each].created_at),
-            total=figures[each].percentiles_of(TOTAL),
+            per_minute=figures[each].delivered
+            / period.minutes_since_creation(about[each].created_at),
+            total=figures[each].percentiles_of(END_TO_END_KIND),
             standing=standing[each],
             failure=failures.get(each),
             streak=streaks[each],
@@ -442,28 +491,28 @@ def _read_rows(ids: Sequence[UUID], period: Period, survey: Survey | None) -> Se
 # The page of one subscription
 
 
-def read_state(id_: UUID) -> dict[str, Any]:
+def read_status_context(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
     conn = connection()
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
-    reads = ops.statistics.Reads(ctx)
+    reads = ops.statistics.QueryBatch(ctx)
     tenant = subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != EVERY_TENANT else None
-    healths = reads.add(backlog.read_health, [id_])
-    streaks = reads.add(backlog.read_streaks, [id_])
+    healths = reads.add(backlog.read_subscription_health, [id_])
+    streaks = reads.add(backlog.read_failure_streaks, [id_])
     slowdowns = reads.add(read_slowdowns, [id_])
     failures = reads.add(backlog.read_last_failures, [id_])
     standing = reads.add(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal()
     )()
-    health = _add_unreplicated(healths(), [id_])[id_]
+    health = _add_unreplicated_status(healths(), [id_])[id_]
     slowdown = slowdowns().get(id_)
-    diagnosis = ops.health.of_subscriptions(ctx, [id_]).get(id_)
+    diagnosis = ops.health.read_subscription_health(ctx, [id_]).get(id_)
     is_limited = _is_held_up_by_limits(subscription, owner, standing.oldest_due_at)
     backlog_in_words = ""
     if slowdown or is_limited:
-        trend = ops.statistics.read(ctx, read_trend, id_, tenant=g.actor.tenant)
-        backlog_in_words = trend.in_sentences
+        trend = ops.statistics.run_merged_query(ctx, read_backlog_trend, id_, tenant=g.actor.tenant)
+        backlog_in_words = trend.describe_backlog
     has_key_pair = subscription.signature_scheme == "ed25519"
     return {
         "subscription": subscription,
@@ -473,22 +522,22 @@ def read_state(id_: UUID) -> dict[str, Any]:
         "last_success_at": streaks()[id_].last_success_at,
         "slowdown": slowdown,
         "backlog_in_words": backlog_in_words,
-        "whole_url": whole_url(id_),
+        "whole_url": unmasked_url(id_),
         "paused_by": _who_paused(health) if subscription.state == "paused" else None,
         "knows_pauser": not fleet.fleet() or fleet.fleet().owner.name not in fleet.away(),
-        "away": ops.tenants.find_away(ctx, [tenant]).get(tenant),
+        "away": ops.tenants.find_unreachable_tenants(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
         "is_failing": diagnosis is not None and diagnosis.health is Health.FAILING,
         "failure": read_last_failure(id_),
         "last_error": next((each.error for each in failures().values()), None),
         "standing": standing,
-        "release": _read_recent_release(subscription),
+        "release": _read_recent_wait_reason(subscription),
         "public_keys": subscriptions.list_public_keys(conn, id_) if has_key_pair else [],
-        "strip": draw_strip(subscription),
-        "unknown_types": picker.find_unknown(subscription.event_types),
-        "success": read_success([id_])[id_] if is_portal() else None,
-        "overlap_end": subscriptions.read_overlap_end(conn, id_),
-        "actions": actions.of_subscription(
+        "strip": compute_retry_schedule(subscription),
+        "unknown_types": picker.unknown_pattern_warnings(subscription.event_types),
+        "success": read_success_charts([id_])[id_] if is_portal() else None,
+        "overlap_end": subscriptions.read_old_secrets_expiry(conn, id_),
+        "actions": actions.actions_for_subscription(
             subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
         ),
     }
@@ -504,18 +553,21 @@ def _is_held_up_by_limits(
         each.rate_limit_per_second or each.max_in_flight
         for each in (subscription, owner or subscription)
     )
-    return has_limits and ops.statistics.Reads(ctx, subscription.tenant).add(backlog.has_workers)()
+    return (
+        has_limits
+        and ops.statistics.QueryBatch(ctx, subscription.tenant).add(backlog.has_workers)()
+    )
 
 
-def _read_recent_release(subscription: Subscription) -> Release | None:
+def _read_recent_wait_reason(subscription: Subscription) -> WaitReason | None:
     """Return why a recent delivery is waiting for an OAuth2 token or an expression, if one is."""
     if not (subscription.oauth2 or subscription.filter or subscription.transform):
         return None
     own = DeliveryFilter(sub=(subscription.id,))
-    return _find_release(ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows)
+    return _find_wait_reason(ops.deliveries.list_page(ctx, own, limit=_MAX_RECENT_DELIVERIES).rows)
 
 
-def read_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
+def read_tab_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
     """Load what a tab lists: the responses and dead letters, or the newest deliveries."""
     own = DeliveryFilter(sub=(id_,))
     context: dict[str, Any] = {
@@ -524,13 +576,13 @@ def read_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
     if tab == "settings":
         return context
     if tab != "deliveries":
-        recent = ops.incidents.list_page(ctx, IncidentFilter(sub=id_), limit=_RECENT_INCIDENTS)
+        recent = ops.incidents.list_page(ctx, IncidentFilter(sub=id_), limit=_MAX_RECENT_INCIDENTS)
         context["incidents"] = recent.rows
     if tab != "activity":
-        rows = ops.deliveries.list_page(ctx, own, limit=_RECENT_DELIVERIES).rows
+        rows = ops.deliveries.list_page(ctx, own, limit=_MAX_RECENT_DELIVERIES).rows
         return context | {"rows": rows, "drawn": Rows.of(rows)}
-    samples = ops.statistics.on_nodes(ctx)(
-        lambda node: backlog.count_statuses(node, id_, period.window)
+    samples = ops.statistics.make_node_query_runner(ctx)(
+        lambda node: backlog.count_by_http_status(node, id_, period.window)
     )
     sizes = [sum(each.count for each in sample) for sample in samples]
     return context | {
@@ -541,38 +593,40 @@ def read_lists(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Release:
+class WaitReason:
     """Why a delivery waits without having failed."""
 
     delivery_id: UUID
-    reason: str  # a key of ``customer_wording.WAITS``
+    reason: str  # a key of ``customer_wording.FIXABLE_WAIT_TEXTS``
     message: str | None
 
 
-def _find_release(rows: Sequence[Delivery]) -> Release | None:
+def _find_wait_reason(rows: Sequence[Delivery]) -> WaitReason | None:
     """Return why the first retrying delivery waits, if for an OAuth2 token or an expression."""
     waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
     if waiting is None:
         return None
     with fleet.on(ctx.locate(lambda conn: deliveries.get_delivery(conn, waiting.id))):
-        story = read_detailed(connection(), waiting.id, limit=2)
+        story = read_detailed_delivery(connection(), waiting.id, limit=2)
     for row in story.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
-        if row.state == Fact.RELEASED and reason in customer_wording.WAITS:
-            return Release(waiting.id, reason, row.error_message)
+        if row.state == Fact.RELEASED and reason in customer_wording.FIXABLE_WAIT_TEXTS:
+            return WaitReason(waiting.id, reason, row.error_message)
     return None
 
 
-def _who_paused(health: backlog.LastKnown) -> str | None:
+def _who_paused(health: backlog.SubscriptionHealth) -> str | None:
     """Return who paused the subscription, from the audit log. A tenant sees only its own pauses."""
-    pauses = ActionFilter(
+    pauses = AuditLogFilter(
         action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
     )
-    return next((each.row.actor for each in ops.audit.list_logged(ctx, pauses, limit=1).rows), None)
+    return next(
+        (each.row.actor for each in ops.audit.list_audit_entries(ctx, pauses, limit=1).rows), None
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class Try:
+class ScheduledAttempt:
     """An attempt in the retry schedule."""
 
     number: int
@@ -581,17 +635,17 @@ class Try:
 
 
 @dataclass(frozen=True, slots=True)
-class Strip:
+class RetrySchedule:
     """A retry schedule. Times are relative to the first attempt."""
 
-    tries: Sequence[Try]
+    tries: Sequence[ScheduledAttempt]
     left_out: int  # attempts beyond those in ``tries``
     ends_after: timedelta  # the latest time of the last attempt
     horizon: timedelta | None  # no attempt is made after this
     jitter: tuple[float, float]  # the range of factors applied to each wait
 
 
-def draw_strip(subscription: Subscription) -> Strip:
+def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
     """Compute the retry schedule, assuming the receiver never asks for a longer wait."""
     policy = RetryPolicy(
         max_attempts=subscription.max_attempts,
@@ -600,14 +654,14 @@ def draw_strip(subscription: Subscription) -> Strip:
         preset=subscription.retry_preset,
     )
     horizon = PRESETS[policy.preset].horizon if policy.preset else None
-    tries = [Try(1, None, timedelta(0))]
+    tries = [ScheduledAttempt(1, None, timedelta(0))]
     at = timedelta(0)
     for number in range(2, policy.max_attempts + 1):
         step = policy.step(number - 1)
         at += step * policy.jitter[1]
-        tries.append(Try(number, step, at))
+        tries.append(ScheduledAttempt(number, step, at))
     ends = at if horizon is None else min(at, horizon)
-    return Strip(
+    return RetrySchedule(
         tries[:_ATTEMPTS_SHOWN], max(0, len(tries) - _ATTEMPTS_SHOWN), ends, horizon, policy.jitter
     )
 
@@ -616,8 +670,8 @@ def draw_strip(subscription: Subscription) -> Strip:
 
 
 @blueprint.get("/subscriptions/<subscription_id>/tests/<event_id>")
-@requires("viewer")
-@in_portal
+@requires_role("viewer")
+@also_in_portal
 def test_result(subscription_id: str, event_id: str) -> Response:
     """Show the response to a test event. The page polls until there is one."""
     sub = subscriptions.get_subscription(connection(), read_id(subscription_id, "subscription"))
@@ -631,35 +685,36 @@ def test_result(subscription_id: str, event_id: str) -> Response:
     context: dict[str, Any] = {
         "subscription": sub,
         "event": event,
-        "event_type": tested_type(event.event_type) or event.event_type,
+        "event_type": type_of_test_event(event.event_type) or event.event_type,
         "delivery": delivery,
     }
     if delivery and (delivery.last_status or delivery.last_error or delivery.dead_at):
         context |= _read_test_outcome(delivery)
     else:
-        release = _find_release([delivery] if delivery else [])
-        delay = _find_delay(sub, event.created_at, release.reason if release else "")
+        release = _find_wait_reason([delivery] if delivery else [])
+        delay = _test_delay_reason(sub, event.created_at, release.reason if release else "")
         if is_htmx() and request.args.get("shown") == delay:
             # Unchanged: replacing the text would make screen readers repeat it.
             return Response(status=204)
         context |= {"outcome": "held" if delay else "pending", "delay": delay}
-    return render("subscriptions/test.html", **context)
+    return render_page_or_fragment("subscriptions/test.html", **context)
 
 
 def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
     response, _ = read_visible_response(delivery.id, delivery.attempt_count)
     return {
         "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
-        "said": read_outcome(delivery),
-        "hint": read_hint(delivery),
-        "content": response and read_content(response.body, encoding_of(response)),
+        "said": describe_last_attempt(delivery),
+        "hint": read_failure_hint(delivery),
+        "content": response
+        and prepare_body_for_display(response.body, response_body_encoding(response)),
         "is_cut": response and response.is_truncated,
     }
 
 
-def _find_delay(sub: Subscription, published_at: datetime, postponed: str) -> str:
+def _test_delay_reason(sub: Subscription, published_at: datetime, postponed: str) -> str:
     """Return why a test is delayed, or an empty string if its response is expected any moment."""
-    if backlog.read_health(connection(), [sub.id])[sub.id].tenant_paused_at:
+    if backlog.read_subscription_health(connection(), [sub.id])[sub.id].tenant_paused_at:
         return "tenant"
     if sub.state == "paused":
         return "paused"

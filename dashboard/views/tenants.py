@@ -14,7 +14,7 @@ from sqlalchemy import ColumnElement
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.charts.panels import CHART_CONTEXT
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -22,20 +22,25 @@ from fencepost.dashboard.db.database import connection
 from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import base_url, runtime
 from fencepost.dashboard.ui import actions
-from fencepost.dashboard.ui.dead_groups import read_shown, to_sections
-from fencepost.dashboard.ui.filters import dead_letters
-from fencepost.dashboard.ui.htmx import go, render, render_list, render_region
+from fencepost.dashboard.ui.dead_groups import arrange_groups_by_cause, read_displayed_hashes
+from fencepost.dashboard.ui.filters import narrow_to_dead_letters
+from fencepost.dashboard.ui.htmx import (
+    redirect_after_post,
+    render_list,
+    render_page_or_fragment,
+    render_refreshing_block,
+)
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import one_of, subscriptions_of
+from fencepost.dashboard.ui.names import read_query_choice, select_subscription_ids
 from fencepost.dashboard.ui.periods import read_period
-from fencepost.dashboard.ui.stale_forms import refuse_stale, stamp
-from fencepost.dashboard.ui.subscription_form import form_value
+from fencepost.dashboard.ui.stale_forms import hidden_field_hashes, refuse_stale
+from fencepost.dashboard.ui.subscription_form import to_api_value
 from fencepost.dashboard.views.subscriptions import read_table
 from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter, Page
 from fencepost.errors import InvalidInputError, NodeAwayError, NotFoundError
-from fencepost.models import COUNT_CAP, Tenant
+from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
 from fencepost.store.fleet.moves import list_moves
@@ -43,37 +48,46 @@ from fencepost.store.statistics import backlog
 
 blueprint = Blueprint("tenants", __name__)
 
-_SCOPE: Final = "tenants"
-_ROWS: Final = 20
-_LIMITS: Final = {"rate_limit_per_second": "Requests per second", "max_in_flight": "Max. in flight"}
+_CURSOR_SCOPE: Final = "tenants"
+_MAX_TABLE_ROWS: Final = 20
+_LIMIT_FIELD_LABELS: Final = {
+    "rate_limit_per_second": "Requests per second",
+    "max_in_flight": "Max. in flight",
+}
 
 
 @blueprint.get("/tenants")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """Page through tenants by id, or list those that match a search or have the most waiting."""
-    cursors = runtime().cursors()
+    cursors = runtime().pagination_cursors()
     limit = rows_per_page()
     wanted = filters.text("tenant", request.args.get("tenant", "").strip() or None)
-    sort = one_of("sort", ("name", "waiting"))
-    waiting = _count_waiting()
+    sort = read_query_choice("sort", ("name", "waiting"))
+    waiting = _count_due_deliveries()
     page: Page[Tenant]
     is_cut = False
     if wanted or g.actor.tenant or sort == "waiting":
         first = [id_ for id_, _ in waiting.most_common()] if sort == "waiting" else []
-        found = _find(wanted or g.actor.tenant, first, limit + 1)
+        found = _search_tenants(wanted or g.actor.tenant, first, limit + 1)
         page = Page(found[:limit], None, None)
         is_cut = len(found) > limit
     else:
         page = tenants.list_tenants(
             connection(),
             limit=limit,
-            after=cursors.read(request.args.get("after") or None, scope=_SCOPE, field="after"),
-            before=cursors.read(request.args.get("before") or None, scope=_SCOPE, field="before"),
+            after=cursors.read(
+                request.args.get("after") or None, scope=_CURSOR_SCOPE, field="after"
+            ),
+            before=cursors.read(
+                request.args.get("before") or None, scope=_CURSOR_SCOPE, field="before"
+            ),
         )
-    owners = _owners(Subscription.tenant.in_([row.id for row in page.rows]))
-    streaks: dict[str, list[backlog.Streak]] = {row.id: [] for row in page.rows}
-    for id_, streak in ops.statistics.read(ctx, backlog.read_streaks, owners).items():
+    owners = _tenant_by_subscription(Subscription.tenant.in_([row.id for row in page.rows]))
+    streaks: dict[str, list[backlog.FailureStreak]] = {row.id: [] for row in page.rows}
+    for id_, streak in ops.statistics.run_merged_query(
+        ctx, backlog.read_failure_streaks, owners
+    ).items():
         streaks[owners[id_]].append(streak)
     return render_list(
         "tenants/list.html",
@@ -86,12 +100,12 @@ def index() -> Response:
         streaks=streaks,
         healths=ops.health.of_tenants(ctx, page.rows),
         away=fleet.away(),
-        next=cursors.write(page.next, scope=_SCOPE),
-        prev=cursors.write(page.prev, scope=_SCOPE),
+        next=cursors.write(page.next, scope=_CURSOR_SCOPE),
+        prev=cursors.write(page.prev, scope=_CURSOR_SCOPE),
     )
 
 
-def _find(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant]:
+def _search_tenants(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
     found = tenants.find_tenants(connection(), part or "", first=first, limit=limit)
     with suppress(NotFoundError, InvalidInputError):
@@ -100,52 +114,60 @@ def _find(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant
     return found
 
 
-def _count_waiting() -> Counter[str]:
+def _count_due_deliveries() -> Counter[str]:
     """Count the due deliveries of each tenant's own subscriptions."""
     counts = {
         each.id: each.count
-        for each in ops.statistics.read(ctx, backlog.count_waiting, tenant=g.actor.tenant)
+        for each in ops.statistics.run_merged_query(
+            ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
+        )
     }
     waiting: Counter[str] = Counter()
-    for id_, tenant in _owners(Subscription.id.in_(list(counts)[:COUNT_CAP])).items():
+    for id_, tenant in _tenant_by_subscription(
+        Subscription.id.in_(list(counts)[:MAX_ROWS_COUNTED])
+    ).items():
         waiting[tenant] += counts[id_]
     return waiting
 
 
-def _owners(condition: ColumnElement[bool]) -> dict[UUID, str]:
+def _tenant_by_subscription(condition: ColumnElement[bool]) -> dict[UUID, str]:
     """Return the tenant of each matching subscription that has one."""
-    query = subscriptions_of(None).add_columns(Subscription.tenant).where(condition)
+    query = select_subscription_ids(None).add_columns(Subscription.tenant).where(condition)
     return {row.id: row.tenant for row in db.session.execute(query) if row.tenant}
 
 
 @blueprint.get("/tenants/<tenant:tenant>")
-@requires("viewer")
+@requires_role("viewer")
 def show(tenant: str) -> Response:
     """Show one tenant."""
-    return render("tenants/show.html", **_read_page(tenant), **CHART_CONTEXT)
+    return render_page_or_fragment(
+        "tenants/show.html", **_read_page_context(tenant), **CHART_CONTEXT
+    )
 
 
 @blueprint.get("/_f/tenants/<tenant:tenant>")
-@requires("viewer")
+@requires_role("viewer")
 def region(tenant: str) -> Response:
     """Refresh a tenant's page. It contains forms, so it is rendered separately for each user."""
-    context = _read_page(tenant)
+    context = _read_page_context(tenant)
     version = ({**context, "period": None}, str(g.actor.role))
-    return render_region("tenants/show.html", "state", version=version, **context, **CHART_CONTEXT)
+    return render_refreshing_block(
+        "tenants/show.html", "state", version=version, **context, **CHART_CONTEXT
+    )
 
 
-def _read_page(id_: str) -> dict[str, Any]:
+def _read_page_context(id_: str) -> dict[str, Any]:
     tenant = ops.tenants.read(ctx, id_)
     period = replace(read_period(), tenant=id_, sub=None)
     # Read from all nodes, so that the tenant can still be paused here while its own node is down.
-    reads = ops.statistics.Reads(ctx)
+    reads = ops.statistics.QueryBatch(ctx)
     standing = reads.add(backlog.read_backlog, tenant=id_)()
-    dead = dead_letters(DeliveryFilter(tenant=(id_,)))
+    dead = narrow_to_dead_letters(DeliveryFilter(tenant=(id_,)))
     try:
-        grouped = ops.dead_letters.read_groups(ctx, dead, maximum=_ROWS)
+        grouped = ops.dead_letters.read_groups(ctx, dead, maximum=_MAX_TABLE_ROWS)
     except NodeAwayError:
         grouped = DeadGroups(())
-    table = read_table(period, limit=_ROWS)
+    table = read_table(period, limit=_MAX_TABLE_ROWS)
     return {
         "tenant": tenant,
         "period": period,
@@ -157,8 +179,8 @@ def _read_page(id_: str) -> dict[str, Any]:
         "healths": {row.id: row.diagnosis.health for row in table.rows if row.diagnosis},
         "dead": dead.to_params(),
         "grouped": grouped,
-        "sections": to_sections(grouped, (), dead, before=read_shown()),
-        "actions": actions.of_tenant(tenant, g.actor),
+        "sections": arrange_groups_by_cause(grouped, (), dead, before=read_displayed_hashes()),
+        "actions": actions.actions_for_tenant(tenant, g.actor),
         "is_away": tenant.node in fleet.away(),
         # tenant.node is hidden from a tenant-bound actor.
         "moves": list_moves(connection(), id_) if tenant.node else (),
@@ -166,14 +188,14 @@ def _read_page(id_: str) -> dict[str, Any]:
 
 
 @blueprint.get("/tenants/<tenant:tenant>/confirm/<any(pause, resume):name>")
-@requires("operator")
+@requires_role("operator")
 def confirm(tenant: str, name: str) -> Response:
     """Ask for confirmation of an action."""
-    return _form(tenant, name)
+    return _render_action_form(tenant, name)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/<any(pause, resume):name>")
-@requires("operator")
+@requires_role("operator")
 def act(tenant: str, name: str) -> BaseResponse:
     """Pause or resume a tenant."""
     reason = request.form.get("reason", "").strip() or None
@@ -184,40 +206,44 @@ def act(tenant: str, name: str) -> BaseResponse:
             with ctx.acting("tenant.pause", tenant, asked={"reason": reason}) as (conn, actor):
                 tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
     except InvalidInputError as error:
-        return _form(tenant, name, fault=error)
-    return go(url_for(".show", tenant=tenant))
+        return _render_action_form(tenant, name, fault=error)
+    return redirect_after_post(url_for(".show", tenant=tenant))
 
 
 @blueprint.get("/tenants/<tenant:tenant>/confirm/update")
-@requires("admin")
+@requires_role("admin")
 def edit(tenant: str) -> Response:
     """Show the form for the limits."""
-    return _form(tenant, "update")
+    return _render_action_form(tenant, "update")
 
 
 @blueprint.post("/tenants/<tenant:tenant>/update")
-@requires("admin")
+@requires_role("admin")
 def change(tenant: str) -> BaseResponse:
     """Set the limits. An empty field removes its limit."""
-    limits = {name: form_value(name, request.form.get(name, "").strip()) for name in _LIMITS}
+    limits = {
+        name: to_api_value(name, request.form.get(name, "").strip()) for name in _LIMIT_FIELD_LABELS
+    }
     try:
         with ctx.acting("tenant.update", tenant) as (conn, actor):
-            refuse_stale(_limits_of(tenants.get_tenant(conn, tenant)))
+            refuse_stale(_limit_form_values(tenants.get_tenant(conn, tenant)))
             tenants.update_tenant(conn, tenant, limits, actor=actor)
     except InvalidInputError as error:
-        return _form(tenant, "update", fault=error)
-    return go(url_for(".show", tenant=tenant))
+        return _render_action_form(tenant, "update", fault=error)
+    return redirect_after_post(url_for(".show", tenant=tenant))
 
 
 @blueprint.get("/tenants/<tenant:tenant>/confirm/portal")
-@requires("admin")
+@requires_role("admin")
 def portal(tenant: str) -> Response:
     """Offer to create a portal link, or to end the tenant's sessions."""
-    return render("tenants/portal.html", tenant=tenants.get_tenant(connection(), tenant).id)
+    return render_page_or_fragment(
+        "tenants/portal.html", tenant=tenants.get_tenant(connection(), tenant).id
+    )
 
 
 @blueprint.post("/tenants/<tenant:tenant>/portal-link")
-@requires("admin")
+@requires_role("admin")
 def create_link(tenant: str) -> Response:
     """Create a portal link and show it once."""
     with ctx.acting("tenant.portal_link", tenant) as (conn, actor):
@@ -229,37 +255,42 @@ def create_link(tenant: str) -> Response:
             actor=actor,
             parent=g.actor.token,
         )
-    return render("tenants/portal.html", tenant=tenant, link=link)
+    return render_page_or_fragment("tenants/portal.html", tenant=tenant, link=link)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/end-sessions")
-@requires("admin")
+@requires_role("admin")
 def end_sessions(tenant: str) -> Response:
     """End the tenant's portal sessions and unused links."""
     with ctx.acting("tenant.end_sessions", tenant) as (conn, actor):
         tenants.get_tenant(conn, tenant)
         ended = accounts.end_portal_sessions(conn, tenant, actor=actor)
-    return render("tenants/portal.html", tenant=tenant, ended=ended)
+    return render_page_or_fragment("tenants/portal.html", tenant=tenant, ended=ended)
 
 
-def _limits_of(tenant: Tenant) -> dict[str, str]:
-    return {name: f"{value:.9g}" if (value := getattr(tenant, name)) else "" for name in _LIMITS}
+def _limit_form_values(tenant: Tenant) -> dict[str, str]:
+    return {
+        name: f"{value:.9g}" if (value := getattr(tenant, name)) else ""
+        for name in _LIMIT_FIELD_LABELS
+    }
 
 
-def _form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
+def _render_action_form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
     tenant = tenants.get_tenant(connection(), id_)
-    saved = _limits_of(tenant)
+    saved = _limit_form_values(tenant)
     waiting = None
     if name == "resume":
-        waiting = ops.pauses.read_waiting(ctx, ops.pauses.of_tenant(tenant.id))
-    return render(
+        waiting = ops.pauses.count_waiting_deliveries(
+            ctx, ops.pauses.tenant_backlog_filter(tenant.id)
+        )
+    return render_page_or_fragment(
         "tenants/confirm.html",
         waiting=waiting,
         status=422 if fault else 200,
         tenant=tenant,
         saved=saved,
-        was=stamp(saved),
-        action=next(each for each in actions.OF_TENANTS if each.name == name),
-        limits=_LIMITS if name == "update" else {},
+        was=hidden_field_hashes(saved),
+        action=next(each for each in actions.TENANT_ACTIONS if each.name == name),
+        limits=_LIMIT_FIELD_LABELS if name == "update" else {},
         faults={fault.field: str(fault)} if fault else {},
     )

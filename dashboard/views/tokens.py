@@ -9,11 +9,11 @@ from typing import Final
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.access.accounts import SCOPES, TOKEN_ROLES
-from fencepost.dashboard.auth import own_tenant, requires
+from fencepost.access.accounts import TOKEN_ROLES, TOKEN_SCOPES
+from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
@@ -26,14 +26,14 @@ _MAX_TENANT_TOKENS_LISTED: Final = 200
 
 
 @blueprint.get("")
-@requires("admin")
+@requires_role("admin")
 def index() -> Response:
     """List all tokens."""
-    return _list()
+    return _render_token_list()
 
 
 @blueprint.post("")
-@requires("admin")
+@requires_role("admin")
 def create() -> Response:
     """Create a token and show it once."""
     form = request.form
@@ -45,25 +45,29 @@ def create() -> Response:
                 role=form.get("role", ""),
                 scopes=form.getlist("scopes") or None,
                 life=_parse_lifetime(form.get("days", "")),
-                tenant=own_tenant(form.get("tenant") or None),
+                tenant=resolve_acting_tenant(form.get("tenant") or None),
                 actor=actor,
                 parent=g.actor.token,
             )
             refuse_duplicate_token(conn, made)
     except InvalidInputError as error:
-        return _list(faults={error.field: str(error)}, status=422)
-    return render("settings/token.html", made=made, text=text, status=201)
+        return _render_token_list(faults={error.field: str(error)}, status=422)
+    return render_page_or_fragment("settings/token.html", made=made, text=text, status=201)
 
 
 @blueprint.post("/<token_id>/revoke")
-@requires("admin")
+@requires_role("admin")
 def revoke(token_id: str) -> BaseResponse:
     """Revoke a token immediately, and list the tokens that were created with it."""
     wanted = read_id(token_id, "token")
     with ctx.acting("token.revoke", wanted) as (conn, actor):
         accounts.revoke_token(conn, wanted, actor=actor)
-        children = accounts.list_children(conn, wanted)
-    return _list(children=children) if children else go(url_for(".index"))
+        children = accounts.list_descendant_tokens(conn, wanted)
+    return (
+        _render_token_list(children=children)
+        if children
+        else redirect_after_post(url_for(".index"))
+    )
 
 
 def _parse_lifetime(days: str) -> timedelta | None:
@@ -74,19 +78,19 @@ def _parse_lifetime(days: str) -> timedelta | None:
     return timedelta(days=int(days))
 
 
-def _list(
+def _render_token_list(
     *, faults: Mapping[str, str] | None = None, status: int = 200, children: Sequence[ApiToken] = ()
 ) -> Response:
     tenant = g.actor.tenant or request.args.get("tenant") or None
     maximum = None if tenant else _MAX_TENANT_TOKENS_LISTED
-    return render(
+    return render_page_or_fragment(
         "settings/tokens.html",
         status=status,
         tokens=accounts.list_tokens(connection(), tenant=tenant, max_bound=maximum),
         max_bound=maximum,
         children=children,
         roles=TOKEN_ROLES,
-        scopes=SCOPES,
+        scopes=TOKEN_SCOPES,
         given=request.form,
         faults=faults or {},
     )

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.access.accounts import ROLES, hash_nothing
-from fencepost.dashboard.auth import requires
+from fencepost.access.accounts import ROLES, hash_random_password
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import connection
-from fencepost.dashboard.ui.htmx import go, render
+from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import read_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import User
@@ -21,34 +21,34 @@ blueprint = Blueprint("people", __name__, url_prefix="/settings/users")
 
 
 @blueprint.get("")
-@requires("admin")
+@requires_role("admin")
 def index() -> Response:
     """List all users."""
-    return _list()
+    return _render_user_list()
 
 
 @blueprint.post("")
-@requires("admin")
+@requires_role("admin")
 def add() -> Response:
     """Add a user and show their one-time login link."""
     name = request.form.get("name", "")
     role = request.form.get("role", "")
-    no_password = hash_nothing()
+    no_password = hash_random_password()
     try:
         with ctx.acting("user.add") as (conn, actor):
             added = accounts.add_user(conn, name, password_hash=no_password, role=role, actor=actor)
-            link = accounts.make_link(conn, added.id, actor=actor)
+            link = accounts.issue_login_link(conn, added.id, actor=actor)
     except InvalidInputError as error:
-        return _list(faults={error.field: str(error)}, status=422)
-    return _show_link(added, link, is_new=True)
+        return _render_user_list(faults={error.field: str(error)}, status=422)
+    return _render_login_link(added, link, is_new=True)
 
 
 @blueprint.get("/<user_id>")
-@requires("admin")
+@requires_role("admin")
 def show(user_id: str) -> Response:
     """Show a user and their sessions."""
     id_ = read_id(user_id, "user")
-    return render(
+    return render_page_or_fragment(
         "settings/user.html",
         user=accounts.get_user(connection(), id_),
         sessions=logins.list_sessions(connection(), id_),
@@ -57,18 +57,18 @@ def show(user_id: str) -> Response:
 
 
 @blueprint.post("/<user_id>/reset-password")
-@requires("admin")
+@requires_role("admin")
 def reset_password(user_id: str) -> Response:
     """Invalidate a user's password and show a one-time login link."""
     id_ = read_id(user_id, "user")
-    unusable_hash = hash_nothing()
+    unusable_hash = hash_random_password()
     with ctx.acting("user.reset_password", id_) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
-    return _show_link(user, link, is_new=False)
+    return _render_login_link(user, link, is_new=False)
 
 
 @blueprint.post("/<user_id>/<any('set-role', disable, enable, 'end-sessions'):name>")
-@requires("admin")
+@requires_role("admin")
 def change(user_id: str, name: str) -> BaseResponse:
     """Change a user's role or status, or end their sessions."""
     id_ = read_id(user_id, "user")
@@ -85,12 +85,12 @@ def change(user_id: str, name: str) -> BaseResponse:
             logins.end_sessions(conn, id_, actor=actor)
     if id_ == g.actor.id:
         # An admin who changed their own account may have lost access to this page.
-        return go(url_for("overview.home"))
-    return go(url_for(".show", user_id=id_))
+        return redirect_after_post(url_for("overview.home"))
+    return redirect_after_post(url_for(".show", user_id=id_))
 
 
-def _list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
-    return render(
+def _render_user_list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Response:
+    return render_page_or_fragment(
         "settings/users.html",
         status=status,
         users=accounts.list_users(connection()),
@@ -100,6 +100,6 @@ def _list(*, faults: Mapping[str, str] | None = None, status: int = 200) -> Resp
     )
 
 
-def _show_link(user: User, link: str, *, is_new: bool) -> Response:
+def _render_login_link(user: User, link: str, *, is_new: bool) -> Response:
     url = url_for("session.link", token=link, _external=True)
-    return render("settings/link.html", user=user, url=url, is_new=is_new)
+    return render_page_or_fragment("settings/link.html", user=user, url=url, is_new=is_new)

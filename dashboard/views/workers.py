@@ -10,34 +10,34 @@ from typing import Any
 from flask import Blueprint, Response, g
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import requires
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.ui.htmx import render, render_region, shared
-from fencepost.store.sending.workers import find_unlike_workers
+from fencepost.dashboard.ui.htmx import render_page_or_fragment, render_refreshing_block, shared
+from fencepost.store.sending.workers import find_settings_mismatches
 
 blueprint = Blueprint("workers", __name__)
 
 
 @blueprint.get("/workers")
-@requires("viewer")
+@requires_role("viewer")
 def index() -> Response:
     """List the workers seen in the last few days."""
-    return render("workers/index.html", **_read(g.now))
+    return render_page_or_fragment("workers/index.html", **_read_page_context(g.now))
 
 
 @blueprint.get("/_f/workers")
-@requires("viewer")
+@requires_role("viewer")
 @shared
 def table() -> Response:
     """Refresh the tables."""
-    context = _read(g.now)
-    return render_region("workers/index.html", "table", version=context, **context)
+    context = _read_page_context(g.now)
+    return render_refreshing_block("workers/index.html", "table", version=context, **context)
 
 
-def _read(now: datetime) -> Mapping[str, Any]:
+def _read_page_context(now: datetime) -> Mapping[str, Any]:
     workers = ops.workers.read_workers(ctx, now)
-    unlike = ctx.each(partial(find_unlike_workers, conventions=ctx.settings.conventions))
+    unlike = ctx.each(partial(find_settings_mismatches, conventions=ctx.settings.conventions))
     return {
         "unlike": {id_: names for found in unlike for id_, names in found.items()},
         "rows": workers.rows,

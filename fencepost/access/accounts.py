@@ -19,7 +19,7 @@ from fencepost.text import check_line
 ROLES: Final = ("viewer", "operator", "admin")
 """Each role includes the permissions of those before it."""
 
-CUSTOMER: Final = "customer"
+CUSTOMER_ROLE: Final = "customer"
 """The role of a token that has the portal's powers for its tenant, and no others."""
 CUSTOMER_SCOPES: Final = (
     "deliveries",
@@ -29,13 +29,13 @@ CUSTOMER_SCOPES: Final = (
     "events",
     "listen",
 )
-TOKEN_ROLES: Final = (*ROLES, CUSTOMER)
+TOKEN_ROLES: Final = (*ROLES, CUSTOMER_ROLE)
 
-PORTAL_LINKS: Final = "portal-links"
+PORTAL_LINKS_SCOPE: Final = "portal-links"
 """The scope of a token that makes portal links, and nothing else."""
-SCOPES: Final = (
+TOKEN_SCOPES: Final = (
     "events", "deliveries", "replays", "discards", "subscriptions", "stats", "workers", "audit",
-    "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes", PORTAL_LINKS,
+    "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes", PORTAL_LINKS_SCOPE,
     "incidents", "mail", "sources",
 )  # fmt: skip
 """The parts of the API that a token can be limited to. Most are a route's first path segment."""
@@ -46,15 +46,15 @@ MAX_TOKEN_DAYS: Final = 3650
 PORTAL_LINK_SECONDS: Final = 3600
 MAX_LINK_SECONDS: Final = 7 * 86400
 SESSION_SECONDS: Final = 12 * 3600
-SHORTEST: Final = 12  # characters in a new password; NIST SP 800-63B requires at least 8
+MIN_PASSWORD_LENGTH: Final = 12  # characters in a new password; NIST SP 800-63B requires at least 8
 _MAX_PASSWORD_BYTES: Final = 1024  # longer passwords are rejected before hashing
 
 _HASHER: Final = PasswordHasher()
 
 # A hash deliberately takes 64 MiB and 0.2 s. Limit how many run and how many wait, so that a flood
 # of logins cannot exhaust the server's memory or threads.
-_HASHING: Final = threading.BoundedSemaphore(2)
-_ADMITTED: Final = threading.BoundedSemaphore(16)
+_RUNNING_HASH_SEMAPHORE: Final = threading.BoundedSemaphore(2)
+_HASH_QUEUE_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 
 
 def check_name(name: object) -> str:
@@ -63,7 +63,7 @@ def check_name(name: object) -> str:
     return check_line(unicodedata.normalize("NFKC", line), field="name", longest=MAX_NAME_LENGTH)
 
 
-def fold_name(name: str) -> str:
+def normalize_user_name(name: str) -> str:
     """Normalize a name for comparison, so that look-alike names are the same account."""
     folded = unicodedata.normalize("NFKC", " ".join(name.split())).casefold()
     # Replace characters that PostgreSQL cannot store. No valid name contains them.
@@ -73,53 +73,55 @@ def fold_name(name: str) -> str:
 
 def hash_password(password: str) -> str:
     """Validate and hash a new password. Raise OverloadedError if too many hashes are queued."""
-    if len(password) < SHORTEST:
+    if len(password) < MIN_PASSWORD_LENGTH:
         raise InvalidInputError(
-            "password", f"the password must be at least {SHORTEST} characters long"
+            "password", f"the password must be at least {MIN_PASSWORD_LENGTH} characters long"
         )
-    if len(_bytes(password)) > _MAX_PASSWORD_BYTES:
+    if len(_encode_password(password)) > _MAX_PASSWORD_BYTES:
         raise InvalidInputError(
             "password", f"the password must be at most {_MAX_PASSWORD_BYTES} bytes long"
         )
-    with _place():
-        return _HASHER.hash(_bytes(password))
+    with _hold_hashing_slot():
+        return _HASHER.hash(_encode_password(password))
 
 
-def hash_nothing() -> str:
+def hash_random_password() -> str:
     """Return the hash of a random password, for an account that only logs in by link."""
     return hash_password(secrets.token_urlsafe(32))
 
 
-def is_password(password: str, password_hash: str | None) -> bool:
+def password_matches(password: str, password_hash: str | None) -> bool:
     """Check a password. Raise OverloadedError if too many hashes are queued.
 
     Pass None as the hash of an unknown account: the check then fails, but takes just as long.
     """
-    decoy = _decoy()  # even for known accounts, so that its creation time reveals nothing
-    too_long = len(_bytes(password)) > _MAX_PASSWORD_BYTES
-    with _place():
+    decoy = (
+        _decoy_password_hash()
+    )  # even for known accounts, so that its creation time reveals nothing
+    too_long = len(_encode_password(password)) > _MAX_PASSWORD_BYTES
+    with _hold_hashing_slot():
         try:
-            _HASHER.verify(password_hash or decoy, b"" if too_long else _bytes(password))
+            _HASHER.verify(password_hash or decoy, b"" if too_long else _encode_password(password))
         except (VerificationError, InvalidHashError):
             return False
     return not too_long and password_hash is not None
 
 
 @contextmanager
-def _place() -> Iterator[None]:
-    if not _ADMITTED.acquire(blocking=False):
+def _hold_hashing_slot() -> Iterator[None]:
+    if not _HASH_QUEUE_SEMAPHORE.acquire(blocking=False):
         raise OverloadedError("Too many logins right now; try again in a few seconds.")
     try:
-        with _HASHING:
+        with _RUNNING_HASH_SEMAPHORE:
             yield
     finally:
-        _ADMITTED.release()
+        _HASH_QUEUE_SEMAPHORE.release()
 
 
 @cache
-def _decoy() -> str:
+def _decoy_password_hash() -> str:
     return _HASHER.hash(secrets.token_hex(16))
 
 
-def _bytes(password: str) -> bytes:
+def _encode_password(password: str) -> bytes:
     return password.encode("utf-8", "surrogatepass")

@@ -24,22 +24,22 @@ from joserfc.errors import JoseError
 from joserfc.jwk import KeySet
 
 from fencepost.access.accounts import ROLES
-from fencepost.deliveries.retry import clean_text
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings
-from fencepost.settings.values import is_protected_url
-from fencepost.trust.adapter import SystemTrust
+from fencepost.settings.values import is_https_or_loopback
+from fencepost.trust.adapter import SystemTrustAdapter
 
 TIMEOUT_SECONDS: Final = 4.0
 _CLOCK_SKEW_SECONDS: Final = 60
-_ALGORITHMS: Final = (
+_ID_TOKEN_ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512",
 )  # fmt: skip
-_ENDPOINTS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
+_REQUIRED_ENDPOINT_KEYS: Final = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 _NAME_CLAIMS: Final = ("preferred_username", "email", "name")
 _MAX_SUBJECT_LENGTH: Final = 255  # OpenID Connect Core, section 2
-_CHECK_CLIENT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
-_PROVIDER_SLOTS: Final = threading.BoundedSemaphore(16)
+_CHECK_CLIENT_HINT: Final = "; check the client id and secret, and FENCEPOST_OIDC_AUTH_METHOD"
+_PROVIDER_CALL_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 """Limits calls to the provider, so that anonymous logins cannot occupy all server threads."""
 
 
@@ -52,7 +52,7 @@ class InvalidTokenError(ProviderError):
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class PendingLogin:
     """The secrets of a login that has begun. Only the browser that began it may finish it."""
 
     state: str
@@ -71,30 +71,34 @@ class Identity:
     values: tuple[str, ...]  # of the role claim
 
 
-class _Session(OAuth2Session):
+class _ProviderHttpSession(OAuth2Session):
     def __init__(self, *args: Any, **options: Any) -> None:  # noqa: ANN401
         super().__init__(*args, **options)
-        self.mount("https://", SystemTrust())
+        self.mount("https://", SystemTrustAdapter())
 
 
 class _Client(OAuth2Mixin[Any], OpenIDMixin, BaseApp[Any]):
-    client_cls = _Session
+    client_cls = _ProviderHttpSession
 
 
-def begin(settings: Settings, redirect_uri: str) -> tuple[str, Attempt]:
+def begin_login(settings: Settings, redirect_uri: str) -> tuple[str, PendingLogin]:
     """Return the URL of the provider's login page, or raise ProviderError."""
-    with _connect(settings) as client:
+    with _connect_to_provider(settings) as client:
         made = client.create_authorization_url(redirect_uri)
-    return made["url"], Attempt(made["state"], made["nonce"], made["code_verifier"])
+    return made["url"], PendingLogin(made["state"], made["nonce"], made["code_verifier"])
 
 
-def finish(settings: Settings, redirect_uri: str, attempt: Attempt, code: str) -> Identity:
+def finish_login(
+    settings: Settings, redirect_uri: str, attempt: PendingLogin, code: str
+) -> Identity:
     """Redeem an authorization code and validate the ID token, or raise ProviderError."""
-    with _connect(settings) as client:
+    with _connect_to_provider(settings) as client:
         token = client.fetch_access_token(redirect_uri, code=code, code_verifier=attempt.verifier)
-        claims = _validate(client, token, attempt.nonce)
+        claims = _validate_id_token(client, token, attempt.nonce)
         lacks_role = settings.oidc_roles and not claim_values(claims, settings.oidc_role_claim)
-        if (lacks_role or not _name(claims)) and client.server_metadata.get("userinfo_endpoint"):
+        if (lacks_role or not _name_from_claims(claims)) and client.server_metadata.get(
+            "userinfo_endpoint"
+        ):
             # Omit the expiry, or Authlib would try to refresh a token with under a minute left.
             bearer = {"access_token": token["access_token"], "token_type": "bearer"}
             # Authlib checks that the subjects match.
@@ -103,12 +107,14 @@ def finish(settings: Settings, redirect_uri: str, attempt: Attempt, code: str) -
     values = claim_values(claims, settings.oidc_role_claim)
     roles = [role for value, role in settings.oidc_roles if value in values]
     role = max(roles, key=ROLES.index, default=settings.oidc_default_role)
-    return Identity(claims["iss"], claims["sub"], _name(claims) or claims["sub"], role, values)
+    return Identity(
+        claims["iss"], claims["sub"], _name_from_claims(claims) or claims["sub"], role, values
+    )
 
 
-def check(settings: Settings) -> None:
+def check_provider(settings: Settings) -> None:
     """Raise ProviderError unless the provider's metadata and keys are usable."""
-    with _connect(settings) as client:
+    with _connect_to_provider(settings) as client:
         KeySet.import_key_set(client.fetch_jwk_set())
 
 
@@ -130,16 +136,18 @@ def claim_values(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
     return ()
 
 
-def _name(claims: Mapping[str, Any]) -> str | None:
+def _name_from_claims(claims: Mapping[str, Any]) -> str | None:
     names = (claims.get(each) for each in _NAME_CLAIMS)
     return next((name for name in names if isinstance(name, str) and name.strip()), None)
 
 
-def _validate(client: _Client, token: Mapping[str, Any], nonce: str) -> dict[str, Any]:
+def _validate_id_token(client: _Client, token: Mapping[str, Any], nonce: str) -> dict[str, Any]:
     try:
         claims = client.parse_id_token(token, nonce, leeway=_CLOCK_SKEW_SECONDS)
     except AuthlibBaseError as error:
-        raise InvalidTokenError(f"its ID token is not valid ({_describe(error)})") from None
+        raise InvalidTokenError(
+            f"its ID token is not valid ({_describe_oauth_error(error)})"
+        ) from None
     if claims is None:
         raise InvalidTokenError("it sent no ID token; allow this client the scope openid")
     subject = claims["sub"]
@@ -151,41 +159,43 @@ def _validate(client: _Client, token: Mapping[str, Any], nonce: str) -> dict[str
 
 
 @contextmanager
-def _connect(settings: Settings) -> Iterator[_Client]:
+def _connect_to_provider(settings: Settings) -> Iterator[_Client]:
     """Discover the provider, and turn whatever fails in the block into a ProviderError."""
-    if not _PROVIDER_SLOTS.acquire(blocking=False):
+    if not _PROVIDER_CALL_SEMAPHORE.acquire(blocking=False):
         raise ProviderError("too many logins are waiting for it; try again in a few seconds")
     try:
-        yield _discover(settings)
+        yield _discover_provider(settings)
     except (AuthlibBaseError, JoseError) as error:
-        hint = _CHECK_CLIENT if "_client" in str(error.error) else ""
-        message = f"it answered with an error ({_describe(error, settings)}){hint}"
+        hint = _CHECK_CLIENT_HINT if "_client" in str(error.error) else ""
+        message = f"it answered with an error ({_describe_oauth_error(error, settings)}){hint}"
         raise ProviderError(message) from None
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError):
         raise ProviderError("its answer is not OpenID Connect; check the issuer URL") from None
     except OSError as error:  # includes the errors of requests
-        raise ProviderError(_describe_failure(error)) from None
+        raise ProviderError(_describe_request_error(error)) from None
     finally:
-        _PROVIDER_SLOTS.release()
+        _PROVIDER_CALL_SEMAPHORE.release()
 
 
-def _discover(settings: Settings) -> _Client:
+def _discover_provider(settings: Settings) -> _Client:
     issuer = settings.oidc_issuer.rstrip("/")
-    with _Session(default_timeout=TIMEOUT_SECONDS) as session:
+    with _ProviderHttpSession(default_timeout=TIMEOUT_SECONDS) as session:
         url = f"{issuer}/.well-known/openid-configuration"
         response = session.request("GET", url, withhold_token=True, allow_redirects=False)
         response.raise_for_status()
         metadata = response.json()
     if metadata["issuer"].rstrip("/") != issuer:
-        named = clean_text(metadata["issuer"], limit=200)
+        named = escape_and_truncate(metadata["issuer"], limit=200)
         raise ProviderError(f"it calls itself {named}; FENCEPOST_OIDC_ISSUER must match that")
-    for name in (*_ENDPOINTS, "userinfo_endpoint"):
-        if (name in _ENDPOINTS or metadata.get(name)) and not is_protected_url(metadata[name]):
+    for name in (*_REQUIRED_ENDPOINT_KEYS, "userinfo_endpoint"):
+        if (name in _REQUIRED_ENDPOINT_KEYS or metadata.get(name)) and not is_https_or_loopback(
+            metadata[name]
+        ):
             raise ProviderError(f"its {name} is not an HTTPS URL")
     offered = metadata.get("id_token_signing_alg_values_supported") or ["RS256"]
-    algorithms = [each for each in _ALGORITHMS if each in offered]
+    algorithms = [each for each in _ID_TOKEN_ALGORITHMS if each in offered]
     if not algorithms:
-        raise ProviderError(f"it must sign ID tokens with one of {', '.join(_ALGORITHMS)}")
+        raise ProviderError(f"it must sign ID tokens with one of {', '.join(_ID_TOKEN_ALGORITHMS)}")
     client = _Client(
         FrameworkIntegration("oidc"),
         client_id=settings.oidc_client_id,
@@ -210,14 +220,16 @@ def _auth_method(settings: Settings, metadata: Mapping[str, Any]) -> str:
     return "client_secret_basic" if "client_secret_basic" in offered else "client_secret_post"
 
 
-def _describe(error: AuthlibBaseError | JoseError, settings: Settings | None = None) -> str:
+def _describe_oauth_error(
+    error: AuthlibBaseError | JoseError, settings: Settings | None = None
+) -> str:
     text = ": ".join(str(part) for part in (error.error, error.description) if part)
     if settings is not None and settings.oidc_client_secret:  # a provider may quote it
         text = text.replace(settings.oidc_client_secret, "…")
-    return clean_text(text, limit=300)
+    return escape_and_truncate(text, limit=300)
 
 
-def _describe_failure(error: OSError) -> str:
+def _describe_request_error(error: OSError) -> str:
     if (response := getattr(error, "response", None)) is not None:
         return f"{response.url} answered with HTTP {response.status_code}"
     if "CERTIFICATE_VERIFY_FAILED" in str(error):

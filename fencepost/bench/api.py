@@ -16,17 +16,24 @@ from psycopg import Connection, sql
 
 from fencepost.bench import results
 from fencepost.bench.caller import Caller
-from fencepost.bench.database import Database, Processes, services
-from fencepost.bench.receivers import Arrivals, Receivers, free_port, is_listening
-from fencepost.bench.results import API_PARTS, WELL, Called, Part, Plan, Waits
-from fencepost.store.queries import load
+from fencepost.bench.database import Database, Processes, running_workers_and_api
+from fencepost.bench.receivers import Receivers, WebhookCounter, free_port, is_listening
+from fencepost.bench.results import (
+    API_PARTS,
+    HEALTHY_PREFIX,
+    LatencyPercentiles,
+    Part,
+    Plan,
+    PublishCallResults,
+)
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("bench.sql")
-_WARM_UP: Final = 0.25  # as a fraction of the measured time
-_RATE: Final = 100.0
+_SQL: Final = load_sql_file("bench.sql")
+_WARM_UP_FRACTION: Final = 0.25  # as a fraction of the measured time
+_DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 
 
-def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[str, Called]:
+def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[str, PublishCallResults]:
     """Run the plan's HTTP parts. No worker may be running."""
     parts = [part for part in API_PARTS if part in plan.parts]
     if not parts:
@@ -34,13 +41,16 @@ def measure_api(db: Database, plan: Plan, to: Receivers) -> dict[str, Called]:
     port = free_port()
     token = db.run("token", "create", "bench", "--role", "admin")
     with (
-        services(db, plan.workers, port) as programs,
+        running_workers_and_api(db, plan.workers, port) as programs,
         closing(Caller(port, token)) as caller,
         db.connect("owner") as conn,
     ):
         programs.wait_for("the API to start", lambda: is_listening(port))
         tenant = {"tenant": "bench"} if plan.has_tenant else {}
-        for name, url in ("http", to.url(WELL)), ("latency", f"http://127.0.0.1:{caller.port}/"):
+        for name, url in (
+            ("http", to.url(HEALTHY_PREFIX)),
+            ("latency", f"http://127.0.0.1:{caller.port}/"),
+        ):
             fields = {"name": name, "url": url, "event_types": [f"bench.{name}"], **tenant}
             caller.post("subscriptions", json.dumps(fields).encode())
         run = _Run(plan, to, programs, caller, conn)
@@ -55,9 +65,9 @@ class _Run:
     caller: Caller
     conn: Connection[Any]
 
-    def measure(self, part: Part) -> Called:
+    def measure(self, part: Part) -> PublishCallResults:
         """Warm up, measure, and check that the database has every event and outcome."""
-        warm_up, _ = self._publish(part, self.plan.seconds * _WARM_UP, start=0)
+        warm_up, _ = self._publish(part, self.plan.seconds * _WARM_UP_FRACTION, start=0)
         before = self._cpu_seconds()
         began = time.monotonic()
         count, latencies = self._publish(part, self.plan.seconds, start=warm_up)
@@ -70,12 +80,16 @@ class _Run:
             f"the records of {total} events",
             lambda: self.conn.execute(_SQL.count_recorded, params).fetchone() == expected,
         )
-        pids = [pid for parent in self.programs.pids.values() for pid in results.family(parent)]
-        return Called(
+        pids = [
+            pid
+            for parent in self.programs.pids.values()
+            for pid in results.pid_and_child_pids(parent)
+        ]
+        return PublishCallResults(
             events=count,
             per_second=count / took,
-            latency_ms=Waits.of(latencies) if latencies else None,
-            cpu_seconds_per_1000=results.per_1000(before, after, count),
+            latency_ms=LatencyPercentiles.of(latencies) if latencies else None,
+            cpu_seconds_per_1000=results.cpu_per_1000_events(before, after, count),
             rss_mb=results.total_memory_mb(pids, "Rss"),
             pss_mb=results.total_memory_mb(pids, "Pss"),
         )
@@ -85,11 +99,11 @@ class _Run:
         plan = self.plan
         path = f"events/bench.{part}{'?tenant=bench' if plan.has_tenant else ''}"
         if part == "latency":
-            rate = plan.rate or _RATE
+            rate = plan.rate or _DEFAULT_EVENTS_PER_SECOND
             numbers = range(start, start + max(1, int(rate * seconds)))
             bodies = {number: plan.body(number) for number in numbers}
             return len(bodies), self.caller.pace(path, bodies, rate=rate)
-        arrivals = Arrivals(self.to)
+        arrivals = WebhookCounter(self.to)
         body = plan.body(0)
         count = self.caller.saturate(path, body, connections=plan.connections, seconds=seconds)
         if part == "http":
@@ -112,9 +126,9 @@ def cpu_by_program(
     conn: Connection[Any], programs: Processes, others: Mapping[str, int]
 ) -> dict[str, float]:
     """Return the CPU seconds that each program has used so far, including this process."""
-    if not results.is_measurable():
+    if not results.has_proc_filesystem():
         return {}
-    server = results.postmaster(conn.info.backend_pid)
+    server = results.postmaster_pid(conn.info.backend_pid)
     pids = {**programs.pids, "PostgreSQL": server, **others}
-    used = {name: results.cpu_seconds_of_all(pid) for name, pid in pids.items() if pid}
+    used = {name: results.cpu_seconds_with_children(pid) for name, pid in pids.items() if pid}
     return used | {"caller": time.process_time()}

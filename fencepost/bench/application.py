@@ -24,8 +24,8 @@ from psycopg.pq import ExecStatus
 
 from fencepost import publish
 
-_INVOICE: Final = "INSERT INTO invoices (customer, number, amount) VALUES ($1, $2, 1999)"
-_STATEMENTS: Final = {
+_INSERT_INVOICE_SQL: Final = "INSERT INTO invoices (customer, number, amount) VALUES ($1, $2, 1999)"
+_PUBLISH_SQL_BY_METHOD: Final = {
     "outbox": "INSERT INTO outbox (event_type, payload, key, tenant, refs)"
     " VALUES ($1, $2, $3, $4, $5)",
     "insert": "INSERT INTO fencepost_outbox (event_type, payload, idempotency_key, tenant, refs)"
@@ -35,7 +35,7 @@ _STATEMENTS: Final = {
 }
 
 
-def payload(number: int, size: int) -> dict[str, object]:
+def invoice_payload(number: int, size: int) -> dict[str, object]:
     """Return an invoice of about ``size`` bytes. "n" and "at" stay first, even in ``jsonb``."""
     lines = [
         {"id": f"il_{uuid.uuid4().hex}", "amount": 1999, "description": f"Seat {n}, December"}
@@ -57,7 +57,7 @@ class Client:
 
     def run(self, order: dict[str, Any]) -> dict[int, float]:
         """Run this client's share of a round. Return the seconds from BEGIN to COMMIT by event."""
-        invoice = payload(0, order.get("size", self.size))
+        invoice = invoice_payload(0, order.get("size", self.size))
         lines = json.dumps(invoice["lines"])
         before_commit = {}
         for number in self._numbers(order):
@@ -65,7 +65,7 @@ class Client:
             tenant = self.tenants[number * 7919 % len(self.tenants)]
             key = str(uuid.uuid4())
             self._execute("BEGIN")
-            self._execute(_INVOICE, tenant, str(number))
+            self._execute(_INSERT_INVOICE_SQL, tenant, str(number))
             if order["way"] == "python":
                 invoice |= {"n": number, "at": round(began, 6)}
                 refs = {"invoice": str(number)}
@@ -77,7 +77,7 @@ class Client:
                     tenant=tenant,
                     refs=refs,
                 )
-            elif statement := _STATEMENTS.get(order["way"]):
+            elif statement := _PUBLISH_SQL_BY_METHOD.get(order["way"]):
                 body = f'{{"n": {number}, "at": {began:.6f}, "lines": {lines}}}'
                 self._execute(
                     statement, self.event_type, body, key, tenant, f'{{"invoice": "{number}"}}'
@@ -107,7 +107,7 @@ class Client:
             raise psycopg.errors.error_from_result(result)
 
 
-def _serve(pipe: Pipe, place: int, terms: dict[str, Any]) -> None:
+def _run_client_process(pipe: Pipe, place: int, terms: dict[str, Any]) -> None:
     with psycopg.connect(terms["url"], autocommit=True) as conn:
         client = Client(
             conn, place, terms["clients"], terms["tenants"], terms["size"], terms["event_type"]
@@ -123,7 +123,9 @@ def main() -> None:
     pipes = []
     for place in range(terms["clients"]):
         ours, theirs = context.Pipe()
-        context.Process(target=_serve, args=(theirs, place, terms), daemon=True).start()
+        context.Process(
+            target=_run_client_process, args=(theirs, place, terms), daemon=True
+        ).start()
         theirs.close()
         pipes.append(ours)
     for line in sys.stdin:

@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 from itertools import repeat
 from typing import Final, cast
 
-from fencepost.bench.responder import response, split_messages
+from fencepost.bench.responder import build_response, split_messages
 from fencepost.errors import FencepostError
 
-_EVENT_NUMBER: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
-_CLOSING: Final = re.compile(rb"\r\n(?i:connection: *close)")
-_TIMEOUT: Final = 60.0
+_EVENT_NUMBER_PATTERN: Final = re.compile(rb'\r\n\r\n\{"number": (\d+)')
+_CONNECTION_CLOSE_PATTERN: Final = re.compile(rb"\r\n(?i:connection: *close)")
+_TIMEOUT_SECONDS: Final = 60.0
 _MAX_IDLE_SECONDS: Final = 1.0  # the server may be about to close a connection idle longer
 
 
@@ -57,9 +57,13 @@ class Caller:
 
     def saturate(self, path: str, body: bytes, *, connections: int, seconds: float) -> int:
         """Keep one call in flight per connection, and return the number of calls made."""
-        return self.call_for(repeat(self.request(path, body)), seconds, connections=connections)
+        return self.call_at_full_speed(
+            repeat(self.request(path, body)), seconds, connections=connections
+        )
 
-    def call_for(self, calls: Iterator[bytes], seconds: float, *, connections: int) -> int:
+    def call_at_full_speed(
+        self, calls: Iterator[bytes], seconds: float, *, connections: int
+    ) -> int:
         """Like ``saturate``, but take each request from ``calls``."""
         count = 0
         until = time.perf_counter() + seconds
@@ -117,7 +121,7 @@ class Caller:
             sock, since = self._idle.popitem()
             if time.perf_counter() - since < _MAX_IDLE_SECONDS:
                 return sock
-            self._drop(sock)
+            self._close_connection(sock)
         return self._add(socket.create_connection(self._api), self._on_response)
 
     def _add(
@@ -128,7 +132,7 @@ class Caller:
         self._unread[sock] = b""
         return sock
 
-    def _drop(self, sock: socket.socket) -> None:
+    def _close_connection(self, sock: socket.socket) -> None:
         if sock in self._busy:
             raise CallError("the API closed a connection without responding")
         self._selector.unregister(sock)
@@ -138,8 +142,8 @@ class Caller:
 
     def _wait_until(self, is_done: Callable[[], bool]) -> None:
         while not is_done():
-            if not self._poll(_TIMEOUT):
-                raise CallError(f"no response or webhook arrived for {_TIMEOUT:g} s")
+            if not self._poll(_TIMEOUT_SECONDS):
+                raise CallError(f"no response or webhook arrived for {_TIMEOUT_SECONDS:g} s")
 
     def _poll(self, timeout: float) -> bool:
         """Wait for socket activity and handle it. Return False on timeout."""
@@ -157,7 +161,7 @@ class Caller:
             for message in messages:
                 key.data(sock, message)
             if not data:
-                self._drop(sock)
+                self._close_connection(sock)
         return bool(ready)
 
     def _on_response(self, sock: socket.socket, message: bytes) -> None:
@@ -165,12 +169,12 @@ class Caller:
             head, _, body = message.decode(errors="replace").partition("\r\n\r\n")
             raise CallError(f"the API answered {head.splitlines()[0]}: {body[:300]}")
         self._busy.remove(sock)
-        if _CLOSING.search(message):
-            self._drop(sock)
+        if _CONNECTION_CLOSE_PATTERN.search(message):
+            self._close_connection(sock)
         else:
             self._idle[sock] = time.perf_counter()
 
     def _on_webhook(self, sock: socket.socket, request: bytes) -> None:
-        if number := _EVENT_NUMBER.search(request):
+        if number := _EVENT_NUMBER_PATTERN.search(request):
             self._arrivals.setdefault(int(number[1]), time.perf_counter())
-        sock.sendall(response())
+        sock.sendall(build_response())

@@ -16,16 +16,16 @@ from fencepost.bench import hosts
 from fencepost.bench.certificates import issue
 from fencepost.bench.database import Database, Processes
 from fencepost.bench.receivers import ReceiverError, free_port
-from fencepost.bench.responder import HEADERS
-from fencepost.local.processes import bound_to_parent
+from fencepost.bench.responder import RESPONSE_HEADERS
+from fencepost.local.processes import argv_exiting_with_parent
 
-_FIRST_ADDRESS: Final = IPv4Address("127.16.0.1")
+_FIRST_HOST_ADDRESS: Final = IPv4Address("127.16.0.1")
 _ADDRESSES_PER_CERTIFICATE: Final = 100  # addresses that share a certificate, as behind a CDN
-_PATIENCE: Final = 180.0  # seconds for a backlog to arrive
+_BASE_TIMEOUT_SECONDS: Final = 180.0  # seconds for a backlog to arrive
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Traffic:
+class TrafficProfile:
     """The number of customers, their event rate, and how their servers behave."""
 
     tenants: int = 100
@@ -37,11 +37,11 @@ class Traffic:
     rate: float | None = None  # events per second, or None for full speed
 
 
-OVER_HTTPS: Final = Traffic(is_tls=True, latency=(0.1, 0.1))
+HTTPS_TRAFFIC: Final = TrafficProfile(is_tls=True, latency=(0.1, 0.1))
 
 
 @dataclass(frozen=True, slots=True)
-class Customers:
+class CustomerServers:
     """The process with the customers' servers. The workers of ``db`` trust its certificates."""
 
     process: subprocess.Popen[str]
@@ -66,17 +66,19 @@ class Customers:
         programs.wait_for(
             f"{events} webhooks",
             lambda: self.report()["events"] >= events,
-            timeout=_PATIENCE + 20 * seconds,
+            timeout=_BASE_TIMEOUT_SECONDS + 20 * seconds,
         )
 
 
 @contextmanager
-def customers(db: Database, name: str, traffic: Traffic) -> Iterator[Customers]:
+def running_customer_servers(
+    db: Database, name: str, traffic: TrafficProfile
+) -> Iterator[CustomerServers]:
     """Start the hosts, and subscribe the tenants ``NAME-0``, ``NAME-1`` and so on."""
     if sys.platform != "linux":
         raise ReceiverError("this part needs Linux, which has a loopback address for every tenant")
     port = free_port()
-    addresses = [str(_FIRST_ADDRESS + n) for n in range(traffic.tenants)]
+    addresses = [str(_FIRST_HOST_ADDRESS + n) for n in range(traffic.tenants)]
     files: dict[str, str] = {}
     scheme = "http"
     if traffic.is_tls:
@@ -85,24 +87,24 @@ def customers(db: Database, name: str, traffic: Traffic) -> Iterator[Customers]:
         db = replace(db, environ={**db.environ, "SSL_CERT_FILE": str(root)})
         scheme = "https"
     urls = {f"{name}-{n}": f"{scheme}://{one}:{port}/webhooks" for n, one in enumerate(addresses)}
-    _subscribe(db, urls)
+    _subscribe_tenants(db, urls)
     idle = traffic.idle_seconds
     terms = {
         "port": port,
         "latency": traffic.latency,
         "failing": traffic.failing,
-        "headers": HEADERS,
+        "headers": RESPONSE_HEADERS,
         "hosts": [(one, files.get(one), idle[n % len(idle)]) for n, one in enumerate(addresses)],
     }
-    argv = bound_to_parent([sys.executable, "-I", "-S", hosts.__file__])
+    argv = argv_exiting_with_parent([sys.executable, "-I", "-S", hosts.__file__])
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
-        running = Customers(process, list(urls), db)
+        running = CustomerServers(process, list(urls), db)
         running.ask(terms)
         yield running
 
 
-def _subscribe(db: Database, urls: dict[str, str]) -> None:
+def _subscribe_tenants(db: Database, urls: dict[str, str]) -> None:
     entries = [
         {"name": "receiver", "tenant": tenant, "url": url, "backoff_base_seconds": 1}
         for tenant, url in urls.items()

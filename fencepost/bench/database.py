@@ -22,23 +22,28 @@ from fencepost.bench import results
 from fencepost.bench.results import Plan
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
-from fencepost.local.postgres import Embedded
-from fencepost.local.processes import bound_to_parent, describe_exit
+from fencepost.local.postgres import EmbeddedServer
+from fencepost.local.processes import argv_exiting_with_parent, describe_exit
 from fencepost.settings import Settings
-from fencepost.store.connections import Role, connect, connect_as_login, errors_as_ours
-from fencepost.store.queries import load
+from fencepost.store.connections import (
+    Role,
+    connect,
+    connect_without_role,
+    translate_database_errors,
+)
+from fencepost.store.queries import load_sql_file
 from fencepost.store.schema import migrate
 
-_INHERITED: Final = (
+_INHERITED_SETTINGS: Final = (
     "CONCURRENCY", "CONNECT_SECONDS", "DEADLINE_SECONDS", "KEEP_RESPONSES", "LEASE_SECONDS",
     "MAX_IN_FLIGHT_PER_SUBSCRIPTION",
 )  # fmt: skip
 """Settings inherited from the environment because they affect the results."""
 
-_WAL_SEGMENTS: Final = 32  # WAL segments, enough for about 100,000 deliveries
-_SQL: Final = load("bench.sql")
-_START_TIMEOUT: Final = 60.0
-_DRAIN_MARGIN: Final = 30.0
+_PREALLOCATED_WAL_SEGMENTS: Final = 32  # WAL segments, enough for about 100,000 deliveries
+_SQL: Final = load_sql_file("bench.sql")
+_START_TIMEOUT_SECONDS: Final = 60.0
+_SHUTDOWN_MARGIN_SECONDS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +69,7 @@ class Database:
 
 
 @contextmanager
-def own_database(
+def temporary_database(
     plan: Plan, *, say: Callable[[str], None], python: str = sys.executable
 ) -> Iterator[Database]:
     """Create a temporary database on the configured server, or else on an embedded one."""
@@ -94,19 +99,19 @@ def own_database(
 
 @contextmanager
 def _create_on_embedded(folder: Path) -> Iterator[tuple[str, str]]:
-    with Embedded(folder / "home") as server:
-        make_log_files(server.superuser_url())
+    with EmbeddedServer(folder / "home") as server:
+        preallocate_wal(server.superuser_url())
         yield server.url(), server.superuser_url()
 
 
-def make_log_files(url: str) -> None:
+def preallocate_wal(url: str) -> None:
     """Preallocate WAL segments, as a server that has been running for a while would have.
 
     Creating one writes and syncs 16 MB of zeros, which stalls every commit for up to 250 ms. After
     a checkpoint the segments are recycled.
     """
-    with errors_as_ours(), connect_as_login(url) as conn:
-        for _ in range(_WAL_SEGMENTS):
+    with translate_database_errors(), connect_without_role(url) as conn:
+        for _ in range(_PREALLOCATED_WAL_SEGMENTS):
             conn.execute("SELECT pg_logical_emit_message(true, 'bench', ''), pg_switch_wal()")
         conn.execute("CHECKPOINT")
 
@@ -122,12 +127,12 @@ def _create_on_server(url: str) -> Iterator[tuple[str, str]]:
 
 
 def _execute(url: str, statement: sql.Composed) -> None:
-    with errors_as_ours(), connect_as_login(url) as conn:
+    with translate_database_errors(), connect_without_role(url) as conn:
         conn.execute(statement)
 
 
 def _may_create_database(url: str) -> bool:
-    with errors_as_ours(), connect_as_login(url, timeout=5) as conn:
+    with translate_database_errors(), connect_without_role(url, timeout=5) as conn:
         row = conn.execute(
             "SELECT rolsuper OR rolcreatedb AND rolcreaterole FROM pg_roles"
             " WHERE rolname = current_user"
@@ -140,7 +145,8 @@ def environ_for(plan: Plan, folder: Path, url: str) -> dict[str, str]:
     kept = {
         name: text
         for name, text in os.environ.items()
-        if not name.startswith("FENCEPOST_") or name.removeprefix("FENCEPOST_") in _INHERITED
+        if not name.startswith("FENCEPOST_")
+        or name.removeprefix("FENCEPOST_") in _INHERITED_SETTINGS
     }
     own = {
         "ALLOW_HTTP": "1",
@@ -173,7 +179,7 @@ class Processes:
         return {log.stem: process.pid for log, process in self._processes.items()}
 
     def wait_for(
-        self, what: str, is_done: Callable[[], bool], *, timeout: float = _START_TIMEOUT
+        self, what: str, is_done: Callable[[], bool], *, timeout: float = _START_TIMEOUT_SECONDS
     ) -> None:
         """Poll a condition. Raise ProcessError on timeout, or if a process exits."""
         until = time.monotonic() + timeout
@@ -184,7 +190,7 @@ class Processes:
                 raise ProcessError(f"timed out waiting for {what}")
             tick.wait(0.02)
 
-    def wait_for_records(self, conn: Connection[Any], event_type: str, events: int) -> None:
+    def wait_until_delivered(self, conn: Connection[Any], event_type: str, events: int) -> None:
         """Wait until the database has this many events of a type, each delivered once."""
         params = {"event_type": event_type}
         self.wait_for(
@@ -204,7 +210,9 @@ class Processes:
 
     def memory_mb(self, *, peak: bool = False) -> float | None:
         """Return the current or peak RSS of the largest process, or None if unknown."""
-        return results.memory_mb((process.pid for process in self._processes.values()), peak=peak)
+        return results.largest_rss_mb(
+            (process.pid for process in self._processes.values()), peak=peak
+        )
 
     def stop(self, timeout: float) -> None:
         """Terminate the processes, and kill any still running after ``timeout`` seconds."""
@@ -221,7 +229,7 @@ class Processes:
 
 def run_command(python: str, environ: Mapping[str, str], *arguments: str) -> str:
     """Run a ``fencepost`` command and return its output. Raise ProcessError if it fails."""
-    argv = bound_to_parent(_command(python, *arguments))
+    argv = argv_exiting_with_parent(_fencepost_argv(python, *arguments))
     done = subprocess.run(argv, env=environ, capture_output=True, text=True, check=False)  # noqa: S603 - our own program
     if done.returncode:
         output = (done.stdout + done.stderr)[-1000:]
@@ -229,32 +237,36 @@ def run_command(python: str, environ: Mapping[str, str], *arguments: str) -> str
     return done.stdout.strip()
 
 
-def workers(db: Database, count: int) -> AbstractContextManager[Processes]:
+def running_workers(db: Database, count: int) -> AbstractContextManager[Processes]:
     """Start workers, wait until all are ready, and stop them when the block exits."""
     argv = [db.python, "-P", "-m", "fencepost.worker"]
     commands = {f"worker-{index + 1}": argv for index in range(count)}
-    return _running(db, commands, db.environ, count)
+    return _running_processes(db, commands, db.environ, count)
 
 
-def services(db: Database, count: int, port: int) -> AbstractContextManager[Processes]:
+def running_workers_and_api(
+    db: Database, count: int, port: int
+) -> AbstractContextManager[Processes]:
     """Run ``count`` workers and the API with the commands that an operator uses."""
     commands = {
-        "workers": _command(db.python, "worker", f"--processes={count}"),
-        "API": _command(db.python, "dashboard"),
+        "workers": _fencepost_argv(db.python, "worker", f"--processes={count}"),
+        "API": _fencepost_argv(db.python, "dashboard"),
     }
-    return _running(db, commands, {**db.environ, "FENCEPOST_BIND": f"127.0.0.1:{port}"}, count)
+    return _running_processes(
+        db, commands, {**db.environ, "FENCEPOST_BIND": f"127.0.0.1:{port}"}, count
+    )
 
 
-def _command(python: str, *arguments: str) -> list[str]:
+def _fencepost_argv(python: str, *arguments: str) -> list[str]:
     return [python, "-P", "-m", "fencepost", *arguments]
 
 
 @contextmanager
-def _running(
+def _running_processes(
     db: Database, commands: Mapping[str, list[str]], environ: Mapping[str, str], count: int
 ) -> Iterator[Processes]:
     by_log = {db.folder / f"{name}.log": argv for name, argv in commands.items()}
-    pool = Processes({log: _start(argv, environ, log) for log, argv in by_log.items()})
+    pool = Processes({log: _start_process(argv, environ, log) for log, argv in by_log.items()})
     try:
         with db.connect("owner") as conn:
             pool.wait_for(
@@ -263,12 +275,14 @@ def _running(
             )
         yield pool
     finally:
-        pool.stop(db.settings.deadline_seconds + _DRAIN_MARGIN)
+        pool.stop(db.settings.deadline_seconds + _SHUTDOWN_MARGIN_SECONDS)
 
 
-def _start(argv: list[str], environ: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
+def _start_process(
+    argv: list[str], environ: Mapping[str, str], log: Path
+) -> subprocess.Popen[bytes]:
     with log.open("ab") as out:
-        return subprocess.Popen(bound_to_parent(argv), env=environ, stdout=out, stderr=out)  # noqa: S603 - our own program
+        return subprocess.Popen(argv_exiting_with_parent(argv), env=environ, stdout=out, stderr=out)  # noqa: S603 - our own program
 
 
 def _log_tail(log: Path) -> str:

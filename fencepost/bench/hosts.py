@@ -20,11 +20,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-_EVENT: Final = re.compile(rb'\{"n": ?(\d+), ?"at": ?([\d.]+)')
-_LENGTH: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
-_DONE: Final = "HTTP/1.1 204 No Content\r\n"
-_FAILED: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
-_SWEEP_SECONDS: Final = 0.25
+_EVENT_BODY_PATTERN: Final = re.compile(rb'\{"n": ?(\d+), ?"at": ?([\d.]+)')
+_CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
+_SUCCESS_RESPONSE_HEAD: Final = "HTTP/1.1 204 No Content\r\n"
+_FAILURE_RESPONSE_HEAD: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
+_IDLE_SWEEP_SECONDS: Final = 0.25
 # An event's number times one of these, mod 1, acts as a repeatable random number. The two
 # sequences are evenly spread and independent of each other.
 _LATENCY_MULTIPLIER = 0.7548776662466927
@@ -40,7 +40,7 @@ class Host:
 
 
 @dataclass(eq=False, slots=True)
-class Peer:
+class ClientConnection:
     """An open connection."""
 
     sock: socket.socket
@@ -58,8 +58,8 @@ class Hosts:
     failing: float
     headers: str  # the response headers, in which "ID" is replaced by a request id
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
-    peers: set[Peer] = field(default_factory=set)
-    responses: list[tuple[float, int, Peer, bytes]] = field(default_factory=list)
+    peers: set[ClientConnection] = field(default_factory=set)
+    responses: list[tuple[float, int, ClientConnection, bytes]] = field(default_factory=list)
     order: itertools.count[int] = field(default_factory=itertools.count)
     delays_ms: dict[int, float] = field(default_factory=dict)  # until first arrival, by event
     first_at: float = 0.0
@@ -73,7 +73,7 @@ class Hosts:
         while True:
             wakes_at = min(sweeps_at, self.responses[0][0]) if self.responses else sweeps_at
             for key, _ in self.selector.select(wakes_at - time.monotonic()):
-                if isinstance(key.data, Peer):
+                if isinstance(key.data, ClientConnection):
                     self._read(key.data)
                 elif isinstance(key.fileobj, socket.socket):
                     self._accept(key.fileobj, key.data)
@@ -85,8 +85,8 @@ class Hosts:
             while self.responses and self.responses[0][0] <= now:
                 self._respond(*heapq.heappop(self.responses)[2:])
             if now >= sweeps_at:
-                sweeps_at = now + _SWEEP_SECONDS
-                for peer in [each for each in self.peers if _has_expired(each, now)]:
+                sweeps_at = now + _IDLE_SWEEP_SECONDS
+                for peer in [each for each in self.peers if _is_idle_too_long(each, now)]:
                     self._close(peer)
 
     def _report(self, since: int | None) -> dict[str, Any]:
@@ -105,12 +105,12 @@ class Hosts:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if host.context:
             sock = host.context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-        peer = Peer(sock, host, host.context is not None, time.monotonic())
+        peer = ClientConnection(sock, host, host.context is not None, time.monotonic())
         self.selector.register(sock, selectors.EVENT_READ, peer)
         self.peers.add(peer)
         self.connections += 1
 
-    def _read(self, peer: Peer) -> None:
+    def _read(self, peer: ClientConnection) -> None:
         try:
             if peer.in_handshake and isinstance(peer.sock, ssl.SSLSocket):
                 peer.sock.do_handshake()
@@ -125,21 +125,21 @@ class Hosts:
             return
         peer.unread += data
         head, _, body = peer.unread.partition(b"\r\n\r\n")
-        length = _LENGTH.search(head)
-        if length and len(body) >= int(length[1]) and (event := _EVENT.match(body)):
+        length = _CONTENT_LENGTH_PATTERN.search(head)
+        if length and len(body) >= int(length[1]) and (event := _EVENT_BODY_PATTERN.match(body)):
             peer.unread = b""
             peer.idle_since = None
-            self._take(peer, int(event[1]), float(event[2]))
+            self._handle_webhook(peer, int(event[1]), float(event[2]))
 
-    def _take(self, peer: Peer, number: int, sent_at: float) -> None:
+    def _handle_webhook(self, peer: ClientConnection, number: int, sent_at: float) -> None:
         now = time.monotonic()
-        status = _DONE
+        status = _SUCCESS_RESPONSE_HEAD
         if number not in self.delays_ms:
             self.delays_ms[number] = (now - sent_at) * 1000
             self.last_at = now
             self.first_at = self.first_at or now
             if number * _FAILURE_MULTIPLIER % 1 < self.failing:
-                status = _FAILED
+                status = _FAILURE_RESPONSE_HEAD
         response = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
         least, maximum = self.latency
         if maximum:
@@ -148,25 +148,25 @@ class Hosts:
         else:
             self._respond(peer, response)
 
-    def _respond(self, peer: Peer, response: bytes) -> None:
+    def _respond(self, peer: ClientConnection, response: bytes) -> None:
         peer.idle_since = time.monotonic()
         try:
             peer.sock.sendall(response)
         except OSError:
             self._close(peer)
 
-    def _close(self, peer: Peer) -> None:
+    def _close(self, peer: ClientConnection) -> None:
         if peer in self.peers:
             self.peers.remove(peer)
             self.selector.unregister(peer.sock)
             peer.sock.close()
 
 
-def _has_expired(peer: Peer, now: float) -> bool:
+def _is_idle_too_long(peer: ClientConnection, now: float) -> bool:
     return peer.idle_since is not None and now - peer.idle_since > peer.host.idle_seconds
 
 
-def _context(certificate: str) -> ssl.SSLContext:
+def _server_tls_context(certificate: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_cert_chain(certificate)
@@ -179,7 +179,9 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     terms = json.loads(sys.stdin.readline())
     hosts = Hosts(terms["latency"], terms["failing"], terms["headers"])
-    contexts = {path: _context(path) for path in {each[1] for each in terms["hosts"]} if path}
+    contexts = {
+        path: _server_tls_context(path) for path in {each[1] for each in terms["hosts"]} if path
+    }
     for address, certificate, idle_seconds in terms["hosts"]:
         listener = socket.create_server((address, terms["port"]), backlog=1024)
         host = Host(contexts.get(certificate), idle_seconds)

@@ -19,18 +19,18 @@ from fencepost.bench.database import Database
 from fencepost.bench.receivers import Receivers
 from fencepost.bench.results import Plan
 from fencepost.errors import FencepostError
-from fencepost.local.processes import bound_to_parent, module_argv
+from fencepost.local.processes import argv_exiting_with_parent, module_argv
 from fencepost.store.configuration.subscriptions import add_subscription
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 from fencepost.store.sending import fanout
 from fencepost.subscriptions.spec import read_spec
 
-_SQL: Final = load("bench.sql")
-_BATCH: Final = 1000
-_TICK: Final = 0.01
+_SQL: Final = load_sql_file("bench.sql")
+_EVENTS_PER_BATCH: Final = 1000
+_POLL_SECONDS: Final = 0.01
 
 
-def subscribe(db: Database, plan: Plan, to: Receivers) -> dict[str, UUID]:
+def create_subscriptions(db: Database, plan: Plan, to: Receivers) -> dict[str, UUID]:
     """Create the plan's subscriptions and return their ids by name."""
     keyring = db.settings.endpoint_keyring()
     ids = {}
@@ -42,26 +42,26 @@ def subscribe(db: Database, plan: Plan, to: Receivers) -> dict[str, UUID]:
     return ids
 
 
-def add_due(
+def add_due_deliveries(
     db: Database, plan: Plan, count: int, *, start: int = 0, show: Callable[[int], None]
 ) -> None:
     """Publish and fan out ``count`` events, numbered from ``start``. No worker may be running."""
     done = 0
     pause = threading.Event()
     with (
-        producing(db, plan, count, start=start, batch=_BATCH) as producer,
+        running_producer(db, plan, count, start=start, batch=_EVENTS_PER_BATCH) as producer,
         db.connect("worker") as conn,
     ):
         while done < count:
             fanned_out = _fan_out(conn)
             if not fanned_out:
                 producer.check()
-                pause.wait(_TICK)
+                pause.wait(_POLL_SECONDS)
             done += fanned_out
             show(done)
 
 
-def add_waiting(db: Database, count: int, *, show: Callable[[int], None]) -> None:
+def add_future_deliveries(db: Database, count: int, *, show: Callable[[int], None]) -> None:
     """Add deliveries without payloads, due tomorrow and spread over all subscriptions."""
     due_in = timedelta(days=1)
     with db.connect("owner") as conn:
@@ -74,7 +74,7 @@ def add_waiting(db: Database, count: int, *, show: Callable[[int], None]) -> Non
 def _fan_out(conn: Connection[Any]) -> int:
     """Fan out one batch and return its size."""
     with conn.transaction():
-        rows = fanout.read_outbox(conn, _BATCH)
+        rows = fanout.read_outbox(conn, _EVENTS_PER_BATCH)
         fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench")
     return len(rows)
 
@@ -84,7 +84,7 @@ class ProducerError(FencepostError):
 
 
 @dataclass(frozen=True, slots=True)
-class Running:
+class ProducerProcess:
     """A producer process and its log."""
 
     process: subprocess.Popen[bytes]
@@ -98,9 +98,9 @@ class Running:
 
 
 @contextmanager
-def producing(
+def running_producer(
     db: Database, plan: Plan, count: int, *, start: int, rate: float | None = None, batch: int = 100
-) -> Iterator[Running]:
+) -> Iterator[ProducerProcess]:
     """Run a producer process at ``rate`` events per second, or at full speed without one."""
     arguments = {"plan": json.dumps(asdict(plan)), "count": count, "start": start, "batch": batch}
     paced = {} if rate is None else {"rate": rate}
@@ -108,13 +108,13 @@ def producing(
     log = db.folder / "producer.log"
     with log.open("ab") as out:
         process = subprocess.Popen(  # noqa: S603 - our own program
-            bound_to_parent(module_argv("fencepost.bench.producer", *options)),
+            argv_exiting_with_parent(module_argv("fencepost.bench.producer", *options)),
             env=dict(db.environ),
             stdout=out,
             stderr=out,
         )
     try:
-        yield Running(process, log)
+        yield ProducerProcess(process, log)
     finally:
         process.terminate()
         process.wait()

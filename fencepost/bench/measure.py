@@ -17,50 +17,52 @@ from psycopg.rows import dict_row
 
 from fencepost.bench import load, results
 from fencepost.bench.api import measure_api
-from fencepost.bench.database import Database, Processes, workers
-from fencepost.bench.load import Running, producing
+from fencepost.bench.database import Database, Processes, running_workers
+from fencepost.bench.load import ProducerProcess, running_producer
 from fencepost.bench.overload import measure_overload
-from fencepost.bench.receivers import Arrivals, Receivers
+from fencepost.bench.receivers import Receivers, WebhookCounter
 from fencepost.bench.relay import measure_relay
 from fencepost.bench.results import (
     DEFAULT_PARTS,
-    WELL,
-    Drained,
-    Figures,
+    HEALTHY_PREFIX,
+    BenchmarkResults,
+    CounterSample,
+    DrainResults,
     Plan,
-    Sample,
-    Series,
-    Steady,
+    SampleSeries,
+    SteadyRateResults,
 )
 from fencepost.bench.traffic import measure_traffic
 from fencepost.bench.transaction import measure_transaction
 from fencepost.errors import FencepostError
 from fencepost.store.history.verify import verify
-from fencepost.store.queries import load as load_sql
+from fencepost.store.queries import load_sql_file as load_sql
 
 _SQL: Final = load_sql("bench.sql")
-_TICK: Final = 0.1
-_STALL_SECONDS: Final = 90.0  # seconds without a request
+_SAMPLE_INTERVAL_SECONDS: Final = 0.1
+_STALL_TIMEOUT_SECONDS: Final = 90.0  # seconds without a request
 
-WORKER: Final = "worker"
-STORE: Final = "store"
-RECEIVER: Final = "receiver"
+WORKER_CPU_KEY: Final = "worker"
+POSTGRES_CPU_KEY: Final = "store"
+RECEIVER_CPU_KEY: Final = "receiver"
 
 Watch = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """Opens a progress display, given a label and a total."""
 
 
-def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
+def run_benchmark(db: Database, plan: Plan, to: Receivers, watch: Watch) -> BenchmarkResults:
     """Run the plan on an empty database."""
-    subscriptions = load.subscribe(db, plan, to)
+    subscriptions = load.create_subscriptions(db, plan, to)
     with db.connect("owner") as conn:
-        server = _server(conn)
+        server = _read_postgres_info(conn)
         server.pop("now")
-        run = _Run(db, plan, to, watch, subscriptions, conn, results.postmaster(server.pop("pid")))
+        run = _Run(
+            db, plan, to, watch, subscriptions, conn, results.postmaster_pid(server.pop("pid"))
+        )
         run.prepare()
         # Verification starts here, to skip the --sleeping backlog, which has no payloads.
         began = run.now()
-        drained, published, steady, peak = run.default_parts()
+        drained, published, steady, peak = run.run_default_parts()
         one_endpoint = run.drain_one_endpoint() if "one-endpoint" in plan.parts else None
         called = measure_api(db, plan, to) | measure_traffic(db, plan)
         overload = measure_overload(db, plan) if "overload" in plan.parts else None
@@ -72,7 +74,7 @@ def measure(db: Database, plan: Plan, to: Receivers, watch: Watch) -> Figures:
         if "transaction" in plan.parts:  # runs last, because it leaves events in the outbox
             committed, producers = measure_transaction(db, plan)
             called |= committed
-        return Figures(
+        return BenchmarkResults(
             plan=plan,
             drained=drained,
             published_to_delivered_per_second=published,
@@ -102,7 +104,7 @@ class _Run:
     server: int | None
 
     @property
-    def _drain_count(self) -> int:
+    def _deliveries_to_drain(self) -> int:
         return self.plan.deliveries if "drain" in self.plan.parts else 0
 
     @property
@@ -111,25 +113,29 @@ class _Run:
 
     def prepare(self) -> None:
         """Create the backlog before any worker starts."""
-        if self._drain_count:
-            with self.watch("Creating deliveries", self._drain_count) as show:
-                load.add_due(self.db, self.plan, self._drain_count, show=show)
+        if self._deliveries_to_drain:
+            with self.watch("Creating deliveries", self._deliveries_to_drain) as show:
+                load.add_due_deliveries(self.db, self.plan, self._deliveries_to_drain, show=show)
         if self.plan.backlog:
             with self.watch("Creating the extra backlog", self.plan.backlog) as show:
                 if self.plan.is_sleeping:
-                    load.add_waiting(self.db, self.plan.backlog, show=show)
+                    load.add_future_deliveries(self.db, self.plan.backlog, show=show)
                 else:
-                    start = self._drain_count
-                    load.add_due(self.db, self.plan, self.plan.backlog, start=start, show=show)
+                    start = self._deliveries_to_drain
+                    load.add_due_deliveries(
+                        self.db, self.plan, self.plan.backlog, start=start, show=show
+                    )
 
-    def drain_one_endpoint(self) -> Drained | None:
+    def drain_one_endpoint(self) -> DrainResults | None:
         """Create a backlog for a single subscription, and drain it with new workers."""
         plan = replace(self.plan, parts=("drain",), subscriptions=1, backlog=0)
         run = replace(self, plan=plan)
         run.prepare()
-        return run.default_parts()[0]
+        return run.run_default_parts()[0]
 
-    def default_parts(self) -> tuple[Drained | None, float | None, Steady | None, float | None]:
+    def run_default_parts(
+        self,
+    ) -> tuple[DrainResults | None, float | None, SteadyRateResults | None, float | None]:
         """Start the workers, run the parts in order, and stop the workers."""
         if set(self.plan.parts).isdisjoint(DEFAULT_PARTS):
             return None, None, None, None
@@ -138,18 +144,26 @@ class _Run:
         steady = None
         since = self.now()
         sampler = Sampler(self.to, self.server)
-        with workers(self.db, self.plan.workers) as pool:
+        with running_workers(self.db, self.plan.workers) as pool:
             sampler.pool = pool
-            follow = Follower(
+            follow = CompletionWaiter(
                 conn=self.conn,
                 pool=pool,
-                well=[id_ for name, id_ in self.subscriptions.items() if name.startswith(WELL)],
+                well=[
+                    id_
+                    for name, id_ in self.subscriptions.items()
+                    if name.startswith(HEALTHY_PREFIX)
+                ],
                 is_endless=self._has_due_backlog,
                 watch=self.watch,
             )
-            if self._drain_count:
-                series = follow("Draining", self.plan.count_healthy(self._drain_count), sampler)
-                drained = self._figures_of(series, since)
+            if self._deliveries_to_drain:
+                series = follow(
+                    "Draining",
+                    self.plan.count_events_to_healthy(self._deliveries_to_drain),
+                    sampler,
+                )
+                drained = self._drain_results(series, since)
             # New events would queue behind a backlog that is due.
             if "published" in self.plan.parts and not self._has_due_backlog:
                 published = self._publish_and_deliver(follow)
@@ -158,46 +172,49 @@ class _Run:
                 steady = self._deliver_steadily(follow, self.plan.rate or reached / 2)
             return drained, published, steady, pool.memory_mb(peak=True)
 
-    def _figures_of(self, series: Series, since: object) -> Drained:
+    def _drain_results(self, series: SampleSeries, since: object) -> DrainResults:
         even = series.steady()
-        return Drained(
+        return DrainResults(
             per_second=results.drained_per_second(self.conn, since) or series.per_second,
-            worker_cpu_us=even.cpu_us(WORKER),
-            postgres_cpu_us=even.cpu_us(STORE),
-            receiver_cpu_us=even.cpu_us(RECEIVER),
+            worker_cpu_us=even.cpu_us_per_request(WORKER_CPU_KEY),
+            postgres_cpu_us=even.cpu_us_per_request(POSTGRES_CPU_KEY),
+            receiver_cpu_us=even.cpu_us_per_request(RECEIVER_CPU_KEY),
             memory_mb={
                 share: memory
                 for share in range(10, 101, 10)
-                if (memory := series.at_share(share / 100).memory_mb) is not None
+                if (memory := series.sample_at_fraction(share / 100).memory_mb) is not None
             },
         )
 
-    def _publish_and_deliver(self, follow: Follower) -> float | None:
+    def _publish_and_deliver(self, follow: CompletionWaiter) -> float | None:
         since = self.now()
         count = max(1, self.plan.deliveries // 2)
         self._publish("Publishing and delivering", count, None, follow)
-        return results.arrived_per_second(self.conn, since)
+        return results.end_to_end_per_second(self.conn, since)
 
-    def _deliver_steadily(self, follow: Follower, rate: float) -> Steady:
+    def _deliver_steadily(self, follow: CompletionWaiter, rate: float) -> SteadyRateResults:
         since = self.now()
         count = max(1, int(rate * self.plan.seconds))
         self._publish("Delivering at a steady rate", count, rate, follow)
-        wait, ingest = results.waits(self.conn, since, follow.well) or (None, None)
-        return Steady(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
+        wait, ingest = results.queue_and_ingest_latency(self.conn, since, follow.well) or (
+            None,
+            None,
+        )
+        return SteadyRateResults(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
-    def _publish(self, what: str, count: int, rate: float | None, follow: Follower) -> None:
-        start = self._drain_count
+    def _publish(self, what: str, count: int, rate: float | None, follow: CompletionWaiter) -> None:
+        start = self._deliveries_to_drain
         sampler = Sampler(self.to, self.server, follow.pool)
-        with producing(self.db, self.plan, count, start=start, rate=rate) as producer:
-            follow(what, self.plan.count_healthy(count, start=start), sampler, producer)
+        with running_producer(self.db, self.plan, count, start=start, rate=rate) as producer:
+            follow(what, self.plan.count_events_to_healthy(count, start=start), sampler, producer)
 
     def now(self) -> datetime:
         """Return the database's time."""
-        moment: datetime = _server(self.conn)["now"]
+        moment: datetime = _read_postgres_info(self.conn)["now"]
         return moment
 
 
-def _server(conn: Connection[Any]) -> dict[str, Any]:
+def _read_postgres_info(conn: Connection[Any]) -> dict[str, Any]:
     with conn.cursor(row_factory=dict_row) as cur:
         return cur.execute(_SQL.read_server).fetchone() or {}
 
@@ -213,28 +230,28 @@ class Sampler:
     to: Receivers
     server: int | None  # the postmaster's pid, if it is local
     pool: Processes | None = None  # None until the workers start
-    samples: list[Sample] = field(init=False, default_factory=list)
-    _arrivals: Arrivals = field(init=False)
+    samples: list[CounterSample] = field(init=False, default_factory=list)
+    _arrivals: WebhookCounter = field(init=False)
 
     def __post_init__(self) -> None:
-        self._arrivals = Arrivals(self.to)
+        self._arrivals = WebhookCounter(self.to)
         self.take()
 
-    def take(self) -> Sample:
+    def take(self) -> CounterSample:
         """Record and return a sample."""
-        cpu = {RECEIVER: self.to.cpu_seconds()}
+        cpu = {RECEIVER_CPU_KEY: self.to.cpu_seconds()}
         if self.server is not None:
-            cpu[STORE] = results.cpu_seconds_of_all(self.server)
-        if results.is_measurable():
-            cpu[WORKER] = 0.0 if self.pool is None else self.pool.cpu_seconds()
+            cpu[POSTGRES_CPU_KEY] = results.cpu_seconds_with_children(self.server)
+        if results.has_proc_filesystem():
+            cpu[WORKER_CPU_KEY] = 0.0 if self.pool is None else self.pool.cpu_seconds()
         memory = None if self.pool is None else self.pool.memory_mb()
         now = time.monotonic()
-        self.samples.append(Sample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory))
+        self.samples.append(CounterSample(at=now, done=self._arrivals(), cpu=cpu, memory_mb=memory))
         return self.samples[-1]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Follower:
+class CompletionWaiter:
     """Waits for each part of a run to finish."""
 
     conn: Connection[Any]
@@ -244,8 +261,8 @@ class Follower:
     watch: Watch
 
     def __call__(
-        self, what: str, expected: int, sampler: Sampler, producer: Running | None = None
-    ) -> Series:
+        self, what: str, expected: int, sampler: Sampler, producer: ProducerProcess | None = None
+    ) -> SampleSeries:
         """Wait until ``expected`` requests have arrived and their outcomes are recorded."""
         ticker = threading.Event()
         moved = sampler.samples[0]
@@ -256,13 +273,13 @@ class Follower:
                     producer.check()
                 sample = sampler.take()
                 show(min(sample.done, expected))
-                if sample.done >= expected and (self.is_endless or self._is_settled()):
-                    return Series(sampler.samples, expected)
+                if sample.done >= expected and (self.is_endless or self._are_deliveries_finished()):
+                    return SampleSeries(sampler.samples, expected)
                 if sample.done > moved.done:
                     moved = sample
-                if sample.at - moved.at > _STALL_SECONDS:
+                if sample.at - moved.at > _STALL_TIMEOUT_SECONDS:
                     raise StalledError(f"{what}: stalled at {sample.done} of {expected}")
-                ticker.wait(_TICK)
+                ticker.wait(_SAMPLE_INTERVAL_SECONDS)
 
-    def _is_settled(self) -> bool:
+    def _are_deliveries_finished(self) -> bool:
         return self.conn.execute(_SQL.count_unfinished, {"ids": self.well}).fetchone() == (0,)

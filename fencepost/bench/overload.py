@@ -16,51 +16,60 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import tuple_row
 
-from fencepost.bench.application import payload
-from fencepost.bench.customers import OVER_HTTPS, Customers, customers
-from fencepost.bench.database import Database, Processes, workers
-from fencepost.bench.results import Overload, Plan
+from fencepost.bench.application import invoice_payload
+from fencepost.bench.customers import HTTPS_TRAFFIC, CustomerServers, running_customer_servers
+from fencepost.bench.database import Database, Processes, running_workers
+from fencepost.bench.results import OverloadResults, Plan
 from fencepost.publish import NewEvent, Producer
-from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
+from fencepost.store.queries import (
+    bigint_array,
+    bytea_array,
+    fetch_rows_fast,
+    load_sql_file,
+    text_array,
+    uuid_array,
+)
 
-_SQL: Final = load("bench.sql")
+_SQL: Final = load_sql_file("bench.sql")
 _EVENT_TYPE: Final = "bench.overload"
 _BATCHES_PER_SECOND: Final = 50
-_BACKLOG_BATCH: Final = 500
-_STEP: Final = 1.2  # factor between one offered rate and the next
+_BACKLOG_BATCH_EVENTS: Final = 500
+_RATE_STEP_FACTOR: Final = 1.2  # factor between one offered rate and the next
 _KEEP_UP_FRACTION: Final = 0.95  # fraction of the offered rate that counts as keeping up
 
 _Batch = Mapping[str, object]
 
 
-def measure_overload(db: Database, plan: Plan) -> Overload:
+def measure_overload(db: Database, plan: Plan) -> OverloadResults:
     """Deliver a backlog, find the best sustained rate, and offer twice that."""
-    traffic = replace(OVER_HTTPS, tenants=plan.tenants or OVER_HTTPS.tenants)
-    with customers(db, "overload", traffic) as to, db.connect("owner") as conn:
+    traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
+    with running_customer_servers(db, "overload", traffic) as to, db.connect("owner") as conn:
         source = _LoadGenerator(plan, to, conn, Producer.of(db.settings))
-        for first in range(0, plan.deliveries, _BACKLOG_BATCH):
-            source.insert(source.seal(min(_BACKLOG_BATCH, plan.deliveries - first)))
-        with workers(to.db, plan.workers) as programs:
-            backlog = source.time_backlog(programs)
+        for first in range(0, plan.deliveries, _BACKLOG_BATCH_EVENTS):
+            source.insert(source.seal(min(_BACKLOG_BATCH_EVENTS, plan.deliveries - first)))
+        with running_workers(to.db, plan.workers) as programs:
+            backlog = source.measure_drain_rate(programs)
             best = 0.0
             offered = backlog / 2
             while True:
-                delivered = source.offer(offered, programs)
+                delivered = source.measure_at_offered_rate(offered, programs)
                 best = max(best, delivered)
                 if delivered < _KEEP_UP_FRACTION * offered:
                     break
-                offered *= _STEP
+                offered *= _RATE_STEP_FACTOR
             # A much higher rate now means that a hiccup ended the search early, so try again.
-            while (overloaded := source.offer(2 * best, programs)) > _STEP * best:
+            while (
+                overloaded := source.measure_at_offered_rate(2 * best, programs)
+            ) > _RATE_STEP_FACTOR * best:
                 best = overloaded
-            programs.wait_for_records(conn, _EVENT_TYPE, source.sealed)
-    return Overload(best_sustained=best, offered_twice=overloaded, from_backlog=backlog)
+            programs.wait_until_delivered(conn, _EVENT_TYPE, source.sealed)
+    return OverloadResults(best_sustained=best, offered_twice=overloaded, from_backlog=backlog)
 
 
 @dataclass(slots=True)
 class _LoadGenerator:
     plan: Plan
-    to: Customers
+    to: CustomerServers
     conn: Connection[Any]
     producer: Producer
     sealed: int = 0  # number of events encrypted so far
@@ -69,31 +78,31 @@ class _LoadGenerator:
         """Encrypt the next ``count`` events, and return the parameters for ``insert``."""
         numbers = range(self.sealed, self.sealed + count)
         self.sealed += count
-        invoice = payload(0, self.plan.tenant_payload)
+        invoice = invoice_payload(0, self.plan.tenant_payload)
         bodies = [json.dumps(invoice | {"n": number}).encode() for number in numbers]
         events = [self.producer.seal(NewEvent(_EVENT_TYPE, body)) for body in bodies]
         tenants = self.to.tenants
         return {
             "event_type": _EVENT_TYPE,
             "count": count,
-            "ids": uuids(event.id for event in events),
-            "sizes": bigints(map(len, bodies)),
-            "key_ids": texts(event.key_id for event in events),
-            "sealed": byteas(event.sealed for event in events),
-            "tenants": texts(tenants[number % len(tenants)] for number in numbers),
+            "ids": uuid_array(event.id for event in events),
+            "sizes": bigint_array(map(len, bodies)),
+            "key_ids": text_array(event.key_id for event in events),
+            "sealed": bytea_array(event.sealed for event in events),
+            "tenants": text_array(tenants[number % len(tenants)] for number in numbers),
         }
 
     def insert(self, batch: _Batch) -> None:
         """Publish a batch."""
-        run(self.conn, _SQL.publish_batch, batch, tuple_row)
+        fetch_rows_fast(self.conn, _SQL.publish_batch, batch, tuple_row)
 
-    def time_backlog(self, programs: Processes) -> float:
+    def measure_drain_rate(self, programs: Processes) -> float:
         """Wait for the backlog, and return deliveries per second from first to last arrival."""
         self.to.wait_for(self.sealed, programs, seconds=self.sealed / 1000)
         report = self.to.report()
         return float(self.sealed / max(report["last_at"] - report["first_at"], 0.001))
 
-    def offer(self, rate: float, programs: Processes) -> float:
+    def measure_at_offered_rate(self, rate: float, programs: Processes) -> float:
         """Publish at a rate, and return the deliveries per second in the last three quarters."""
         size = max(1, round(rate / _BATCHES_PER_SECOND))
         count = max(4, int(self.plan.seconds * rate / size))

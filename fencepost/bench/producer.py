@@ -16,7 +16,7 @@ from fencepost.publish import NewEvent, Producer, publish_sealed_many
 from fencepost.settings import Settings
 from fencepost.store.connections import connect
 
-_TICK: Final = 0.01  # seconds between transactions at a fixed rate
+_PACING_SLEEP_SECONDS: Final = 0.01  # seconds between transactions at a fixed rate
 
 
 def publish_many(
@@ -57,7 +57,7 @@ def main() -> None:
             wanted = min(args.count, int((time.monotonic() - began) * args.rate) + 1)
             publish(wanted - done, args.start + done)
             done = wanted
-            pause.wait(_TICK)
+            pause.wait(_PACING_SLEEP_SECONDS)
 
 
 if __name__ == "__main__":

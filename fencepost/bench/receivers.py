@@ -19,14 +19,14 @@ from pathlib import Path
 from typing import Final, cast
 
 from fencepost.bench import responder, results
-from fencepost.bench.results import FAILING, HANGING, Plan
+from fencepost.bench.results import FAILING_SUBSCRIPTION, HANGING_SUBSCRIPTION, Plan
 from fencepost.errors import FencepostError
-from fencepost.local.processes import bound_to_parent
+from fencepost.local.processes import argv_exiting_with_parent
 
-_TIMEOUT: Final = 10.0
-_CONNECTIONS: Final = 64
-_STATUS_LINE: Final = b"HTTP/1.1 2"
-_SENT_BY_NGINX: Final = ("Date", "Server", "Connection")
+_TIMEOUT_SECONDS: Final = 10.0
+_LOAD_TEST_CONNECTIONS: Final = 64
+_SUCCESS_STATUS_PREFIX: Final = b"HTTP/1.1 2"
+_HEADERS_SENT_BY_NGINX: Final = ("Date", "Server", "Connection")
 
 _NGINX_CONFIG: Final = """
 daemon off; worker_processes 1; pid {folder}/nginx.pid; error_log {folder}/nginx.log;
@@ -63,16 +63,19 @@ class Receivers:
 
     def url(self, name: str) -> str:
         """Return a subscription's endpoint."""
-        port = {HANGING: self.hanging_port, FAILING: self.failing_port}.get(name, self.port)
+        port = {
+            HANGING_SUBSCRIPTION: self.hanging_port,
+            FAILING_SUBSCRIPTION: self.failing_port,
+        }.get(name, self.port)
         return f"http://127.0.0.1:{port}/webhooks"
 
     def cpu_seconds(self) -> float:
         """Return the healthy receiver's CPU time so far."""
-        return results.cpu_seconds_of_all(self.pid)
+        return results.cpu_seconds_with_children(self.pid)
 
     def count(self) -> int:
         """Return the healthy receiver's request count, including this request."""
-        with socket.create_connection(("127.0.0.1", self.port), timeout=_TIMEOUT) as sock:
+        with socket.create_connection(("127.0.0.1", self.port), timeout=_TIMEOUT_SECONDS) as sock:
             sock.sendall(b"GET /-/count HTTP/1.1\r\nHost: receiver\r\nConnection: close\r\n\r\n")
             output = b"".join(iter(lambda: sock.recv(4096), b""))
         numbers = re.search(rb"(?:^|\s)\d+\s+\d+\s+(\d+)\s", output.partition(b"\r\n\r\n")[2])
@@ -81,7 +84,7 @@ class Receivers:
         return int(numbers[1])
 
 
-class Arrivals:
+class WebhookCounter:
     """Counts webhooks from now on. Nothing else may call ``Receivers.count`` meanwhile."""
 
     def __init__(self, to: Receivers) -> None:
@@ -95,7 +98,7 @@ class Arrivals:
 
 
 @contextmanager
-def receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
+def running_receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
     """Run the receivers for the duration of the block, with their files in ``folder``."""
     port = free_port()
     hanging_port = free_port()
@@ -104,22 +107,22 @@ def receivers(plan: Plan, folder: Path) -> Iterator[Receivers]:
     with ExitStack() as stack:
         if nginx is None:
             kind = "fencepost"
-            argv = _own(port, "--body", str(plan.response))
+            argv = _responder_argv(port, "--body", str(plan.response))
         else:
             kind = _nginx_version(nginx)
             argv = [nginx, "-p", str(folder), "-c", _write(plan, folder, port)]
         pid = stack.enter_context(_run_receiver(argv, folder / "receiver.log", port))
         if plan.hanging:
-            argv = _own(hanging_port, "--hang")
+            argv = _responder_argv(hanging_port, "--hang")
             stack.enter_context(_run_receiver(argv, folder / "hanging.log", hanging_port))
         if plan.failing:
-            argv = _own(failing_port, "--fail")
+            argv = _responder_argv(failing_port, "--fail")
             stack.enter_context(_run_receiver(argv, folder / "failing.log", failing_port))
-        alone = requests_per_second(port, payload=plan.payload)
+        alone = measure_max_request_rate(port, payload=plan.payload)
         yield Receivers(kind, port, hanging_port, alone, failing_port, pid)
 
 
-def _own(port: int, *options: str) -> list[str]:
+def _responder_argv(port: int, *options: str) -> list[str]:
     return [sys.executable, "-I", "-S", responder.__file__, "--port", str(port), *options]
 
 
@@ -130,9 +133,11 @@ def _nginx_version(nginx: str) -> str:
 
 def _write(plan: Plan, folder: Path, port: int) -> str:
     answer = f'return 200 "{"x" * plan.response}";' if plan.response else "return 204;"
-    pairs = (line.split(": ") for line in responder.HEADERS.strip().splitlines())
+    pairs = (line.split(": ") for line in responder.RESPONSE_HEADERS.strip().splitlines())
     headers = " ".join(
-        f'add_header {name} "{value}";' for name, value in pairs if name not in _SENT_BY_NGINX
+        f'add_header {name} "{value}";'
+        for name, value in pairs
+        if name not in _HEADERS_SENT_BY_NGINX
     ).replace("ID", "${request_id}")
     path = folder / "nginx.conf"
     text = _NGINX_CONFIG.format(folder=folder, port=port, headers=headers, answer=answer)
@@ -143,7 +148,7 @@ def _write(plan: Plan, folder: Path, port: int) -> str:
 @contextmanager
 def _run_receiver(argv: list[str], log: Path, port: int) -> Iterator[int]:
     with log.open("ab") as out:
-        process = subprocess.Popen(bound_to_parent(argv), stdout=out, stderr=out)  # noqa: S603 - nginx or our responder
+        process = subprocess.Popen(argv_exiting_with_parent(argv), stdout=out, stderr=out)  # noqa: S603 - nginx or our responder
     try:
         _wait_until_listening(process, log, port)
         yield process.pid
@@ -153,7 +158,7 @@ def _run_receiver(argv: list[str], log: Path, port: int) -> Iterator[int]:
 
 
 def _wait_until_listening(process: subprocess.Popen[bytes], log: Path, port: int) -> None:
-    until = time.monotonic() + _TIMEOUT
+    until = time.monotonic() + _TIMEOUT_SECONDS
     tick = threading.Event()
     while not is_listening(port):
         if process.poll() is not None or time.monotonic() > until:
@@ -178,23 +183,23 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def requests_per_second(port: int, *, payload: int, seconds: float = 0.3) -> float:
+def measure_max_request_rate(port: int, *, payload: int, seconds: float = 0.3) -> float:
     """Measure a receiver alone, as the median of three short runs.
 
     Each socket has one request in flight, like a worker's. The client shares the machine, so the
     result is a lower bound.
     """
-    return statistics.median(_try(port, payload, seconds) for _ in range(3))
+    return statistics.median(_measure_rate_once(port, payload, seconds) for _ in range(3))
 
 
-def _try(port: int, payload: int, seconds: float) -> float:
+def _measure_rate_once(port: int, payload: int, seconds: float) -> float:
     request = (
         b"POST /webhooks HTTP/1.1\r\nHost: receiver\r\nContent-Type: application/json\r\n"
         b"Content-Length: %d\r\n\r\n" % payload
     ) + b"x" * payload
     answered = 0
     with selectors.DefaultSelector() as selector:
-        for _ in range(_CONNECTIONS):
+        for _ in range(_LOAD_TEST_CONNECTIONS):
             sock = socket.create_connection(("127.0.0.1", port))
             selector.register(sock, selectors.EVENT_READ)
             sock.sendall(request)
@@ -203,7 +208,7 @@ def _try(port: int, payload: int, seconds: float) -> float:
             for key, _ in selector.select(timeout=seconds):
                 sock = cast("socket.socket", key.fileobj)
                 # A large response takes several reads; only the first has the status line.
-                if sock.recv(262_144).startswith(_STATUS_LINE):
+                if sock.recv(262_144).startswith(_SUCCESS_STATUS_PREFIX):
                     answered += 1
                     sock.sendall(request)
         for key in list(selector.get_map().values()):

@@ -14,42 +14,47 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench.customers import OVER_HTTPS, customers
-from fencepost.bench.database import Database, Processes, make_log_files, workers
-from fencepost.bench.results import Backlog, Called, Plan, Relayed
-from fencepost.bench.transaction import Run, Way, measure_producers, running_application
-from fencepost.local.postgres import Embedded
-from fencepost.store.connections import connect_as_login
+from fencepost.bench.customers import HTTPS_TRAFFIC, running_customer_servers
+from fencepost.bench.database import Database, Processes, preallocate_wal, running_workers
+from fencepost.bench.results import Plan, PublishCallResults, RelayResults, SourceBacklogResults
+from fencepost.bench.transaction import Run, Way, measure_publish_methods, running_application
+from fencepost.local.postgres import EmbeddedServer
+from fencepost.store.connections import connect_without_role
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load
-from fencepost.store.relay.outbox import table_sql
+from fencepost.store.queries import load_sql_file
+from fencepost.store.relay.outbox import create_table_sql
 
-_SQL: Final = load("bench.sql")
+_SQL: Final = load_sql_file("bench.sql")
 _EVENT_TYPE: Final = "bench.relay"
 _PUBLISH_METHODS: Final[tuple[Way, ...]] = ("insert", "python")
-_SMALL_PAYLOAD: Final = 500
-_SILENCE_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
-_QUARTERS: Final = 4
+_SMALL_PAYLOAD_BYTES: Final = 500
+_IDLE_GAP_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
+_BACKLOG_SLICE_COUNT: Final = 4
 
 
-def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, Called], Relayed]:
+def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, PublishCallResults], RelayResults]:
     """Publish with workers, drain a backlog, then publish without. No worker may be running."""
-    traffic = replace(OVER_HTTPS, tenants=plan.tenants or OVER_HTTPS.tenants)
+    traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with (
-        _source(db) as (url, source),
-        customers(db, "relay", traffic) as to,
+        _running_source_database(db) as (url, source),
+        running_customer_servers(db, "relay", traffic) as to,
         db.connect("owner") as conn,
     ):
         db.run("source", "add", "bench", url)
         environ = {**db.environ, "FENCEPOST_DATABASE_URL": url, "FENCEPOST_OUTBOX": "1"}
         with running_application(to, plan, environ=environ, event_type=_EVENT_TYPE) as app:
-            with workers(to.db, plan.workers) as programs:
+            with running_workers(to.db, plan.workers) as programs:
                 run = Run(replace(plan, aged=0), app, to, programs, conn, source)
-                called = {f"relay-{way}-latency": run.paced(way) for way in _PUBLISH_METHODS}
-                called |= {f"relay-{way}": run.flat_out(way) for way in _PUBLISH_METHODS}
+                called = {
+                    f"relay-{way}-latency": run.measure_at_fixed_rate(way)
+                    for way in _PUBLISH_METHODS
+                }
+                called |= {
+                    f"relay-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
+                }
                 wal_kb = _measure_wal(run)
-                after_silence_ms = _measure_after_silence(run)
-                idle = _measure_idle(source)
+                after_silence_ms = _measure_delay_after_idle(run)
+                idle = _measure_idle_activity(source)
                 backlog = _drain_backlog(db, plan, url, source, programs)
                 programs.wait_for(
                     "the fan-out",
@@ -57,8 +62,8 @@ def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, Called], Relayed]
                     timeout=60 + plan.deliveries / 100,
                 )
             db.run("source", "remove", "bench", "--yes")
-            producers = measure_producers(app, plan.seconds, _PUBLISH_METHODS)
-    return called, Relayed(
+            producers = measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
+    return called, RelayResults(
         producers=producers,
         wal_kb=wal_kb,
         after_silence_ms=after_silence_ms,
@@ -69,14 +74,14 @@ def measure_relay(db: Database, plan: Plan) -> tuple[dict[str, Called], Relayed]
 
 
 @contextmanager
-def _source(db: Database) -> Iterator[tuple[str, Connection[Any]]]:
+def _running_source_database(db: Database) -> Iterator[tuple[str, Connection[Any]]]:
     """Start the application's server, and yield its URL and a superuser's connection."""
-    with Embedded(db.folder / "source") as server:
-        make_log_files(server.superuser_url())
-        with connect_as_login(server.url()) as conn:
+    with EmbeddedServer(db.folder / "source") as server:
+        preallocate_wal(server.superuser_url())
+        with connect_without_role(server.url()) as conn:
             conn.execute(_SQL.create_application)
-            conn.execute(table_sql().encode())
-        with connect_as_login(server.superuser_url()) as admin:
+            conn.execute(create_table_sql().encode())
+        with connect_without_role(server.superuser_url()) as admin:
             yield server.url(), admin
 
 
@@ -85,7 +90,7 @@ def _measure_wal(run: Run) -> float:
 
     def wal_of(way: Way) -> float:
         before = run.wal_bytes()
-        count = len(run.publish(way, run.plan.seconds, run.rate, size=_SMALL_PAYLOAD))
+        count = len(run.publish(way, run.plan.seconds, run.rate, size=_SMALL_PAYLOAD_BYTES))
         run.admin.execute(_SQL.vacuum_source)
         return (run.wal_bytes() - before) / count
 
@@ -93,11 +98,11 @@ def _measure_wal(run: Run) -> float:
     return (wal_of("insert") - wal_of("invoice")) / 1000
 
 
-def _measure_after_silence(run: Run) -> float:
+def _measure_delay_after_idle(run: Run) -> float:
     """Publish a few events after idle gaps, and return the longest delay to a webhook, in ms."""
     rng = random.Random(0)  # noqa: S311 - the same moments in every run
     count = max(1, round(run.plan.seconds))
-    gaps = (_SILENCE_SECONDS + rng.random() / 2 for _ in range(count))
+    gaps = (_IDLE_GAP_SECONDS + rng.random() / 2 for _ in range(count))
     first = run.app.next_number
     run.app.commit("insert", moments=[*accumulate(gaps, initial=time.monotonic())][1:])
     run.published += count
@@ -105,39 +110,39 @@ def _measure_after_silence(run: Run) -> float:
     return float(max(run.to.report(since=first)["delays_ms"].values()))
 
 
-def _measure_idle(source: Connection[Any]) -> tuple[int, list[str]]:
+def _measure_idle_activity(source: Connection[Any]) -> tuple[int, list[str]]:
     """Return the number of write transactions while idle, and the relay's session states."""
     before = fetch_value(source, _SQL.read_next_transaction) or 0
-    threading.Event().wait(_SILENCE_SECONDS)
+    threading.Event().wait(_IDLE_GAP_SECONDS)
     writes = (fetch_value(source, _SQL.read_next_transaction) or 0) - before
     return writes, fetch_value(source, _SQL.list_relay_sessions) or []
 
 
 def _drain_backlog(
     db: Database, plan: Plan, url: str, source: Connection[Any], programs: Processes
-) -> Backlog:
+) -> SourceBacklogResults:
     """Relay a backlog without subscribers, while a transaction that has published stays open."""
-    rows = max(plan.deliveries, _QUARTERS)
+    rows = max(plan.deliveries, _BACKLOG_SLICE_COUNT)
     db.run("source", "pause", "bench")
-    with connect_as_login(url) as long, long.transaction(force_rollback=True):
-        long.execute(_SQL.fill_source, {"rows": 1, "size": _SMALL_PAYLOAD})
+    with connect_without_role(url) as long, long.transaction(force_rollback=True):
+        long.execute(_SQL.fill_source, {"rows": 1, "size": _SMALL_PAYLOAD_BYTES})
         first = (fetch_value(long, _SQL.read_last_row) or 0) + 1
-        source.execute(_SQL.fill_source, {"rows": rows, "size": _SMALL_PAYLOAD})
+        source.execute(_SQL.fill_source, {"rows": rows, "size": _SMALL_PAYLOAD_BYTES})
         db.run("source", "resume", "bench")
         moments = []
         memory = []
-        for quarter in range(_QUARTERS + 1):
+        for quarter in range(_BACKLOG_SLICE_COUNT + 1):
             programs.wait_for(
                 "the backlog",
-                partial(_is_row_gone, source, first + (rows - 1) * quarter // _QUARTERS),
+                partial(_is_row_gone, source, first + (rows - 1) * quarter // _BACKLOG_SLICE_COUNT),
                 timeout=60 + rows / 100,
             )
             moments.append(time.monotonic())
             memory.append(programs.memory_mb())
     seconds = [later - earlier for earlier, later in pairwise(moments)]
-    return Backlog(
+    return SourceBacklogResults(
         rows=rows,
-        per_second=[rows / _QUARTERS / max(each, 0.001) for each in seconds],
+        per_second=[rows / _BACKLOG_SLICE_COUNT / max(each, 0.001) for each in seconds],
         worker_mb=memory[1:],
     )
 

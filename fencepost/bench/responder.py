@@ -12,12 +12,12 @@ import re
 import resource
 from typing import Final, cast
 
-_LENGTH: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
-_END: Final = b"\r\n\r\n"
-_FAILING: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
-_NO_CONTENT: Final = b"HTTP/1.1 204 No Content\r\n"
+_CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
+_END_OF_HEADERS: Final = b"\r\n\r\n"
+_FAILURE_RESPONSE_HEAD: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
+_SUCCESS_RESPONSE_HEAD: Final = b"HTTP/1.1 204 No Content\r\n"
 
-HEADERS: Final = (
+RESPONSE_HEADERS: Final = (
     "Date: Tue, 01 Dec 2026 12:00:00 GMT\r\n"
     "Server: cloudflare\r\n"
     "Connection: keep-alive\r\n"
@@ -33,21 +33,21 @@ HEADERS: Final = (
 )
 """Every receiver's response headers. "ID" is replaced per request, so no two responses match."""
 
-_HEADERS: Final = HEADERS.encode()
+_ENCODED_RESPONSE_HEADERS: Final = RESPONSE_HEADERS.encode()
 _request_ids: Final = itertools.count()
 
 
-def response(status: bytes = _NO_CONTENT, body: bytes = b"") -> bytes:
+def build_response(status: bytes = _SUCCESS_RESPONSE_HEAD, body: bytes = b"") -> bytes:
     """Return a response with a new request id. ``status`` is the status line and first headers."""
-    return status + _HEADERS.replace(b"ID", b"%016x" % next(_request_ids)) + body
+    return status + _ENCODED_RESPONSE_HEADERS.replace(b"ID", b"%016x" % next(_request_ids)) + body
 
 
 def split_messages(unread: bytes) -> tuple[list[bytes], bytes]:
     """Return the complete HTTP messages in a buffer, and the rest. Chunking is unsupported."""
     messages = []
-    while (head := unread.find(_END)) >= 0:
-        length = _LENGTH.search(unread, 0, head + 2)
-        end = head + len(_END) + (int(length[1]) if length else 0)
+    while (head := unread.find(_END_OF_HEADERS)) >= 0:
+        length = _CONTENT_LENGTH_PATTERN.search(unread, 0, head + 2)
+        end = head + len(_END_OF_HEADERS) + (int(length[1]) if length else 0)
         if len(unread) < end:
             break
         messages.append(unread[:end])
@@ -83,7 +83,7 @@ class Responder(asyncio.Protocol):
             self._transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body))
             asyncio.get_running_loop().call_soon(self._transport.close)
             return body
-        return response(self._status or b"", self._body)
+        return build_response(self._status or b"", self._body)
 
 
 async def serve(port: int, status: bytes | None, body: bytes) -> None:
@@ -104,11 +104,11 @@ def main() -> None:
     args = parser.parse_args()
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    status = _NO_CONTENT
+    status = _SUCCESS_RESPONSE_HEAD
     if args.body:
         status = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n" % args.body
     if args.fail:
-        status = _FAILING
+        status = _FAILURE_RESPONSE_HEAD
     asyncio.run(serve(args.port, None if args.hang else status, b"x" * args.body))
 
 

@@ -19,23 +19,25 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost import __version__
-from fencepost.deliveries.explanation import as_text
+from fencepost.deliveries.explanation import format_trail
 from fencepost.deliveries.timeline import build
-from fencepost.store.history.deliveries import get_delivery, read_fenced, read_trail
-from fencepost.store.lists import read_clock
-from fencepost.store.queries import load
+from fencepost.store.history.deliveries import get_delivery, read_fenced_writes, read_trail
+from fencepost.store.lists import read_database_time
+from fencepost.store.queries import load_sql_file
 
-_PACKAGES: Final = ("psycopg", "requests", "urllib3", "cryptography")
-_SQL: Final = load("bench.sql")
-_RECEIVER_HEADROOM: Final = 2.0  # how much faster the receiver must be not to affect the result
-_WARM_UP_END: Final = 0.1  # fraction done when warm-up ends
-_ENDS: Final = 0.9  # fraction done when wind-down begins
-_PROC: Final = Path("/proc")
-_PARENT: Final = 1  # field indexes in /proc/PID/stat, counted after the process name
+_REPORTED_PACKAGES: Final = ("psycopg", "requests", "urllib3", "cryptography")
+_SQL: Final = load_sql_file("bench.sql")
+_RECEIVER_HEADROOM_FACTOR: Final = (
+    2.0  # how much faster the receiver must be not to affect the result
+)
+_WARM_UP_END_FRACTION: Final = 0.1  # fraction done when warm-up ends
+_COOL_DOWN_START_FRACTION: Final = 0.9  # fraction done when wind-down begins
+_PROC_DIR: Final = Path("/proc")
+_PARENT_PID_FIELD: Final = 1  # field indexes in /proc/PID/stat, counted after the process name
 _OWN_CPU_FIELDS: Final = slice(11, 13)
 _CHILDREN_CPU_FIELDS: Final = slice(13, 15)
 
-_GOLDEN: Final = 0.6180339887498949
+_GOLDEN_RATIO_CONJUGATE: Final = 0.6180339887498949
 """Its multiples spread evenly mod 1, so any range of events gets the planned share of failures."""
 
 Part = Literal[
@@ -47,11 +49,11 @@ API_PARTS: Final[tuple[Part, ...]] = ("latency", "http", "unsubscribed")
 TRAFFIC_PARTS: Final[tuple[Part, ...]] = ("https", "long-tail", "tenants", "tenants-latency")
 CUSTOMER_PARTS: Final[tuple[Part, ...]] = (*TRAFFIC_PARTS, "overload", "transaction", "relay")
 PARTS: Final[tuple[Part, ...]] = (*DEFAULT_PARTS, "one-endpoint", *API_PARTS, *CUSTOMER_PARTS)
-AGED_EVENTS: Final = 2_000_000
+AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
 
-WELL: Final = "well"
-FAILING: Final = "failing"
-HANGING: Final = "hanging"
+HEALTHY_PREFIX: Final = "well"
+FAILING_SUBSCRIPTION: Final = "failing"
+HANGING_SUBSCRIPTION: Final = "hanging"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,26 +82,34 @@ class Plan:
     @property
     def names(self) -> list[str]:
         """The subscription names. Each subscribes to the event type ``bench.<name>``."""
-        troubled = [name for name in (FAILING, HANGING) if getattr(self, name)]
-        return [*(f"{WELL}_{n}" for n in range(self.subscriptions)), *troubled]
+        troubled = [
+            name for name in (FAILING_SUBSCRIPTION, HANGING_SUBSCRIPTION) if getattr(self, name)
+        ]
+        return [
+            *(f"{HEALTHY_PREFIX}_{n}" for n in range(self.subscriptions)),
+            *troubled,
+        ]
 
-    def name_of(self, number: int) -> str:
+    def subscription_for_event(self, number: int) -> str:
         """Return the subscription that receives the event with this number."""
-        position = (number * _GOLDEN) % 1
+        position = (number * _GOLDEN_RATIO_CONJUGATE) % 1
         if position < self.hanging:
-            return HANGING
+            return HANGING_SUBSCRIPTION
         if position < self.hanging + self.failing:
-            return FAILING
-        return f"{WELL}_{number % self.subscriptions}"
+            return FAILING_SUBSCRIPTION
+        return f"{HEALTHY_PREFIX}_{number % self.subscriptions}"
 
-    def count_healthy(self, count: int, *, start: int = 0) -> int:
+    def count_events_to_healthy(self, count: int, *, start: int = 0) -> int:
         """Count the events in this range that go to healthy subscriptions."""
-        return sum(self.name_of(n) not in {HANGING, FAILING} for n in range(start, start + count))
+        return sum(
+            self.subscription_for_event(n) not in {HANGING_SUBSCRIPTION, FAILING_SUBSCRIPTION}
+            for n in range(start, start + count)
+        )
 
     def events(self, count: int, *, start: int = 0) -> Iterator[tuple[str, bytes]]:
         """Generate event types and payloads."""
         for number in range(start, start + count):
-            yield f"bench.{self.name_of(number)}", self.body(number)
+            yield f"bench.{self.subscription_for_event(number)}", self.body(number)
 
     def body(self, number: int) -> bytes:
         """Return the payload of the event with this number."""
@@ -109,10 +119,10 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Drained:
+class DrainResults:
     """Results of ``drain``, between 10% and 90% done. None means it could not be measured.
 
-    CPU times are per delivery. ``memory_mb`` maps percent done to the largest worker's RSS.
+    CPU times are per delivery. ``largest_rss_mb`` maps percent done to the largest worker's RSS.
     """
 
     per_second: float | None
@@ -133,12 +143,14 @@ class Drained:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Called:
+class PublishCallResults:
     """Results of a part that publishes one event per HTTP call or transaction."""
 
     events: int
     per_second: float  # from the first call to the last webhook, or else the last fan-out
-    latency_ms: Waits | None  # from the start of a call, or of a COMMIT, to its webhook's arrival
+    latency_ms: (
+        LatencyPercentiles | None
+    )  # from the start of a call, or of a COMMIT, to its webhook's arrival
     cpu_seconds_per_1000: Mapping[str, float]  # by program
     rss_mb: float | None = None  # total of all worker and API processes, at the end
     pss_mb: float | None = None  # like rss_mb, with shared pages divided among the processes
@@ -148,7 +160,7 @@ class Called:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Producers:
+class PublishMethodResults:
     """Results of ``transaction`` without a worker, keyed by publishing method."""
 
     per_second: Mapping[str, float]  # commits; the key "outbox" is a plain table, as a baseline
@@ -156,7 +168,7 @@ class Producers:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Backlog:
+class SourceBacklogResults:
     """How a source's backlog was drained. Each list has a value for each quarter of it."""
 
     rows: int
@@ -165,19 +177,19 @@ class Backlog:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Relayed:
-    """Results of ``relay`` that do not fit into ``Called``."""
+class RelayResults:
+    """Results of ``relay`` that do not fit into ``PublishCallResults``."""
 
-    producers: Producers
+    producers: PublishMethodResults
     wal_kb: float  # at the source, for an event of 500 bytes
     after_silence_ms: float  # the longest time from commit to webhook after an idle period
     idle_writes: int  # write transactions at the source while nothing is published
     idle_sessions: Sequence[str]  # the state of each of the relay's connections to the source
-    backlog: Backlog
+    backlog: SourceBacklogResults
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Overload:
+class OverloadResults:
     """Results of ``overload``, in deliveries per second."""
 
     best_sustained: float
@@ -186,27 +198,27 @@ class Overload:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Steady:
+class SteadyRateResults:
     """Results of ``steady``. The waits are None if nothing was delivered."""
 
     rate: float  # events per second
-    queue_wait_ms: Waits | None  # from due to claimed
-    ingest_ms: Waits | None  # from the producer's statement to due
+    queue_wait_ms: LatencyPercentiles | None  # from due to claimed
+    ingest_ms: LatencyPercentiles | None  # from the producer's statement to due
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Figures:
+class BenchmarkResults:
     """Results of a run. None means skipped or not measurable on this system."""
 
     plan: Plan
-    drained: Drained | None
+    drained: DrainResults | None
     published_to_delivered_per_second: float | None  # first commit to last outcome
-    steady: Steady | None
-    one_endpoint: Drained | None
-    called: Mapping[str, Called]
-    producers: Producers | None = None
-    relayed: Relayed | None = None
-    overload: Overload | None = None
+    steady: SteadyRateResults | None
+    one_endpoint: DrainResults | None
+    called: Mapping[str, PublishCallResults]
+    producers: PublishMethodResults | None = None
+    relayed: RelayResults | None = None
+    overload: OverloadResults | None = None
     worker_rss_mb: float | None  # peak of the largest worker
     receiver: str
     receiver_per_second: float  # without Fencepost running
@@ -215,9 +227,9 @@ class Figures:
     timeline: Sequence[str] = ()  # the timeline of a random delivery
 
     @property
-    def parts(self) -> dict[str, Drained | Called]:
+    def parts(self) -> dict[str, DrainResults | PublishCallResults]:
         """The results of the parts that measure CPU time."""
-        drains: dict[str, Drained | None] = {
+        drains: dict[str, DrainResults | None] = {
             "drain": self.drained,
             "one-endpoint": self.one_endpoint,
         }
@@ -229,17 +241,19 @@ class Figures:
         to_receiver = {"drain", "one-endpoint", "latency", "http"}
         rates = (found.per_second for part, found in self.parts.items() if part in to_receiver)
         reached = max(rate or 0.0 for rate in (*rates, self.published_to_delivered_per_second))
-        return self.receiver_per_second < _RECEIVER_HEADROOM * reached
+        return self.receiver_per_second < _RECEIVER_HEADROOM_FACTOR * reached
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of ``--json``."""
         steady = self.steady
         memory_mb = self.drained.memory_mb if self.drained else {}
         return {
-            **{name: _rounded(value) for name, value in self._headline().items()},
-            "memory_mb": {str(share): _rounded(memory) for share, memory in memory_mb.items()},
-            "queue_wait_ms": _waits(steady.queue_wait_ms if steady else None),
-            "ingest_ms": _waits(steady.ingest_ms if steady else None),
+            **{name: _round_to_tenth(value) for name, value in self._headline().items()},
+            "memory_mb": {
+                str(share): _round_to_tenth(memory) for share, memory in memory_mb.items()
+            },
+            "queue_wait_ms": _rounded_percentiles(steady.queue_wait_ms if steady else None),
+            "ingest_ms": _rounded_percentiles(steady.ingest_ms if steady else None),
             "parts": {
                 part: asdict(found) | {"cpu_seconds_per_1000": found.cpu_seconds_per_1000}
                 for part, found in self.parts.items()
@@ -251,8 +265,8 @@ class Figures:
             "receiver_is_limit": self.is_limited_by_receiver,
             "invariants": {name: list(map(str, rows)) for name, rows in self.broken.items()},
             "parameters": asdict(self.plan),
-            "machine": machine(),
-            "versions": {**versions(), "postgresql": self.server["version"]},
+            "machine": describe_machine(),
+            "versions": {**software_versions(), "postgresql": self.server["version"]},
             "server": dict(self.server),
             "timeline": list(self.timeline),
         }
@@ -271,30 +285,31 @@ class Figures:
         }
 
 
-def machine() -> dict[str, Any]:
+def describe_machine() -> dict[str, Any]:
     """Describe the hardware and operating system."""
     return {
         "system": platform.platform(terse=True),
-        "processor": _proc_value("/proc/cpuinfo", "model name") or platform.processor(),
+        "processor": _read_proc_field("/proc/cpuinfo", "model name") or platform.processor(),
         "cores": os.cpu_count(),
-        "memory_mb": int((_proc_value("/proc/meminfo", "MemTotal") or "0 kB").split()[0]) // 1024,
+        "memory_mb": int((_read_proc_field("/proc/meminfo", "MemTotal") or "0 kB").split()[0])
+        // 1024,
     }
 
 
-def versions() -> dict[str, str]:
+def software_versions() -> dict[str, str]:
     """Return the versions of Fencepost, Python and the libraries that affect the result."""
     values = {
         "fencepost": __version__,
         "python": platform.python_version(),
         "openssl": ssl.OPENSSL_VERSION.split()[1],
     }
-    for package in _PACKAGES:
+    for package in _REPORTED_PACKAGES:
         with suppress(PackageNotFoundError):
             values[package] = version(package)
     return values
 
 
-def _proc_value(path: str, name: str) -> str | None:
+def _read_proc_field(path: str, name: str) -> str | None:
     try:
         lines = Path(path).read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -303,13 +318,13 @@ def _proc_value(path: str, name: str) -> str | None:
     return next(values, None)
 
 
-def _waits(waits: Waits | None) -> dict[str, float] | None:
+def _rounded_percentiles(waits: LatencyPercentiles | None) -> dict[str, float] | None:
     if waits is None:
         return None
     return {name: round(value, 2) for name, value in asdict(waits).items()}
 
 
-def _rounded(value: float | None) -> float | None:
+def _round_to_tenth(value: float | None) -> float | None:
     return None if value is None else round(value, 1)
 
 
@@ -317,7 +332,7 @@ def _rounded(value: float | None) -> float | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sample:
+class CounterSample:
     """Cumulative counters at one point in a run."""
 
     at: float  # monotonic seconds
@@ -327,21 +342,21 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True)
-class Series:
+class SampleSeries:
     """One or more samples, in order, from a run of ``total`` requests."""
 
-    samples: Sequence[Sample]
+    samples: Sequence[CounterSample]
     total: int
 
-    def at_share(self, share: float) -> Sample:
+    def sample_at_fraction(self, share: float) -> CounterSample:
         """Return the first sample with this fraction done, or else the last."""
         wanted = share * self.total
         return next((sample for sample in self.samples if sample.done >= wanted), self.samples[-1])
 
     def steady(self) -> Self:
         """Trim warm-up and wind-down, unless the run is too short."""
-        begins = self.at_share(_WARM_UP_END)
-        ends = self.at_share(_ENDS)
+        begins = self.sample_at_fraction(_WARM_UP_END_FRACTION)
+        ends = self.sample_at_fraction(_COOL_DOWN_START_FRACTION)
         if begins.done >= ends.done or ends.at - begins.at < 1:  # CPU time comes in 10 ms ticks
             return self
         return type(self)((begins, ends), self.total)
@@ -357,7 +372,7 @@ class Series:
         seconds = self.samples[-1].at - self.samples[0].at
         return self.done / seconds if self.done and seconds else None
 
-    def cpu_us(self, process: str) -> float | None:
+    def cpu_us_per_request(self, process: str) -> float | None:
         """Return a process's CPU microseconds per request, or None if it was not sampled."""
         first, last = (sample.cpu.get(process) for sample in (self.samples[0], self.samples[-1]))
         if first is None or last is None or not self.done:
@@ -377,64 +392,66 @@ def cpu_seconds(pid: int) -> float:
     return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
-def cpu_seconds_of_all(parent: int) -> float:
+def cpu_seconds_with_children(parent: int) -> float:
     """Return the CPU time of a process and all its children, running or exited."""
-    return sum(map(cpu_seconds, family(parent)))
+    return sum(map(cpu_seconds, pid_and_child_pids(parent)))
 
 
-def per_1000(
+def cpu_per_1000_events(
     before: Mapping[str, float], after: Mapping[str, float], events: int
 ) -> dict[str, float]:
     """Return each program's CPU seconds for 1,000 events, given two readings."""
     return {name: (after[name] - before[name]) / events * 1000 for name in after}
 
 
-def memory_mb(pids: Iterable[int], *, peak: bool = False) -> float | None:
+def largest_rss_mb(pids: Iterable[int], *, peak: bool = False) -> float | None:
     """Return the largest current or peak RSS among these processes, or None if unknown."""
-    sizes = (_proc_value(f"/proc/{pid}/status", "VmHWM:" if peak else "VmRSS:") for pid in pids)
+    sizes = (
+        _read_proc_field(f"/proc/{pid}/status", "VmHWM:" if peak else "VmRSS:") for pid in pids
+    )
     return max((int(size.split()[0]) / 1024 for size in sizes if size), default=None)
 
 
 def total_memory_mb(pids: Iterable[int], kind: Literal["Rss", "Pss"]) -> float | None:
     """Return the combined memory of these processes, or None if unknown."""
-    sizes = (_proc_value(f"/proc/{pid}/smaps_rollup", f"{kind}:") for pid in pids)
+    sizes = (_read_proc_field(f"/proc/{pid}/smaps_rollup", f"{kind}:") for pid in pids)
     return sum(int(size.split()[0]) / 1024 for size in sizes if size) or None
 
 
-def family(pid: int) -> list[int]:
+def pid_and_child_pids(pid: int) -> list[int]:
     """Return the ids of a process and its running children."""
-    return [pid, *children(pid)]
+    return [pid, *child_pids(pid)]
 
 
-def children(pid: int) -> list[int]:
+def child_pids(pid: int) -> list[int]:
     """Return the ids of a process's running children."""
     pids: list[int] = []
-    for path in _PROC.glob(f"{pid}/task/*/children"):
+    for path in _PROC_DIR.glob(f"{pid}/task/*/children"):
         with suppress(OSError):  # the thread has exited
             pids += map(int, path.read_text(encoding="utf-8").split())
     return pids
 
 
-def postmaster(backend: int) -> int | None:
+def postmaster_pid(backend: int) -> int | None:
     """Return the postmaster's pid for a backend's pid, or None if the server is remote."""
     try:
-        title = (_PROC / str(backend) / "cmdline").read_bytes()
+        title = (_PROC_DIR / str(backend) / "cmdline").read_bytes()
     except OSError:
         return None
     stat = _read_proc_stat(backend)
     if stat is None or not title.startswith(b"postgres:"):
         return None
-    return int(stat[_PARENT])
+    return int(stat[_PARENT_PID_FIELD])
 
 
-def is_measurable() -> bool:
+def has_proc_filesystem() -> bool:
     """Return whether this system has /proc."""
-    return (_PROC / "self" / "stat").exists()
+    return (_PROC_DIR / "self" / "stat").exists()
 
 
 def _read_proc_stat(pid: int) -> list[str] | None:
     try:
-        text = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
+        text = (_PROC_DIR / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return None
     return text.rpartition(")")[2].split()
@@ -445,22 +462,22 @@ def _read_proc_stat(pid: int) -> list[str] | None:
 
 def sample_timeline(conn: Connection[Any], plan: Plan, rng: random.Random) -> Sequence[str]:
     """Return the timeline of a random successful delivery, as a sanity check on the run."""
-    place = rng.randrange(max(1, plan.count_healthy(plan.deliveries)))
+    place = rng.randrange(max(1, plan.count_events_to_healthy(plan.deliveries)))
     row = conn.execute(_SQL.pick_one, {"place": place}).fetchone()
     if row is None:
         return ()
     timeline = build(
         read_trail(conn, row[0]),
         delivery=get_delivery(conn, row[0]),
-        fenced=read_fenced(conn, row[0]),
-        now=read_clock(conn),
+        fenced=read_fenced_writes(conn, row[0]),
+        now=read_database_time(conn),
         is_paused=False,
     )
-    return list(as_text(timeline.rows, timeline.fenced))
+    return list(format_trail(timeline.rows, timeline.fenced))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Waits:
+class LatencyPercentiles:
     """Percentiles in milliseconds."""
 
     p50: float
@@ -477,17 +494,17 @@ class Waits:
 
 def drained_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return deliveries per second between 10% and 90% done, or None if there were too few."""
-    return _first(conn.execute(_SQL.measure_drain, {"since": since}).fetchone())
+    return _first_column(conn.execute(_SQL.measure_drain, {"since": since}).fetchone())
 
 
-def arrived_per_second(conn: Connection[Any], since: object) -> float | None:
+def end_to_end_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return events per second from the first publish to the last outcome."""
-    return _first(conn.execute(_SQL.measure_arrival, {"since": since}).fetchone())
+    return _first_column(conn.execute(_SQL.measure_arrival, {"since": since}).fetchone())
 
 
-def waits(
+def queue_and_ingest_latency(
     conn: Connection[Any], since: object, subscriptions: Sequence[UUID]
-) -> tuple[Waits, Waits] | None:
+) -> tuple[LatencyPercentiles, LatencyPercentiles] | None:
     """Return the queue wait and ingest time of new deliveries, or None if there are none."""
     with conn.cursor(row_factory=dict_row) as cur:
         params = {"since": since, "until": "infinity", "ids": list(subscriptions)}
@@ -495,11 +512,11 @@ def waits(
     if row is None or row["wait_p50"] is None:
         return None
     wait, ingest = (
-        Waits(**{name: row[f"{kind}_{name}"] for name in ("p50", "p95", "p99")})
+        LatencyPercentiles(**{name: row[f"{kind}_{name}"] for name in ("p50", "p95", "p99")})
         for kind in ("wait", "ingest")
     )
     return wait, ingest
 
 
-def _first(row: Sequence[Any] | None) -> float | None:
+def _first_column(row: Sequence[Any] | None) -> float | None:
     return None if row is None else row[0]

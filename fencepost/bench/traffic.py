@@ -16,16 +16,27 @@ from typing import Final
 from fencepost.bench import results
 from fencepost.bench.api import cpu_by_program
 from fencepost.bench.caller import Caller
-from fencepost.bench.customers import OVER_HTTPS, Customers, Traffic, customers
-from fencepost.bench.database import Database, Processes, services
+from fencepost.bench.customers import (
+    HTTPS_TRAFFIC,
+    CustomerServers,
+    TrafficProfile,
+    running_customer_servers,
+)
+from fencepost.bench.database import Database, Processes, running_workers_and_api
 from fencepost.bench.receivers import free_port, is_listening
-from fencepost.bench.results import TRAFFIC_PARTS, Called, Part, Plan, Waits
+from fencepost.bench.results import (
+    TRAFFIC_PARTS,
+    LatencyPercentiles,
+    Part,
+    Plan,
+    PublishCallResults,
+)
 
-_WARM_UP: Final = 0.25  # as a fraction of the measured time
+_WARM_UP_FRACTION: Final = 0.25  # as a fraction of the measured time
 
-TRAFFIC: Final[Mapping[Part, Traffic]] = {
-    "https": OVER_HTTPS,
-    "long-tail": Traffic(
+TRAFFIC_BY_PART: Final[Mapping[Part, TrafficProfile]] = {
+    "https": HTTPS_TRAFFIC,
+    "long-tail": TrafficProfile(
         tenants=10_000,
         is_tls=True,
         latency=(0.02, 2),
@@ -34,26 +45,26 @@ TRAFFIC: Final[Mapping[Part, Traffic]] = {
         is_zipf=True,
         rate=200,
     ),
-    "tenants": Traffic(),
-    "tenants-latency": Traffic(rate=100),
+    "tenants": TrafficProfile(),
+    "tenants-latency": TrafficProfile(rate=100),
 }
 
 
-def measure_traffic(db: Database, plan: Plan) -> dict[str, Called]:
+def measure_traffic(db: Database, plan: Plan) -> dict[str, PublishCallResults]:
     """Run the plan's parts with tenants, each with new processes. No worker may be running."""
-    return {part: _measure(db, plan, part) for part in TRAFFIC_PARTS if part in plan.parts}
+    return {part: _measure_part(db, plan, part) for part in TRAFFIC_PARTS if part in plan.parts}
 
 
-def _measure(db: Database, plan: Plan, part: Part) -> Called:
-    usual = TRAFFIC[part]
+def _measure_part(db: Database, plan: Plan, part: Part) -> PublishCallResults:
+    usual = TRAFFIC_BY_PART[part]
     traffic = replace(
         usual, tenants=plan.tenants or usual.tenants, rate=usual.rate and (plan.rate or usual.rate)
     )
     port = free_port()
     token = db.run("token", "create", part, "--role", "admin")
     with (
-        customers(db, part, traffic) as to,
-        services(to.db, plan.workers, port) as programs,
+        running_customer_servers(db, part, traffic) as to,
+        running_workers_and_api(to.db, plan.workers, port) as programs,
         closing(Caller(port, token)) as caller,
     ):
         programs.wait_for("the API to start", lambda: is_listening(port))
@@ -65,38 +76,40 @@ class _Run:
     db: Database
     plan: Plan
     part: Part
-    traffic: Traffic
-    to: Customers
+    traffic: TrafficProfile
+    to: CustomerServers
     programs: Processes
     caller: Caller
 
-    def measure(self) -> Called:
+    def measure(self) -> PublishCallResults:
         """Warm up, measure, and check that the database has every event and outcome."""
-        calls = self._calls()
+        calls = self._generate_api_requests()
         receiver = {"receiver": self.to.process.pid}
         with self.db.connect("owner") as conn:
-            warm_up = self._publish(calls, self.plan.seconds * _WARM_UP, done=0)
+            warm_up = self._publish(calls, self.plan.seconds * _WARM_UP_FRACTION, done=0)
             start = self.to.report()
             began = time.monotonic()
             before = cpu_by_program(conn, self.programs, receiver)
             events = self._publish(calls, self.plan.seconds, done=warm_up)
             after = cpu_by_program(conn, self.programs, receiver)
             end = self.to.report(since=warm_up)
-            self.programs.wait_for_records(conn, f"bench.{self.part}", warm_up + events)
-        families = {name: results.family(pid) for name, pid in self.programs.pids.items()}
+            self.programs.wait_until_delivered(conn, f"bench.{self.part}", warm_up + events)
+        families = {
+            name: results.pid_and_child_pids(pid) for name, pid in self.programs.pids.items()
+        }
         pids = [pid for family in families.values() for pid in family]
-        return Called(
+        return PublishCallResults(
             events=events,
             per_second=events / (end["last_at"] - began),
-            latency_ms=Waits.of(end["delays_ms"].values()),
-            cpu_seconds_per_1000=results.per_1000(before, after, events),
+            latency_ms=LatencyPercentiles.of(end["delays_ms"].values()),
+            cpu_seconds_per_1000=results.cpu_per_1000_events(before, after, events),
             rss_mb=results.total_memory_mb(pids, "Rss"),
             pss_mb=results.total_memory_mb(pids, "Pss"),
-            worker_mb=results.memory_mb(families["workers"], peak=True),
+            worker_mb=results.largest_rss_mb(families["workers"], peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
         )
 
-    def _calls(self) -> Iterator[bytes]:
+    def _generate_api_requests(self) -> Iterator[bytes]:
         """Yield the same calls in every run, each stamped with the time it is generated."""
         tenants, rng = range(self.traffic.tenants), random.Random(0)  # noqa: S311
         weights = list(accumulate(1 / (n + 1) if self.traffic.is_zipf else 1 for n in tenants))
@@ -112,6 +125,6 @@ class _Run:
         if rate := self.traffic.rate:
             made = self.caller.call_at_rate(calls, max(1, int(rate * seconds)), rate=rate)
         else:
-            made = self.caller.call_for(calls, seconds, connections=self.plan.connections)
+            made = self.caller.call_at_full_speed(calls, seconds, connections=self.plan.connections)
         self.to.wait_for(done + made, self.programs, seconds=seconds)
         return made

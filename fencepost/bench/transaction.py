@@ -21,19 +21,24 @@ from psycopg import Connection
 
 from fencepost.bench import application, results
 from fencepost.bench.api import cpu_by_program
-from fencepost.bench.customers import OVER_HTTPS, Customers, customers
-from fencepost.bench.database import Database, ProcessError, Processes, workers
-from fencepost.bench.results import Called, Plan, Producers, Waits
-from fencepost.local.processes import bound_to_parent
-from fencepost.store.connections import connect_as_login
-from fencepost.store.queries import load
+from fencepost.bench.customers import HTTPS_TRAFFIC, CustomerServers, running_customer_servers
+from fencepost.bench.database import Database, ProcessError, Processes, running_workers
+from fencepost.bench.results import (
+    LatencyPercentiles,
+    Plan,
+    PublishCallResults,
+    PublishMethodResults,
+)
+from fencepost.local.processes import argv_exiting_with_parent
+from fencepost.store.connections import connect_without_role
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("bench.sql")
-_WARM_UP: Final = 0.25  # as a fraction of the measured time
-_RATE: Final = 100.0
-_CLIENTS: Final = 16
-_TURNS: Final = 5
-_AGED_BATCH: Final = 100_000
+_SQL: Final = load_sql_file("bench.sql")
+_WARM_UP_FRACTION: Final = 0.25  # as a fraction of the measured time
+_DEFAULT_EVENTS_PER_SECOND: Final = 100.0
+_CLIENT_COUNT: Final = 16
+_MEASUREMENT_ROUNDS: Final = 5
+_OLD_EVENTS_PER_BATCH: Final = 100_000
 
 Way = Literal["invoice", "outbox", "sql", "python", "insert"]
 """What a transaction writes besides its invoice.
@@ -44,28 +49,35 @@ SQL function, by ``publish()``, or by an ``insert`` into ``fencepost_outbox``.""
 _PUBLISH_METHODS: Final[tuple[Way, ...]] = ("sql", "python")
 
 
-def measure_transaction(db: Database, plan: Plan) -> tuple[dict[str, Called], Producers]:
+def measure_transaction(
+    db: Database, plan: Plan
+) -> tuple[dict[str, PublishCallResults], PublishMethodResults]:
     """Publish with workers, then without, which leaves events queued. No worker may be running."""
-    traffic = replace(OVER_HTTPS, tenants=plan.tenants or OVER_HTTPS.tenants)
+    traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
     with (
-        customers(db, "transaction", traffic) as to,
-        connect_as_login(db.admin_url) as admin,
+        running_customer_servers(db, "transaction", traffic) as to,
+        connect_without_role(db.admin_url) as admin,
         db.connect("owner") as conn,
     ):
         conn.execute(_SQL.create_application)
         conn.execute(_SQL.grant_application)
-        for first in range(0, plan.aged, _AGED_BATCH):
-            last = min(first + _AGED_BATCH, plan.aged) - 1
+        for first in range(0, plan.aged, _OLD_EVENTS_PER_BATCH):
+            last = min(first + _OLD_EVENTS_PER_BATCH, plan.aged) - 1
             conn.execute(_SQL.add_old_events, {"first": first, "last": last, "tenants": to.tenants})
         if plan.aged:
             conn.execute(_SQL.vacuum_old_events)
         with running_application(to, plan, environ=to.db.environ) as app:
-            with workers(to.db, plan.workers) as programs:
+            with running_workers(to.db, plan.workers) as programs:
                 run = Run(plan, app, to, programs, conn, admin)
-                called = {f"transaction-{way}-latency": run.paced(way) for way in _PUBLISH_METHODS}
-                called |= {f"transaction-{way}": run.flat_out(way) for way in _PUBLISH_METHODS}
+                called = {
+                    f"transaction-{way}-latency": run.measure_at_fixed_rate(way)
+                    for way in _PUBLISH_METHODS
+                }
+                called |= {
+                    f"transaction-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
+                }
             conn.execute(_SQL.clear_sleep_mark)
-            return called, measure_producers(app, plan.seconds, _PUBLISH_METHODS)
+            return called, measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
 
 
 @dataclass(slots=True)
@@ -90,17 +102,23 @@ class Application:
         self.next_number = max(committed) + 1
         return committed
 
-    def commit_for(self, way: Way, seconds: float, *, clients: int = _CLIENTS) -> dict[int, float]:
+    def commit_at_full_speed(
+        self, way: Way, seconds: float, *, clients: int = _CLIENT_COUNT
+    ) -> dict[int, float]:
         """Like ``commit``, at full speed."""
         return self.commit(way, until=time.monotonic() + seconds, clients=clients)
 
 
 @contextmanager
 def running_application(
-    to: Customers, plan: Plan, *, environ: Mapping[str, str], event_type: str = "bench.transaction"
+    to: CustomerServers,
+    plan: Plan,
+    *,
+    environ: Mapping[str, str],
+    event_type: str = "bench.transaction",
 ) -> Iterator[Application]:
     """Start the application, on the database that ``environ`` names."""
-    argv = bound_to_parent([to.db.python, "-P", application.__file__])
+    argv = argv_exiting_with_parent([to.db.python, "-P", application.__file__])
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, env=environ, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
         app = Application(process, event_type)
@@ -108,7 +126,7 @@ def running_application(
             {
                 "url": environ["FENCEPOST_DATABASE_URL"],
                 "event_type": event_type,
-                "clients": _CLIENTS,
+                "clients": _CLIENT_COUNT,
                 "tenants": to.tenants,
                 "size": plan.tenant_payload,
             }
@@ -116,18 +134,22 @@ def running_application(
         yield app
 
 
-def measure_producers(app: Application, seconds: float, ways: Sequence[Way]) -> Producers:
+def measure_publish_methods(
+    app: Application, seconds: float, ways: Sequence[Way]
+) -> PublishMethodResults:
     """Measure the publishing methods in short turns, since a shared machine's speed fluctuates."""
     rates: dict[str, list[float]] = defaultdict(list)
     lone: dict[str, list[float]] = defaultdict(list)
-    for _ in range(_TURNS):
+    for _ in range(_MEASUREMENT_ROUNDS):
         for way in ("outbox", *ways):
             began = time.monotonic()
-            committed = app.commit_for(way, seconds / 2 / _TURNS)
+            committed = app.commit_at_full_speed(way, seconds / 2 / _MEASUREMENT_ROUNDS)
             rates[way].append(len(committed) / (time.monotonic() - began))
         for way in ("invoice", *ways):
-            lone[way] += app.commit_for(way, seconds / 8 / _TURNS, clients=1).values()
-    return Producers(
+            lone[way] += app.commit_at_full_speed(
+                way, seconds / 8 / _MEASUREMENT_ROUNDS, clients=1
+            ).values()
+    return PublishMethodResults(
         per_second={way: median(each) for way, each in rates.items()},
         added_ms={way: 1000 * (median(lone[way]) - median(lone["invoice"])) for way in ways},
     )
@@ -139,7 +161,7 @@ class Run:
 
     plan: Plan
     app: Application
-    to: Customers
+    to: CustomerServers
     programs: Processes
     conn: Connection[Any]
     admin: Connection[Any]
@@ -148,21 +170,21 @@ class Run:
     @property
     def rate(self) -> float:
         """The events per second of the ``paced`` measurements."""
-        return self.plan.rate or _RATE
+        return self.plan.rate or _DEFAULT_EVENTS_PER_SECOND
 
-    def paced(self, way: Way) -> Called:
+    def measure_at_fixed_rate(self, way: Way) -> PublishCallResults:
         """Measure at the fixed rate, with events at random moments."""
         return self._measure(way, self.rate)
 
-    def flat_out(self, way: Way) -> Called:
+    def measure_at_full_speed(self, way: Way) -> PublishCallResults:
         """Measure with all connections at full speed."""
         return self._measure(way, None)
 
-    def _measure(self, way: Way, rate: float | None) -> Called:
+    def _measure(self, way: Way, rate: float | None) -> PublishCallResults:
         if self.plan.aged:
             self.admin.execute("CHECKPOINT")
-        self.publish(way, self.plan.seconds * _WARM_UP, rate)
-        self._wait_for_records()
+        self.publish(way, self.plan.seconds * _WARM_UP_FRACTION, rate)
+        self._wait_until_delivered()
         first = self.app.next_number
         start = self.to.report()
         wal_before = self.wal_bytes()
@@ -170,15 +192,17 @@ class Run:
         began = time.monotonic()
         before_commit = self.publish(way, self.plan.seconds, rate)
         cpu = self._cpu_seconds()
-        self._wait_for_records()
+        self._wait_until_delivered()
         end = self.to.report(since=first)
         events = len(before_commit)
         delays = end["delays_ms"].items()
-        return Called(
+        return PublishCallResults(
             events=events,
             per_second=events / (end["last_at"] - began),
-            latency_ms=Waits.of(ms - 1000 * before_commit[int(number)] for number, ms in delays),
-            cpu_seconds_per_1000=results.per_1000(cpu_before, cpu, events),
+            latency_ms=LatencyPercentiles.of(
+                ms - 1000 * before_commit[int(number)] for number, ms in delays
+            ),
+            cpu_seconds_per_1000=results.cpu_per_1000_events(cpu_before, cpu, events),
             worker_mb=self.programs.memory_mb(peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
             wal_kb=(self.wal_bytes() - wal_before) / events / 1000,
@@ -189,7 +213,7 @@ class Run:
     ) -> dict[int, float]:
         """Commit for ``seconds``, wait for the webhooks, and return what ``commit`` returns."""
         if rate is None:
-            committed = self.app.commit_for(way, seconds)
+            committed = self.app.commit_at_full_speed(way, seconds)
         else:
             rng = random.Random(0)  # noqa: S311 - the same moments in every run
             gaps = (rng.expovariate(rate) for _ in range(int(rate * seconds)))
@@ -199,8 +223,8 @@ class Run:
         self.to.wait_for(self.published, self.programs, seconds=seconds)
         return committed
 
-    def _wait_for_records(self) -> None:
-        self.programs.wait_for_records(self.conn, self.app.event_type, self.published)
+    def _wait_until_delivered(self) -> None:
+        self.programs.wait_until_delivered(self.conn, self.app.event_type, self.published)
 
     def wal_bytes(self) -> int:
         """Return the position of the application's WAL."""
@@ -210,7 +234,7 @@ class Run:
     def _cpu_seconds(self) -> dict[str, float]:
         others = {"receiver": self.to.process.pid, "application": self.app.process.pid}
         if self.admin.info.host != self.conn.info.host:
-            others["source"] = results.postmaster(self.admin.info.backend_pid) or 0
+            others["source"] = results.postmaster_pid(self.admin.info.backend_pid) or 0
         used = cpu_by_program(self.conn, self.programs, others)
         used.pop("caller", None)  # this process only waits
         return used

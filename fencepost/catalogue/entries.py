@@ -14,18 +14,18 @@ from fencepost.catalogue.examples import make_example
 from fencepost.catalogue.json_schemas import compile_schema, find_mismatch
 from fencepost.catalogue.schema_repairs import repair
 from fencepost.errors import InvalidInputError
-from fencepost.events import JSON, MAX_DEPTH, check_event_type, encode
-from fencepost.text import check_line, keep_lines, one_line
+from fencepost.events import JSON_CONTENT_TYPE, MAX_JSON_DEPTH, check_event_type, encode
+from fencepost.text import check_line, escape_keeping_lines, escape_to_one_line
 
 Validation = Literal["off", "note", "refuse"]
-VALIDATIONS: Final = get_args(Validation)
+VALIDATION_MODES: Final = get_args(Validation)
 MAX_DESCRIPTION_LENGTH: Final = 20_000
 MAX_GROUP_LENGTH: Final = 100
-MAX_COUNTED: Final = 1000
-FEATURE: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
+MAX_MISMATCHES_COUNTED: Final = 1000
+FEATURE_NAME_PATTERN: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
 _MAX_JSON_BYTES: Final = 500_000  # of an example, and of a schema
-_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_SURROGATE_PATTERN: Final = re.compile("[\ud800-\udfff]")
 _VALIDATION_KEYWORDS: Final = frozenset({
     "type", "properties", "required", "items", "prefixItems", "enum", "const", "allOf", "anyOf",
     "oneOf", "not", "if", "$ref", "$schema", "$dynamicRef", "additionalProperties", "contains",
@@ -34,7 +34,15 @@ _VALIDATION_KEYWORDS: Final = frozenset({
     "minLength", "maxLength", "pattern", "format", "minimum", "maximum", "multipleOf",
     "exclusiveMinimum", "exclusiveMaximum", "dependencies", "unevaluatedItems",
 })  # fmt: skip
-_NOTES: Final = ("title", "description", "example", "default", "deprecated", "$", "x-")
+_ANNOTATION_KEY_PREFIXES: Final = (
+    "title",
+    "description",
+    "example",
+    "default",
+    "deprecated",
+    "$",
+    "x-",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,12 +89,12 @@ class Entry(EventType):
     described: bool = True
     has_schema: bool = False
     last_published_at: datetime | None = None
-    mismatches: int = 0  # retained events that broke the schema; stops after MAX_COUNTED
+    mismatches: int = 0  # retained events that broke the schema; counted up to a limit
     findings: Sequence[Any] = ()  # the newest mismatches, from the store's list_findings
 
 
 @dataclass(frozen=True, slots=True)
-class Contents:
+class ImportFileContents:
     """The checked fields of a file's types by name. A missing field keeps its value."""
 
     types: dict[str, dict[str, Any]]
@@ -95,7 +103,7 @@ class Contents:
 
 
 @dataclass(frozen=True, slots=True)
-class Imported:
+class ImportResult:
     """The names of a file's types, by what its import did or would do."""
 
     added: list[str]
@@ -114,31 +122,33 @@ class Imported:
 def check_fields(given: Mapping[str, object]) -> dict[str, Any]:
     """Validate and normalize any of a type's fields, or raise InvalidInputError."""
     for name in given:
-        if name not in _CHECKS:
+        if name not in _VALIDATOR_BY_FIELD:
             raise InvalidInputError(
-                name, f"there is no field {name[:60]!r}; use {', '.join(_CHECKS)}"
+                name, f"there is no field {name[:60]!r}; use {', '.join(_VALIDATOR_BY_FIELD)}"
             )
-    return {name: _CHECKS[name](value) for name, value in given.items()}
+    return {name: _VALIDATOR_BY_FIELD[name](value) for name, value in given.items()}
 
 
-def check_feature(value: object, *, field: str = "feature") -> str:
+def check_feature_name(value: object, *, field: str = "feature") -> str:
     """Validate the name of a feature."""
-    if not isinstance(value, str) or not re.fullmatch(FEATURE, value):
+    if not isinstance(value, str) or not re.fullmatch(FEATURE_NAME_PATTERN, value):
         raise InvalidInputError(
             field, f"{field}: a name has up to 64 letters, digits and _ . : -, as in beta-exports"
         )
     return value
 
 
-def example_problem(example: object, schema: object) -> str | None:
+def example_mismatch_warning(example: object, schema: object) -> str | None:
     """Return a warning if an example breaks its schema, as abridged ones often do."""
     if example is None or schema is None:
         return None
-    mismatch = find_mismatch(compile_schema(schema), encode(example, JSON), may_quote_keys=True)
+    mismatch = find_mismatch(
+        compile_schema(schema), encode(example, JSON_CONTENT_TYPE), may_quote_keys=True
+    )
     return mismatch and f"the example does not match the schema at {mismatch}"
 
 
-def _name(value: object) -> str:
+def _check_name(value: object) -> str:
     if not isinstance(value, str):
         raise InvalidInputError("name", "name must be given as text, such as invoice.paid")
     try:
@@ -148,38 +158,38 @@ def _name(value: object) -> str:
     return value
 
 
-def _description(value: object) -> str:
+def _check_description(value: object) -> str:
     if not isinstance(value, str) or len(value) > MAX_DESCRIPTION_LENGTH:
         raise InvalidInputError(
             "description",
             f"description must be text of at most {MAX_DESCRIPTION_LENGTH} characters",
         )
     text = "\n".join(value.splitlines()).strip()
-    if keep_lines(text) != text:
+    if escape_keeping_lines(text) != text:
         raise InvalidInputError("description", "description must not contain control characters")
     return text
 
 
-def _group(value: object) -> str:
+def _check_group(value: object) -> str:
     return "" if value == "" else check_line(value, field="group", longest=MAX_GROUP_LENGTH)
 
 
-def _label(value: object) -> str:
+def _check_label(value: object) -> str:
     label = "" if value == "" else check_line(value, field="label", longest=MAX_GROUP_LENGTH)
     if not label.isascii():
         raise InvalidInputError("label", "label must be ASCII, since it goes in a header")
     return label
 
 
-def _schema(value: object) -> object:
-    if _json("schema", value) is None:
+def _check_schema(value: object) -> object:
+    if _check_json("schema", value) is None:
         return None
     value = repair(value)
     compile_schema(value)
     # Unknown keywords are legal, so a payload pasted by mistake would pass and check nothing.
     if isinstance(value, dict) and _VALIDATION_KEYWORDS.isdisjoint(value):
         for key in value:
-            if not key.startswith(_NOTES):
+            if not key.startswith(_ANNOTATION_KEY_PREFIXES):
                 raise InvalidInputError(
                     "schema",
                     f"schema does not look like a JSON Schema: it has {key[:60]!r}, but no keyword"
@@ -188,49 +198,51 @@ def _schema(value: object) -> object:
     return value
 
 
-def _json(field: str, document: object) -> object:
+def _check_json(field: str, document: object) -> object:
     def visit(value: object, path: tuple[str, ...]) -> None:
         problem = None
-        if len(path) > MAX_DEPTH:
-            problem = f"is nested more than {MAX_DEPTH} levels deep"
+        if len(path) > MAX_JSON_DEPTH:
+            problem = f"is nested more than {MAX_JSON_DEPTH} levels deep"
         elif isinstance(value, float) and not math.isfinite(value):
             problem = "has NaN or an infinite number, which JSON cannot hold,"
         elif isinstance(value, dict | list):
             for key, each in value.items() if isinstance(value, dict) else enumerate(value):
                 visit(each, (*path, str(key)))
         if problem:
-            raise InvalidInputError(field, f"{field} {problem} at {one_line('.'.join(path))[:100]}")
+            raise InvalidInputError(
+                field, f"{field} {problem} at {escape_to_one_line('.'.join(path))[:100]}"
+            )
 
     visit(document, ("$",))
     text = json.dumps(document, ensure_ascii=False, separators=(",", ":"))
-    if _SURROGATE.search(text):
+    if _SURROGATE_PATTERN.search(text):
         raise InvalidInputError(field, f"{field} must not contain an unpaired surrogate")
     if len(text.encode()) > _MAX_JSON_BYTES:
         raise InvalidInputError(field, f"{field} must be at most {_MAX_JSON_BYTES} bytes as JSON")
     return document
 
 
-def _validation(value: object) -> object:
-    if value not in VALIDATIONS:
+def _check_validation_mode(value: object) -> object:
+    if value not in VALIDATION_MODES:
         raise InvalidInputError("validation", "validation must be off, note or refuse")
     return value
 
 
-def _flag(field: str, value: object) -> bool:
+def _check_boolean(field: str, value: object) -> bool:
     if not isinstance(value, bool):
         raise InvalidInputError(field, f"{field} must be true or false")
     return value
 
 
-_CHECKS: Final[Mapping[str, Callable[[object], object]]] = {
-    "name": _name,
-    "description": _description,
-    "group": _group,
-    "label": _label,
-    "example": lambda value: _json("example", value),
-    "schema": _schema,
-    "validation": _validation,
-    "deprecated": lambda value: _flag("deprecated", value),
-    "internal": lambda value: _flag("internal", value),
-    "feature": lambda value: None if value is None else check_feature(value),
+_VALIDATOR_BY_FIELD: Final[Mapping[str, Callable[[object], object]]] = {
+    "name": _check_name,
+    "description": _check_description,
+    "group": _check_group,
+    "label": _check_label,
+    "example": lambda value: _check_json("example", value),
+    "schema": _check_schema,
+    "validation": _check_validation_mode,
+    "deprecated": lambda value: _check_boolean("deprecated", value),
+    "internal": lambda value: _check_boolean("internal", value),
+    "feature": lambda value: None if value is None else check_feature_name(value),
 }

@@ -15,9 +15,9 @@ from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
 _MAX_DEPTH: Final = 8  # below this depth, only required fields are generated
-_MAX_STEPS: Final = 20_000  # limit on schemas visited plus characters generated
-_VARIANTS: Final = 3  # alternatives tried in each anyOf and oneOf
-_FORMATS: Final = {
+_MAX_GENERATION_STEPS: Final = 20_000  # limit on schemas visited plus characters generated
+_VARIANTS_TO_TRY: Final = 3  # alternatives tried in each anyOf and oneOf
+_EXAMPLE_BY_FORMAT: Final = {
     "date-time": "2026-01-02T09:30:00Z", "date": "2026-01-02", "time": "09:30:00Z",
     "duration": "PT1H", "email": "name@example.com", "hostname": "example.com",
     "ipv4": "192.0.2.1", "ipv6": "2001:db8::1", "uri": "https://example.com/",
@@ -30,7 +30,7 @@ def make_example(schema: object) -> object:
     """Return a payload that matches a schema, or None if none was found."""
     if not isinstance(schema, dict):
         return None
-    for variant in range(_VARIANTS):
+    for variant in range(_VARIANTS_TO_TRY):
         for depth in (_MAX_DEPTH, 2, 0):
             # Schemas can contradict themselves, be endless, or use what is not supported here.
             with suppress(
@@ -43,7 +43,7 @@ def make_example(schema: object) -> object:
     return None
 
 
-def resolve(root: object, ref: str) -> dict[str, Any]:
+def resolve_ref(root: object, ref: str) -> dict[str, Any]:
     """Return the part of a schema that a ``$ref`` points to, or an empty one."""
     start, *steps = unquote(ref).split("/")
     node = root if start == "#" else None
@@ -61,21 +61,21 @@ class _ExampleGenerator:
 
     def _count_steps(self, steps: int = 1) -> int:
         self._steps += steps
-        if self._steps > _MAX_STEPS:
+        if self._steps > _MAX_GENERATION_STEPS:
             raise ValueError("too large")
         return steps
 
-    def _flatten(self, schema: object) -> dict[str, Any]:
+    def _flatten_schema(self, schema: object) -> dict[str, Any]:
         """Merge a schema with those that it includes, and with one of its alternatives."""
         self._count_steps()
         merged = dict(schema) if isinstance(schema, dict) else {}
         parts = list(merged.pop("allOf", ()))
         if "$ref" in merged:
-            parts.append(resolve(self._root, merged.pop("$ref")))
+            parts.append(resolve_ref(self._root, merged.pop("$ref")))
         for keyword in ("anyOf", "oneOf"):
             options = sorted(merged.pop(keyword, ()), key=lambda one: one == {"type": "null"})
             parts += options[: self._variant + 1][-1:]
-        for part in map(self._flatten, parts):
+        for part in map(self._flatten_schema, parts):
             own = merged.get("properties", {})
             more = part.get("properties", {})
             both = {name: {"allOf": [own[name], more[name]]} for name in own if name in more}
@@ -84,16 +84,18 @@ class _ExampleGenerator:
         return merged
 
     def make(self, given: object, depth: int, name: str = "text") -> object:
-        schema = self._flatten(given)
+        schema = self._flatten_schema(given)
         own = [schema[keyword] for keyword in ("example", "default") if keyword in schema]
         listed = schema["examples"] if isinstance(schema.get("examples"), list) else []
         # The last try, at depth 0, ignores the schema's examples, which may be invalid.
         offered = [*listed, *own] if depth > 0 else []
         if values := [schema["const"]] if "const" in schema else offered or schema.get("enum"):
             return values[0]
-        return self._of_kind(_kind(schema), schema, depth, name)
+        return self._make_value_of_type(_json_type_of(schema), schema, depth, name)
 
-    def _of_kind(self, kind: str, schema: dict[str, Any], depth: int, name: str) -> object:
+    def _make_value_of_type(
+        self, kind: str, schema: dict[str, Any], depth: int, name: str
+    ) -> object:
         if kind == "object":
             fields = schema.get("properties", {})
             required = schema.get("required", ())
@@ -110,20 +112,20 @@ class _ExampleGenerator:
             rest = [items] * self._count_steps(max(0, int(count) - len(first)))
             return [self.make(each, depth - 1, name) for each in (*first, *rest)]
         if kind in {"integer", "number"}:
-            return _number(schema, is_whole=kind == "integer")
-        return self._text(schema, name) if kind == "string" else {"boolean": True}.get(kind)
+            return _make_number(schema, is_whole=kind == "integer")
+        return self._make_string(schema, name) if kind == "string" else {"boolean": True}.get(kind)
 
-    def _text(self, schema: dict[str, Any], name: str) -> str:
+    def _make_string(self, schema: dict[str, Any], name: str) -> str:
         shortest = self._count_steps(schema.get("minLength", 0))
         if "pattern" in schema:
             parsed = import_module("re._parser").parse(schema["pattern"])
-            texts = (self._matching(parsed, repeats) for repeats in (4, shortest, 0))
+            texts = (self._make_regex_match(parsed, repeats) for repeats in (4, shortest, 0))
             longest = schema.get("maxLength", math.inf)
             return next((text for text in texts if shortest <= len(text) <= longest), "")
-        text = _FORMATS.get(schema.get("format", ""), name)
+        text = _EXAMPLE_BY_FORMAT.get(schema.get("format", ""), name)
         return text.ljust(shortest, "x")[: schema.get("maxLength")]
 
-    def _matching(self, parsed: Iterable[tuple[object, Any]], repeats: int) -> str:
+    def _make_regex_match(self, parsed: Iterable[tuple[object, Any]], repeats: int) -> str:
         """Return text that matches a parsed regex, using ``repeats`` for open repetitions."""
         text = ""
         for operator, value in parsed:
@@ -134,13 +136,13 @@ class _ExampleGenerator:
                 case "ANY" | "NOT_LITERAL":
                     text += "x"
                 case "IN":
-                    text += _member(value)
+                    text += _pick_char_from_class(value)
                 case "BRANCH":
-                    text += self._matching(value[1][0], repeats)
+                    text += self._make_regex_match(value[1][0], repeats)
                 case "SUBPATTERN":
-                    text += self._matching(value[3], repeats)
+                    text += self._make_regex_match(value[3], repeats)
                 case "MAX_REPEAT" | "MIN_REPEAT":
-                    once = self._matching(value[2], repeats)
+                    once = self._make_regex_match(value[2], repeats)
                     count = max(value[0], min(repeats if len(once) == 1 else 0, value[1]))
                     self._count_steps(count * len(once))
                     text += once * count
@@ -149,14 +151,14 @@ class _ExampleGenerator:
         return text
 
 
-def _kind(schema: dict[str, Any]) -> str:
+def _json_type_of(schema: dict[str, Any]) -> str:
     kinds = schema.get("type") or ("array" if "items" in schema else None)
     if kinds is None:
         return "object" if schema.get("properties") or schema.get("required") else "string"
     return str(min(kinds, key=lambda one: one == "null") if isinstance(kinds, list) else kinds)
 
 
-def _number(schema: dict[str, Any], *, is_whole: bool) -> float:
+def _make_number(schema: dict[str, Any], *, is_whole: bool) -> float:
     above = schema.get("exclusiveMinimum", -math.inf)
     below = schema.get("exclusiveMaximum", math.inf)
     low = max(above, schema.get("minimum", above))
@@ -169,7 +171,7 @@ def _number(schema: dict[str, Any], *, is_whole: bool) -> float:
     return float(low + high) / 2
 
 
-def _member(parts: list[tuple[object, Any]]) -> str:
+def _pick_char_from_class(parts: list[tuple[object, Any]]) -> str:
     operator, value = parts[0]
     if str(operator) == "NEGATE":
         listed = {chr(each) for _, each in parts if type(each) is int}

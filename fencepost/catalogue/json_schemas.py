@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import InvalidJsonError, parse_json
-from fencepost.text import one_line
+from fencepost.text import escape_to_one_line
 
 if TYPE_CHECKING:
     from jsonschema_rs import ValidationError, Validator
@@ -37,15 +37,15 @@ def compile_schema(schema: object) -> Validator:
         if error.kind.name == "anyOf":  # the meta-schema's own message would confuse users
             reason = f"{json.dumps(error.instance, default=str)} is not allowed here"
         if error.instance_path:
-            reason = f"{_path(error.instance_path)}: {reason}"
+            reason = f"{_format_json_path(error.instance_path)}: {reason}"
     except (ValueError, jsonschema_rs.ReferencingError) as error:
         reason = str(error)
-    reason = _short(reason, 2 * _MAX_PATH_LENGTH)
+    reason = _truncate_as_ascii(reason, 2 * _MAX_PATH_LENGTH)
     raise InvalidInputError("schema", f"schema is not a valid JSON Schema: {reason}")
 
 
 @lru_cache(maxsize=4096)
-def compile_text(schema: str) -> Validator:
+def compile_stored_schema(schema: str) -> Validator:
     """Like ``compile_schema``, for a stored schema. Each is compiled once."""
     return compile_schema(json.loads(schema))
 
@@ -70,17 +70,18 @@ def find_mismatch(
         if not isinstance(error, ValidationError):
             return "$: the payload has a value that cannot be checked, such as a lone surrogate"
         rule = error.schema_path[-1] if error.schema_path else "false"
-        path = _path(error.instance_path)
+        path = _format_json_path(error.instance_path)
         reason = error.message
         if not may_quote_keys:
-            path = _path(_masked_steps(error, document))
+            path = _format_json_path(_masked_error_path(error, document))
             if error.kind.name in _RULES_THAT_QUOTE_KEYS:
                 reason = "a property is not allowed"
-        return f"{_short(path)}: {_short(reason)} (rule: {_short(str(rule))})"
+        where, why, which = map(_truncate_as_ascii, (path, reason, str(rule)))
+        return f"{where}: {why} (rule: {which})"
     return None
 
 
-def _masked_steps(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON
+def _masked_error_path(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON
     for step in error.instance_path:  # the validator reports a numeric key as an int, like an index
         if isinstance(value, list):
             yield step
@@ -90,10 +91,10 @@ def _masked_steps(error: ValidationError, value: Any) -> Iterator[str | int]:  #
             value = value.get(str(step)) if isinstance(value, dict) else None
 
 
-def _path(steps: Iterable[str | int]) -> str:
+def _format_json_path(steps: Iterable[str | int]) -> str:
     return "$" + "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
 
 
-def _short(text: str, longest: int = _MAX_PATH_LENGTH) -> str:
-    text = one_line(text).encode("ascii", "backslashreplace").decode()
+def _truncate_as_ascii(text: str, longest: int = _MAX_PATH_LENGTH) -> str:
+    text = escape_to_one_line(text).encode("ascii", "backslashreplace").decode()
     return text if len(text) <= longest else f"{text[: longest - 3]}..."

@@ -14,25 +14,27 @@ from typing import Any, Final
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.errors import InvalidInputError
 
-HOLD_SCHEMAS: Final = frozenset({
+SUBSCHEMA_KEYWORDS: Final = frozenset({
     "allOf", "anyOf", "oneOf", "not", "if", "then", "else", "items", "prefixItems", "contains",
     "additionalItems", "unevaluatedItems", "additionalProperties", "unevaluatedProperties",
     "propertyNames", "contentSchema",
 })  # fmt: skip
-NAME_SCHEMAS: Final = frozenset(
+SCHEMA_MAP_KEYWORDS: Final = frozenset(
     {"properties", "patternProperties", "dependentSchemas", "dependencies", "$defs", "definitions"}
 )
 
-_DRAFT_2020: Final = "https://json-schema.org/draft/2020-12/schema"
-_OPENAPI_DIALECT: Final = re.compile(r"https?://spec\.openapis\.org/oas/3\.\d+/dialect/.*")
-_ESCAPE: Final = r"\\(?:[pPu]\{[^}]*\}|.)"
-_CLASS: Final = rf"\[(?:{_ESCAPE}|[^\]\\])*\]"
-_TOKEN: Final = re.compile(rf"{_CLASS}|{_ESCAPE}|\{{[\d,]+\}}|.", re.DOTALL)
-_SET: Final = re.compile(r"\\[dDsSwWpP].*")
-_COUNTED_REPETITION: Final = re.compile(
-    rf"\^({_CLASS}|{_ESCAPE}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$"
+_DRAFT_2020_URI: Final = "https://json-schema.org/draft/2020-12/schema"
+_OPENAPI_DIALECT_PATTERN: Final = re.compile(r"https?://spec\.openapis\.org/oas/3\.\d+/dialect/.*")
+_ESCAPE_PATTERN: Final = r"\\(?:[pPu]\{[^}]*\}|.)"
+_CHAR_CLASS_PATTERN: Final = rf"\[(?:{_ESCAPE_PATTERN}|[^\]\\])*\]"
+_REGEX_TOKEN_PATTERN: Final = re.compile(
+    rf"{_CHAR_CLASS_PATTERN}|{_ESCAPE_PATTERN}|\{{[\d,]+\}}|.", re.DOTALL
 )
-_SPELLINGS: Final = {
+_CLASS_SHORTHAND_PATTERN: Final = re.compile(r"\\[dDsSwWpP].*")
+_COUNTED_REPETITION: Final = re.compile(
+    rf"\^({_CHAR_CLASS_PATTERN}|{_ESCAPE_PATTERN}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$"
+)
+_REGEX_TOKEN_REWRITES: Final = {
     "{": r"\{", "}": r"\}", "[^]": r"[\s\S]", r"\0": r"\x00", r"\A": "^", r"\Z": "$", r"\z": "$",
 }  # fmt: skip
 
@@ -47,9 +49,9 @@ def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> o
         repaired = deepcopy(schema)
     except RecursionError:
         raise InvalidInputError("schema", "schema is nested too deeply") from None
-    for part in list(_parts(repaired)):
-        if _OPENAPI_DIALECT.fullmatch(str(part.get("$schema"))):
-            part["$schema"] = _DRAFT_2020  # the dialect only adds annotations
+    for part in list(_walk_schemas(repaired)):
+        if _OPENAPI_DIALECT_PATTERN.fullmatch(str(part.get("$schema"))):
+            part["$schema"] = _DRAFT_2020_URI  # the dialect only adds annotations
         if isinstance(named := part.get("patternProperties"), dict):
             part["patternProperties"] = {
                 _escape_literals(key): value for key, value in named.items()
@@ -66,7 +68,7 @@ def repair(schema: object, on_dropped: Callable[[str], None] | None = None) -> o
     return repaired
 
 
-def _parts(schema: object) -> Iterator[dict[str, Any]]:
+def _walk_schemas(schema: object) -> Iterator[dict[str, Any]]:
     """Yield a schema and all the schemas in it."""
     pending = [schema]
     while pending:
@@ -75,9 +77,9 @@ def _parts(schema: object) -> Iterator[dict[str, Any]]:
         elif isinstance(part, dict):
             yield part
             for key, value in part.items():
-                if key in HOLD_SCHEMAS:
+                if key in SUBSCHEMA_KEYWORDS:
                     pending.append(value)
-                elif key in NAME_SCHEMAS and isinstance(value, dict):
+                elif key in SCHEMA_MAP_KEYWORDS and isinstance(value, dict):
                     pending += value.values()
 
 
@@ -86,7 +88,7 @@ def _repair_pattern(schema: dict[str, Any]) -> bool:
     pattern = schema["pattern"] = _escape_literals(schema["pattern"])
     # The validator expands a counted repetition such as [a-z]{1,5000} and hits its size limit, so
     # move the counts to minLength and maxLength.
-    if not _compiles(pattern) and (counted := _COUNTED_REPETITION.fullmatch(pattern)):
+    if not _pattern_compiles(pattern) and (counted := _COUNTED_REPETITION.fullmatch(pattern)):
         one, least, comma, maximum = counted.groups()
         lengths = {"minLength": int(least)}
         if maximum or not comma:
@@ -95,28 +97,33 @@ def _repair_pattern(schema: dict[str, Any]) -> bool:
         for key, length in lengths.items():
             known = schema[key] if isinstance(schema.get(key), int) else length
             schema[key] = (max if key == "minLength" else min)(known, length)
-    return _compiles(schema["pattern"])
+    return _pattern_compiles(schema["pattern"])
 
 
 def _escape_literals(pattern: str) -> str:
     r"""Escape what JavaScript takes literally, such as the hyphen in ``[\w-.]``."""
-    if _compiles(pattern):
+    if _pattern_compiles(pattern):
         return pattern
-    return _TOKEN.sub(lambda token: _SPELLINGS.get(token[0]) or _class(token[0]), pattern)
+    return _REGEX_TOKEN_PATTERN.sub(
+        lambda token: _REGEX_TOKEN_REWRITES.get(token[0]) or _repair_char_class(token[0]), pattern
+    )
 
 
-def _class(token: str) -> str:
+def _repair_char_class(token: str) -> str:
     if not token.startswith("["):
         return token
-    members = re.findall(f"{_ESCAPE}|.", token, re.DOTALL)
+    members = re.findall(f"{_ESCAPE_PATTERN}|.", token, re.DOTALL)
     for n, member in enumerate(members[1:-1], 1):
-        if member == "-" and (_SET.match(members[n - 1]) or _SET.match(members[n + 1])):
+        if member == "-" and (
+            _CLASS_SHORTHAND_PATTERN.match(members[n - 1])
+            or _CLASS_SHORTHAND_PATTERN.match(members[n + 1])
+        ):
             members[n] = r"\-"
     return "".join({r"\b": r"\x08", r"\0": r"\x00"}.get(member, member) for member in members)
 
 
 @lru_cache(maxsize=4096)
-def _compiles(pattern: str) -> bool:
+def _pattern_compiles(pattern: str) -> bool:
     try:
         compile_schema({"pattern": pattern})
     except InvalidInputError:

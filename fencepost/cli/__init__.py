@@ -18,10 +18,10 @@ _SERVER_EXTRA_PACKAGES: Final = frozenset(
 
 def main() -> None:
     """Run the command line, or name the missing package if the server extra is not installed."""
-    memory.collect_rarely()
+    memory.reduce_garbage_collection()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # stderr does this by default
-    logs.install(logging.WARNING)
+    logs.install_stderr_logging(logging.WARNING)
     try:
         from fencepost.cli.root import cli  # noqa: PLC0415 - needs the server extra
 

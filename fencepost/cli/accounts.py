@@ -9,16 +9,22 @@ from operator import attrgetter
 
 import click
 
-from fencepost.access.accounts import ROLES, SCOPES, SHORTEST, TOKEN_ROLES, hash_password
+from fencepost.access.accounts import (
+    MIN_PASSWORD_LENGTH,
+    ROLES,
+    TOKEN_ROLES,
+    TOKEN_SCOPES,
+    hash_password,
+)
 from fencepost.cli.root import Group
-from fencepost.cli.session import connected
+from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
     json_option,
-    print_facts,
     print_json,
+    print_name_value_lines,
+    print_status,
     print_table,
-    print_with_tenants,
-    say,
+    print_table_with_tenants,
     tenant_option,
 )
 from fencepost.deliveries.filters import parse_id
@@ -31,7 +37,7 @@ from fencepost.store.access.accounts import create_token, list_tokens, revoke_to
 from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 from fencepost.store.access.logins import end_sessions, list_sessions
 
-_NAME = click.argument("name")
+_NAME_ARGUMENT = click.argument("name")
 _ROLES_HELP = (
     "A viewer can read, an operator can also publish, replay and discard, and an admin can also"
     " change the configuration."
@@ -58,7 +64,7 @@ def user_command() -> None:
         "pass show fencepost/dana | fencepost user add dana --role admin --password-stdin",
     ),
 )
-@_NAME
+@_NAME_ARGUMENT
 @_ROLE_OPTION
 @_PASSWORD_OPTION
 def add(name: str, role: str, *, password_stdin: bool) -> None:
@@ -67,7 +73,7 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
     Prompts for a password of at least 12 characters.
     """
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
-    with connected() as db, db.acting("user.add", asked={"name": name}) as (conn, actor):
+    with open_session() as db, db.acting("user.add", asked={"name": name}) as (conn, actor):
         user = accounts.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
     click.echo(f"Added {user.name}, {user.role}.")
 
@@ -76,7 +82,7 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
 @json_option
 def user_list(*, as_json: bool) -> None:
     """List all users, including disabled ones."""
-    with connected() as db:
+    with open_session() as db:
         users = accounts.list_users(db.conn)
     if as_json:
         print_json({"data": [user_json(user) for user in users], "next": None, "prev": None})
@@ -91,17 +97,17 @@ def user_list(*, as_json: bool) -> None:
 
 
 @user_command.command("show", examples=("fencepost user show dana",))
-@_NAME
+@_NAME_ARGUMENT
 @json_option
 def show(name: str, *, as_json: bool) -> None:
     """Show a user and their active sessions."""
-    with connected() as db:
+    with open_session() as db:
         user = accounts.find_user(db.conn, name)
         logins = list_sessions(db.conn, user.id)
     if as_json:
         print_json(user_with_sessions_json(user, logins))
         return
-    print_facts(user_json(user))
+    print_name_value_lines(user_json(user))
     print_table(
         ("logged in from", "since", "last used", "user agent"),
         [(login.address, login.created_at, login.last_seen_at, login.agent) for login in logins],
@@ -109,11 +115,11 @@ def show(name: str, *, as_json: bool) -> None:
 
 
 @user_command.command("set-role", examples=("fencepost user set-role dana --role admin",))
-@_NAME
+@_NAME_ARGUMENT
 @_ROLE_OPTION
 def set_role(name: str, role: str) -> None:
     """Change a user's role."""
-    with connected() as db:
+    with open_session() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.set_role", user.id) as (conn, actor):
             changed = accounts.set_role(conn, user.id, role, actor=actor)
@@ -121,12 +127,12 @@ def set_role(name: str, role: str) -> None:
 
 
 @user_command.command("set-password", examples=("fencepost user set-password dana",))
-@_NAME
+@_NAME_ARGUMENT
 @_PASSWORD_OPTION
 def set_password(name: str, *, password_stdin: bool) -> None:
     """Change a user's password."""
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
-    with connected() as db:
+    with open_session() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.set_password", user.id) as (conn, actor):
             accounts.set_password(conn, user.id, password_hash, actor=actor)
@@ -140,10 +146,10 @@ def set_password(name: str, *, password_stdin: bool) -> None:
         "fencepost user link dana --base-url https://webhooks.example.com",
     ),
 )
-@_NAME
+@_NAME_ARGUMENT
 @click.option(
     "--base-url",
-    type=values.base_url,
+    type=values.parse_base_url,
     default="",
     metavar="URL",
     help="The dashboard's URL. With it, the whole link is printed instead of its path.",
@@ -154,20 +160,20 @@ def link(name: str, base_url: str) -> None:
     It is valid for a day, works even after too many failed logins, and allows the user to choose a
     new password.
     """
-    with connected() as db:
+    with open_session() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.make_link", user.id) as (conn, actor):
-            secret = accounts.make_link(conn, user.id, actor=actor)
+            secret = accounts.issue_login_link(conn, user.id, actor=actor)
     click.echo(f"{base_url}/login/{secret}")
     if not base_url:
-        say(f"Append this path to the dashboard's URL, {db.settings.base_url}")
+        print_status(f"Append this path to the dashboard's URL, {db.settings.base_url}")
 
 
 @user_command.command("disable", examples=("fencepost user disable dana",))
-@_NAME
+@_NAME_ARGUMENT
 def disable(name: str) -> None:
     """Disable a user immediately, keeping their audit history."""
-    with connected() as db:
+    with open_session() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.disable", user.id) as (conn, actor):
             accounts.disable_user(conn, user.id, actor=actor)
@@ -175,10 +181,10 @@ def disable(name: str) -> None:
 
 
 @user_command.command("enable", examples=("fencepost user enable dana",))
-@_NAME
+@_NAME_ARGUMENT
 def enable(name: str) -> None:
     """Re-enable a disabled user."""
-    with connected() as db:
+    with open_session() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.enable", user.id) as (conn, actor):
             accounts.enable_user(conn, user.id, actor=actor)
@@ -186,10 +192,10 @@ def enable(name: str) -> None:
 
 
 @user_command.command("logout", examples=("fencepost user logout dana",))
-@_NAME
+@_NAME_ARGUMENT
 def logout(name: str) -> None:
     """End all of a user's sessions."""
-    with connected() as db:
+    with open_session() as db:
         user = accounts.find_user(db.conn, name)
         with db.acting("user.end_sessions", user.id) as (conn, actor):
             ended = end_sessions(conn, user.id, actor=actor)
@@ -202,7 +208,7 @@ def _read_password(*, from_stdin: bool) -> str:
         return sys.stdin.readline(65_536).rstrip("\r\n")
     if not sys.stdin.isatty():
         raise click.UsageError("no terminal to ask for the password: pipe it in, --password-stdin")
-    prompt = f"Password (at least {SHORTEST} characters)"
+    prompt = f"Password (at least {MIN_PASSWORD_LENGTH} characters)"
     return str(click.prompt(prompt, hide_input=True, confirmation_prompt=True, err=True))
 
 
@@ -219,7 +225,7 @@ def token_command() -> None:
         "fencepost token create acme-api --role customer --tenant acme",
     ),
 )
-@_NAME
+@_NAME_ARGUMENT
 @click.option(
     "--role",
     type=click.Choice(TOKEN_ROLES),
@@ -229,7 +235,7 @@ def token_command() -> None:
 @click.option(
     "--scope",
     "scopes",
-    type=click.Choice(SCOPES),
+    type=click.Choice(TOKEN_SCOPES),
     multiple=True,
     help="Restrict the token to this part of the API. Repeatable. Default: all the role allows.",
 )
@@ -250,7 +256,7 @@ def create(
     The token is shown only once. Clients send it as `Authorization: Bearer TOKEN`.
     """
     life = None if days is None else timedelta(days=days)
-    with connected() as db, db.acting("token.create", asked={"name": name}) as (conn, actor):
+    with open_session() as db, db.acting("token.create", asked={"name": name}) as (conn, actor):
         token, text = create_token(
             conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor
         )
@@ -266,7 +272,7 @@ def create(
 @json_option
 def token_list(*, tenant: str | None, as_json: bool) -> None:
     """List all tokens, including revoked and expired ones."""
-    with connected() as db:
+    with open_session() as db:
         tokens = list_tokens(db.conn, tenant=tenant)
     if as_json:
         print_json({"data": [token_json(token) for token in tokens], "next": None, "prev": None})
@@ -278,7 +284,7 @@ def _print_tokens(tokens: list[ApiToken]) -> None:
     fields = attrgetter("name", "role", "scopes", "last_used_at", "expires_at", "revoked_at", "id")
     columns = ("name", "role", "scopes", "last used", "expires", "revoked", "id")
     rows = [fields(token) for token in tokens]
-    print_with_tenants(columns, rows, [token.tenant for token in tokens])
+    print_table_with_tenants(columns, rows, [token.tenant for token in tokens])
 
 
 @token_command.command("revoke", examples=("fencepost token revoke ci",))
@@ -290,12 +296,14 @@ def revoke(which: str, tenant: str | None) -> None:
     If an unbound token has the name, or several tenants use it, a tenant's needs --tenant.
     Tokens that a revoked one has made stay valid, and are listed.
     """
-    with connected() as db, db.acting("token.revoke", which) as (conn, actor):
+    with open_session() as db, db.acting("token.revoke", which) as (conn, actor):
         tokens = _choose_tokens(list_tokens(db.conn, tenant=tenant), which)
         for token in tokens:
             revoke_token(conn, token.id, actor=actor)
         children = {
-            one.id: one for each in tokens for one in accounts.list_children(db.conn, each.id)
+            one.id: one
+            for each in tokens
+            for one in accounts.list_descendant_tokens(db.conn, each.id)
         }
     click.echo(f"Revoked {len(tokens)} token{'' if len(tokens) == 1 else 's'} of {tokens[0].name}.")
     if children:

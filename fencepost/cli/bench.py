@@ -7,32 +7,38 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from fencepost.bench.database import own_database
-from fencepost.bench.measure import measure
-from fencepost.bench.receivers import receivers
+from fencepost.bench.database import temporary_database
+from fencepost.bench.measure import run_benchmark
+from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
-    AGED_EVENTS,
+    AGED_DATABASE_EVENT_COUNT,
     API_PARTS,
     CUSTOMER_PARTS,
     DEFAULT_PARTS,
     PARTS,
-    Called,
-    Drained,
-    Figures,
-    Overload,
+    BenchmarkResults,
+    DrainResults,
+    LatencyPercentiles,
+    OverloadResults,
     Plan,
-    Producers,
-    Relayed,
-    Waits,
-    machine,
-    versions,
+    PublishCallResults,
+    PublishMethodResults,
+    RelayResults,
+    describe_machine,
+    software_versions,
 )
 from fencepost.cli.root import Command
-from fencepost.cli.terminal import json_option, print_facts, print_json, progress, say
+from fencepost.cli.terminal import (
+    json_option,
+    print_json,
+    print_name_value_lines,
+    print_status,
+    show_progress,
+)
 
-_MAX_UNHEALTHY: Final = 0.9
-_SHARE: Final = click.FloatRange(0, _MAX_UNHEALTHY)
-_DELIVERIES: Final = {
+_MAX_UNHEALTHY_FRACTION: Final = 0.9
+_FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_UNHEALTHY_FRACTION)
+_DEFAULT_DELIVERY_COUNTS: Final = {
     "native": 80_000,
     "requests": 20_000,
     "curl": 80_000,
@@ -114,8 +120,12 @@ _DELIVERIES: Final = {
 @click.option(
     "--subscriptions", type=click.IntRange(1, 100_000), default=100, help="Healthy subscriptions."
 )
-@click.option("--failing", type=_SHARE, default=0.0, help="Fraction of events that get a 503.")
-@click.option("--hanging", type=_SHARE, default=0.0, help="Fraction of events that time out.")
+@click.option(
+    "--failing", type=_FRACTION_OPTION_TYPE, default=0.0, help="Fraction of events that get a 503."
+)
+@click.option(
+    "--hanging", type=_FRACTION_OPTION_TYPE, default=0.0, help="Fraction of events that time out."
+)
 @click.option("--backlog", type=click.IntRange(0), default=0, help="Extra deliveries to queue.")
 @click.option("--sleeping", is_flag=True, help="Make the --backlog due tomorrow instead of now.")
 @click.option(
@@ -155,29 +165,33 @@ def bench_command(
 
     Exits with 1 if the run violates an invariant.
     """
-    count = deliveries or _DELIVERIES[options["transport"]]
+    count = deliveries or _DEFAULT_DELIVERY_COUNTS[options["transport"]]
     if click.get_current_context().get_parameter_source("payload") is not ParameterSource.DEFAULT:
         options["tenant_payload"] = options["payload"]
-    plan = Plan(is_sleeping=sleeping, deliveries=count, aged=AGED_EVENTS * aged, **options)
-    _check(plan)
-    with own_database(plan, say=say) as db, receivers(plan, db.folder) as to:
-        say(f"The receiver ({to.kind}) answers {to.alone_per_second:,.0f} requests/s when alone.")
-        figures = measure(db, plan, to, progress)
+    plan = Plan(
+        is_sleeping=sleeping, deliveries=count, aged=AGED_DATABASE_EVENT_COUNT * aged, **options
+    )
+    _check_option_conflicts(plan)
+    with temporary_database(plan, say=print_status) as db, running_receivers(plan, db.folder) as to:
+        print_status(
+            f"The receiver ({to.kind}) answers {to.alone_per_second:,.0f} requests/s when alone."
+        )
+        figures = run_benchmark(db, plan, to, show_progress)
     if figures.is_limited_by_receiver:
-        say("The receiver is the bottleneck, so these results understate the throughput.")
+        print_status("The receiver is the bottleneck, so these results understate the throughput.")
     if as_json:
         print_json(figures.to_json())
     else:
         _print(figures)
     if figures.broken:
         for rule, rows in figures.broken.items():
-            say(f"{rule}: {len(rows)} rows, such as {rows[0]}")
+            print_status(f"{rule}: {len(rows)} rows, such as {rows[0]}")
         raise click.ClickException("the run violated an invariant; its results are invalid")
 
 
-def _check(plan: Plan) -> None:
+def _check_option_conflicts(plan: Plan) -> None:
     parts = set(plan.parts)
-    if plan.failing + plan.hanging > _MAX_UNHEALTHY:
+    if plan.failing + plan.hanging > _MAX_UNHEALTHY_FRACTION:
         raise click.UsageError("--failing and --hanging: they add up to more than 0.9")
     if parts.intersection(DEFAULT_PARTS) == {"steady"} and plan.rate is None:
         raise click.UsageError("--part steady: needs --rate without `drain` or `published`")
@@ -201,26 +215,26 @@ def _check_options_of_parts(plan: Plan) -> None:
         raise click.UsageError(f"--tenants: needs one of the parts {', '.join(CUSTOMER_PARTS)}")
 
 
-def _print(figures: Figures) -> None:
-    host = machine()
-    packages = versions()
+def _print(figures: BenchmarkResults) -> None:
+    host = describe_machine()
+    packages = software_versions()
     mark = " (the receiver is the limit)" if figures.is_limited_by_receiver else ""
     facts: dict[str, str | None] = {}
     for part, found in figures.parts.items():
-        facts |= _facts_of(part, found, mark)
+        facts |= _format_part_results(part, found, mark)
     if figures.producers:
-        facts |= _facts_of_producers(figures.producers)
+        facts |= _format_producer_results(figures.producers)
     if figures.relayed:
-        facts |= _facts_of_relay(figures.relayed)
+        facts |= _format_relay_results(figures.relayed)
     if figures.overload:
-        facts |= _facts_of_overload(figures.overload)
+        facts |= _format_overload_results(figures.overload)
     published = figures.published_to_delivered_per_second
-    facts["published and delivered"] = _number(published, f"events/s{mark}")
+    facts["published and delivered"] = _format_with_unit(published, f"events/s{mark}")
     if steady := figures.steady:
-        facts[f"queue wait at {steady.rate:,.0f}/s"] = _waits(steady.queue_wait_ms)
-        facts["ingest before that"] = _waits(steady.ingest_ms)
-    facts["memory of a worker"] = _number(figures.worker_rss_mb, "MB at most")
-    print_facts(
+        facts[f"queue wait at {steady.rate:,.0f}/s"] = _format_percentiles(steady.queue_wait_ms)
+        facts["ingest before that"] = _format_percentiles(steady.ingest_ms)
+    facts["memory of a worker"] = _format_with_unit(figures.worker_rss_mb, "MB at most")
+    print_name_value_lines(
         {
             **{name: text for name, text in facts.items() if text},
             "receiver alone": f"{figures.receiver_per_second:,.0f} requests/s ({figures.receiver})",
@@ -236,18 +250,22 @@ def _print(figures: Figures) -> None:
         click.echo("\n".join(("\nTimeline of a random delivery:", *figures.timeline)))
 
 
-def _facts_of(part: str, found: Drained | Called, mark: str) -> dict[str, str | None]:
-    unit = "events" if isinstance(found, Called) else "deliveries"
+def _format_part_results(
+    part: str, found: DrainResults | PublishCallResults, mark: str
+) -> dict[str, str | None]:
+    unit = "events" if isinstance(found, PublishCallResults) else "deliveries"
     is_paced = part.endswith("latency") or part == "long-tail"
     pace = "at a fixed rate" if is_paced else "at full speed"
-    facts = {part: _number(found.per_second, f"{unit}/s {pace}{mark}")}
+    facts = {part: _format_with_unit(found.per_second, f"{unit}/s {pace}{mark}")}
     if cpu := found.cpu_seconds_per_1000:
         shares = ", ".join(f"{name} {seconds:.3f}" for name, seconds in cpu.items())
         facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 {unit} ({shares})"
-    if isinstance(found, Called):
-        facts[f"{part}, publishing to arrival"] = _waits(found.latency_ms)
-        facts[f"{part}, new connections"] = _number(found.connections_per_1000, "per 1,000 events")
-        facts[f"{part}, memory of a worker"] = _number(found.worker_mb, "MB at most")
+    if isinstance(found, PublishCallResults):
+        facts[f"{part}, publishing to arrival"] = _format_percentiles(found.latency_ms)
+        facts[f"{part}, new connections"] = _format_with_unit(
+            found.connections_per_1000, "per 1,000 events"
+        )
+        facts[f"{part}, memory of a worker"] = _format_with_unit(found.worker_mb, "MB at most")
         if found.wal_kb:
             facts[f"{part}, WAL"] = f"{found.wal_kb:.1f} kB per event"
         if found.rss_mb and found.pss_mb:
@@ -257,7 +275,7 @@ def _facts_of(part: str, found: Drained | Called, mark: str) -> dict[str, str | 
     return facts
 
 
-def _facts_of_producers(producers: Producers) -> dict[str, str]:
+def _format_producer_results(producers: PublishMethodResults) -> dict[str, str]:
     plain = producers.per_second["outbox"]
     facts = {"no worker, a plain outbox table": f"{plain:,.0f} commits/s"}
     for way, added_ms in producers.added_ms.items():
@@ -269,21 +287,21 @@ def _facts_of_producers(producers: Producers) -> dict[str, str]:
     return facts
 
 
-def _facts_of_relay(relayed: Relayed) -> dict[str, str]:
+def _format_relay_results(relayed: RelayResults) -> dict[str, str]:
     backlog = relayed.backlog
     rates = ", ".join(f"{rate:,.0f}" for rate in backlog.per_second)
-    memory = ", ".join(_number(megabytes, "MB") or "-" for megabytes in backlog.worker_mb)
+    memory = ", ".join(_format_with_unit(megabytes, "MB") or "-" for megabytes in backlog.worker_mb)
     facts = {
         "the source's WAL": f"{relayed.wal_kb:.2f} kB for an event of 500 bytes",
         "after silence": f"{relayed.after_silence_ms:,.0f} ms at most, from commit to request",
         "idle": f"{relayed.idle_writes} writes; connections: {', '.join(relayed.idle_sessions)}",
         f"backlog of {backlog.rows:,}": f"{rates} rows/s in its quarters; worker {memory}",
-        **_facts_of_producers(relayed.producers),
+        **_format_producer_results(relayed.producers),
     }
     return {f"relay, {name}": text for name, text in facts.items()}
 
 
-def _facts_of_overload(overload: Overload) -> dict[str, str]:
+def _format_overload_results(overload: OverloadResults) -> dict[str, str]:
     best = overload.best_sustained
     facts = {"overload, best sustained": f"{best:,.0f} deliveries/s"}
     rates = {"offered twice that": overload.offered_twice, "from a backlog": overload.from_backlog}
@@ -292,11 +310,11 @@ def _facts_of_overload(overload: Overload) -> dict[str, str]:
     return facts
 
 
-def _number(value: float | None, unit: str) -> str | None:
+def _format_with_unit(value: float | None, unit: str) -> str | None:
     return None if value is None else f"{value:,.0f} {unit}"
 
 
-def _waits(waits: Waits | None) -> str | None:
+def _format_percentiles(waits: LatencyPercentiles | None) -> str | None:
     if waits is None:
         return None
     return f"p50 {waits.p50:,.1f} ms, p95 {waits.p95:,.1f} ms, p99 {waits.p99:,.1f} ms"

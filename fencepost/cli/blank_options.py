@@ -9,7 +9,7 @@ from click.core import ParameterSource
 
 from fencepost.subscriptions.options import OPTIONS, Text
 
-MAY_BE_BLANK: Final = frozenset(
+OPTIONS_ALLOWING_BLANK: Final = frozenset(
     {"data", "description", "group", "reason", "oauth2_scope", "oauth2_audience"}
     | {
         name
@@ -25,7 +25,7 @@ def refuse_blank_options(ctx: click.Context) -> None:
     for option in ctx.command.params:
         name = option.name or ""
         is_given = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        if not is_given or not isinstance(option, click.Option) or name in MAY_BE_BLANK:
+        if not is_given or not isinstance(option, click.Option) or name in OPTIONS_ALLOWING_BLANK:
             continue
         given = ctx.params.get(name)
         values = given if isinstance(given, tuple) else (given,)

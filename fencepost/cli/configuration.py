@@ -11,18 +11,23 @@ from typing import Final
 import click
 
 from fencepost.cli.root import Command
-from fencepost.cli.session import UndoError, connected, reading, require_own_name
-from fencepost.cli.subscription_fields import warn_about
-from fencepost.cli.terminal import json_option, print_json, say, tenant_option
+from fencepost.cli.session import (
+    RollbackError,
+    open_session,
+    open_snapshot_session,
+    require_header_prefix,
+)
+from fencepost.cli.subscription_fields import warn_of_types_and_filters
+from fencepost.cli.terminal import json_option, print_json, print_status, tenant_option
 from fencepost.encryption.transfer import Recipient, unseal
-from fencepost.operations.configuration.applying import Plan, check_expressions_ahead
-from fencepost.operations.configuration.exporting import dump, read_sections
-from fencepost.operations.configuration.reading import MAX_BYTES, File
+from fencepost.operations.configuration.applying import Plan, precheck_expressions
+from fencepost.operations.configuration.exporting import dump_yaml, read_sections
+from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, ConfigFile
 from fencepost.subscriptions.spec import read_tenant
-from fencepost.text import one_line
+from fencepost.text import escape_to_one_line
 
-DIFFERS: Final = 3
-_SIGNS: Final = {"add": "+", "update": "~", "remove": "-"}
+EXIT_CODE_DIFFERS: Final = 3
+_DIFF_SIGN_BY_ACTION: Final = {"add": "+", "update": "~", "remove": "-"}
 
 
 @click.command(
@@ -46,7 +51,9 @@ _SIGNS: Final = {"add": "+", "update": "~", "remove": "-"}
 @click.option("--dry-run", is_flag=True, help="Show what would change, and save nothing.")
 @click.option("--prune", is_flag=True, help="Also remove what the file's sections do not list.")
 @tenant_option("With --prune: remove only this tenant's subscriptions.")
-@click.option("--exit-code", is_flag=True, help=f"Exit with {DIFFERS} if anything differs.")
+@click.option(
+    "--exit-code", is_flag=True, help=f"Exit with {EXIT_CODE_DIFFERS} if anything differs."
+)
 @json_option
 def apply_command(
     paths: tuple[str, ...],
@@ -75,45 +82,49 @@ def apply_command(
     if read_tenant(tenant) is not None and not prune:
         raise click.UsageError("--tenant only limits --prune; add that, or leave it out")
     with click.open_file(path, "rb") as stream:
-        data = stream.read(MAX_BYTES + 1)
-    with connected(require=("endpoint_keys",)) as db:
-        require_own_name(db)
+        data = stream.read(MAX_CONFIG_FILE_BYTES + 1)
+    with open_session(require=("endpoint_keys",)) as db:
+        require_header_prefix(db)
         name = "stdin" if path == "-" else path
-        file = File(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
-        check_expressions_ahead(file)
+        file = ConfigFile(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
+        precheck_expressions(file)
         # A dry run makes the changes and rolls them back, so it hits the same errors as a real run.
-        with suppress(UndoError), db.acting("configuration.apply"):
+        with suppress(RollbackError), db.acting("configuration.apply"):
             plan = Plan(db, file, prune=prune, tenant=tenant)
             plan.run()
-            warn_about(db, plan.new_terms)
+            warn_of_types_and_filters(db, plan.new_terms)
             if dry_run:
-                raise UndoError
-    (_print_json if as_json else _print)(plan, dry_run=dry_run)
+                raise RollbackError
+    (_print_plan_json if as_json else _print_plan)(plan, dry_run=dry_run)
     for added, twin in plan.twins:
-        say(
-            one_line(
+        print_status(
+            escape_to_one_line(
                 f"Warning: {added!r} has the URL of {twin.name!r} ({twin.id}), so events may arrive"
                 " twice. If that one was renamed, use its name in the file."
             )
         )
     if plan.generated and not dry_run:
-        say("Get each generated signing secret with: fencepost subscription reveal-secret NAME")
+        print_status(
+            "Get each generated signing secret with: fencepost subscription reveal-secret NAME"
+        )
     if exit_code and plan.changes:
-        raise click.exceptions.Exit(DIFFERS)
+        raise click.exceptions.Exit(EXIT_CODE_DIFFERS)
 
 
-def _print(plan: Plan, *, dry_run: bool) -> None:
+def _print_plan(plan: Plan, *, dry_run: bool) -> None:
     for change in plan.changes:
         whose = "" if change.tenant is None else f" (tenant {change.tenant})"
-        head = f"{_SIGNS[change.action]} {change.kind} {change.name}{whose}"
-        click.echo("\n    ".join(map(one_line, [head, *change.details])))
+        head = f"{_DIFF_SIGN_BY_ACTION[change.action]} {change.kind} {change.name}{whose}"
+        click.echo("\n    ".join(map(escape_to_one_line, [head, *change.details])))
     counts = Counter(change.action for change in plan.changes)
     words = ("to add", "to update", "to remove") if dry_run else ("added", "updated", "removed")
-    done = ", ".join(f"{counts[action]} {word}" for action, word in zip(_SIGNS, words, strict=True))
+    done = ", ".join(
+        f"{counts[action]} {word}" for action, word in zip(_DIFF_SIGN_BY_ACTION, words, strict=True)
+    )
     click.echo(f"{done}, {plan.unchanged} unchanged.{' Nothing was saved.' * dry_run}")
 
 
-def _print_json(plan: Plan, *, dry_run: bool) -> None:
+def _print_plan_json(plan: Plan, *, dry_run: bool) -> None:
     shown = ("action", "kind", "name", "tenant", "details")
     changes = [{name: getattr(change, name) for name in shown} for change in plan.changes]
     print_json({"changes": changes, "unchanged": plan.unchanged, "dry_run": dry_run})
@@ -139,6 +150,6 @@ def export_command(tenant: str | None, seal_for: str | None) -> None:
     Secrets are masked. Applying a masked value keeps the stored one.
     """
     recipient = None if seal_for is None else Recipient.parse(seal_for.strip())
-    with reading(require=("endpoint_keys",) if recipient else ()) as db:
+    with open_snapshot_session(require=("endpoint_keys",) if recipient else ()) as db:
         sections = read_sections(db, tenant, recipient)
-    click.echo(dump(sections), nl=False)
+    click.echo(dump_yaml(sections), nl=False)

@@ -9,8 +9,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.cli.root import Command
 from fencepost.cli.session import require_database
-from fencepost.cli.terminal import say
-from fencepost.local.postgres import Embedded
+from fencepost.cli.terminal import print_status
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 
 
@@ -32,14 +32,14 @@ def database_url_command(*, jdbc: bool) -> None:
     settings = Settings.load(program="command")
     require_database(settings)
     if (url := settings.database_url) is None:
-        with Embedded(settings.home, listens=True) as server:
-            url = server.url_for_drivers()
+        with EmbeddedServer(settings.home, listens=True) as server:
+            url = server.tcp_url()
         if not server.was_running:
-            say("The database is not running; start it with: fencepost up")
-    click.echo(_for_jdbc(url) if jdbc else url)
+            print_status("The database is not running; start it with: fencepost up")
+    click.echo(_to_jdbc_url(url) if jdbc else url)
 
 
-def _for_jdbc(url: str) -> str:
+def _to_jdbc_url(url: str) -> str:
     parts = {name: str(value) for name, value in conninfo_to_dict(url).items()}
     host = parts.get("host", "/")
     if host.startswith("/") or "," in host:

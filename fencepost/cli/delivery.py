@@ -13,34 +13,34 @@ from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.cli.filtering import (
     all_nodes_option,
-    cover,
+    choose_nodes_to_query,
     filter_options,
     page_options,
     print_deliveries,
-    read_scope,
+    read_delivery_filter,
 )
 from fencepost.cli.root import Command, Group
-from fencepost.cli.session import Session, connected
+from fencepost.cli.session import Session, open_session
 from fencepost.cli.terminal import (
-    cell,
+    format_cell,
     json_option,
-    print_facts,
     print_json,
-    print_with_tenants,
-    say,
+    print_name_value_lines,
+    print_status,
+    print_table_with_tenants,
     tenant_option,
 )
-from fencepost.deliveries.explanation import as_text, format_duration
+from fencepost.deliveries.explanation import format_duration, format_trail
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
 from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.shapes.convert import delivery_json, timeline_json, to_shape
 from fencepost.store.history.deliveries import get_delivery, list_of_event
-from fencepost.store.history.timelines import read_detailed
+from fencepost.store.history.timelines import read_detailed_delivery
 
-_REASON = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
-_ID = click.argument("delivery_id", metavar="ID", type=click.UUID)
+_REASON_OPTION = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
+_ID_ARGUMENT = click.argument("delivery_id", metavar="ID", type=click.UUID)
 
 
 @click.command(
@@ -57,16 +57,18 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
 
     Also finds events that have no delivery. A reference must match in full.
     """
-    with connected(require=("keys",)) as db:
-        cover(db, [] if tenant is None else [check_tenant(tenant)], all_nodes=all_nodes)
+    with open_session(require=("keys",)) as db:
+        choose_nodes_to_query(
+            db, [] if tenant is None else [check_tenant(tenant)], all_nodes=all_nodes
+        )
         hits = ops.deliveries.search(db, text, tenant=tenant).hits
-        if not hits and (why := ops.sources.explain_missing(db, text)):
-            say(why)
+        if not hits and (why := ops.sources.explain_missing_event(db, text)):
+            print_status(why)
     if as_json:
         print_json({"data": [to_shape(shapes.Found, hit) for hit in hits]})
         return
     rows = [(hit.kind, hit.id, hit.label, hit.at) for hit in hits]
-    print_with_tenants(("kind", "id", "label", "created"), rows, [hit.tenant for hit in hits])
+    print_table_with_tenants(("kind", "id", "label", "created"), rows, [hit.tenant for hit in hits])
 
 
 @click.group("delivery", cls=Group)
@@ -91,24 +93,24 @@ def delivery_command() -> None:
 @json_option
 def list_(**options: object) -> None:
     """List deliveries, newest first."""
-    with connected() as db:
-        print_deliveries(db, read_scope(db, options), options)
+    with open_session() as db:
+        print_deliveries(db, read_delivery_filter(db, options), options)
 
 
 @delivery_command.command(
     "show", examples=("fencepost delivery show 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f",)
 )
-@_ID
+@_ID_ARGUMENT
 @json_option
 def show(delivery_id: UUID, *, as_json: bool) -> None:
     """Show a delivery's state and timeline.
 
     ID is a delivery id, or the id of an event that has exactly one delivery.
     """
-    with connected() as db:
-        id_ = _find(db, delivery_id)
+    with open_session() as db:
+        id_ = _locate_delivery(db, delivery_id)
         with db.snapshot():
-            story = read_detailed(db.conn, id_)
+            story = read_detailed_delivery(db.conn, id_)
     delivery = story.delivery
     timeline = story.timeline
     subscription = story.about.subscription
@@ -117,13 +119,13 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
             {**delivery_json(delivery), "timeline": timeline_json(timeline, story.explanation)}
         )
         return
-    print_facts(
+    print_name_value_lines(
         {
             "delivery": delivery.id,
             "event": f"{delivery.event_id} ({delivery.event_type})",
             **({"tenant": delivery.tenant} if delivery.tenant else {}),
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
-            "state": _state(delivery),
+            "state": _describe_state(delivery),
             "received": next(
                 (row.created_at for row in timeline.rows if row.state == "RECEIVED"),
                 delivery.created_at,
@@ -134,21 +136,21 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
         }
     )
     for cause in story.explanation.causes:
-        click.echo(f"- {cell(cause)}")
+        click.echo(f"- {format_cell(cause)}")
     click.echo()
-    for line in as_text(timeline.rows, timeline.fenced):
+    for line in format_trail(timeline.rows, timeline.fenced):
         click.echo(line)
     click.echo()
     click.echo(_format_time_breakdown(timeline))
 
 
-def _find(db: Session, id_: UUID) -> UUID:
+def _locate_delivery(db: Session, id_: UUID) -> UUID:
     """Resolve a delivery or event id to a delivery id, and switch the session to its node."""
-    db.use(db.locate(lambda conn: get_delivery(conn, _only_delivery(conn, id_))))
-    return _only_delivery(db.conn, id_)
+    db.use(db.locate(lambda conn: get_delivery(conn, _resolve_to_delivery_id(conn, id_))))
+    return _resolve_to_delivery_id(db.conn, id_)
 
 
-def _only_delivery(conn: Connection[Any], id_: UUID) -> UUID:
+def _resolve_to_delivery_id(conn: Connection[Any], id_: UUID) -> UUID:
     """Resolve an event id to its only delivery. Any other id is returned unchanged."""
     deliveries = list_of_event(conn, id_)
     if len(deliveries) > 1:
@@ -158,7 +160,7 @@ def _only_delivery(conn: Connection[Any], id_: UUID) -> UUID:
     return deliveries[0].id if deliveries else id_
 
 
-def _state(delivery: Delivery) -> str:
+def _describe_state(delivery: Delivery) -> str:
     used = f"{delivery.attempt_count} attempt{'' if delivery.attempt_count == 1 else 's'}"
     why = f", {delivery.dead_reason}" if delivery.dead_reason else ""
     return f"{delivery.current_state} after {used}{why}"
@@ -181,8 +183,8 @@ def _format_time_breakdown(timeline: Timeline) -> str:
     "replay",
     examples=("fencepost delivery replay 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason fixed",),
 )
-@_ID
-@_REASON
+@_ID_ARGUMENT
+@_REASON_OPTION
 @json_option
 def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     """Send a delivery again.
@@ -190,8 +192,8 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     A scheduled retry becomes due now; a finished delivery starts over. The ids stay the same, so a
     receiver that deduplicates on webhook-id still processes the event only once.
     """
-    with connected() as db:
-        delivery = ops.deliveries.replay(db, _find(db, delivery_id), reason=reason)
+    with open_session() as db:
+        delivery = ops.deliveries.replay(db, _locate_delivery(db, delivery_id), reason=reason)
     _print_result(delivery, "is due now; a worker will send it", as_json=as_json)
 
 
@@ -199,16 +201,16 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     "discard",
     examples=("fencepost delivery discard 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason obsolete",),
 )
-@_ID
-@_REASON
+@_ID_ARGUMENT
+@_REASON_OPTION
 @json_option
 def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     """Stop trying to send a delivery.
 
     It is kept in the dead letter queue, and bulk replays skip it.
     """
-    with connected() as db:
-        delivery = ops.deliveries.discard(db, _find(db, delivery_id), reason=reason)
+    with open_session() as db:
+        delivery = ops.deliveries.discard(db, _locate_delivery(db, delivery_id), reason=reason)
     _print_result(delivery, "is discarded; it stays in the DLQ", as_json=as_json)
 
 

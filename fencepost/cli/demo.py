@@ -20,39 +20,39 @@ from psycopg import Connection
 
 from fencepost.cli.root import Command
 from fencepost.cli.run import (
-    Running,
-    base_url,
-    own_port,
-    pasteable,
-    print_access,
-    running,
-    supervise,
+    RunningServices,
+    dashboard_url,
+    metrics_port_environ,
+    pasteable_command,
+    print_login_details,
+    run_services,
+    supervise_services,
 )
-from fencepost.cli.session import actor, open_connection
-from fencepost.cli.terminal import say
+from fencepost.cli.session import audit_actor_name, open_connection
+from fencepost.cli.terminal import print_status
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.demo import customers, setup, shop, takeover
-from fencepost.demo.customers import DOWN, SHOWN, SLOW, Event
+from fencepost.demo.customers import DOWN_ENDPOINT, FEATURED_TENANTS, SLOW_ENDPOINT, Event
 from fencepost.demo.history import Installation, write_history
-from fencepost.demo.receivers import Receivers, receivers
+from fencepost.demo.receivers import Receivers, run_receivers
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.local.ports import Port
+from fencepost.local.ports import PortFile
 from fencepost.local.processes import Program, module_argv
 from fencepost.models import Delivery
 from fencepost.publish import Producer, publish
 from fencepost.settings import Settings
 from fencepost.store.access.accounts import make_portal_link
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.connections import Role, errors_as_ours
+from fencepost.store.connections import Role, translate_database_errors
 from fencepost.store.fleet import read_fleet
 from fencepost.store.history.deliveries import count_by_state, list_deliveries
 from fencepost.store.installation.checks import read_workers
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 
-_TICK: Final = 0.2  # seconds
-_SECOND_WORKER: Final = "second"
-_SETTINGS: Final = {
+_TICK_SECONDS: Final = 0.2  # seconds
+_SECOND_WORKER_NAME: Final = "second"
+_DEFAULT_ENV_VARS: Final = {
     "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",
     "FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
     "FENCEPOST_ALLOW_HTTP": "1",
@@ -79,39 +79,42 @@ def demo_command(seconds: float | None) -> None:
 
     Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
     """
-    say("Starting; the first run takes a few seconds longer.")
+    print_status("Starting; the first run takes a few seconds longer.")
     home = Settings.load(os.environ).home
-    with receivers(home / "demo.json") as targets:
-        port = Port(home / "shop_port").choose(_free_port())
+    with run_receivers(home / "demo.json") as targets:
+        port = PortFile(home / "shop_port").choose(_free_port())
         # The shop shares the dashboard's host, since WebKit stores no cookies in cross-site frames.
-        environ = _environ(targets, f"http://127.0.0.1:{port},http://localhost:{port}")
+        environ = _child_environ(targets, f"http://127.0.0.1:{port},http://localhost:{port}")
         logs = home / "logs"
-        with running(environ, logs=logs, fill=partial(_fill, targets)) as services:
+        with run_services(environ, logs=logs, fill=partial(_seed_database, targets)) as services:
             if services is None:
                 return
-            print_access(services, token_name="demo", opens="/overview?from=-1d")  # noqa: S106 - a name
+            print_login_details(services, token_name="demo", opens="/overview?from=-1d")  # noqa: S106 - a name
             _print_portal_links(services)
             _start_shop(services, environ, port)
             state = "is down; repair" if targets.is_down else "is up; break"
-            click.echo(f"Receiver   {DOWN.tenant}/{DOWN.name} {state} it at {targets.url}")
+            click.echo(
+                f"Receiver   {DOWN_ENDPOINT.tenant}/{DOWN_ENDPOINT.name} {state} it at"
+                f" {targets.url}"
+            )
             click.echo(f"Logs       {logs}")
             click.echo("Ctrl-C stops everything.")
-            with closing(Show(services, targets, environ, seconds=seconds)) as show:
-                supervise(services, every=show.step, pause=_TICK)
+            with closing(LiveDemo(services, targets, environ, seconds=seconds)) as show:
+                supervise_services(services, every=show.step, pause=_TICK_SECONDS)
             services.drain()  # wait for requests in flight
             has_everything = show.sum_up()
-    _print_received(targets)
+    _print_received_counts(targets)
     if seconds is not None and not has_everything:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
 
 
-def _environ(targets: Receivers, shop_origins: str) -> dict[str, str]:
+def _child_environ(targets: Receivers, shop_origins: str) -> dict[str, str]:
     """Return the environment for the child processes."""
     notice = (
         "Demo: the history before its start is generated, and everything since is real."
-        f" [Repair or break {DOWN.tenant}'s server]({targets.url})"
+        f" [Repair or break {DOWN_ENDPOINT.tenant}'s server]({targets.url})"
     )
-    environ = _SETTINGS | {"FENCEPOST_NOTICE": notice} | dict(os.environ)
+    environ = _DEFAULT_ENV_VARS | {"FENCEPOST_NOTICE": notice} | dict(os.environ)
     origins = environ.get("FENCEPOST_PORTAL_ORIGINS")
     environ["FENCEPOST_PORTAL_ORIGINS"] = f"{origins},{shop_origins}" if origins else shop_origins
     if "FENCEPOST_BIND" not in environ and "FENCEPOST_CONFIG" not in environ:
@@ -135,30 +138,32 @@ def _free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def _start_shop(services: Running, environ: dict[str, str], port: int) -> None:
+def _start_shop(services: RunningServices, environ: dict[str, str], port: int) -> None:
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
-        token = shop.make_token(conn, actor=actor())
+        token = shop.make_token(conn, actor=audit_actor_name())
     own = {"FENCEPOST_URL": services.url, "FENCEPOST_TOKEN": token}
     own["SHOP_DATABASE_URL"] = services.settings.database_url or ""
     log = services.logs and services.logs / "shop.log"
-    services.supervisor.add(shop.program(environ | own, port, log))
+    services.supervisor.add(shop.build_shop_program(environ | own, port, log))
     click.echo(f"Embedded   http://127.0.0.1:{port}  (the portal inside examples/portal/shop.py)")
 
 
-def _fill(targets: Receivers, settings: Settings) -> None:
+def _seed_database(targets: Receivers, settings: Settings) -> None:
     """Write the subscriptions, the catalogue and the history."""
     keys = DatabaseKeyStore(settings, "dashboard")
-    who = actor()
+    who = audit_actor_name()
     keyring = settings.endpoint_keyring(keys)
-    specs = setup.read_specs(settings.endpoint_rules, targets.url)
+    specs = setup.build_subscription_specs(settings.endpoint_rules, targets.url)
     with open_connection(settings, "dashboard") as conn, conn.transaction():
-        ids = setup.subscribe(conn, keyring, settings.endpoint_rules, targets.url, specs, actor=who)
-        setup.describe_event_types(conn, actor=who)
+        ids = setup.subscribe_receivers(
+            conn, keyring, settings.endpoint_rules, targets.url, specs, actor=who
+        )
+        setup.seed_event_catalogue(conn, actor=who)
         is_fleet = bool(read_fleet(conn))
-    targets.back_url = f"{base_url(settings)}/incidents/latest?sub={ids[DOWN]}"
+    targets.back_url = f"{dashboard_url(settings)}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
     targets.remember()
     if is_fleet:
-        say("A fleet gets no generated history.")
+        print_status("A fleet gets no generated history.")
         return
     ours = Installation(
         ids, targets.url, settings.keyring(keys), keyring, settings.lease_seconds, targets.is_down
@@ -167,31 +172,31 @@ def _fill(targets: Receivers, settings: Settings) -> None:
         write_history(conn, ours)
 
 
-def _print_portal_links(services: Running) -> None:
+def _print_portal_links(services: RunningServices) -> None:
     with open_connection(services.settings, "dashboard") as conn, conn.transaction():
         links = {
             tenant: make_portal_link(
-                conn, tenant, base_url=services.url, expires_in=86_400, actor=actor()
+                conn, tenant, base_url=services.url, expires_in=86_400, actor=audit_actor_name()
             )
-            for tenant in SHOWN
+            for tenant in FEATURED_TENANTS
         }
     for tenant, link in links.items():
         click.echo(f"Portal     {link.url}  (as {tenant}; once, within a day)")
 
 
-def _print_received(targets: Receivers) -> None:
-    for tenant in SHOWN:
+def _print_received_counts(targets: Receivers) -> None:
+    for tenant in FEATURED_TENANTS:
         counts = targets.count_received(tenant)
         words = f"{counts.pop(tenant, 0)} of its own, {counts.total()} of others"
         click.echo(f"Events that reached {tenant}'s endpoints: {words}.")
 
 
-class Show:
+class LiveDemo:
     """Runs the live demo: publishes events, freezes a worker once, and prints links to results."""
 
     def __init__(
         self,
-        services: Running,
+        services: RunningServices,
         targets: Receivers,
         environ: dict[str, str],
         *,
@@ -203,12 +208,12 @@ class Show:
         self._random = Random(7)  # noqa: S311 - the same events each time
         self._published = 0
         self._connections: dict[Role, Connection[Any]] = {}
-        self._began = read_clock(self._conn())
+        self._began = read_database_time(self._conn())
         self._scenes = [
-            self._traffic(),
+            self._publish_traffic(),
             self._show_first_retry(),
             self._show_takeover(environ),
-            self._publish_on_toggle(targets),
+            self._publish_on_outage_toggle(targets),
         ]
 
     def step(self) -> None:
@@ -218,12 +223,12 @@ class Show:
             return
         for scene in self._scenes:
             try:
-                with errors_as_ours():
+                with translate_database_errors():
                     next(scene, None)
             except DatabaseUnavailableError as error:  # the error has ended that scene's generator
-                say(f"{error} Trying again.")
+                print_status(f"{error} Trying again.")
                 self._disconnect()
-                self._scenes[0] = self._traffic()
+                self._scenes[0] = self._publish_traffic()
 
     def close(self) -> None:
         """End the scenes, which wakes a frozen worker."""
@@ -233,51 +238,58 @@ class Show:
 
     def sum_up(self) -> bool:
         """Print the counts, and return whether this run had a retry and a dead letter."""
-        with errors_as_ours(), closing(self._conn()) as conn:
+        with translate_database_errors(), closing(self._conn()) as conn:
             states = count_by_state(conn).items()
             counts = ", ".join(f"{count} {state}" for state, count in states if count)
             click.echo(f"Published {self._published} events; deliveries: {counts or 'none'}.")
-            return bool(self._newest(State.DELIVERED, 2) and self._newest(State.DLQ, 1))
+            return bool(
+                self._find_recent_delivery(State.DELIVERED, 2)
+                and self._find_recent_delivery(State.DLQ, 1)
+            )
 
-    def _traffic(self) -> Generator[None, None, None]:
+    def _publish_traffic(self) -> Generator[None, None, None]:
         due = time.monotonic()
-        for tenant in itertools.chain(SHOWN[::-1], customers.tenants()):
+        for tenant in itertools.chain(FEATURED_TENANTS[::-1], customers.weighted_tenant_sequence()):
             while time.monotonic() < due:
                 yield
-            due = time.monotonic() + customers.PAUSE.total_seconds() * self._random.uniform(
-                0.4, 1.5
+            due = (
+                time.monotonic()
+                + customers.EVENT_INTERVAL.total_seconds() * self._random.uniform(0.4, 1.5)
             )
             self._publish(tenant)
 
-    def _publish_on_toggle(self, targets: Receivers) -> Generator[None, None, None]:
+    def _publish_on_outage_toggle(self, targets: Receivers) -> Generator[None, None, None]:
         """Publish an event whenever the user repairs or breaks the server, to show the effect."""
         while True:
             was_down = targets.is_down
             while targets.is_down == was_down:
                 yield
-            self._publish(DOWN.tenant)
+            self._publish(DOWN_ENDPOINT.tenant)
 
     def _show_first_retry(self) -> Generator[None, None, None]:
-        while not (delivery := self._newest(State.DELIVERED, 2)) or delivery.tenant == SLOW.tenant:
+        while (
+            not (delivery := self._find_recent_delivery(State.DELIVERED, 2))
+            or delivery.tenant == SLOW_ENDPOINT.tenant
+        ):
             yield
         self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
 
     def _show_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
         supervisor = self._services.supervisor
         logs = self._services.logs
-        argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER)
-        environ = environ | own_port(self._services.settings, 1)
-        log = logs and logs / f"{_SECOND_WORKER}-worker.log"
+        argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER_NAME)
+        environ = environ | metrics_port_environ(self._services.settings, 1)
+        log = logs and logs / f"{_SECOND_WORKER_NAME}-worker.log"
         before = {worker.worker_id for worker in read_workers(self._conn())}
-        supervisor.add(Program(_SECOND_WORKER, argv, environ, log))
+        supervisor.add(Program(_SECOND_WORKER_NAME, argv, environ, log))
         while not (new := {worker.worker_id for worker in read_workers(self._conn())} - before):
             yield
         delivery = None
         while delivery is None:
-            delivery = yield from takeover.play(
+            delivery = yield from takeover.run_takeover_scenario(
                 self._conn,
-                publish=partial(self._publish, SLOW.tenant),
-                pid_of=lambda id_: supervisor.pid(_SECOND_WORKER if id_ in new else "worker"),
+                publish=partial(self._publish, SLOW_ENDPOINT.tenant),
+                pid_of=lambda id_: supervisor.pid(_SECOND_WORKER_NAME if id_ in new else "worker"),
                 tell=lambda text: click.echo(f"\n{text}"),
             )
         self._print_delivery_link(
@@ -295,7 +307,7 @@ class Show:
         self._published += 1
         return event_id
 
-    def _newest(self, state: State, attempts: int) -> Delivery | None:
+    def _find_recent_delivery(self, state: State, attempts: int) -> Delivery | None:
         """Find a delivery that has reached a state since the demo began."""
         scope = DeliveryFilter(state=(state,), min_attempts=attempts)
         rows = list_deliveries(self._conn(), scope, limit=1).rows
@@ -304,7 +316,7 @@ class Show:
     def _print_delivery_link(self, what: str, delivery: Delivery) -> None:
         click.echo(
             f"\n{what}\n  {self._services.url}/deliveries/{delivery.id}\n"
-            f"  {pasteable(f'delivery show {delivery.id}', os.environ)}"
+            f"  {pasteable_command(f'delivery show {delivery.id}', os.environ)}"
         )
 
     def _conn(self, role: Role = "dashboard") -> Connection[Any]:

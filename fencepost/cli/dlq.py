@@ -12,22 +12,27 @@ from typing import Any, Final, TypeVar
 import click
 
 from fencepost import operations as ops
-from fencepost.cli.filtering import dlq_options, page_options, print_deliveries, read_scope
-from fencepost.cli.replay import paused_itself
+from fencepost.cli.filtering import (
+    dlq_options,
+    page_options,
+    print_deliveries,
+    read_delivery_filter,
+)
+from fencepost.cli.replay import explain_auto_pause
 from fencepost.cli.root import Command, Group
-from fencepost.cli.session import Session, UndoError, connected
+from fencepost.cli.session import RollbackError, Session, open_session
 from fencepost.cli.terminal import (
     Show,
-    combine,
+    combine_options,
     confirm,
     json_option,
     print_json,
-    progress,
-    say,
+    print_status,
+    show_progress,
     tenant_option,
     yes_option,
 )
-from fencepost.deliveries.explanation import in_words
+from fencepost.deliveries.explanation import summarize_skip_reasons
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, NodeAwayError
@@ -40,10 +45,10 @@ B = TypeVar("B", bound=BulkAction)
 _DEFAULT_REASON: Final = "from the command line"
 _EPOCH: Final = "1970-01-01T00:00Z"
 _POLL_SECONDS: Final = 0.25
-_MAX_NAMED: Final = 3
-_COUNTS: Final = ("matched", "eligible", "not_eligible", "discarded")
+_MAX_LISTED_BULK_ACTIONS: Final = 3
+_DRAFT_COUNT_FIELDS: Final = ("matched", "eligible", "not_eligible", "discarded")
 
-_bulk_options = combine(
+_bulk_options = combine_options(
     dlq_options,
     click.option("--reason", metavar="TEXT", help="Reason to record in each timeline."),
     click.option("--dry-run", is_flag=True, help="Count the matches without changing anything."),
@@ -59,21 +64,23 @@ def _confirm_and_start(
 
     On a dry run, or if nothing is eligible, the draft is rolled back and returned.
     """
-    with db.undoable():
+    with db.transaction_on_nodes():
         action = draft()
         if dry_run or not action.eligible:
-            raise UndoError
-    say(describe(action) + " This is a dry run, so nothing is changed." * dry_run)
+            raise RollbackError
+    print_status(describe(action) + " This is a dry run, so nothing is changed." * dry_run)
     if dry_run or not action.eligible:
         return action
     kind = type(action)
     count = action.eligible
-    for other in ops.bulk.list_running(db, kind, _MAX_NAMED):
-        say(f"{_name(other)} is not finished yet; it has {other.remaining} to go.")
+    for other in ops.bulk.list_running_actions(db, kind, _MAX_LISTED_BULK_ACTIONS):
+        print_status(
+            f"{_bulk_action_label(other)} is not finished yet; it has {other.remaining} to go."
+        )
     try:
         confirm(f"{kind.thing} {count}", str(count), yes=yes, hint="preview with --dry-run, then")
     except (click.ClickException, click.Abort):
-        ops.bulk.move(db, kind, action.id, "cancel")
+        ops.bulk.change_action_state(db, kind, action.id, "cancel")
         raise
     begin = partial(bulk.start, kind=kind, id_=action.id, confirm=count)
     return ops.bulk.start(db, kind, action.id, begin, asked={"confirm": count})
@@ -103,13 +110,15 @@ def list_(**options: object) -> None:
     --from and --to refer to the time a delivery entered the DLQ. To include discarded deliveries,
     use `fencepost delivery list --state dlq`.
     """
-    with connected() as db:
-        print_deliveries(db, _dead(db, options), options)
+    with open_session() as db:
+        print_deliveries(db, _dead_letter_filter(db, options), options)
 
 
-def _dead(db: Session, filters: Mapping[str, Any], *, is_strict: bool = False) -> DeliveryFilter:
+def _dead_letter_filter(
+    db: Session, filters: Mapping[str, Any], *, is_strict: bool = False
+) -> DeliveryFilter:
     return replace(
-        read_scope(db, filters, is_strict=is_strict), state=(State.DLQ,), discarded=False
+        read_delivery_filter(db, filters, is_strict=is_strict), state=(State.DLQ,), discarded=False
     )
 
 
@@ -138,15 +147,17 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
     discarded ones are skipped. Workers run the replay, so it continues if you interrupt this
     command.
     """
-    with connected() as db:
-        scope = _dead(db, options, is_strict=True)
+    with open_session() as db:
+        scope = _dead_letter_filter(db, options, is_strict=True)
         failed_since = None
         retrying = replace(scope, state=(State.RETRIED,), since=None, until=None)
         if with_retrying:
-            failed_since = bulk.read_past(db.conn, "from", options["since"] or _EPOCH)
+            failed_since = bulk.parse_past_time(db.conn, "from", options["since"] or _EPOCH)
             scope = replace(scope, since=None)
         elif ops.deliveries.list_page(db, retrying, limit=1).rows:
-            say("Other deliveries still wait for a retry. To send them now, add --with-retrying.")
+            print_status(
+                "Other deliveries still wait for a retry. To send them now, add --with-retrying."
+            )
         draft = partial(
             ops.bulk.draft_replay,
             db,
@@ -156,8 +167,8 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
             rate=options["rate"],
             newest_first=options["newest_first"],
         )
-        action = _confirm_and_start(db, draft, _replay_counts, dry_run=dry_run, yes=yes)
-        _follow(db, action, as_json=as_json)
+        action = _confirm_and_start(db, draft, _describe_replay_draft, dry_run=dry_run, yes=yes)
+        _watch_and_print_replay(db, action, as_json=as_json)
 
 
 @click.command(
@@ -185,52 +196,61 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
     These are the retained events that it would get today but has no delivery for. Shows the count
     and asks you to type it to confirm. Workers run it as a replay.
     """
-    with connected() as db:
+    with open_session() as db:
         draft = partial(
             ops.bulk.draft_backfill,
             db,
             find_subscription(db.conn, options["subscription"], options["tenant"]).id,
-            bulk.read_past(db.conn, "from", options["since"]),
-            bulk.read_past(db.conn, "to", options["until"]),
+            bulk.parse_past_time(db.conn, "from", options["since"]),
+            bulk.parse_past_time(db.conn, "to", options["until"]),
             reason=options["reason"] or _DEFAULT_REASON,
             rate=options["rate"],
         )
-        action = _confirm_and_start(db, draft, _replay_counts, dry_run=dry_run, yes=yes)
-        _follow(db, action, as_json=as_json)
+        action = _confirm_and_start(db, draft, _describe_replay_draft, dry_run=dry_run, yes=yes)
+        _watch_and_print_replay(db, action, as_json=as_json)
 
 
-def _follow(db: Session, action: Replay, *, as_json: bool) -> None:
+def _watch_and_print_replay(db: Session, action: Replay, *, as_json: bool) -> None:
     if action.state != "DRAFT":
-        action = _watch(db, action)
+        action = _watch_replay(db, action)
     if as_json:
         _print_json(replay_json(action))
     elif action.state == "DRAFT":
-        click.echo(f"0 sent{_again(action)}")
+        click.echo(f"0 sent{_again_unless_backfill(action)}")
     else:
         rest = "not sent" if action.state == "CANCELLED" else "to go"
-        click.echo(f"replay {action.id}: {action.state}, {action.requeued} sent{_again(action)},"
-                   f" {action.skipped} skipped, {action.remaining} {rest}")  # fmt: skip
+        click.echo(
+            f"replay {action.id}: {action.state}, {action.requeued}"
+            f" sent{_again_unless_backfill(action)},"
+            f" {action.skipped} skipped, {action.remaining} {rest}"
+        )
 
 
 def _print_json(action: Mapping[str, object]) -> None:
     """Print a bulk action as JSON. A draft was rolled back, so print only its counts."""
     is_draft = action["state"] == "DRAFT"
-    print_json({name: value for name, value in action.items() if name in _COUNTS or not is_draft})
+    print_json(
+        {
+            name: value
+            for name, value in action.items()
+            if name in _DRAFT_COUNT_FIELDS or not is_draft
+        }
+    )
 
 
-def _name(action: BulkAction) -> str:
+def _bulk_action_label(action: BulkAction) -> str:
     return f"{action.thing.capitalize()} {action.id}"
 
 
-def _matches(draft: BulkAction) -> str:
+def _describe_match_count(draft: BulkAction) -> str:
     return "1 dead letter matches" if draft.matched == 1 else f"{draft.matched} dead letters match"
 
 
 @contextmanager
-def _watching(action: BulkAction, what: str) -> Iterator[Show]:
+def _bulk_action_progress(action: BulkAction, what: str) -> Iterator[Show]:
     """Show progress. Ctrl-C does not stop the bulk action, so explain how to cancel it."""
     try:
-        with progress(what, action.eligible) as show:
+        with show_progress(what, action.eligible) as show:
             yield show
     except KeyboardInterrupt:
         how = (
@@ -239,48 +259,55 @@ def _watching(action: BulkAction, what: str) -> Iterator[Show]:
             else f"cancel it on the dashboard's page /discards/{action.id}, or with"
             f" POST /api/v1/discards/{action.id}/cancel."
         )
-        message = f"{_name(action)} continues on the workers. To stop it, {how}"
+        message = f"{_bulk_action_label(action)} continues on the workers. To stop it, {how}"
         raise click.ClickException(message) from None
 
 
-def _again(action: Replay) -> str:
-    return "" if bulk.MISSED_SINCE in action.filter else " again"
+def _again_unless_backfill(action: Replay) -> str:
+    return "" if bulk.MISSED_SINCE_KEY in action.filter else " again"
 
 
-def _replay_counts(draft: Replay) -> str:
-    if bulk.MISSED_SINCE in draft.filter:
+def _describe_replay_draft(draft: Replay) -> str:
+    if bulk.MISSED_SINCE_KEY in draft.filter:
         return f"Missed events: {draft.eligible}."
-    if bulk.FAILED_SINCE in draft.filter:
+    if bulk.FAILED_SINCE_KEY in draft.filter:
         return f"Failed deliveries: {draft.matched}, of which {draft.eligible} can be sent again."
     not_eligible = draft.matched - draft.eligible
-    why = in_words(draft.not_eligible)
+    why = summarize_skip_reasons(draft.not_eligible)
     left = f", {not_eligible} of them cannot be sent again: {why}" if not_eligible else ""
-    return f"{_matches(draft)}{left}."
+    return f"{_describe_match_count(draft)}{left}."
 
 
-def _watch(db: Session, started: Replay) -> Replay:
+def _watch_replay(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
     tick = threading.Event()
     seen = started.state
-    with _watching(started, f"Sending{_again(started)}") as show:
-        while (action := ops.bulk.find(db, Replay, started.id)).state in ("RUNNING", "PAUSED"):
+    with _bulk_action_progress(started, f"Sending{_again_unless_backfill(started)}") as show:
+        while (action := ops.bulk.find_action(db, Replay, started.id)).state in (
+            "RUNNING",
+            "PAUSED",
+        ):
             show(action.requeued + action.skipped)
             if action.paused_reason is not None:
-                raise ConflictError(paused_itself(action))
+                raise ConflictError(explain_auto_pause(action))
             if action.state != seen:
                 seen = action.state
-                say(f"Replay {action.id} was {'paused' if seen == 'PAUSED' else 'resumed'}.")
+                print_status(
+                    f"Replay {action.id} was {'paused' if seen == 'PAUSED' else 'resumed'}."
+                )
             if ops.bulk.awaits_worker(db, action):
-                say(f"No worker is alive: replay {action.id} will continue when one starts.")
+                print_status(
+                    f"No worker is alive: replay {action.id} will continue when one starts."
+                )
                 break
             tick.wait(_POLL_SECONDS)
         show(action.requeued + action.skipped)
-    return _checked(action)
+    return _raise_if_action_failed(action)
 
 
-def _checked(action: B) -> B:
+def _raise_if_action_failed(action: B) -> B:
     """Return the bulk action, or raise if it failed or one of its nodes is unreachable."""
-    name = _name(action)
+    name = _bulk_action_label(action)
     if action.state == "FAILED":
         raise ConflictError(f"{name} failed: {action.failure}")
     if action.unread:
@@ -305,31 +332,31 @@ def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **fi
     Shows the count and asks you to type it to confirm. Discarded deliveries are kept, but bulk
     replays skip them. If you interrupt this command, a worker finishes the job.
     """
-    with connected() as db:
-        scope = _dead(db, filters, is_strict=True)
+    with open_session() as db:
+        scope = _dead_letter_filter(db, filters, is_strict=True)
         draft = partial(ops.bulk.draft_discard, db, scope, reason=reason or _DEFAULT_REASON)
-        action = _confirm_and_start(db, draft, _discard_counts, dry_run=dry_run, yes=yes)
+        action = _confirm_and_start(db, draft, _describe_discard_draft, dry_run=dry_run, yes=yes)
         if action.state != "DRAFT":
-            action = _finish(db, action)
+            action = _finish_discard(db, action)
         _print_discard(action, as_json=as_json)
 
 
-def _discard_counts(draft: Discard) -> str:
-    return f"{_matches(draft)}, {draft.eligible} of them can be discarded."
+def _describe_discard_draft(draft: Discard) -> str:
+    return f"{_describe_match_count(draft)}, {draft.eligible} of them can be discarded."
 
 
-def _finish(db: Session, started: Discard) -> Discard:
+def _finish_discard(db: Session, started: Discard) -> Discard:
     """Process batches until the discard is done. Workers may take some of them."""
     action = started
     tick = threading.Event()
-    with _watching(started, "Discarding") as show:
+    with _bulk_action_progress(started, "Discarding") as show:
         while action.state == "RUNNING":
             before = action
-            action = ops.bulk.advance_discard(db, action)
+            action = ops.bulk.run_discard_batch(db, action)
             show(action.discarded + action.skipped)
             if action.state == "RUNNING" and action == before:  # waiting for locked deliveries
                 tick.wait(_POLL_SECONDS)
-    return _checked(action)
+    return _raise_if_action_failed(action)
 
 
 def _print_discard(action: Discard, *, as_json: bool) -> None:

@@ -20,13 +20,13 @@ from fencepost import __version__
 from fencepost.cli.doctor_rights import check_rights
 from fencepost.cli.doctor_sources import check_sources
 from fencepost.cli.findings import Finding
-from fencepost.cli.root import FAILED, Command
-from fencepost.cli.session import Session, open_connection, settings_at
+from fencepost.cli.root import EXIT_CODE_FAILURE, Command
+from fencepost.cli.session import Session, open_connection, settings_for_node
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.reasons import REASONS, Whose
+from fencepost.deliveries.reasons import REASONS, ResponsibleParty
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.kms import SETTINGS, Purpose
+from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, Purpose
 from fencepost.errors import (
     FencepostError,
     InvalidInputError,
@@ -36,40 +36,47 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.local.postgres import database
-from fencepost.models import COUNT_CAP, SILENT_AFTER, ErrorClass
+from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT, ErrorClass
 from fencepost.settings import Settings
-from fencepost.settings.secrets import has_database
+from fencepost.settings.secrets import has_embedded_database
 from fencepost.store.access import accounts
 from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads
 from fencepost.store.connections import is_through_pooler
-from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, mark_copies, nodes, read_fleet
-from fencepost.store.fleet.membership import slot_of
+from fencepost.store.fleet import (
+    REPLICATION_WAIT_SECONDS,
+    Fleet,
+    Node,
+    nodes,
+    read_fleet,
+    write_replication_mark,
+)
+from fencepost.store.fleet.membership import replication_slot_name
 from fencepost.store.fleet.moves import list_moves
-from fencepost.store.fleet.nodes import NodeHealth, Problem, Reached
+from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, Problem
 from fencepost.store.health import diagnoses, mail
 from fencepost.store.installation import checks as database_checks
 from fencepost.store.installation import environment
 from fencepost.store.publishing import publish
-from fencepost.store.schema import check_revision, head, revision
-from fencepost.store.sending.refused_rows import read_refused
-from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.schema import check_revision, current_revision, head_revision
+from fencepost.store.sending.refused_rows import read_refused_groups
+from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.store.sending.workers import (
-    find_unlike_workers,
+    find_settings_mismatches,
     find_workers_without_key,
     keyring_for_workers,
     list_failing_jobs,
 )
 from fencepost.subscriptions.urls import check_url
-from fencepost.text import format_moment
+from fencepost.text import format_timestamp
 
-_MAX_CLOCK_SKEW: Final = 5.0  # seconds, like the next three
+_MAX_CLOCK_SKEW_SECONDS: Final = 5.0  # seconds, like the next three
 _STUCK_SECONDS: Final = 60.0
-_LONG: Final = 600.0
-_MAX_NODE_CLOCK_SKEW: Final = 1.0
-_SAMPLE: Final = 1000  # URLs and payloads whose keys are checked
-_OLDEST_SERVER: Final = 150000
-_NAMED: Final = 3
-_SECRETS: Final = ("keys", "endpoint_keys", "secret_key")
+_LONG_TRANSACTION_SECONDS: Final = 600.0
+_MAX_NODE_SKEW_SECONDS: Final = 1.0
+_KEY_CHECK_SAMPLE_SIZE: Final = 1000  # URLs and payloads whose keys are checked
+_MIN_POSTGRES_VERSION: Final = 150000
+_MAX_NAMES_SHOWN: Final = 3
+_REQUIRED_SECRETS: Final = ("keys", "endpoint_keys", "secret_key")
 _MEGABYTE: Final = 1024**2
 
 
@@ -86,7 +93,7 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
 
     Exits with 1 if it finds a problem, and with 0 if there are only warnings.
     """
-    findings = list(_examine())
+    findings = list(_run_all_checks())
     if as_json:
         print_json({"data": [finding.json for finding in findings]})
     else:
@@ -95,25 +102,25 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
             node = "" if finding.node is None else f"node {finding.node}: "
             click.echo(f"{finding.level:<7}  {node}{finding.subject}: {finding.message}{fix}")
     if any(finding.level == "problem" for finding in findings):
-        ctx.exit(FAILED)
+        ctx.exit(EXIT_CODE_FAILURE)
 
 
-def _examine() -> Iterator[Finding]:
+def _run_all_checks() -> Iterator[Finding]:
     try:
-        settings = Settings.load(require=_SECRETS)
+        settings = Settings.load(require=_REQUIRED_SECRETS)
     except SettingsError as error:
         for fault in str(error).splitlines():
             yield Finding("problem", "settings", fault)
         return
     yield from check_settings(settings)
-    yield from check_provider(settings)
+    yield from check_openid_provider(settings)
     if settings.is_embedded:
-        if not has_database(settings.home):
+        if not has_embedded_database(settings.home):
             yield Finding(
                 "problem", "database", f"there is none in {settings.home} yet", "fencepost up"
             )
             return
-        yield from check_home(settings.home)
+        yield from check_secret_file_modes(settings.home)
     yield from _catch_errors(_examine_databases(settings))
 
 
@@ -139,26 +146,28 @@ def _examine_databases(settings: Settings) -> Iterator[Finding]:
         with closing(Session(conn, resolved, "dashboard")) as db:
             reached = db.reach()
             for node in fleet:
-                found = _catch_errors(_examine_node(reached, node, settings_at(resolved, node)))
+                found = _catch_errors(
+                    _examine_node(reached, node, settings_for_node(resolved, node))
+                )
                 yield from (replace(finding, node=node.name) for finding in found)
             yield from _catch_errors(check_fleet(reached, resolved))
 
 
-def _examine_node(reached: Reached, node: Node, settings: Settings) -> Iterator[Finding]:
+def _examine_node(reached: NodeConnections, node: Node, settings: Settings) -> Iterator[Finding]:
     if node.name in reached.away:
         fix = f"start it, and check that this login may connect to {node.address}"
         yield Finding("problem", "database", f"it is away: {reached.away[node.name]}", fix)
         return
     conn = reached.conns[node.name]
     # Suggest --all-nodes, because nodes must be migrated in order, the owner last.
-    if (current := revision(conn) or "") < head():
-        message = f"it is at {current}, and this version needs {head()}"
+    if (current := current_revision(conn) or "") < head_revision():
+        message = f"it is at {current}, and this version needs {head_revision()}"
         yield Finding("problem", "schema", message, "fencepost migrate --all-nodes")
         return
     yield from _examine_database(
         conn,
         settings if node.is_here else replace(settings, replica_url=None),
-        our_slots=[slot_of(each) for each in reached.fleet],
+        our_slots=[replication_slot_name(each) for each in reached.fleet],
         with_configuration=node.is_here,
         owner=reached.conns.get(reached.fleet.owner.name),
     )
@@ -173,35 +182,35 @@ def _examine_database(
     with_configuration: bool = True,
     owner: Connection[Any] | None = None,
 ) -> Iterator[Finding]:
-    yield from check_encryption(conn)
-    yield from check_server(conn)
+    yield from check_database_tls(conn)
+    yield from check_postgres_server(conn)
     yield from check_notify(conn)
     yield from check_replication(conn, our_slots)
     yield from check_replica(settings)
     yield from check_rights(conn, settings.schema)
     check_revision(conn)
     yield from check_schema(conn)
-    yield from check_publishing(conn, settings)
-    found = environment.read(conn, settings.environment)
+    yield from check_publishing_limits(conn, settings)
+    found = environment.read_accepted(conn, settings.environment)
     yield from check_environment(found)
     if found is None or (found.mismatch and not found.is_sending):
         # This may be a copy: further checks would only report symptoms, and ask for the original
         # database's keys.
         return
     yield from check_keys(conn, settings, is_detached=found.is_detached)
-    yield from check_work(conn)
-    yield from check_jobs(conn)
+    yield from check_workers_and_queue(conn)
+    yield from check_background_jobs(conn)
     yield from check_sources(conn)
-    yield from check_conventions(conn, settings)
-    yield from check_refused(conn)
+    yield from check_header_conventions(conn, settings)
+    yield from check_refused_rows(conn)
     yield from check_egress(conn)
-    yield from check_mail(conn)
-    yield from check_health(conn, with_pauses=with_configuration, owner=owner)
+    yield from check_unsent_mail(conn)
+    yield from check_delivery_health(conn, with_pauses=with_configuration, owner=owner)
     if with_configuration:  # the configuration is the same on every node, so check it once
         yield from check_tenant_endpoints(conn, settings)
         yield from check_certificates(conn)
-        yield from check_mail_tried(owner or conn, settings)
-        yield from check_fallback(conn, settings)
+        yield from check_recent_mail_attempt(owner or conn, settings)
+        yield from check_fallback_login(conn, settings)
     yield from check_storage(conn)
 
 
@@ -251,10 +260,10 @@ def is_loopback(host: str) -> bool:
     return host == "localhost"
 
 
-def check_home(home: Path) -> Iterator[Finding]:
+def check_secret_file_modes(home: Path) -> Iterator[Finding]:
     """Check the file permissions of the generated secrets."""
     exposed = False
-    for path in (home / name for name in _SECRETS):
+    for path in (home / name for name in _REQUIRED_SECRETS):
         with suppress(FileNotFoundError):
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 exposed = True
@@ -263,12 +272,12 @@ def check_home(home: Path) -> Iterator[Finding]:
         yield Finding("ok", "keys", f"only the owner can read the secrets in {home}")
 
 
-def check_server(conn: Connection[Any]) -> Iterator[Finding]:
+def check_postgres_server(conn: Connection[Any]) -> Iterator[Finding]:
     """Check the server's version, durability settings, clock and long transactions."""
     before = time.time()
-    server = database_checks.read_server(conn)
+    server = database_checks.read_server_info(conn)
     after = time.time()
-    if server.version < _OLDEST_SERVER:
+    if server.version < _MIN_POSTGRES_VERSION:
         yield Finding("problem", "database", "it is older than PostgreSQL 15", "upgrade it")
     required = {
         "fsync": (server.fsync, "a server crash can corrupt the database"),
@@ -279,7 +288,7 @@ def check_server(conn: Connection[Any]) -> Iterator[Finding]:
             fix = f"set {name} = on in postgresql.conf"
             yield Finding("problem", "database", f"{name} is off: {risk}", fix)
     skew = max(before - server.clock, server.clock - after, 0.0)
-    if skew > _MAX_CLOCK_SKEW:
+    if skew > _MAX_CLOCK_SKEW_SECONDS:
         yield Finding(
             "warning",
             "clock",
@@ -289,8 +298,8 @@ def check_server(conn: Connection[Any]) -> Iterator[Finding]:
         )
     else:
         yield Finding("ok", "clock", "this machine and the database agree")
-    age = database_checks.oldest_transaction(conn)
-    if age > _LONG:
+    age = database_checks.oldest_transaction_age(conn)
+    if age > _LONG_TRANSACTION_SECONDS:
         yield Finding(
             "warning",
             "database",
@@ -298,7 +307,7 @@ def check_server(conn: Connection[Any]) -> Iterator[Finding]:
             " which slows down queries",
             "find it in pg_stat_activity by its xact_start, and end it",
         )
-    if not database_checks.sees_transactions(conn):
+    if not database_checks.can_see_all_transactions(conn):
         yield Finding(
             "warning",
             "database",
@@ -320,9 +329,9 @@ def check_notify(conn: Connection[Any]) -> Iterator[Finding]:
         )
 
 
-def check_publishing(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_publishing_limits(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
     """Compare the publishing limits stored in the database with the local settings."""
-    stored = publish.read(conn)
+    stored = publish.read_settings(conn)
     for name, value in stored._asdict().items():
         if getattr(settings, name) != value:
             yield Finding(
@@ -336,8 +345,8 @@ def check_publishing(conn: Connection[Any], settings: Settings) -> Iterator[Find
 
 def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
     """Check the triggers. The revision is already known to be compatible."""
-    current = revision(conn) or ""
-    needed = head()
+    current = current_revision(conn) or ""
+    needed = head_revision()
     if current > needed:
         yield Finding(
             "warning",
@@ -358,14 +367,14 @@ def check_schema(conn: Connection[Any]) -> Iterator[Finding]:
         yield Finding("ok", "schema", f"it is at {current}, its guards are on")
 
 
-def check_environment(found: environment.Environment | None) -> Iterator[Finding]:
+def check_environment(found: environment.AcceptedEnvironments | None) -> Iterator[Finding]:
     """Check that the database belongs to this environment, and that a copy would not send."""
     if found is None:
         yield Finding("problem", "environment", "it is not recorded", "fencepost migrate")
         return
-    message = f"this database belongs to {environment.in_words(*found.names or [found.name])}"
+    message = f"this database belongs to {environment.format_names(*found.names or [found.name])}"
     if found.mismatch:
-        yield Finding("problem", "environment", found.mismatch, environment.ADVICE)
+        yield Finding("problem", "environment", found.mismatch, environment.MISMATCH_ADVICE)
     elif "" in found.names and any(found.names):
         yield Finding(
             "warning",
@@ -377,34 +386,40 @@ def check_environment(found: environment.Environment | None) -> Iterator[Finding
         yield Finding("ok", "environment", message)
 
 
-def check_jobs(conn: Connection[Any]) -> Iterator[Finding]:
+def check_background_jobs(conn: Connection[Any]) -> Iterator[Finding]:
     """Report the workers' background jobs that keep failing."""
     for job in list_failing_jobs(conn):
         message = f"the job {job.name!r} keeps failing: {job.error}"
         yield Finding("problem", "jobs", message, f"see loop.failed in the log of {job.worker_id}")
 
 
-def check_refused(conn: Connection[Any]) -> Iterator[Finding]:
+def check_refused_rows(conn: Connection[Any]) -> Iterator[Finding]:
     """Report the deliveries and events that were set aside because the database refused them."""
-    for each in read_refused(conn):
+    for each in read_refused_groups(conn):
         message = f"{each.summary} (see: fencepost {each.thing} show {each.example})"
         yield Finding("problem", "set aside", message, each.advice)
 
 
-def check_health(
+def check_delivery_health(
     conn: Connection[Any], *, with_pauses: bool = True, owner: Connection[Any] | None = None
 ) -> Iterator[Finding]:
     """Report why deliveries fail or wait. Reasons outside the sender are only warnings."""
-    survey = diagnoses.read_survey(conn, maximum=None)
+    survey = diagnoses.survey_subscription_health(conn, maximum=None)
     totals = diagnoses.count_subscriptions(conn)
     if owner is not None and owner is not conn:
-        survey = diagnoses.update_survey(owner, survey)
-    for reason, hit in survey.by_reason().items():
+        survey = diagnoses.apply_owner_edits_to_survey(owner, survey)
+    for reason, hit in survey.problems_by_reason().items():
         _, problem = hit[0]
-        named = ", ".join(f"{each.full_name} is {each.health}" for each, _ in hit[:_NAMED])
-        others = f", and {len(hit) - _NAMED:,} more have this" if hit[_NAMED:] else ""
+        named = ", ".join(
+            f"{each.full_name} is {each.health}" for each, _ in hit[:_MAX_NAMES_SHOWN]
+        )
+        others = (
+            f", and {len(hit) - _MAX_NAMES_SHOWN:,} more have this"
+            if hit[_MAX_NAMES_SHOWN:]
+            else ""
+        )
         see = f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
-        is_ours = reason.whose is Whose.SENDER and reason.stops
+        is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
         message = f"{named}{others}: {problem.detail}{see}"
         advice = reason.operators_advice
         yield Finding("problem" if is_ours else "warning", "subscriptions", message, advice)
@@ -417,9 +432,9 @@ def check_health(
         yield Finding("ok", "subscriptions", "none is failing or late")
 
 
-def check_conventions(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_header_conventions(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
     """Check that all workers use the same header names and conventions as this command."""
-    for worker, names in find_unlike_workers(conn, settings.conventions).items():
+    for worker, names in find_settings_mismatches(conn, settings.conventions).items():
         yield Finding(
             "problem",
             "workers",
@@ -428,10 +443,14 @@ def check_conventions(conn: Connection[Any], settings: Settings) -> Iterator[Fin
         )
 
 
-def check_work(conn: Connection[Any]) -> Iterator[Finding]:
+def check_workers_and_queue(conn: Connection[Any]) -> Iterator[Finding]:
     """Check that workers are alive and that the outbox and leases are not stuck."""
     workers = database_checks.read_workers(conn)
-    alive = [worker for worker in workers if worker.silent_seconds < SILENT_AFTER.total_seconds()]
+    alive = [
+        worker
+        for worker in workers
+        if worker.silent_seconds < WORKER_HEARTBEAT_TIMEOUT.total_seconds()
+    ]
     if alive:
         yield Finding("ok", "workers", f"{len(alive)} alive")
     else:
@@ -447,7 +466,7 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
                 f"{worker.worker_id} runs {worker.version}, this is {__version__}",
                 "restart it once the upgrade is done",
             )
-        if abs(worker.clock_ahead or 0) > _MAX_CLOCK_SKEW:
+        if abs(worker.clock_ahead or 0) > _MAX_CLOCK_SKEW_SECONDS:
             yield Finding(
                 "warning",
                 "clock",
@@ -455,19 +474,19 @@ def check_work(conn: Connection[Any]) -> Iterator[Finding]:
                 f" {format_duration(abs(worker.clock_ahead or 0) * 1000)}",
                 "sync both with NTP",
             )
-    waited = database_checks.oldest_in_outbox(conn)
+    waited = database_checks.oldest_outbox_event_age(conn)
     if waited is not None and waited > _STUCK_SECONDS:
         yield Finding(
             "problem",
             "outbox",
             f"an event has waited {format_duration(waited * 1000)} for its fan-out",
             REASONS["node_behind"].advice
-            if diagnoses.lacks_edits(conn)
+            if diagnoses.is_awaiting_replication(conn)
             else "start a worker, or check the log of the running one",
         )
     else:
         yield Finding("ok", "outbox", "no event is stuck")
-    expired = database_checks.oldest_expired_lease(conn)
+    expired = database_checks.oldest_expired_lease_age(conn)
     if expired is not None and expired > _STUCK_SECONDS:
         yield Finding(
             "problem",
@@ -503,11 +522,12 @@ def check_keys(
         Finding(
             "problem",
             "keys",
-            f"{'about ' * (waiting.count > COUNT_CAP)}{waiting.count:,} deliveries wait for a key"
-            f" since {format_moment(waiting.since)}",
+            f"{'about ' * (waiting.count > MAX_ROWS_COUNTED)}{waiting.count:,} deliveries wait for"
+            " a key"
+            f" since {format_timestamp(waiting.since)}",
             waiting.why,
         )
-        for waiting in read_keyless(conn)
+        for waiting in read_missing_keys(conn)
     ]
     yield from problems or [
         Finding("ok", "keys", "endpoints, and pending and recent payloads decrypt")
@@ -542,12 +562,13 @@ def _check_worker_keys(
                     "warning",
                     "keys",
                     f"worker {lacking[0]} lacks key {ring.sealing_id}, which comes first here",
-                    f"add it to the {SETTINGS[purpose]} of every worker, and restart them",
+                    f"add it to the {SETTING_NAME_BY_PURPOSE[purpose]} of every worker, and restart"
+                    " them",
                 )
 
 
 def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[Finding]:
-    missing = [key for key in database_checks.waiting_key_ids(conn) if not keyring.has(key)]
+    missing = [key for key in database_checks.list_needed_key_ids(conn) if not keyring.has(key)]
     if missing:
         yield Finding(
             "problem",
@@ -555,7 +576,7 @@ def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[F
             f"waiting payloads are sealed with keys that are not set: {', '.join(missing)}",
             "append them to FENCEPOST_KEYS",
         )
-    newest = count_newest_payloads(conn, keyring, _SAMPLE).keys() - missing
+    newest = count_newest_payloads(conn, keyring, _KEY_CHECK_SAMPLE_SIZE).keys() - missing
     if lacked := sorted(key for key in newest if key and not keyring.has(key)):
         yield Finding(
             "warning",
@@ -567,14 +588,18 @@ def _missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[F
 
 def _missing_endpoint_keys(conn: Connection[Any], endpoint_keyring: Keyring) -> Iterator[Finding]:
     unreadable = []
-    for endpoint in (endpoints := database_checks.read_sealed_endpoints(conn, maximum=_SAMPLE)):
+    for endpoint in (
+        endpoints := database_checks.read_sealed_endpoints(conn, maximum=_KEY_CHECK_SAMPLE_SIZE)
+    ):
         try:
             endpoint_keyring.open(endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id)))
         except (KeyUnavailableError, UndecryptableError):
             unreadable.append(endpoint.name)
     if unreadable:
         more = f" and {len(unreadable) - 1} more" if len(unreadable) > 1 else ""
-        more += f" of the oldest {_SAMPLE:,}" * (len(endpoints) == _SAMPLE)
+        more += f" of the oldest {_KEY_CHECK_SAMPLE_SIZE:,}" * (
+            len(endpoints) == _KEY_CHECK_SAMPLE_SIZE
+        )
         yield Finding(
             "problem",
             "keys",
@@ -586,14 +611,14 @@ def _missing_endpoint_keys(conn: Connection[Any], endpoint_keyring: Keyring) -> 
 # Single sign-on
 
 
-def check_provider(settings: Settings) -> Iterator[Finding]:
+def check_openid_provider(settings: Settings) -> Iterator[Finding]:
     """Check that the OpenID provider publishes usable metadata and keys."""
     if not settings.oidc_issuer:
         return
     from fencepost.access import oidc  # noqa: PLC0415  # only needed with single sign-on
 
     try:
-        oidc.check(settings)
+        oidc.check_provider(settings)
     except oidc.ProviderError as error:
         fix = "check FENCEPOST_OIDC_ISSUER and the provider; passwords still work"
         yield Finding("problem", "single sign-on", f"{settings.oidc_issuer}: {error}", fix)
@@ -608,7 +633,7 @@ def check_provider(settings: Settings) -> Iterator[Finding]:
         )
 
 
-def check_fallback(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_fallback_login(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
     """Check that an admin can log in while the OpenID provider is down."""
     if settings.oidc_issuer and not any(
         user.role == "admin" and user.issuer is None and user.disabled_at is None
@@ -625,7 +650,7 @@ def check_fallback(conn: Connection[Any], settings: Settings) -> Iterator[Findin
 # Network, storage and replication
 
 
-def check_encryption(conn: Connection[Any]) -> Iterator[Finding]:
+def check_database_tls(conn: Connection[Any]) -> Iterator[Finding]:
     """Check that the connection to a remote database uses verified TLS."""
     host = conn.info.host
     if host.startswith("/") or is_loopback(host):
@@ -642,7 +667,7 @@ def check_encryption(conn: Connection[Any]) -> Iterator[Finding]:
 
 def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
     """Check how the tables are stored: their schema, their encoding and their bloat."""
-    if others := database_checks.other_tables(conn):
+    if others := database_checks.list_unrelated_tables(conn):
         yield Finding(
             "warning",
             "schema",
@@ -664,7 +689,7 @@ def check_storage(conn: Connection[Any]) -> Iterator[Finding]:
 
 def _check_bloat(conn: Connection[Any]) -> Iterator[Finding]:
     """Check for dead rows and oversized indexes."""
-    crowded = database_checks.crowded_tables(conn)
+    crowded = database_checks.list_under_vacuumed_tables(conn)
     for table in crowded:
         yield Finding(
             "warning",
@@ -721,7 +746,7 @@ def check_replica(settings: Settings) -> Iterator[Finding]:
     if settings.replica_url is None:
         return
     try:
-        with open_connection(settings.connected_to(settings.replica_url), "dashboard") as conn:
+        with open_connection(settings.with_database_url(settings.replica_url), "dashboard") as conn:
             is_standby = database_checks.read_replication(conn).is_standby
         fault = None if is_standby else "it is not a standby"
     except FencepostError as error:
@@ -741,7 +766,7 @@ def check_tenant_endpoints(conn: Connection[Any], settings: Settings) -> Iterato
     """Check tenants' endpoints against the URL rules, as far as possible without DNS lookups."""
     rules = settings.endpoint_rules.of_tenants()
     refusals = []
-    for origin in database_checks.list_tenant_addresses(conn):
+    for origin in database_checks.list_tenant_ip_origins(conn):
         try:
             check_url(origin, rules)
         except InvalidInputError as error:
@@ -763,27 +788,27 @@ def check_certificates(conn: Connection[Any]) -> Iterator[Finding]:
             "warning",
             "certificates",
             f"the client certificate of {owner} {'expired' if is_past else 'expires'} at"
-            f" {format_moment(expires_at)}",
+            f" {format_timestamp(expires_at)}",
             "give the subscription a renewed certificate and its key",
         )
 
 
-def check_mail(conn: Connection[Any]) -> Iterator[Finding]:
+def check_unsent_mail(conn: Connection[Any]) -> Iterator[Finding]:
     """Warn of e-mail that the mail server has not accepted."""
-    count, error = mail.read_failures(conn)
+    count, error = mail.read_failure_summary(conn)
     if count:
         yield Finding(
             "warning",
             "mail",
             f"{count} e-mail{' was' if count == 1 else 's were'} not sent: {error}",
             "check FENCEPOST_SMTP_URL and the address, then run: fencepost mail test ADDRESS;"
-            f" workers try for {mail.PATIENCE.days} days, unless the address is unknown",
+            f" workers try for {mail.RETRY_PERIOD.days} days, unless the address is unknown",
         )
 
 
-def check_mail_tried(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
+def check_recent_mail_attempt(conn: Connection[Any], settings: Settings) -> Iterator[Finding]:
     """Warn if no e-mail was tried lately. Only workers can reach the mail server to test it."""
-    if settings.mail_from and not mail.was_tried(conn):
+    if settings.mail_from and not mail.was_any_attempted(conn):
         yield Finding(
             "warning",
             "mail",
@@ -794,7 +819,7 @@ def check_mail_tried(conn: Connection[Any], settings: Settings) -> Iterator[Find
 
 def check_egress(conn: Connection[Any]) -> Iterator[Finding]:
     """Check outbound connectivity, based on the last hour's requests."""
-    ways = database_checks.read_ways_out(conn)
+    ways = database_checks.count_network_outcomes(conn)
     if any(way.error is None for way in ways):
         yield Finding("ok", "egress", "receivers answer")
     for way in ways:
@@ -829,7 +854,7 @@ def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Find
             f"triggers are missing or off, so it may accept what it must not: {', '.join(missing)}",
             _rejoin_advice(fleet.nodes[-1].name if node.is_owner else node.name),
         )
-    if node.is_owner and database_checks.keeps_all_wal(conn):
+    if node.is_owner and database_checks.has_no_wal_retention_limit(conn):
         yield Finding(
             "warning",
             "replication",
@@ -840,20 +865,24 @@ def check_node(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[Find
         yield Finding("ok" if move.is_running else "problem", "tenants", move.summary)
 
 
-def check_fleet(reached: Reached, settings: Settings) -> Iterator[Finding]:
+def check_fleet(reached: NodeConnections, settings: Settings) -> Iterator[Finding]:
     """Check replication, and compare each node with the owner or else the first reachable node."""
     owner = reached.conns.get(reached.fleet.owner.name)
-    mark = None if owner is None else mark_copies(owner)
-    behind = [] if mark is None else reached.wait_for_mark(mark, seconds=COPY_SECONDS)
+    mark = None if owner is None else write_replication_mark(owner)
+    behind = (
+        [] if mark is None else reached.wait_for_replication(mark, seconds=REPLICATION_WAIT_SECONDS)
+    )
     for one in reached.read_health()[1:]:
-        for finding in _check_copies(one, is_behind=one.node.name in behind):
+        for finding in _check_node_replication(one, is_behind=one.node.name in behind):
             yield replace(finding, node=one.node.name)
     usable = {name: conn for name, conn in reached.conns.items() if not conn.closed}
     for name, conn in usable.items():
         first, reference = next(iter(usable.items()))
         found = _check_shared_keys(conn, reference, settings)
         if name != first:
-            found = chain(_compare(conn, reference, first, is_owner=reference is owner), found)
+            found = chain(
+                _compare_nodes(conn, reference, first, is_owner=reference is owner), found
+            )
         yield from (replace(finding, node=name) for finding in _catch_errors(found))
 
 
@@ -861,7 +890,7 @@ def _rejoin_advice(name: str) -> str:
     return f"run on the owner: fencepost node join {name} URL"
 
 
-def _check_copies(one: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
+def _check_node_replication(one: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
     problems = one.problems
     fix = _rejoin_advice(one.node.name)
     if lost := problems.get(Problem.SLOT_LOST):
@@ -870,7 +899,7 @@ def _check_copies(one: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
         age = format_duration((one.status.mark_age or 0) * 1000)
         yield Finding("warning", "replication", f"without the owner, its copies are {age} old")
     elif one.status and is_behind:
-        message = f"a change has not reached it within {COPY_SECONDS:g} s"
+        message = f"a change has not reached it within {REPLICATION_WAIT_SECONDS:g} s"
         yield Finding("problem", "replication", message, f"read its server's log, or {fix}")
     elif one.status:
         yield Finding("ok", "replication", "its copies are up to date")
@@ -879,12 +908,12 @@ def _check_copies(one: NodeHealth, *, is_behind: bool) -> Iterator[Finding]:
         yield Finding("warning", "replication", f"it {held}", fix)
 
 
-def _compare(
+def _compare_nodes(
     conn: Connection[Any], other: Connection[Any], name: str, *, is_owner: bool
 ) -> Iterator[Finding]:
     """Compare a node's revision, publishing limits and clock with those of the node ``name``."""
-    ours = revision(conn) or ""
-    theirs = revision(other) or ""
+    ours = current_revision(conn) or ""
+    theirs = current_revision(other) or ""
     if ours != theirs:
         is_stalling = is_owner and ours < theirs
         yield Finding(
@@ -893,7 +922,7 @@ def _compare(
             f"it is at {ours}, and node {name} at {theirs}{': copies may stall' * is_stalling}",
             "fencepost migrate --all-nodes",
         )
-    if publish.read(conn) != publish.read(other):
+    if publish.read_settings(conn) != publish.read_settings(other):
         yield Finding(
             "warning",
             "publishing",
@@ -901,9 +930,9 @@ def _compare(
             "run: fencepost migrate --all-nodes, with the intended settings",
         )
     before, clock, after = (
-        database_checks.read_server(each).clock for each in (other, conn, other)
+        database_checks.read_server_info(each).clock for each in (other, conn, other)
     )
-    if (skew := max(before - clock, clock - after)) > _MAX_NODE_CLOCK_SKEW:
+    if (skew := max(before - clock, clock - after)) > _MAX_NODE_SKEW_SECONDS:
         yield Finding(
             "warning",
             "clock",
@@ -928,7 +957,7 @@ def _check_shared_keys(
     for endpoint in database_checks.read_sealed_endpoints(owner):
         with suppress(KeyUnavailableError, UndecryptableError):
             needed.add(ring.key_id_of(endpoint.endpoint_sealed))
-    workers = database_checks.read_worker_keys(conn)
+    workers = database_checks.read_worker_key_checksums(conn)
     for check in ring.checks("endpoints"):
         key_id = check.split(":")[1]
         if key_id in needed and any(check not in checks for checks in workers):

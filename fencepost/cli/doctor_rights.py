@@ -10,30 +10,32 @@ from psycopg import Connection
 
 from fencepost.cli.findings import Finding
 from fencepost.store.installation import grants
-from fencepost.store.installation.checks import other_tables
+from fencepost.store.installation.checks import list_unrelated_tables
 from fencepost.store.installation.grants import Grant
 from fencepost.store.installation.objects import SchemaObject, list_objects
-from fencepost.store.schema import dumped_revision, head
+from fencepost.store.schema import head_revision, revision_from_catalogue
 
-_NAMED: Final = 3
-_MIGRATE: Final = "fencepost migrate"
+_MAX_NAMES_SHOWN: Final = 3
+_MIGRATE_COMMAND: Final = "fencepost migrate"
 
 
 def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
     """Check owners and grants from the system catalogue alone, as other rights may be lost."""
-    if dumped_revision(conn) != head():  # grants.toml only describes the current revision
+    if (
+        revision_from_catalogue(conn) != head_revision()
+    ):  # grants.toml only describes the current revision
         return
-    objects = list_objects(conn, schema, head())
-    comparison = grants.compare(conn, objects)
-    differences = list(_differences(objects, comparison))
-    if not grants.may_confine(conn):
+    objects = list_objects(conn, schema, head_revision())
+    comparison = grants.compare_with_declared(conn, objects)
+    differences = list(_report_grant_differences(objects, comparison))
+    if not grants.can_assume_tenant_role(conn):
         message = "fencepost_dashboard lacks the role fencepost_tenant, so the portal fails"
-        differences.append(Finding("problem", "rights", message, _MIGRATE))
+        differences.append(Finding("problem", "rights", message, _MIGRATE_COMMAND))
     yield from differences or [Finding("ok", "rights", "owners and grants are as declared")]
     for role in sorted({grant.role for grant in comparison.foreign}):
         granted = [grant for grant in comparison.foreign if grant.role == role]
         yield _direct_grant_finding(
-            role, granted, is_shared=schema == "public" or bool(other_tables(conn))
+            role, granted, is_shared=schema == "public" or bool(list_unrelated_tables(conn))
         )
     for role in grants.list_locked_out_readers(conn, objects):
         yield Finding(
@@ -46,53 +48,57 @@ def check_rights(conn: Connection[Any], schema: str) -> Iterator[Finding]:
     yield from _describe_logins(grants.list_logins(conn, schema, objects))
 
 
-def _describe_logins(logins: Sequence[grants.Login]) -> Iterator[Finding]:
+def _describe_logins(logins: Sequence[grants.LoginPrivileges]) -> Iterator[Finding]:
     readers = ", ".join(login.name for login in logins if login.can_read) or "none"
     producers = ", ".join(login.name for login in logins if login.can_publish) or "none"
     yield Finding("ok", "rights", f"logins besides superusers that can read events: {readers}")
     yield Finding("ok", "rights", f"logins besides superusers that can publish: {producers}")
 
 
-def _differences(
-    objects: Sequence[SchemaObject], comparison: grants.Comparison
+def _report_grant_differences(
+    objects: Sequence[SchemaObject], comparison: grants.GrantDiff
 ) -> Iterator[Finding]:
-    if absent := grants.list_absent(objects):
+    if absent := grants.list_missing_objects(objects):
         fix = "restore a dump that has both of Fencepost's schemas"
-        yield Finding("problem", "schema", f"objects are missing: {_some(absent)}", fix)
-    if misowned := grants.list_misowned(objects):
-        owners = _some(each.owner for each in misowned)
-        names = _some(each.name for each in misowned)
-        yield Finding("problem", "rights", f"{owners}, not fencepost_owner, owns {names}", _MIGRATE)
+        yield Finding(
+            "problem", "schema", f"objects are missing: {_format_first_names(absent)}", fix
+        )
+    if misowned := grants.list_with_wrong_owner(objects):
+        owners = _format_first_names(each.owner for each in misowned)
+        names = _format_first_names(each.name for each in misowned)
+        yield Finding(
+            "problem", "rights", f"{owners}, not fencepost_owner, owns {names}", _MIGRATE_COMMAND
+        )
     for verb, found in (("lacks", comparison.missing), ("has too many", comparison.excess)):
         for role in sorted({grant.role for grant in found}):
             who = "every login (PUBLIC)" if role == "PUBLIC" else role
-            names = _some(grant.on.name for grant in found if grant.role == role)
-            yield Finding("problem", "rights", f"{who} {verb} rights on {names}", _MIGRATE)
+            names = _format_first_names(grant.on.name for grant in found if grant.role == role)
+            yield Finding("problem", "rights", f"{who} {verb} rights on {names}", _MIGRATE_COMMAND)
 
 
 def _direct_grant_finding(role: str, granted: Collection[Grant], *, is_shared: bool) -> Finding:
     """Report an administrator's direct grants to a role, with the statements that revoke them."""
     privileges = ", ".join(sorted({grant.privilege for grant in granted}))
-    names = _some(grant.on.name for grant in granted)
+    names = _format_first_names(grant.on.name for grant in granted)
     by_kind = defaultdict(set)
     for grant in granted:
-        by_kind[grant.on.kind_in_grants].add(grant.on.address)
+        by_kind[grant.on.grant_keyword].add(grant.on.address)
     statements = "; ".join(
-        f"REVOKE ALL ON {_revoke_targets(kind, addresses, is_shared=is_shared)} FROM {role}"
+        f"REVOKE ALL ON {_revoke_target_sql(kind, addresses, is_shared=is_shared)} FROM {role}"
         for kind, addresses in sorted(by_kind.items())
     )
     message = f"{role} has {privileges} on {names}"
     return Finding("warning", "rights", message, f"unless that is intended: {statements}")
 
 
-def _revoke_targets(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
-    if is_shared or len(addresses) <= _NAMED:
+def _revoke_target_sql(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
+    if is_shared or len(addresses) <= _MAX_NAMES_SHOWN:
         return f"{kind} {', '.join(sorted(addresses))}"
     schemas = {address.rpartition(".")[0] for address in addresses}
     return f"ALL {kind}S IN SCHEMA {', '.join(sorted(schemas))}"
 
 
-def _some(names: Iterable[str]) -> str:
+def _format_first_names(names: Iterable[str]) -> str:
     listed = sorted(set(names))
-    more = f" and {len(listed) - _NAMED:,} more" if listed[_NAMED:] else ""
-    return ", ".join(listed[:_NAMED]) + more
+    more = f" and {len(listed) - _MAX_NAMES_SHOWN:,} more" if listed[_MAX_NAMES_SHOWN:] else ""
+    return ", ".join(listed[:_MAX_NAMES_SHOWN]) + more

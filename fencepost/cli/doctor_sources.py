@@ -12,7 +12,7 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.relay.sources import Source, SourceState
 from fencepost.store.relay.sources import list_sources
 
-_SKEW_SECONDS: Final = 60.0
+_MAX_CLOCK_SKEW_SECONDS: Final = 60.0
 
 
 def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
@@ -20,7 +20,7 @@ def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
     first_of: dict[tuple[str, str], str] = {}
     for source in list_sources(conn):
         subject = f"source {source.name}"
-        yield _state(subject, source)
+        yield _state_finding(subject, source)
         first = first_of.setdefault((source.address, source.schema), source.name)
         if first != source.name:
             yield Finding(
@@ -37,7 +37,7 @@ def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
                 f"see why with: fencepost source refused {source.name}; then retry or discard them",
             )
         skew = abs(source.clock_ahead or 0)
-        if skew > _SKEW_SECONDS:
+        if skew > _MAX_CLOCK_SKEW_SECONDS:
             yield Finding(
                 "warning",
                 subject,
@@ -47,7 +47,7 @@ def check_sources(conn: Connection[Any]) -> Iterator[Finding]:
             )
 
 
-def _state(subject: str, source: Source) -> Finding:
+def _state_finding(subject: str, source: Source) -> Finding:
     lag = format_duration(source.lag_seconds * 1000)
     message = f"{source.summary} (backlog {source.backlog_in_words}, lag {lag})"
     if source.state is SourceState.RELAYING:

@@ -9,13 +9,19 @@ from __future__ import annotations
 import click
 
 from fencepost.cli.root import Group
-from fencepost.cli.session import Session, actor, connected
-from fencepost.cli.terminal import confirm, json_option, print_facts, print_json, say
+from fencepost.cli.session import Session, audit_actor_name, open_session
+from fencepost.cli.terminal import (
+    confirm,
+    json_option,
+    print_json,
+    print_name_value_lines,
+    print_status,
+)
 from fencepost.errors import ConflictError, SchemaError, SettingsError
-from fencepost.store.fleet.membership import forget_fleet
+from fencepost.store.fleet.membership import revert_to_single_database
 from fencepost.store.history.audit import log_action
 from fencepost.store.installation import ddl, environment
-from fencepost.store.installation.environment import Environment, in_words
+from fencepost.store.installation.environment import AcceptedEnvironments, format_names
 from fencepost.store.schema import check_revision
 
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -34,16 +40,16 @@ def environment_command() -> None:
 @json_option
 def show(*, as_json: bool) -> None:
     """Show whom the database belongs to, and what it would send."""
-    with connected() as db:
-        found = _read(db)
+    with open_session() as db:
+        found = _read_environment(db)
         outbound = environment.count_outbound(db.conn)
     if as_json:
         print_json({"names": found.names, "may_send": found.is_accepted, **outbound._asdict()})
         return
-    print_facts(
+    print_name_value_lines(
         {
-            "database of": in_words(*found.names) or "the first worker's environment",
-            "this shell": in_words(found.name),
+            "database of": format_names(*found.names) or "the first worker's environment",
+            "this shell": format_names(found.name),
             "may send": found.is_accepted,
             "subscriptions": outbound.subscriptions,
             "waiting events": outbound.events,
@@ -64,16 +70,16 @@ def show(*, as_json: bool) -> None:
 @_yes_option
 def confirm_command(*, only: bool, yes: bool) -> None:
     """Declare this the same installation, so that workers of this name send to its customers."""
-    with connected(role="owner") as db:
-        found = _read(db)
+    with open_session(role="owner") as db:
+        found = _read_environment(db)
         if not found.is_accepted:
-            say(f"This database belongs to {in_words(*found.names)}.")
-            say(str(environment.count_outbound(db.conn)))
+            print_status(f"This database belongs to {format_names(*found.names)}.")
+            print_status(str(environment.count_outbound(db.conn)))
             confirm("send from it to the real endpoints", "send", yes=yes)
         with db.transaction() as conn:
-            environment.confirm(conn, found.name, is_only=only)
-            _log(db, "confirm", found)
-        click.echo(f"This database belongs to {in_words(*_read(db).names)}.")
+            environment.accept_environment(conn, found.name, is_only=only)
+            _write_audit_log(db, "confirm", found)
+        click.echo(f"This database belongs to {format_names(*_read_environment(db).names)}.")
 
 
 @environment_command.command(
@@ -88,44 +94,48 @@ def detach(*, force: bool, yes: bool) -> None:
     good. The history, tenants, event types, users and tokens stay. It needs none of the original's
     keys.
     """
-    with connected(role="owner") as db:
-        found = _read(db)
+    with open_session(role="owner") as db:
+        found = _read_environment(db)
         if found.is_detached and found.name in found.names and not force:
-            click.echo(f"This copy already belongs to {in_words(found.name)}.")
+            click.echo(f"This copy already belongs to {format_names(found.name)}.")
             return
         _require_copy(db, found, is_forced=force)
-        say(f"The database {db.conn.info.dbname} at {db.conn.info.host} is taken for a copy.")
-        say(str(environment.count_outbound(db.conn)))
+        print_status(
+            f"The database {db.conn.info.dbname} at {db.conn.info.host} is taken for a copy."
+        )
+        print_status(str(environment.count_outbound(db.conn)))
         confirm("remove its subscriptions and send none of that", "detach", yes=yes)
 
         def make_safe() -> None:
             if db.fleet:
-                forget_fleet(db.conn)
-            environment.detach(db.conn, found.name)
-            _log(db, "detach", found)
+                revert_to_single_database(db.conn)
+            environment.detach_database_copy(db.conn, found.name)
+            _write_audit_log(db, "detach", found)
 
-        ddl.change(db.conn, make_safe)
-    click.echo(f"This copy now belongs to {in_words(found.name)}, and has no subscriptions.")
+        ddl.run_with_lock_retries(db.conn, make_safe)
+    click.echo(f"This copy now belongs to {format_names(found.name)}, and has no subscriptions.")
 
 
-def _read(db: Session) -> Environment:
+def _read_environment(db: Session) -> AcceptedEnvironments:
     check_revision(db.conn)
-    if (found := environment.read(db.conn, db.settings.environment)) is None:
+    if (found := environment.read_accepted(db.conn, db.settings.environment)) is None:
         raise SchemaError(environment.explain_mismatch(db.settings.environment, ()))
     return found
 
 
-def _require_copy(db: Session, found: Environment, *, is_forced: bool) -> None:
+def _require_copy(db: Session, found: AcceptedEnvironments, *, is_forced: bool) -> None:
     if not found.name:
         raise SettingsError("give the copy a name, such as FENCEPOST_ENVIRONMENT=staging")
     if found.name in found.names and not is_forced:
         raise ConflictError(
-            f"this database belongs to {in_words(found.name)}, so it may be the original; a copy"
+            f"this database belongs to {format_names(found.name)}, so it may be the original; a"
+            " copy"
             " needs another FENCEPOST_ENVIRONMENT, or --force"
         )
     if found.is_sending:
         raise ConflictError(
-            f"workers of {in_words(*found.names)} run on this very database, so it is not a copy;"
+            f"workers of {format_names(*found.names)} run on this very database, so it is not a"
+            " copy;"
             " check FENCEPOST_DATABASE_URL. A heartbeat counts for 30 seconds"
         )
     if db.fleet and not db.fleet.here.is_owner:
@@ -135,10 +145,10 @@ def _require_copy(db: Session, found: Environment, *, is_forced: bool) -> None:
         )
 
 
-def _log(db: Session, action: str, found: Environment) -> None:
+def _write_audit_log(db: Session, action: str, found: AcceptedEnvironments) -> None:
     log_action(
         db.conn,
-        actor=actor(),
+        actor=audit_actor_name(),
         action=f"environment.{action}",
         target=found.name or "-",
         params={"before": list(found.names)},

@@ -16,12 +16,12 @@ from fencepost import events
 from fencepost import operations as ops
 from fencepost.cli.filtering import subscription_names
 from fencepost.cli.root import Command, Group
-from fencepost.cli.session import Session, connected
+from fencepost.cli.session import Session, open_session
 from fencepost.cli.terminal import (
     confirm,
     json_option,
-    print_facts,
     print_json,
+    print_name_value_lines,
     print_table,
     tenant_option,
     yes_option,
@@ -34,15 +34,15 @@ from fencepost.errors import (
 )
 from fencepost.events import trace_id
 from fencepost.files import TooLargeError, read_at_most
-from fencepost.ndjson import Address, read_address, read_entries
+from fencepost.ndjson import EventEnvelope, parse_event_envelope, parse_event_lines
 from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
 from fencepost.store.history.deliveries import list_of_event
-from fencepost.store.history.events import erase_event, get_event, read_finding, read_refs
-from fencepost.store.sending.bodies import list_filtered
+from fencepost.store.history.events import erase_event, get_event, read_refs, read_schema_finding
+from fencepost.store.sending.bodies import list_filtered_subscriptions
 
-_MAX_LINES: Final = 100_000
+_MAX_BATCH_LINES: Final = 100_000
 
 
 @click.group("event", cls=Group)
@@ -57,20 +57,20 @@ def event_command() -> None:
 @json_option
 def show(event_id: UUID, *, as_json: bool) -> None:
     """Show an event and its deliveries, without the payload."""
-    with connected() as db:
-        ops.deliveries.locate_event(db, event_id)
+    with open_session() as db:
+        ops.deliveries.switch_to_event_node(db, event_id)
         event = get_event(db.conn, event_id)
         deliveries = list_of_event(db.conn, event_id)
         names = subscription_names(db, deliveries)
-        refs = _readable_refs(db, event_id)
-        finding = read_finding(db.conn, event_id)
-        left_out = list_filtered(db.conn, event_id)
+        refs = _read_refs_or_empty(db, event_id)
+        finding = read_schema_finding(db.conn, event_id)
+        left_out = list_filtered_subscriptions(db.conn, event_id)
     if as_json:
         print_json(
             event_json(event, deliveries, refs=refs, schema_finding=finding, filtered=left_out)
         )
         return
-    print_facts(
+    print_name_value_lines(
         {
             "event": event.id,
             "type": event.event_type,
@@ -105,7 +105,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
         print_table(("not sent to", "because this is false"), rows)
 
 
-def _readable_refs(db: Session, event_id: UUID) -> dict[str, str]:
+def _read_refs_or_empty(db: Session, event_id: UUID) -> dict[str, str]:
     try:
         return read_refs(db.conn, db.keyring, event_id)
     except SettingsError:  # the rest of an event can be shown without keys
@@ -130,13 +130,13 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     longer be replayed.
     """
     confirm("erase its payload", str(event_id)[:8], yes=yes)
-    with connected() as db:
-        ops.deliveries.locate_event(db, event_id)
+    with open_session() as db:
+        ops.deliveries.switch_to_event_node(db, event_id)
         with db.acting("event.erase", event_id, asked={"reason": reason}) as (conn, actor):
             event = erase_event(conn, event_id, actor=actor, reason=reason)
         deliveries = list_of_event(db.conn, event_id)
-        finding = read_finding(db.conn, event_id)
-        left_out = list_filtered(db.conn, event_id)
+        finding = read_schema_finding(db.conn, event_id)
+        left_out = list_filtered_subscriptions(db.conn, event_id)
     if as_json:
         print_json(event_json(event, deliveries, schema_finding=finding, filtered=left_out))
     else:
@@ -165,7 +165,7 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     type=click.File("rb"),
     help="Instead of TYPE and --data: a file, or -, with an event a line, as the API takes it.",
 )
-@click.option("--content-type", default=events.JSON, help="Payload media type.")
+@click.option("--content-type", default=events.JSON_CONTENT_TYPE, help="Payload media type.")
 @click.option(
     "--idempotency-key",
     metavar="KEY",
@@ -198,15 +198,17 @@ def publish_command(
     """
     refs = events.parse_refs(ref)
     if ndjson is not None:
-        if event_type or data or idempotency_key or content_type != events.JSON:
+        if event_type or data or idempotency_key or content_type != events.JSON_CONTENT_TYPE:
             raise click.UsageError(
                 "with --ndjson, each line has its own event_type, payload and idempotency_key"
             )
-        _publish_lines(ndjson, read_address(tenant, refs, subscription), as_json=as_json)
+        _publish_ndjson_batch(
+            ndjson, parse_event_envelope(tenant, refs, subscription), as_json=as_json
+        )
         return
     if event_type is None or data is None:
         raise click.UsageError("give TYPE and --data, or --ndjson")
-    with connected(require=("keys",), role="producer") as db:
+    with open_session(require=("keys",), role="producer") as db:
         payload = _read_payload(data, content_type, db.settings.max_payload_bytes)
         event = NewEvent(
             event_type, payload, content_type, idempotency_key, tenant, refs, subscription
@@ -216,23 +218,23 @@ def publish_command(
             with db.on(homes[tenant]), db.transaction() as conn:
                 return publish_sealed_many(conn, [event], producer=db.producer())[0]
 
-        published = ops.publishing.at_homes(db, [tenant], publish)
+        published = ops.publishing.publish_on_tenant_nodes(db, [tenant], publish)
     if as_json:
         print_json({"id": str(published.id), "duplicate": published.duplicate})
     else:
         click.echo(published.id)
 
 
-def _publish_lines(file: BinaryIO, address: Address, *, as_json: bool) -> None:
+def _publish_ndjson_batch(file: BinaryIO, address: EventEnvelope, *, as_json: bool) -> None:
     limits = Settings.load(program="command")
     try:
         body = _as_utf8(read_at_most(file, limits.max_batch_bytes))
     except TooLargeError as error:
         why = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
         raise click.BadParameter(why, param_hint="--ndjson") from None
-    if not (entries := read_entries(body, limits.max_payload_bytes, _MAX_LINES)):
+    if not (entries := parse_event_lines(body, limits.max_payload_bytes, _MAX_BATCH_LINES)):
         raise click.BadParameter("it is empty; write one event a line", param_hint="--ndjson")
-    with connected(require=("keys",), role="producer") as db:
+    with open_session(require=("keys",), role="producer") as db:
         try:
             published = ops.batches.publish_batch(db, entries, address)
         except ops.batches.RefusedLineError as refusal:
@@ -248,10 +250,14 @@ def _publish_lines(file: BinaryIO, address: Address, *, as_json: bool) -> None:
 
 
 def _read_payload(data: str, content_type: str, limit: int) -> bytes:
-    is_json = events.claims_json(content_type)
+    is_json = events.is_any_json_media_type(content_type)
     try:
         # Read more than the limit for JSON: UTF-16 with a byte order mark shrinks as UTF-8.
-        payload = _as_utf8(_read(data, 2 * limit + 2)) if is_json else _read(data, limit)
+        payload = (
+            _as_utf8(_read_data_option(data, 2 * limit + 2))
+            if is_json
+            else _read_data_option(data, limit)
+        )
     except TooLargeError:
         message = f"the payload is too large: the limit is {limit} bytes"
         raise events.PayloadTooLargeError("payload", message) from None
@@ -271,7 +277,7 @@ def _as_utf8(payload: bytes) -> bytes:
     return payload.removeprefix(codecs.BOM_UTF8)
 
 
-def _read(data: str, limit: int) -> bytes:
+def _read_data_option(data: str, limit: int) -> bytes:
     if data == "-":
         return read_at_most(sys.stdin.buffer, limit)
     if data.startswith("@"):

@@ -11,26 +11,26 @@ import click
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.catalogue import importing
-from fencepost.catalogue.entries import MAX_COUNTED, VALIDATIONS, Entry
+from fencepost.catalogue.entries import MAX_MISMATCHES_COUNTED, VALIDATION_MODES, Entry
 from fencepost.cli.root import Group
-from fencepost.cli.session import connected, reading
+from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.terminal import (
     confirm,
     json_option,
-    print_facts,
     print_json,
+    print_name_value_lines,
+    print_status,
     print_table,
-    say,
     yes_option,
 )
-from fencepost.shapes.convert import entry_json, to_shape
+from fencepost.shapes.convert import catalogue_entry_json, to_shape
 from fencepost.store.configuration import event_types as store
-from fencepost.text import keep_lines, one_line
+from fencepost.text import escape_keeping_lines, escape_to_one_line
 
-_NAME = click.argument("name")
+_NAME_ARGUMENT = click.argument("name")
 _VALIDATION_OPTION = click.option(
     "--validation",
-    type=click.Choice(VALIDATIONS),
+    type=click.Choice(VALIDATION_MODES),
     help="What happens to a payload that breaks its type's schema.",
 )
 
@@ -80,7 +80,7 @@ def import_(
         name_from=name_from,
         path=Path(name) if Path(name).is_file() else None,
     )
-    with connected() as db, db.acting("event_type.import") as (conn, actor):
+    with open_session() as db, db.acting("event_type.import") as (conn, actor):
         result = store.import_event_types(conn, contents, actor=actor, dry_run=dry_run)
     if as_json:
         print_json(to_shape(shapes.Imported, result))
@@ -89,7 +89,7 @@ def import_(
         for name in names:
             click.echo(f"{sign} {name}")
     for warning in result.warnings:
-        say(f"warning: {one_line(warning)}")
+        print_status(f"warning: {escape_to_one_line(warning)}")
     click.echo(result)
 
 
@@ -97,8 +97,8 @@ def import_(
 @json_option
 def list_(*, as_json: bool) -> None:
     """List the described types by group, and then those that were only published."""
-    with reading() as db:
-        entries = ops.statistics.read(db, store.list_entries)
+    with open_snapshot_session() as db:
+        entries = ops.statistics.run_merged_query(db, store.list_entries)
     if as_json:
         data = [to_shape(shapes.CatalogueEntry, each) for each in entries]
         print_json({"data": data, "next": None, "prev": None})
@@ -111,14 +111,14 @@ def list_(*, as_json: bool) -> None:
                 each.group or None,
                 each.validation,
                 each.last_published_at,
-                _describe(each),
+                _one_line_summary(each),
             )
             for each in entries
         ],
     )
 
 
-def _describe(entry: Entry) -> str:
+def _one_line_summary(entry: Entry) -> str:
     marks = {"deprecated": entry.deprecated, "internal": entry.internal}
     marks[f"feature {entry.feature}"] = entry.feature is not None
     mark = "".join(f"({name}) " for name, is_set in marks.items() if is_set)
@@ -126,13 +126,13 @@ def _describe(entry: Entry) -> str:
 
 
 @event_type_command.command("show", examples=("fencepost event-type show invoice.paid",))
-@_NAME
+@_NAME_ARGUMENT
 @json_option
 def show(name: str, *, as_json: bool) -> None:
     """Show a type with its example and schema."""
-    with reading() as db:
-        entry = store.get_entry(db.conn, name, ops.statistics.on_nodes(db))
-    _print(entry, as_json=as_json)
+    with open_snapshot_session() as db:
+        entry = store.get_entry(db.conn, name, ops.statistics.make_node_query_runner(db))
+    _print_event_type(entry, as_json=as_json)
     for field, value in (("example", entry.example), ("schema", entry.schema)):
         if value is not None and not as_json:
             click.echo(f"\n{field}")
@@ -146,7 +146,7 @@ def show(name: str, *, as_json: bool) -> None:
 @event_type_command.command(
     "update", examples=("fencepost event-type update invoice.paid --validation refuse",)
 )
-@_NAME
+@_NAME_ARGUMENT
 @_VALIDATION_OPTION
 @click.option("--description", help="When it is sent, for your customers.")
 @click.option("--group", help="The heading that it is listed under.")
@@ -160,31 +160,33 @@ def update(name: str, *, as_json: bool, **options: object) -> None:
     fields: dict[str, object] = {key: value for key, value in options.items() if value is not None}
     if options["feature"] == "none":
         fields["feature"] = None
-    with connected() as db, db.acting("event_type.update", name) as (conn, actor):
+    with open_session() as db, db.acting("event_type.update", name) as (conn, actor):
         entry = store.update_event_type(conn, name, fields, actor=actor)
-    _print(entry, as_json=as_json)
+    _print_event_type(entry, as_json=as_json)
 
 
-def _print(entry: Entry, *, as_json: bool) -> None:
+def _print_event_type(entry: Entry, *, as_json: bool) -> None:
     if as_json:
-        print_json(entry_json(entry))
+        print_json(catalogue_entry_json(entry))
         return
     facts: dict[str, object] = {**to_shape(shapes.CatalogueEntry, entry, description=None)}
-    if entry.mismatches > MAX_COUNTED:
-        facts["mismatches"] = f"more than {MAX_COUNTED}"
-    print_facts({name.replace("_", " "): value for name, value in facts.items() if value != ""})
+    if entry.mismatches > MAX_MISMATCHES_COUNTED:
+        facts["mismatches"] = f"more than {MAX_MISMATCHES_COUNTED}"
+    print_name_value_lines(
+        {name.replace("_", " "): value for name, value in facts.items() if value != ""}
+    )
     if entry.description:
-        click.echo(f"\n{keep_lines(entry.description)}")
+        click.echo(f"\n{escape_keeping_lines(entry.description)}")
 
 
 @event_type_command.command("remove", examples=("fencepost event-type remove invoice.paid --yes",))
-@_NAME
+@_NAME_ARGUMENT
 @yes_option
 def remove(name: str, *, yes: bool) -> None:
     """Forget a type's description. Its events are still accepted and delivered."""
-    with reading() as db:
+    with open_snapshot_session() as db:
         store.check_removable(store.get_event_type(db.conn, name))
     confirm("remove it from the catalogue", name, yes=yes)
-    with connected() as db, db.acting("event_type.remove", name) as (conn, actor):
+    with open_session() as db, db.acting("event_type.remove", name) as (conn, actor):
         store.remove_event_type(conn, name, actor=actor)
     click.echo(f"{name} is removed from the catalogue.")

@@ -11,8 +11,13 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.session import Session
-from fencepost.cli.terminal import combine, print_json, print_with_tenants, say
-from fencepost.deliveries.filters import PARAMETERS, Cursors, DeliveryFilter, Parameter
+from fencepost.cli.terminal import (
+    combine_options,
+    print_json,
+    print_status,
+    print_table_with_tenants,
+)
+from fencepost.deliveries.filters import PARAMETERS, CursorCodec, DeliveryFilter, Parameter
 from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import EVERY_TENANT
@@ -21,27 +26,29 @@ from fencepost.shapes.convert import delivery_json
 from fencepost.store.configuration.subscriptions import find_subscription, get_subscription
 from fencepost.store.configuration.tenants import get_tenant
 
-_CHOICES: Final = {
+_CHOICES_BY_FILTER: Final = {
     "state": click.Choice([state.lower() for state in State], case_sensitive=False),
     "err": click.Choice([error.value for error in ErrorClass]),
 }
 
 
-def _flags(parameter: Parameter) -> tuple[str, ...]:
+def _option_flags(parameter: Parameter) -> tuple[str, ...]:
     return parameter.flags or (f"--{parameter.name.replace('_', '-')}",)
 
 
-def _option(parameter: Parameter) -> Callable[[Any], Any]:
-    flag, *aliases = _flags(parameter)
-    choices = _CHOICES.get(parameter.name)
+def _make_filter_option(parameter: Parameter) -> Callable[[Any], Any]:
+    flag, *aliases = _option_flags(parameter)
+    choices = _CHOICES_BY_FILTER.get(parameter.name)
     text = parameter.help[0].upper() + parameter.help[1:]
     text += f": {', '.join(choices.choices)}." if choices else "."
     if parameter.value == "0|1":
-        return click.option(f"{flag}/--no-{flag[2:]}", parameter.attribute, default=None, help=text)
+        return click.option(
+            f"{flag}/--no-{flag[2:]}", parameter.filter_field_name, default=None, help=text
+        )
     return click.option(
         flag,
         *aliases,
-        parameter.attribute,
+        parameter.filter_field_name,
         multiple=parameter.is_repeatable,
         type=choices,
         metavar=parameter.value,
@@ -52,24 +59,25 @@ def _option(parameter: Parameter) -> Callable[[Any], Any]:
 all_nodes_option = click.option(
     "--all-nodes", is_flag=True, help="Cover every node of a fleet, not only this one."
 )
-filter_options = combine(*map(_option, PARAMETERS.values()), all_nodes_option)
-dlq_options = combine(
-    *(_option(each) for each in PARAMETERS.values() if each.is_for_dlq), all_nodes_option
+filter_options = combine_options(*map(_make_filter_option, PARAMETERS.values()), all_nodes_option)
+dlq_options = combine_options(
+    *(_make_filter_option(each) for each in PARAMETERS.values() if each.is_for_dlq),
+    all_nodes_option,
 )
-page_options = combine(
+page_options = combine_options(
     click.option("--limit", type=click.IntRange(1, 200), default=50, help="Rows per page."),
     click.option("--after", metavar="CURSOR", help="Show the page after this cursor."),
     click.option("--before", metavar="CURSOR", help="Show the page before this cursor."),
     click.option("--with-references", is_flag=True, help="Add the events' references to --json."),
 )
 
-_COLUMNS: Final = ("subscription", "event type", "attempts", "last answer")
+_COMMON_TABLE_COLUMNS: Final = ("subscription", "event type", "attempts", "last answer")
 
-_CURSOR_KEY: Final = b"a place in a list of the command line"
+_CURSOR_SIGNING_KEY: Final = b"a place in a list of the command line"
 """Not a secret: CLI users can read the database anyway, and may not have the dashboard's key."""
 
 
-def read_scope(
+def read_delivery_filter(
     db: Session, options: Mapping[str, Any], *, is_strict: bool = False
 ) -> DeliveryFilter:
     """Build a filter from ``filter_options``, and limit the session to the relevant nodes.
@@ -79,20 +87,26 @@ def read_scope(
     subs = [find_subscription(db.conn, text, *options["tenant"]) for text in options["sub"]]
     params: dict[str, list[str]] = {}
     for name, parameter in PARAMETERS.items():
-        value = tuple(sub.id for sub in subs) if name == "sub" else options.get(parameter.attribute)
+        value = (
+            tuple(sub.id for sub in subs)
+            if name == "sub"
+            else options.get(parameter.filter_field_name)
+        )
         if texts := parameter.write(value):
             params[name] = texts
     try:
         scope = DeliveryFilter.from_params(params)
     except InvalidInputError as error:
-        hint = _flags(PARAMETERS[error.field])[0] if error.field in PARAMETERS else None
+        hint = _option_flags(PARAMETERS[error.field])[0] if error.field in PARAMETERS else None
         raise click.BadParameter(str(error), param_hint=hint) from error
-    _check_tenants(db, scope.tenant, is_strict=is_strict)
-    cover(db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"])
-    return ops.deliveries.for_caller(db, scope)
+    _check_tenants_exist(db, scope.tenant, is_strict=is_strict)
+    choose_nodes_to_query(
+        db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"]
+    )
+    return ops.deliveries.list_filter_for_caller(db, scope)
 
 
-def _check_tenants(db: Session, tenants: Sequence[str], *, is_strict: bool) -> None:
+def _check_tenants_exist(db: Session, tenants: Sequence[str], *, is_strict: bool) -> None:
     unknown = []
     for tenant in tenants:
         try:
@@ -102,10 +116,10 @@ def _check_tenants(db: Session, tenants: Sequence[str], *, is_strict: bool) -> N
     if is_strict and unknown and len(unknown) == len(tenants):
         raise unknown[0]
     for each in unknown:
-        say(str(each))
+        print_status(str(each))
 
 
-def cover(db: Session, tenants: Collection[str | None], *, all_nodes: bool) -> None:
+def choose_nodes_to_query(db: Session, tenants: Collection[str | None], *, all_nodes: bool) -> None:
     """Choose the nodes to query: all, those of the named tenants, or else the local node."""
     if all_nodes or not db.fleet:
         return
@@ -114,8 +128,10 @@ def cover(db: Session, tenants: Collection[str | None], *, all_nodes: bool) -> N
     if not named or len(named) < len(tenants):
         nodes.append(db.fleet.here)
         if others := [node.name for node in db.fleet if node not in nodes]:
-            say(f"This leaves out node {', '.join(others)}. To cover all, add --all-nodes.")
-    db.cover(nodes)
+            print_status(
+                f"This leaves out node {', '.join(others)}. To cover all, add --all-nodes."
+            )
+    db.limit_to_nodes(nodes)
 
 
 def subscription_names(db: Session, deliveries: Iterable[Delivery]) -> dict[UUID, str]:
@@ -129,7 +145,7 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
     after, before = options["after"], options["before"]
     if after is not None and before is not None:
         raise click.UsageError("use --after or --before, not both")
-    cursors = Cursors(_CURSOR_KEY)
+    cursors = CursorCodec(_CURSOR_SIGNING_KEY)
     fingerprint = scope.fingerprint()
     page = ops.deliveries.list_page(
         db,
@@ -150,18 +166,21 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
         return
     names = subscription_names(db, page.rows)
     columns = (
-        (*_COLUMNS, "reason", "entered")
+        (*_COMMON_TABLE_COLUMNS, "reason", "entered")
         if scope.is_by_entry
-        else ("state", *_COLUMNS, "due", "updated")
+        else ("state", *_COMMON_TABLE_COLUMNS, "due", "updated")
     )
-    rows = [_row(row, names[row.subscription_id], is_dlq=scope.is_by_entry) for row in page.rows]
+    rows = [
+        _delivery_table_row(row, names[row.subscription_id], is_dlq=scope.is_by_entry)
+        for row in page.rows
+    ]
     tenants = [row.tenant for row in page.rows]
-    print_with_tenants(("id", *columns), rows, tenants, references=references())
+    print_table_with_tenants(("id", *columns), rows, tenants, references=references())
     if following is not None:
-        say(f"Next page: --after {following}")
+        print_status(f"Next page: --after {following}")
 
 
-def _row(row: Delivery, subscription: str, *, is_dlq: bool) -> tuple[object, ...]:
+def _delivery_table_row(row: Delivery, subscription: str, *, is_dlq: bool) -> tuple[object, ...]:
     answer = " ".join(str(part) for part in (row.last_status, row.last_error) if part is not None)
     common = subscription, row.event_type, row.attempt_count, answer or None
     if is_dlq:

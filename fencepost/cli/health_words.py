@@ -8,7 +8,7 @@ from fencepost.health.diagnosis import Diagnosis
 from fencepost.models import Subscription, Tenant
 
 
-def word(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
+def health_label(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
     """Return the health of a subscription or tenant as one word, for a table."""
     if thing.removed_at:
         return "removing" if thing.state == "removing" else "removed"
@@ -17,7 +17,9 @@ def word(thing: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
     return "off" if diagnosis.is_off else diagnosis.health
 
 
-def in_words(facts: Mapping[str, object], diagnosis: Diagnosis | None) -> dict[str, object]:
+def with_readable_health(
+    facts: Mapping[str, object], diagnosis: Diagnosis | None
+) -> dict[str, object]:
     """Prepare an API object for display: health replaces state, and problems become text."""
     if diagnosis is None:
         return {**facts, "problems": None}

@@ -8,25 +8,25 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.root import Group
-from fencepost.cli.session import connected
+from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
-    cell,
+    format_cell,
     json_option,
-    print_facts,
     print_json,
+    print_name_value_lines,
     print_table,
-    print_with_tenants,
+    print_table_with_tenants,
     tenant_option,
 )
 from fencepost.events import check_tenant
 from fencepost.health.incidents import Incident
-from fencepost.health.story import MAX_COUNTED, headline, timeline
-from fencepost.shapes.convert import incident_json, sent_json, story_json
+from fencepost.health.story import MAX_DELIVERIES_COUNTED, headline, timeline
+from fencepost.shapes.convert import detailed_incident_json, incident_json, sent_missing_events_json
 from fencepost.store.configuration.subscriptions import find_subscription, get_subscription
 from fencepost.store.health.incidents import IncidentFilter
 
-_ID = click.argument("incident_id", metavar="ID", type=click.UUID)
-_EXAMPLE = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
+_ID_ARGUMENT = click.argument("incident_id", metavar="ID", type=click.UUID)
+_EXAMPLE_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
 
 @click.group("incident", cls=Group)
@@ -52,7 +52,7 @@ def list_(
     """List incidents, newest first."""
     if tenant is not None:
         check_tenant(tenant)
-    with connected() as db:
+    with open_session() as db:
         sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
         scope = IncidentFilter(sub=sub, tenant=tenant, only="unsettled" if unsettled else None)
         incidents = ops.incidents.list_page(db, scope, limit=limit).rows
@@ -61,10 +61,10 @@ def list_(
     if as_json:
         print_json({"data": [incident_json(incident) for incident in incidents]})
         return
-    print_with_tenants(
+    print_table_with_tenants(
         ("id", "stage", "subscription", "cause", "began", "recovered"),
         [
-            (one.id, one.stage, names[one.subscription_id], _cause(one), one.began_at,
+            (one.id, one.stage, names[one.subscription_id], _format_cause(one), one.began_at,
              one.recovered_at)
             for one in incidents
         ],
@@ -72,26 +72,28 @@ def list_(
     )  # fmt: skip
 
 
-def _cause(incident: Incident) -> str:
+def _format_cause(incident: Incident) -> str:
     return f"{incident.status} {incident.cause}" if incident.status else incident.cause
 
 
-@incident_command.command("show", examples=(f"fencepost incident show {_EXAMPLE}",))
-@_ID
+@incident_command.command("show", examples=(f"fencepost incident show {_EXAMPLE_ID}",))
+@_ID_ARGUMENT
 @json_option
 def show(incident_id: UUID, *, as_json: bool) -> None:
     """Show an incident's timeline, and what has become of its events."""
-    with connected() as db:
-        story = ops.incidents.read_story(db, incident_id)
+    with open_session() as db:
+        story = ops.incidents.read_incident_report(db, incident_id)
     if as_json:
-        print_json(story_json(story, for_customer=False))
+        print_json(detailed_incident_json(story, for_customer=False))
         return
-    click.echo(f"{cell(headline(story, for_customer=False))}.\n")
+    click.echo(f"{format_cell(headline(story, for_customer=False))}.\n")
     counts = {
-        name: f"over {MAX_COUNTED}" if count > MAX_COUNTED else count
+        name: f"over {MAX_DELIVERIES_COUNTED}" if count > MAX_DELIVERIES_COUNTED else count
         for name, count in story.account._asdict().items()
     }
-    print_facts({"stage": story.incident.stage, "cause": _cause(story.incident), **counts})
+    print_name_value_lines(
+        {"stage": story.incident.stage, "cause": _format_cause(story.incident), **counts}
+    )
     click.echo()
     rows = [
         (entry.at, f"{entry.summary}. {entry.detail or ''}".strip())
@@ -100,8 +102,10 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
     print_table(("time", "what happened"), rows)
 
 
-@incident_command.command("send-missing", examples=(f"fencepost incident send-missing {_EXAMPLE}",))
-@_ID
+@incident_command.command(
+    "send-missing", examples=(f"fencepost incident send-missing {_EXAMPLE_ID}",)
+)
+@_ID_ARGUMENT
 @json_option
 def send_missing(incident_id: UUID, *, as_json: bool) -> None:
     """Send all that an incident has left missing.
@@ -109,10 +113,10 @@ def send_missing(incident_id: UUID, *, as_json: bool) -> None:
     Resumes the subscription if it is paused, replays the incident's dead letters, and sends its
     waiting retries now. Workers do the sending; `fencepost incident show` tells how far they are.
     """
-    with connected() as db:
-        sent = ops.incidents.send_missing(db, incident_id)
+    with open_session() as db:
+        sent = ops.incidents.send_missing_events(db, incident_id)
     if as_json:
-        print_json(sent_json(sent.replay, was_resumed=sent.was_resumed))
+        print_json(sent_missing_events_json(sent.replay, was_resumed=sent.was_resumed))
         return
     if sent.was_resumed:
         click.echo("The subscription was resumed.")

@@ -13,24 +13,24 @@ import click
 from psycopg import Connection
 
 from fencepost.cli.root import Group
-from fencepost.cli.session import Session, actor, connected
-from fencepost.cli.terminal import json_option, print_json, print_table, progress
+from fencepost.cli.session import Session, audit_actor_name, open_session
+from fencepost.cli.terminal import json_option, print_json, print_table, show_progress
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.kms import SETTINGS
+from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE
 from fencepost.encryption.transfer import Recipient
 from fencepost.errors import ConflictError, KeyUnavailableError
 from fencepost.store.configuration.keys import (
-    FINGERPRINTS,
-    KINDS,
+    FINGERPRINT_DATA_KIND,
+    REWRAPPABLE_DATA_KINDS,
     DatabaseKeyStore,
-    Kind,
-    count_by_key,
-    is_rotated,
-    note_rotated,
+    SealedDataKind,
+    count_rows_by_key,
+    is_rotation_complete,
+    record_rotation_complete,
     rewrap,
 )
-from fencepost.store.fleet import COPY_SECONDS, mark_copies
-from fencepost.store.fleet.nodes import Reached, read_residents
+from fencepost.store.fleet import REPLICATION_WAIT_SECONDS, write_replication_mark
+from fencepost.store.fleet.nodes import NodeConnections, read_resident_tenants
 from fencepost.store.history.audit import log_action
 from fencepost.store.sending.workers import find_workers_without_key
 
@@ -71,7 +71,7 @@ def public() -> None:
 
     It is derived from the current endpoint key, and is no secret.
     """
-    with connected(require=("endpoint_keys",)) as db:
+    with open_session(require=("endpoint_keys",)) as db:
         click.echo(Recipient.of(db.endpoint_keyring))
 
 
@@ -86,9 +86,13 @@ def list_keys(*, as_json: bool) -> None:
     Events' idempotency keys are not rotated, and expire with their events. Without their key, a
     repeated publish is compared only by its event type, content type and length.
     """
-    with _every_node() as (db, conns, _):
-        rings = _keyrings(db, is_for_looking=True)
-        lines = [line for setting, ring in rings.items() for line in _lines(conns, setting, ring)]
+    with _connect_to_all_nodes() as (db, conns, _):
+        rings = _keyrings_by_setting(db, is_for_looking=True)
+        lines = [
+            line
+            for setting, ring in rings.items()
+            for line in _key_table_rows(conns, setting, ring)
+        ]
         for setting, ring in rings.items():
             if ring.trouble is not None:
                 click.echo(f"fencepost: {setting}: {ring.trouble}", err=True)
@@ -115,24 +119,33 @@ def rotate(*, as_json: bool) -> None:
     """
     failures: Counter[str] = Counter()
     done: dict[str, int] = {}
-    with _every_node() as (db, conns, reached):
-        rings = _keyrings(db)
+    with _connect_to_all_nodes() as (db, conns, reached):
+        rings = _keyrings_by_setting(db)
         _require_workers_keys(conns, rings)
-        counts = {kind: _count(conns, kind, rings[kind.setting]) for kind in KINDS}
+        counts = {
+            kind: _count_rows_by_key(conns, kind, rings[kind.setting])
+            for kind in REWRAPPABLE_DATA_KINDS
+        }
         for setting, ring in rings.items():
-            _renew(db, ring, [counts[kind] for kind in KINDS if kind.setting == setting])
+            _renew_kms_key(
+                db,
+                ring,
+                [counts[kind] for kind in REWRAPPABLE_DATA_KINDS if kind.setting == setting],
+            )
         active = {setting: ring.sealing_id for setting, ring in rings.items()}
         # Every node must have the new keys before any row is rewrapped with them.
-        _wait_for_copies(db, reached)
-        log_action(db.conn, actor=actor(), action="keys.rotate", target="-", params=active)
-        for kind in KINDS:
+        _wait_for_replication(db, reached)
+        log_action(
+            db.conn, actor=audit_actor_name(), action="keys.rotate", target="-", params=active
+        )
+        for kind in REWRAPPABLE_DATA_KINDS:
             total = counts[kind].total() - counts[kind][active[kind.setting]]
             if counts[kind] or not kind.is_optional:
                 where = conns[:1] if kind.is_copied else conns
-                done[kind.name] = _rewrap(where, rings[kind.setting], kind, total, failures)
-        _wait_for_copies(db, reached)
+                done[kind.name] = _rewrap_rows(where, rings[kind.setting], kind, total, failures)
+        _wait_for_replication(db, reached)
         if not failures:
-            note_rotated(db.conn, list(active.values()))
+            record_rotation_complete(db.conn, list(active.values()))
     if as_json:
         print_json({"wrapped_anew": done, "failures": dict(failures)})
     else:
@@ -153,25 +166,25 @@ class _KeyRow:
 
 
 @contextmanager
-def _every_node() -> Iterator[tuple[Session, _Conns, Reached]]:
+def _connect_to_all_nodes() -> Iterator[tuple[Session, _Conns, NodeConnections]]:
     """Yield a session on the owner, and a connection to every database, the owner's first.
 
     Raises if a tenant moves, since its rows could then be missed on both nodes.
     """
-    with connected(require=_REQUIRED_SECRETS, role="owner") as db:
+    with open_session(require=_REQUIRED_SECRETS, role="owner") as db:
         reached = db.reach()
         db.use_owner()
-        reached.require_all("it may need any of the keys")
-        before = _read_tenant_homes(reached)
+        reached.require_all_reachable("it may need any of the keys")
+        before = _read_tenant_node_pairs(reached)
         yield db, list(reached.conns.values()) or [db.conn], reached
-        if moved := before - _read_tenant_homes(reached):
+        if moved := before - _read_tenant_node_pairs(reached):
             raise ConflictError(f"tenant {min(moved)[1]!r} has moved meanwhile; run this again")
 
 
-def _read_tenant_homes(reached: Reached) -> set[tuple[str, str]]:
+def _read_tenant_node_pairs(reached: NodeConnections) -> set[tuple[str, str]]:
     homes = set()
     for name, conn in reached.conns.items():
-        for one in read_residents(conn):
+        for one in read_resident_tenants(conn):
             if one.is_moving:
                 raise ConflictError(f"tenant {one.tenant!r} is moving; run this after its move")
             if one.state == "here":
@@ -180,7 +193,7 @@ def _read_tenant_homes(reached: Reached) -> set[tuple[str, str]]:
 
 
 def _require_workers_keys(conns: _Conns, rings: Mapping[str, Keyring]) -> None:
-    for purpose, setting in SETTINGS.items():
+    for purpose, setting in SETTING_NAME_BY_PURPOSE.items():
         for conn in conns:
             if lacking := find_workers_without_key(conn, rings[setting], purpose):
                 raise ConflictError(
@@ -189,25 +202,27 @@ def _require_workers_keys(conns: _Conns, rings: Mapping[str, Keyring]) -> None:
                 )
 
 
-def _wait_for_copies(db: Session, reached: Reached) -> None:
-    mark = mark_copies(db.conn)
-    if mark and (behind := reached.wait_for_mark(mark, seconds=5 * COPY_SECONDS)):
+def _wait_for_replication(db: Session, reached: NodeConnections) -> None:
+    mark = write_replication_mark(db.conn)
+    if mark and (
+        behind := reached.wait_for_replication(mark, seconds=5 * REPLICATION_WAIT_SECONDS)
+    ):
         raise ConflictError(
             f"changes do not reach node {behind[0]}, so it still needs the old keys;"
             " see: fencepost doctor, then run this again"
         )
 
 
-def _count(conns: _Conns, kind: Kind, ring: Keyring) -> Counter[str | None]:
+def _count_rows_by_key(conns: _Conns, kind: SealedDataKind, ring: Keyring) -> Counter[str | None]:
     """Count rows by key on all nodes. For replicated rows, take the highest count, not the sum."""
     counts: Counter[str | None] = Counter()
     for conn in conns:
-        found = count_by_key(conn, kind, ring)
+        found = count_rows_by_key(conn, kind, ring)
         counts = counts | found if kind.is_copied else counts + found
     return counts
 
 
-def _keyrings(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
+def _keyrings_by_setting(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring]:
     key_store = DatabaseKeyStore(db.settings, "owner", is_for_looking=is_for_looking)
     return {
         "FENCEPOST_KEYS": db.settings.keyring(key_store),
@@ -215,10 +230,12 @@ def _keyrings(db: Session, *, is_for_looking: bool = False) -> dict[str, Keyring
     }
 
 
-def _lines(conns: _Conns, setting: str, ring: Keyring) -> Iterator[_KeyRow]:
+def _key_table_rows(conns: _Conns, setting: str, ring: Keyring) -> Iterator[_KeyRow]:
     """Yield a setting's keys in order, then the keys that are in use but not configured."""
-    kinds = [kind for kind in (*KINDS, FINGERPRINTS) if kind.setting == setting]
-    counts = {kind.name: _count(conns, kind, ring) for kind in kinds}
+    kinds = [
+        kind for kind in (*REWRAPPABLE_DATA_KINDS, FINGERPRINT_DATA_KIND) if kind.setting == setting
+    ]
+    counts = {kind.name: _count_rows_by_key(conns, kind, ring) for kind in kinds}
     used = {key for of_kind in counts.values() for key in of_kind}
     seals = ring.sealing_id if ring.can_seal else None
     for key in dict.fromkeys((*ring.key_ids, *sorted(key for key in used if key is not None))):
@@ -236,21 +253,23 @@ def _format_counts(wraps: Mapping[str, int]) -> list[str]:
     return [f"{count} {what}" for what, count in wraps.items()]
 
 
-def _renew(db: Session, ring: Keyring, counts: Iterable[Counter[str | None]]) -> None:
+def _renew_kms_key(db: Session, ring: Keyring, counts: Iterable[Counter[str | None]]) -> None:
     """Create a new key if KMS holds the active one, unless resuming an interrupted rotation."""
     if ring.wrapped is None or not ring.is_kms_first:
         return
     current = ring.sealing_id
     is_complete = all(of_kind.keys() <= {current} for of_kind in counts)
-    if is_complete or is_rotated(db.conn, current):
+    if is_complete or is_rotation_complete(db.conn, current):
         ring.wrapped.renew()
 
 
-def _rewrap(conns: _Conns, ring: Keyring, kind: Kind, total: int, failures: Counter[str]) -> int:
+def _rewrap_rows(
+    conns: _Conns, ring: Keyring, kind: SealedDataKind, total: int, failures: Counter[str]
+) -> int:
     if not total:
         return 0
     done = seen = 0
-    with progress(f"Rewrapping {kind.name}", total) as show:
+    with show_progress(f"Rewrapping {kind.name}", total) as show:
         for batch in chain.from_iterable(rewrap(conn, ring, kind) for conn in conns):
             failures.update(batch.failures)
             done += batch.done

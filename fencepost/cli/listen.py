@@ -21,29 +21,31 @@ import click
 
 from fencepost import shapes
 from fencepost.cli.root import Command
-from fencepost.cli.terminal import say, tenant_option
+from fencepost.cli.terminal import print_status, tenant_option
 from fencepost.client import ApiError, Fencepost, NoAnswerError
-from fencepost.deliveries.customer_wording import UNREAD
-from fencepost.deliveries.retry import SUCCESSES, Success
+from fencepost.deliveries.customer_wording import REQUEST_UNREAD_MESSAGE
+from fencepost.deliveries.retry import SUCCESS_STATUSES, SuccessCriteria
 from fencepost.errors import InvalidInputError
 from fencepost.events import EVERY_TENANT
-from fencepost.models import ErrorClass, Reply
-from fencepost.shapes.convert import moment
+from fencepost.models import AttemptResult, ErrorClass
+from fencepost.shapes.convert import format_rfc3339
 from fencepost.subscriptions import chat, signing, templates
 from fencepost.subscriptions.headers import check_headers
-from fencepost.subscriptions.urls import read_own_url
-from fencepost.text import mask_url, one_line
+from fencepost.subscriptions.urls import parse_developer_url
+from fencepost.text import escape_to_one_line, mask_url
 from fencepost.worker.transport.forwarding import forward
 
 POLL_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 2.0
-DEADLINE_SECONDS: Final = 15.0
+DEFAULT_DEADLINE_SECONDS: Final = 15.0
 _NO_ACCESS_MESSAGE: Final = "the token is unknown, expired or revoked; pass another with --token"
 _REFUSED_MESSAGE: Final = "connection refused; is the server running?"
-_SHOWN_LINES = 10
-_SHOWN_CHARACTERS = 1000
+_MAX_SHOWN_LINES = 10
+_MAX_SHOWN_CHARACTERS = 1000
 
-_PROXY_HEADERS: Final = re.compile(r"host|cookie|forwarded|x-forwarded-[\w-]+", re.IGNORECASE)
+_PROXY_HEADER_PATTERN: Final = re.compile(
+    r"host|cookie|forwarded|x-forwarded-[\w-]+", re.IGNORECASE
+)
 """Headers that subscriptions may not set, but that a server built to run behind a proxy needs."""
 
 
@@ -57,7 +59,7 @@ def _read_url(_ctx: click.Context, _option: click.Parameter, text: str | None) -
         url = f"http://{url}"
     with suppress(ValueError):
         parts = urlsplit(url)
-        if parts.scheme in {"http", "https"} and parts.port != 0 and read_own_url(url).host:
+        if parts.scheme in {"http", "https"} and parts.port != 0 and parse_developer_url(url).host:
             return url
     raise click.BadParameter("expected a URL such as http://localhost:3000/hooks")
 
@@ -69,7 +71,9 @@ def _read_headers(
         raise click.BadParameter("expected 'Name: value'")
     headers = {name.strip(): value.strip() for name, value in (one.split(":", 1) for one in given)}
     # Rename the proxy headers for the check, so that only their values are validated.
-    check_headers({f"-{k}" if _PROXY_HEADERS.fullmatch(k) else k: v for k, v in headers.items()})
+    check_headers(
+        {f"-{k}" if _PROXY_HEADER_PATTERN.fullmatch(k) else k: v for k, v in headers.items()}
+    )
     return headers
 
 
@@ -116,7 +120,8 @@ def _read_headers(
     "--deadline",
     metavar="SECONDS",
     type=click.FloatRange(0.1, 86_400),
-    help=f"Wait this long for a response.  [default: the subscription's, or {DEADLINE_SECONDS:g}]",
+    help="Wait this long for a response."
+    f"  [default: the subscription's, or {DEFAULT_DEADLINE_SECONDS:g}]",
 )
 @click.option("--skip-verify", is_flag=True, help="Accept any TLS certificate from your server.")
 @click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each event.")
@@ -157,7 +162,7 @@ def listen_command(
         try:
             first = client.listen(**terms)
             if print_secret:
-                click.echo(forwarder.shown_secret(first))
+                click.echo(forwarder.verification_key(first))
             else:
                 # A shell starts its background jobs with SIGINT ignored.
                 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -171,16 +176,16 @@ def listen_command(
 def _listen(
     client: Fencepost, terms: shapes.ListenRequest, first: shapes.PollResult, forwarder: Forwarder
 ) -> None:
-    shown = forwarder.shown_secret(first)
-    _announce(first, forwarder)
-    for heard in _follow(client, terms, first):
-        if shown != (shown := forwarder.shown_secret(heard)):
-            say(f"The signature scheme changed. Verify with {shown}")
+    shown = forwarder.verification_key(first)
+    _print_ready_message(first, forwarder)
+    for heard in _poll_forever(client, terms, first):
+        if shown != (shown := forwarder.verification_key(heard)):
+            print_status(f"The signature scheme changed. Verify with {shown}")
         for event in heard["data"]:
             forwarder.handle(event, heard)
 
 
-def _announce(first: shapes.PollResult, forwarder: Forwarder) -> None:
+def _print_ready_message(first: shapes.PollResult, forwarder: Forwarder) -> None:
     sub = first["subscription"]
     tenant = first["tenant"]
     if sub:
@@ -189,17 +194,21 @@ def _announce(first: shapes.PollResult, forwarder: Forwarder) -> None:
         what = "the events without a tenant"
     else:
         what = "all events" if tenant == EVERY_TENANT else f"the events of tenant {tenant}"
-    say(one_line(f"Forwarding {what} to {mask_url(forwarder.url)}"))
+    print_status(escape_to_one_line(f"Forwarding {what} to {mask_url(forwarder.url)}"))
     if sub:
         given = {name.lower() for name in forwarder.headers}
         names = [*sub["headers"], *(["Authorization"] if sub["oauth2"] else [])]
         if missing := ", ".join(name for name in names if name.lower() not in given):
-            say(one_line(f"Secret headers are left out; set your own with --header: {missing}"))
-    how = "your --secret" if forwarder.secret else forwarder.shown_secret(first)
-    say(f"Ready. Verify signatures with {how} (Ctrl-C to quit)")
+            print_status(
+                escape_to_one_line(
+                    f"Secret headers are left out; set your own with --header: {missing}"
+                )
+            )
+    how = "your --secret" if forwarder.secret else forwarder.verification_key(first)
+    print_status(f"Ready. Verify signatures with {how} (Ctrl-C to quit)")
 
 
-def _follow(
+def _poll_forever(
     client: Fencepost, terms: shapes.ListenRequest, heard: shapes.PollResult
 ) -> Iterator[shapes.PollResult]:
     """Poll forever. After an outage, continue from the last response."""
@@ -212,25 +221,27 @@ def _follow(
             heard = client.listen(**terms)
         except (ApiError, NoAnswerError) as error:
             if isinstance(error, ApiError) and error.field == "cursor":
-                say(f"Starting again from now, so events may be missing. {_describe_error(error)}")
+                print_status(
+                    f"Starting again from now, so events may be missing. {_describe_error(error)}"
+                )
                 del terms["cursor"]
                 continue
-            if isinstance(error, ApiError) and not _is_temporary(error):
+            if isinstance(error, ApiError) and not _is_temporary_error(error):
                 raise
             if trouble != (trouble := _describe_error(error)):
-                say(f"Waiting for Fencepost: {trouble}")
+                print_status(f"Waiting for Fencepost: {trouble}")
             threading.Event().wait(RETRY_SECONDS)
             continue
         if trouble:
             trouble = None
-            say("Connected again.")
+            print_status("Connected again.")
         terms["cursor"] = heard["cursor"]
         yield heard
         if not heard["data"]:
             threading.Event().wait(POLL_SECONDS)
 
 
-def _is_temporary(error: ApiError) -> bool:
+def _is_temporary_error(error: ApiError) -> bool:
     """Return whether to retry. A proxy may return any status while the dashboard restarts."""
     return (
         error.status >= HTTPStatus.INTERNAL_SERVER_ERROR
@@ -242,13 +253,17 @@ def _is_temporary(error: ApiError) -> bool:
 def _describe_error(error: ApiError | NoAnswerError) -> str:
     if isinstance(error, ApiError):
         return (
-            _NO_ACCESS_MESSAGE if error.status == HTTPStatus.UNAUTHORIZED else one_line(str(error))
+            _NO_ACCESS_MESSAGE
+            if error.status == HTTPStatus.UNAUTHORIZED
+            else escape_to_one_line(str(error))
         )
     inner: BaseException = error
     while cause := inner.__cause__ or inner.__context__:
         inner = cause
     is_refused = isinstance(inner, ConnectionRefusedError)
-    return _REFUSED_MESSAGE if is_refused else one_line(str(inner) or type(inner).__name__)
+    return (
+        _REFUSED_MESSAGE if is_refused else escape_to_one_line(str(inner) or type(inner).__name__)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,10 +278,10 @@ class Forwarder:
     verify: bool
     as_json: bool
 
-    def shown_secret(self, heard: shapes.PollResult) -> str:
+    def verification_key(self, heard: shapes.PollResult) -> str:
         """Return the secret or public key that the receiver verifies signatures with."""
-        scheme = _signature(heard).scheme
-        return signing.for_receiver(self._secret(scheme), scheme)
+        scheme = _read_signature_settings(heard).scheme
+        return signing.verification_key(self._secret(scheme), scheme)
 
     def _secret(self, scheme: str) -> str:
         if self.secret is not None:
@@ -286,11 +301,11 @@ class Forwarder:
         message = event["message"]
         if event["body"] is not None:
             reply = self._send(event, base64.b64decode(event["body"]["body_base64"]), heard)
-            is_success, message = _judge(reply, heard["subscription"])
+            is_success, message = _classify_response(reply, heard["subscription"])
             outcome = "delivered" if is_success else "failed"
         text = reply.body.decode(errors="replace") if reply and outcome == "failed" else None
         line: dict[str, Any] = {
-            "at": moment(at),
+            "at": format_rfc3339(at),
             "event_id": event["event_id"],
             "event_type": event["event_type"],
             "outcome": outcome,
@@ -302,11 +317,13 @@ class Forwarder:
         if self.as_json:
             click.echo(json.dumps(line).replace("\x7f", "\\u007f"))  # json.dumps leaves DEL as is
         else:
-            _print(at, line)
+            _print_outcome(at, line)
 
-    def _send(self, event: shapes.HeardEvent, body: bytes, heard: shapes.PollResult) -> Reply:
+    def _send(
+        self, event: shapes.HeardEvent, body: bytes, heard: shapes.PollResult
+    ) -> AttemptResult:
         sub = heard["subscription"]
-        signature = _signature(heard)
+        signature = _read_signature_settings(heard)
         now = int(time.time())
         secrets = [self._secret(signature.scheme)]
         signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
@@ -316,7 +333,7 @@ class Forwarder:
             options.get("header_templates", ()),
             event.get("header_parts", {}),
             timestamp=now,
-            signer=templates.Signer(secrets, body),
+            signer=templates.SigningInputs(secrets, body),
         )
         headers = {
             **event["headers"],
@@ -325,7 +342,7 @@ class Forwarder:
             "webhook-timestamp": str(now),
             **dict(signed),
         }
-        deadline = self.deadline or (sub and sub["deadline_seconds"]) or DEADLINE_SECONDS
+        deadline = self.deadline or (sub and sub["deadline_seconds"]) or DEFAULT_DEADLINE_SECONDS
         statuses = sub["success_statuses"] if sub else ()
         reply = forward(
             self.url,
@@ -336,33 +353,37 @@ class Forwarder:
             success_statuses=statuses,
             method=options.get("http_method", "POST"),
         )
-        if reply.error is ErrorClass.TIMEOUT and UNREAD not in str(reply.message):
+        if reply.error is ErrorClass.TIMEOUT and REQUEST_UNREAD_MESSAGE not in str(reply.message):
             reply.message = f"no response within {deadline:g} s"
         elif reply.error is ErrorClass.CONNECT and "refused" in str(reply.message):
             reply.message = _REFUSED_MESSAGE
         return reply
 
 
-def _signature(heard: shapes.PollResult) -> signing.Signature:
+def _read_signature_settings(heard: shapes.PollResult) -> signing.Signature:
     return signing.read_signature(heard["subscription"] or heard.get("signature", {}))
 
 
-def _judge(reply: Reply, sub: shapes.Subscription | None) -> tuple[bool, str | None]:
+def _classify_response(
+    reply: AttemptResult, sub: shapes.Subscription | None
+) -> tuple[bool, str | None]:
     """Return whether a worker would count the response as a success, and any explanation."""
     if reply.status is None:
         return False, reply.message
-    rules = Success()
+    rules = SuccessCriteria()
     if sub:
         texts = sub["success_text"], sub["failure_text"]
-        is_chat = sub["transform"] in chat.TEMPLATES and not any(texts)
-        rules = Success(sub["success_statuses"], *texts, chat.says_failed if is_chat else None)
-    if reply.status not in {*SUCCESSES, *rules.statuses}:
+        is_chat = sub["transform"] in chat.BODY_TEMPLATES and not any(texts)
+        rules = SuccessCriteria(
+            sub["success_statuses"], *texts, chat.body_reports_failure if is_chat else None
+        )
+    if reply.status not in {*SUCCESS_STATUSES, *rules.statuses}:
         return False, None
-    objection = rules.objection(reply)
+    objection = rules.why_not_successful(reply)
     return objection is None, objection or reply.message
 
 
-def _print(at: datetime, line: Mapping[str, Any]) -> None:
+def _print_outcome(at: datetime, line: Mapping[str, Any]) -> None:
     outcome = line["outcome"]
     message = line["message"]
     if outcome == "filtered":
@@ -370,15 +391,15 @@ def _print(at: datetime, line: Mapping[str, Any]) -> None:
     colour = {"delivered": "green", "filtered": "yellow"}.get(outcome, "red")
     parts = [
         f"{at.astimezone():%H:%M:%S}",
-        one_line(f"{line['event_type']}  {line['event_id']}"),
-        click.style(one_line(str(line["status"] or outcome)), fg=colour),
+        escape_to_one_line(f"{line['event_type']}  {line['event_id']}"),
+        click.style(escape_to_one_line(str(line["status"] or outcome)), fg=colour),
         "" if line["latency_ms"] is None else f"{line['latency_ms']} ms",
-        one_line(message or ""),
+        escape_to_one_line(message or ""),
     ]
     click.echo("  ".join(filter(None, parts)))
     text = (line["response"] or "").strip()
-    shown = text[:_SHOWN_CHARACTERS].splitlines()
-    if len(text) > _SHOWN_CHARACTERS or len(shown) > _SHOWN_LINES:
-        shown[_SHOWN_LINES:] = ["..."]
+    shown = text[:_MAX_SHOWN_CHARACTERS].splitlines()
+    if len(text) > _MAX_SHOWN_CHARACTERS or len(shown) > _MAX_SHOWN_LINES:
+        shown[_MAX_SHOWN_LINES:] = ["..."]
     for each in shown:
-        click.echo(f"    {one_line(each)}")
+        click.echo(f"    {escape_to_one_line(each)}")

@@ -10,8 +10,8 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.root import Group
-from fencepost.cli.session import connected
-from fencepost.health.messages import NOT_TAKEN
+from fencepost.cli.session import open_session
+from fencepost.health.messages import NOT_SENT_YET_MESSAGE
 
 _POLL_SECONDS: Final = 0.2
 
@@ -37,11 +37,11 @@ def test(address: str, wait: float) -> None:
     were waiting for another try.
     """
     deadline = time.monotonic() + wait
-    with connected() as db:
-        message = ops.mail.send_test(db, address)
+    with open_session() as db:
+        message = ops.mail.queue_test_mail(db, address)
         while message.state == "waiting" and time.monotonic() < deadline:
             threading.Event().wait(_POLL_SECONDS)
-            message = ops.mail.read_test(db, message.id)
+            message = ops.mail.read_test_mail_status(db, message.id)
     if message.state != "sent":
-        raise click.ClickException(message.last_error or NOT_TAKEN)
+        raise click.ClickException(message.last_error or NOT_SENT_YET_MESSAGE)
     click.echo(f"The mail server has taken the message to {message.recipient}.")

@@ -11,15 +11,15 @@ from psycopg import Connection
 from psycopg.errors import InsufficientPrivilege, UndefinedTable
 
 from fencepost.cli.root import Command
-from fencepost.cli.session import Session, open_connection, settings_at
-from fencepost.cli.terminal import say
+from fencepost.cli.session import Session, open_connection, settings_for_node
+from fencepost.cli.terminal import print_status
 from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaError, SettingsError
 from fencepost.local.postgres import database
 from fencepost.settings import Settings
 from fencepost.store.fleet import Fleet
 from fencepost.store.installation import environment
 from fencepost.store.publishing import publish
-from fencepost.store.schema import migrate, revision
+from fencepost.store.schema import current_revision, migrate
 
 
 @click.command(
@@ -47,21 +47,21 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
     The database user must own the database, and may need CREATEROLE the first time.
     """
     with database(Settings.load(program="migrate")) as settings:
-        fleet, revisions, away = _survey(settings, is_required=all_nodes)
+        fleet, revisions, away = _read_fleet_revisions(settings, is_required=all_nodes)
         if all_nodes and fleet:
-            _migrate_all(settings, fleet, away, despite_subscribers=despite_subscribers)
+            _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
             return
         reached = prepare(settings, despite_subscribers=despite_subscribers)
     click.echo(f"The schema {settings.schema} is at {reached}.")
     for name, at in revisions.items():
         if name != fleet.here.name and at < reached:
             risk = ", and its copies may stall" if fleet.here.is_owner else ""
-            say(f"Node {name} is still at {at}{risk}; run: fencepost migrate --all-nodes")
+            print_status(f"Node {name} is still at {at}{risk}; run: fencepost migrate --all-nodes")
     for name, why in away.items():
-        say(f"Node {name} is away, and may be behind: {why}")
+        print_status(f"Node {name} is away, and may be behind: {why}")
 
 
-def _survey(
+def _read_fleet_revisions(
     settings: Settings, *, is_required: bool
 ) -> tuple[Fleet, dict[str, str], Mapping[str, str]]:
     """Return the fleet, its nodes' revisions and connection errors. Works on old schemas too."""
@@ -72,7 +72,7 @@ def _survey(
             closing(Session(conn, settings, "owner")) as db,
         ):
             reached = db.reach()
-            revisions = {name: revision(each) or "" for name, each in reached.conns.items()}
+            revisions = {name: current_revision(each) or "" for name, each in reached.conns.items()}
             return reached.fleet, revisions, reached.away
     except (SettingsError, InsufficientPrivilege):
         # The migration grants the missing rights, or explains why it cannot.
@@ -81,18 +81,20 @@ def _survey(
     return Fleet(), {}, {}
 
 
-def _migrate_all(
+def _migrate_all_nodes(
     settings: Settings, fleet: Fleet, away: Mapping[str, str], *, despite_subscribers: bool
 ) -> None:
     """Migrate the owner last, since a node cannot replicate a column that it lacks."""
     if not fleet.here.is_owner and fleet.owner.name not in away:
-        settings = settings_at(settings, fleet.owner)  # a stale copy may not know every node
-        fleet, _, away = _survey(settings, is_required=True)
+        settings = settings_for_node(settings, fleet.owner)  # a stale copy may not know every node
+        fleet, _, away = _read_fleet_revisions(settings, is_required=True)
     for node in sorted(fleet, key=lambda node: (node.is_owner, node.name in away)):
         try:
             if node.name in away:
                 raise DatabaseUnavailableError(away[node.name])
-            reached = prepare(settings_at(settings, node), despite_subscribers=despite_subscribers)
+            reached = prepare(
+                settings_for_node(settings, node), despite_subscribers=despite_subscribers
+            )
         except FencepostError as error:
             rest = "" if node.is_owner else ", nor is the owner"
             raise click.ClickException(
@@ -106,10 +108,13 @@ def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
     if settings.database_url is None:
         raise ValueError("migrating needs a database URL")
     reached = migrate(
-        settings.database_url, settings.schema, despite_subscribers=despite_subscribers, say=say
+        settings.database_url,
+        settings.schema,
+        despite_subscribers=despite_subscribers,
+        say=print_status,
     )
     with open_connection(settings, "owner") as conn, conn.transaction():
-        publish.configure(
+        publish.store_settings(
             conn,
             require_sealed=settings.require_sealed,
             max_payload_bytes=settings.max_payload_bytes,
@@ -120,12 +125,15 @@ def prepare(settings: Settings, *, despite_subscribers: bool = False) -> str:
 
 
 def _record_environment(conn: Connection[Any], name: str) -> None:
-    before = environment.read(conn, name)
-    names = environment.join(conn, name)
+    before = environment.read_accepted(conn, name)
+    names = environment.register_if_accepted(conn, name)
     if name not in names:
-        say(f"Note: {environment.explain_mismatch(name, names)}; {environment.ADVICE}")
+        print_status(
+            f"Note: {environment.explain_mismatch(name, names)}; {environment.MISMATCH_ADVICE}"
+        )
     elif before and before.is_open and not before.names:
-        say(
-            f"Note: this database had no name, and now belongs to {environment.in_words(name)}. If"
+        print_status(
+            f"Note: this database had no name, and now belongs to {environment.format_names(name)}."
+            " If"
             " it is a copy, start no worker before: fencepost environment detach --force"
         )

@@ -8,16 +8,23 @@ import click
 import psycopg
 
 from fencepost.cli.root import Group
-from fencepost.cli.session import actor, connected
-from fencepost.cli.terminal import confirm, json_option, print_json, print_table, say, yes_option
+from fencepost.cli.session import audit_actor_name, open_session
+from fencepost.cli.terminal import (
+    confirm,
+    json_option,
+    print_json,
+    print_status,
+    print_table,
+    yes_option,
+)
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import SettingsError
 from fencepost.settings import Settings
-from fencepost.store.fleet import at_address, membership
+from fencepost.store.fleet import membership, url_with_address
 from fencepost.store.fleet.nodes import NodeHealth, Status
 
 
-def _url(text: str) -> str:
+def _check_database_url(text: str) -> str:
     try:
         given = psycopg.conninfo.conninfo_to_dict(text)
     except psycopg.ProgrammingError:  # its message may quote a password
@@ -44,10 +51,10 @@ def node_command() -> None:
     ),
 )
 @click.argument("name")
-@click.argument("url", type=_url)
+@click.argument("url", type=_check_database_url)
 @click.option(
     "--replication-url",
-    type=_url,
+    type=_check_database_url,
     metavar="URL",
     help="How the node's server connects to the owner. It stores this. By default as before, or"
     " as you do.",
@@ -55,12 +62,20 @@ def node_command() -> None:
 @click.option(
     "--owner-name",
     metavar="NAME",
-    help=f"Names the owner at the first join.  [default: {membership.OWNER_NAME}]",
+    help=f"Names the owner at the first join.  [default: {membership.DEFAULT_OWNER_NODE_NAME}]",
 )
 @click.option(
-    "--address", type=_url, metavar="URL", help="Where programs reach the node, such as a pooler."
+    "--address",
+    type=_check_database_url,
+    metavar="URL",
+    help="Where programs reach the node, such as a pooler.",
 )
-@click.option("--owner-address", type=_url, metavar="URL", help="Where programs reach the owner.")
+@click.option(
+    "--owner-address",
+    type=_check_database_url,
+    metavar="URL",
+    help="Where programs reach the owner.",
+)
 def join(name: str, url: str, replication_url: str | None, **options: str | None) -> None:
     """Add the migrated, empty database at URL as node NAME, or repair that node's copies.
 
@@ -68,16 +83,18 @@ def join(name: str, url: str, replication_url: str | None, **options: str | None
     that is missing. The same login is used at URL, unless URL has its own. Safe to rerun.
     """
     owner_url, schema = _owner_url_and_schema()
-    new = membership.Joining(
-        name, at_address(owner_url, url), owner_url, replication_url, **options
+    new = membership.JoiningNode(
+        name, url_with_address(owner_url, url), owner_url, replication_url, **options
     )
-    keeps_all_wal = membership.join(new, in_schema=schema, actor=actor())
+    keeps_all_wal = membership.join(new, in_schema=schema, actor=audit_actor_name())
     click.echo(
         f"Node {name} is in the fleet, and its copies are up to date."
         " If it has no workers yet, start some."
     )
     if keeps_all_wal:
-        say("Set max_slot_wal_keep_size on the owner, or a node that is away can fill its disk.")
+        print_status(
+            "Set max_slot_wal_keep_size on the owner, or a node that is away can fill its disk."
+        )
 
 
 @node_command.command("list", examples=("fencepost node list", "fencepost node list --json"))
@@ -87,21 +104,21 @@ def list_nodes(*, as_json: bool) -> None:
 
     The exit status is 0 whatever their state. For a check that fails, use: fencepost doctor
     """
-    with connected() as db:
+    with open_session() as db:
         reached = db.reach()
         nodes = reached.read_health()
     if as_json:
-        print_json([_json(one) for one in nodes])
+        print_json([_node_as_json(one) for one in nodes])
     elif nodes:
         columns = ("node", "role", "address", "schema", "workers", "tenants", "last copied")
-        print_table((*columns, "state"), [_row(one) for one in nodes])
+        print_table((*columns, "state"), [_node_table_row(one) for one in nodes])
     else:
-        say("This database is not in a fleet; see: fencepost node join --help")
+        print_status("This database is not in a fleet; see: fencepost node join --help")
     for name, why in reached.away.items():
-        say(f"Node {name} is away: {why}")
+        print_status(f"Node {name} is away: {why}")
 
 
-def _row(one: NodeHealth) -> tuple[object, ...]:
+def _node_table_row(one: NodeHealth) -> tuple[object, ...]:
     node, status = one.node, one.status
     named = node.name, "owner" if node.is_owner else "copy", node.address
     if status is None:
@@ -111,7 +128,7 @@ def _row(one: NodeHealth) -> tuple[object, ...]:
     return *named, status.revision, status.workers, tenants, copied, one.verdict
 
 
-def _json(one: NodeHealth) -> dict[str, object]:
+def _node_as_json(one: NodeHealth) -> dict[str, object]:
     unknown = dict.fromkeys(field.name for field in fields(Status))
     return {
         "name": one.node.name,
@@ -126,7 +143,12 @@ def _json(one: NodeHealth) -> dict[str, object]:
 
 @node_command.command("leave", examples=("fencepost node leave b",))
 @click.argument("name")
-@click.option("--url", type=_url, metavar="URL", help="The node's server, if a pooler is in front.")
+@click.option(
+    "--url",
+    type=_check_database_url,
+    metavar="URL",
+    help="The node's server, if a pooler is in front.",
+)
 @click.option(
     "--lost",
     "is_lost",
@@ -146,14 +168,16 @@ def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
     tenants = membership.leave(
         name,
         owner_url=owner_url,
-        url=url and at_address(owner_url, url),
+        url=url and url_with_address(owner_url, url),
         in_schema=schema,
-        actor=actor(),
+        actor=audit_actor_name(),
         is_lost=is_lost,
     )
     click.echo(f"Node {name} has left. Stop its workers.")
     if tenants:
-        say(f"Its tenants ({len(tenants):,}) now live on the owner, without their history.")
+        print_status(
+            f"Its tenants ({len(tenants):,}) now live on the owner, without their history."
+        )
 
 
 def _owner_url_and_schema() -> tuple[str, str]:

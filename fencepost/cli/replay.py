@@ -8,8 +8,8 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.root import Group
-from fencepost.cli.session import connected
-from fencepost.cli.terminal import json_option, print_json, print_with_tenants, say
+from fencepost.cli.session import open_session
+from fencepost.cli.terminal import json_option, print_json, print_status, print_table_with_tenants
 from fencepost.models import Replay
 from fencepost.shapes.convert import replay_json
 from fencepost.store.sending import bulk
@@ -28,25 +28,25 @@ def replay_command() -> None:
 @json_option
 def list_(limit: int, *, as_json: bool) -> None:
     """List replays, newest first, with how many of their deliveries have arrived."""
-    with connected() as db:
-        replays = ops.bulk.list_started(db, Replay, limit=limit).rows
+    with open_session() as db:
+        replays = ops.bulk.list_started_actions(db, Replay, limit=limit).rows
     if as_json:
         print_json({"data": [replay_json(each) for each in replays]})
         return
     columns = ("id", "state", "left", "sent", "delivered", "failed", "started", "reason")
     tenants = [each.tenant or ", ".join(each.filter.get("tenant", ())) or None for each in replays]
-    print_with_tenants(columns, [_row(each) for each in replays], tenants)
+    print_table_with_tenants(columns, [_replay_table_row(each) for each in replays], tenants)
     for each in replays:
         if each.state == "PAUSED" and each.paused_reason:
-            say(paused_itself(each))
+            print_status(explain_auto_pause(each))
 
 
-def _row(replay: Replay) -> tuple[object, ...]:
+def _replay_table_row(replay: Replay) -> tuple[object, ...]:
     counts = replay.remaining, replay.requeued, replay.delivered, replay.failed
     return replay.id, replay.state, *counts, replay.started_at, replay.reason
 
 
-def paused_itself(replay: Replay) -> str:
+def explain_auto_pause(replay: Replay) -> str:
     """Return why a replay has paused itself, and how to go on."""
     return (
         f"Replay {replay.id} paused itself: {replay.paused_reason}."
@@ -54,21 +54,21 @@ def paused_itself(replay: Replay) -> str:
     )
 
 
-def _add_command(verb: bulk.Move, summary: str) -> None:
+def _add_control_command(verb: bulk.Move, summary: str) -> None:
     example = f"fencepost replay {verb} 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
     @replay_command.command(verb, help=summary, examples=(example,))
     @click.argument("replay_id", metavar="ID", type=click.UUID)
     @json_option
     def move(replay_id: UUID, *, as_json: bool) -> None:
-        with connected() as db:
-            replay = ops.bulk.move(db, Replay, replay_id, verb)
+        with open_session() as db:
+            replay = ops.bulk.change_action_state(db, Replay, replay_id, verb)
         if as_json:
             print_json(replay_json(replay))
         else:
             click.echo(f"replay {replay.id}: {replay.state}, {replay.remaining} not sent")
 
 
-_add_command("pause", "Pause a replay. What it has already queued is still sent.")
-_add_command("resume", "Resume a replay, also one that has paused itself.")
-_add_command("cancel", "End a replay. What it has not reached stays where it is.")
+_add_control_command("pause", "Pause a replay. What it has already queued is still sent.")
+_add_control_command("resume", "Resume a replay, also one that has paused itself.")
+_add_control_command("cancel", "End a replay. What it has not reached stays where it is.")

@@ -14,7 +14,7 @@ import psycopg
 from fencepost import __version__
 from fencepost.cli.blank_options import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
-from fencepost.systemd import Service
+from fencepost.systemd import ServiceNotifier
 
 _NULL_HANDLER: Final = logging.NullHandler()
 
@@ -62,8 +62,8 @@ _SCHEMA_MISMATCH_ERRORS: Final = (
     psycopg.errors.InvalidSchemaName,
 )
 
-FAILED: Final = 1
-MISUSED: Final = 2
+EXIT_CODE_FAILURE: Final = 1
+EXIT_CODE_USAGE: Final = 2
 
 
 class Command(click.Command):
@@ -93,7 +93,7 @@ class Group(Command, click.Group):
     command_class = Command
 
 
-class Root(Group):
+class RootGroup(Group):
     """Imports commands on demand, and turns errors into a message and an exit status."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -116,7 +116,7 @@ class Root(Group):
             formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
 
     def main(self, *args: Any, **options: Any) -> NoReturn:  # noqa: ANN401 - click's
-        """Run a command and exit with 0, ``FAILED`` or ``MISUSED``."""
+        """Run a command and exit with 0, ``EXIT_CODE_FAILURE`` or ``EXIT_CODE_USAGE``."""
         options["standalone_mode"] = False
         # Silence psycopg: after a signal it warns of a failed rollback, but the server rolls back.
         logging.getLogger("psycopg").addHandler(_NULL_HANDLER)
@@ -124,34 +124,34 @@ class Root(Group):
             sys.exit(super().main(*args, **options) or 0)
         except click.exceptions.NoArgsIsHelpError as error:
             error.show()
-            sys.exit(MISUSED)
+            sys.exit(EXIT_CODE_USAGE)
         except click.UsageError as error:
             where = f" (see: {error.ctx.command_path} --help)" if error.ctx else ""
-            _fail(" ".join(error.format_message().split()) + where, MISUSED)
+            _exit_with_error(" ".join(error.format_message().split()) + where, EXIT_CODE_USAGE)
         except click.ClickException as error:
-            _fail(error.format_message(), error.exit_code)
+            _exit_with_error(error.format_message(), error.exit_code)
         except click.Abort:
-            _fail("interrupted; completed steps were not undone", FAILED)
+            _exit_with_error("interrupted; completed steps were not undone", EXIT_CODE_FAILURE)
         except SettingsError as error:  # one line per invalid setting
-            _fail(str(error), MISUSED)
+            _exit_with_error(str(error), EXIT_CODE_USAGE)
         except InvalidInputError as error:
-            _fail(_one_line(error), MISUSED)
+            _exit_with_error(_error_as_one_line(error), EXIT_CODE_USAGE)
         except FencepostError as error:
-            _fail(_one_line(error), FAILED)
+            _exit_with_error(_error_as_one_line(error), EXIT_CODE_FAILURE)
         except psycopg.Error as error:
-            _fail(_reason(error), FAILED)
+            _exit_with_error(_describe_database_error(error), EXIT_CODE_FAILURE)
 
 
-def _fail(message: str, status: int) -> NoReturn:
-    Service().fail("\n".join(f"fencepost: {line}" for line in message.splitlines()))
+def _exit_with_error(message: str, status: int) -> NoReturn:
+    ServiceNotifier().fail("\n".join(f"fencepost: {line}" for line in message.splitlines()))
     sys.exit(status)
 
 
-def _one_line(error: Exception) -> str:
+def _error_as_one_line(error: Exception) -> str:
     return " ".join(str(error).split())
 
 
-def _reason(error: psycopg.Error) -> str:
+def _describe_database_error(error: psycopg.Error) -> str:
     message = " ".join((error.diag.message_primary or str(error)).split())
     if isinstance(error, _SCHEMA_MISMATCH_ERRORS):
         return (
@@ -164,7 +164,7 @@ def _reason(error: psycopg.Error) -> str:
 
 
 @click.group(
-    cls=Root,
+    cls=RootGroup,
     examples=(
         "fencepost demo                # try it with sample traffic",
         "fencepost up                  # run it on this machine",

@@ -21,37 +21,37 @@ from urllib.parse import quote
 import click
 from psycopg import Connection
 
-from fencepost.access.accounts import hash_nothing
+from fencepost.access.accounts import hash_random_password
 from fencepost.cli.migrate import prepare
 from fencepost.cli.root import Command
-from fencepost.cli.session import Session, actor, open_connection
-from fencepost.cli.terminal import say
+from fencepost.cli.session import Session, audit_actor_name, open_connection
+from fencepost.cli.terminal import print_status
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import ConflictError, FencepostError, NotFoundError, SettingsError
 from fencepost.local import practice
-from fencepost.local.postgres import Embedded, database
+from fencepost.local.postgres import EmbeddedServer, database
 from fencepost.local.processes import Program, StopSignal, Supervisor, describe_exit, module_argv
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.access.accounts import (
     add_user,
     create_token,
     find_user,
+    issue_login_link,
     list_tokens,
-    make_link,
     revoke_token,
 )
-from fencepost.store.access.logins import LINK_LIFE
+from fencepost.store.access.logins import LOGIN_LINK_LIFETIME
 from fencepost.store.fleet import read_fleet
 from fencepost.store.installation.checks import read_workers
-from fencepost.subscriptions.options import MAX_DEADLINE
+from fencepost.subscriptions.options import MAX_DEADLINE_SECONDS
 
-DRAIN_MARGIN: Final = 30.0
+DRAIN_MARGIN_SECONDS: Final = 30.0
 """Seconds a process gets after the last request's deadline before it is killed."""
 
-_START_TIMEOUT: Final = 60.0  # seconds
+_START_TIMEOUT_SECONDS: Final = 60.0  # seconds
 _POLL_SECONDS: Final = 0.1
-ADMIN: Final = "admin"
+ADMIN_USERNAME: Final = "admin"
 _TOKEN_LIFETIME: Final = timedelta(days=1)
 
 
@@ -60,7 +60,7 @@ class StartError(FencepostError):
 
 
 @dataclass(frozen=True, slots=True)
-class Running:
+class RunningServices:
     """Handle on the running database, dashboard and worker."""
 
     settings: Settings
@@ -73,17 +73,17 @@ class Running:
     @property
     def url(self) -> str:
         """The dashboard's URL for a browser on this machine."""
-        return base_url(self.settings)
+        return dashboard_url(self.settings)
 
 
-def base_url(settings: Settings) -> str:
+def dashboard_url(settings: Settings) -> str:
     """Return the dashboard's URL, using loopback for a wildcard address."""
     bind = settings.bind
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind.host, bind.host)  # noqa: S104 - no bind
     return f"http://[{host}]:{bind.port}" if ":" in host else f"http://{host}:{bind.port}"
 
 
-def pasteable(command: str, environ: Mapping[str, str]) -> str:
+def pasteable_command(command: str, environ: Mapping[str, str]) -> str:
     """Return ``fencepost <command>`` in a form that works in another shell in this directory."""
     program = sys.argv[0]
     if Path(program).name != "fencepost":
@@ -95,12 +95,12 @@ def pasteable(command: str, environ: Mapping[str, str]) -> str:
 
 
 @contextmanager
-def running(
+def run_services(
     environ: Mapping[str, str],
     *,
     logs: Path | None = None,
     fill: Callable[[Settings], None] = lambda _: None,
-) -> Iterator[Running | None]:
+) -> Iterator[RunningServices | None]:
     """Run the database, the dashboard and a worker for the duration of the block.
 
     Output goes to files in ``logs`` if given. ``fill`` runs while the dashboard and the worker
@@ -116,25 +116,27 @@ def running(
             Program(name, module_argv(f"fencepost.{name}"), environ, logs and logs / f"{name}.log")
             for name in ("dashboard", "worker")
         ]
-        supervisor = Supervisor(programs, say=say)
+        supervisor = Supervisor(programs, say=print_status)
         with ExitStack() as started:
-            started.callback(_drain, supervisor, stop, settings)
-            services = Running(settings, supervisor, stop, logs, started.close)
-            yield services if _start(services, fill) else None
+            started.callback(_stop_gracefully, supervisor, stop, settings)
+            services = RunningServices(settings, supervisor, stop, logs, started.close)
+            yield services if _start_services(services, fill) else None
 
 
-def _patience(settings: Settings) -> float:
-    # A subscription can set its own deadline, up to MAX_DEADLINE.
-    return settings.deadline_seconds + MAX_DEADLINE + DRAIN_MARGIN
+def _drain_timeout_seconds(settings: Settings) -> float:
+    # A subscription can set its own deadline, up to MAX_DEADLINE_SECONDS.
+    return settings.deadline_seconds + MAX_DEADLINE_SECONDS + DRAIN_MARGIN_SECONDS
 
 
-def _drain(supervisor: Supervisor, stop: StopSignal, settings: Settings) -> None:
-    say("Stopping; waiting for requests in flight. Press Ctrl-C again to exit immediately.")
-    supervisor.stop(_patience(settings), is_urgent=lambda: stop.is_urgent)
+def _stop_gracefully(supervisor: Supervisor, stop: StopSignal, settings: Settings) -> None:
+    print_status(
+        "Stopping; waiting for requests in flight. Press Ctrl-C again to exit immediately."
+    )
+    supervisor.stop(_drain_timeout_seconds(settings), is_urgent=lambda: stop.is_urgent)
 
 
-def supervise(
-    services: Running, *, every: Callable[[], None] = lambda: None, pause: float = 0.25
+def supervise_services(
+    services: RunningServices, *, every: Callable[[], None] = lambda: None, pause: float = 0.25
 ) -> None:
     """Restart dead processes and call ``every`` each ``pause`` seconds, until a signal arrives."""
     while not services.stop.wait(pause):
@@ -157,30 +159,32 @@ def _check_address_free(settings: Settings) -> None:
             ) from error
 
 
-def _start(services: Running, fill: Callable[[Settings], None]) -> bool:
+def _start_services(services: RunningServices, fill: Callable[[Settings], None]) -> bool:
     """Start the dashboard and worker and wait until they are ready. Return False on a signal."""
     waited = 0.0
     with open_connection(services.settings, "dashboard") as conn:
         before = {worker.worker_id for worker in read_workers(conn)}
         services.supervisor.start()
         fill(services.settings)
-        while not (_is_ready(services.settings) and _has_new_worker(conn, before)):
+        while not (_is_dashboard_ready(services.settings) and _has_new_worker(conn, before)):
             for name, status in services.supervisor.dead:
                 why = "see its output above"
                 if services.logs is not None:
                     log = services.logs / f"{name}.log"
-                    say(_tail(log))
+                    print_status(_read_log_tail(log))
                     why = f"see {log}"
                 raise StartError(f"{name} {describe_exit(status)}; {why}")
-            if waited >= _START_TIMEOUT:
-                raise StartError(f"dashboard and worker are not ready after {_START_TIMEOUT:g} s")
+            if waited >= _START_TIMEOUT_SECONDS:
+                raise StartError(
+                    f"dashboard and worker are not ready after {_START_TIMEOUT_SECONDS:g} s"
+                )
             waited += _POLL_SECONDS
             if services.stop.wait(_POLL_SECONDS):
                 return False
     return True
 
 
-def _tail(log: Path) -> str:
+def _read_log_tail(log: Path) -> str:
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - 4096))
         return "\n".join(file.read().decode(errors="replace").splitlines()[-5:])
@@ -190,9 +194,9 @@ def _has_new_worker(conn: Connection[Any], before: set[str]) -> bool:
     return any(worker.worker_id not in before for worker in read_workers(conn))
 
 
-def _is_ready(settings: Settings) -> bool:
+def _is_dashboard_ready(settings: Settings) -> bool:
     """Ask the dashboard whether it is ready to serve."""
-    host = base_url(settings).removeprefix("http://")
+    host = dashboard_url(settings).removeprefix("http://")
     connection = http.client.HTTPConnection(host, timeout=5)
     with suppress(OSError, http.client.HTTPException):
         connection.request("GET", "/readyz")
@@ -229,14 +233,14 @@ def up_command(*, show_logs: bool | None) -> None:
     settings = Settings.load(os.environ)
     logs = None if show_logs else settings.home / "logs"
     _check_address_free(settings)
-    with _with_practice_receiver(settings) as environ, running(environ, logs=logs) as services:
+    with _with_practice_receiver(settings) as environ, run_services(environ, logs=logs) as services:
         if services is None:
             return
-        print_access(services, token_name="up")  # noqa: S106 - its name, not its text
+        print_login_details(services, token_name="up")  # noqa: S106 - its name, not its text
         if logs is not None:
             click.echo(f"Logs       {logs}  (--show-logs prints them here)")
         click.echo("Ctrl-C stops everything.\n")
-        supervise(services)
+        supervise_services(services)
 
 
 @contextmanager
@@ -247,7 +251,7 @@ def _with_practice_receiver(settings: Settings) -> Iterator[Mapping[str, str]]:
     if is_off or settings.outgoing_proxy:  # a proxy cannot reach our loopback
         yield os.environ
         return
-    with practice.running(settings.home, settings.practice_port) as port:
+    with practice.run_receiver(settings.home, settings.practice_port) as port:
         yield {**os.environ, name: str(port)}
 
 
@@ -284,15 +288,15 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     if processes > 1:
         plan = {
             "argv": argv,
-            "overrides": [own_port(settings, index) for index in range(processes)],
-            "patience": _patience(settings),
+            "overrides": [metrics_port_environ(settings, index) for index in range(processes)],
+            "patience": _drain_timeout_seconds(settings),
             "log_format": settings.log_format,
         }
         argv = module_argv("fencepost.local.workers", json.dumps(plan))
     os.execve(argv[0], argv, environ)  # noqa: S606 - deliberately without a shell
 
 
-def own_port(settings: Settings, index: int) -> dict[str, str]:
+def metrics_port_environ(settings: Settings, index: int) -> dict[str, str]:
     """Return the variable that gives one worker process its own metrics port, if it needs one."""
     bind = settings.worker_bind
     if bind is None or bind.port == 0:
@@ -315,15 +319,15 @@ def dashboard_command() -> None:
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell
 
 
-def print_access(services: Running, *, token_name: str, opens: str = "") -> None:
+def print_login_details(services: RunningServices, *, token_name: str, opens: str = "") -> None:
     """Print the dashboard's URL, a login link and an API token, revoking the last run's token.
 
     The link leads to the page ``opens``, if given.
     """
     more = ""
     if services.settings.is_embedded:
-        with Embedded(services.settings.home, listens=True) as server:
-            more = f"\nDatabase   {server.url_for_drivers()}"
+        with EmbeddedServer(services.settings.home, listens=True) as server:
+            more = f"\nDatabase   {server.tcp_url()}"
     with open_connection(services.settings, "dashboard") as conn:
         db = Session(conn, services.settings, "dashboard")
         fleet = read_fleet(conn)
@@ -332,31 +336,34 @@ def print_access(services: Running, *, token_name: str, opens: str = "") -> None
             click.echo(
                 f"\nDashboard  {services.url}\n"
                 f"Log in     with a password, or run on node {fleet.owner.name}:"
-                f" fencepost user link {ADMIN}{more}"
+                f" fencepost user link {ADMIN_USERNAME}{more}"
             )
         else:
-            _print_new_access(db, services.url, token_name, opens, more)
+            _print_new_credentials(db, services.url, token_name, opens, more)
 
 
-def _print_new_access(db: Session, url: str, token_name: str, opens: str, more: str) -> None:
+def _print_new_credentials(db: Session, url: str, token_name: str, opens: str, more: str) -> None:
     conn = db.conn
-    who = actor()
+    who = audit_actor_name()
     with db.transaction():
         try:
-            admin = find_user(conn, ADMIN)
+            admin = find_user(conn, ADMIN_USERNAME)
         except NotFoundError:
-            admin = add_user(conn, ADMIN, password_hash=hash_nothing(), role="admin", actor=who)
-        link = make_link(conn, admin.id, actor=who, life=LINK_LIFE)
+            admin = add_user(
+                conn, ADMIN_USERNAME, password_hash=hash_random_password(), role="admin", actor=who
+            )
+        link = issue_login_link(conn, admin.id, actor=who, life=LOGIN_LINK_LIFETIME)
         for old in list_tokens(conn):
             if old.name == token_name and old.tenant is None and old.revoked_at is None:
                 revoke_token(conn, old.id, actor=who)
         _, token = create_token(conn, token_name, role="admin", life=_TOKEN_LIFETIME, actor=who)
-    life = format_duration(LINK_LIFE.total_seconds() * 1000)
+    life = format_duration(LOGIN_LINK_LIFETIME.total_seconds() * 1000)
     query = opens and f"?next={quote(opens)}"
+    link_command = f"user link {ADMIN_USERNAME} --base-url {shlex.quote(url)}"
     click.echo(  # in one write, so that no log line splits the block
         f"\nDashboard  {url}\n"
         f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
-        f"New link   {pasteable(f'user link {ADMIN} --base-url {shlex.quote(url)}', os.environ)}\n"
+        f"New link   {pasteable_command(link_command, os.environ)}\n"
         f"API token  {token}  (for a day, or until the next start){more}"
     )
 
@@ -379,7 +386,7 @@ def units_command(root: Path) -> None:
     Overwrites the units of an earlier release and prints each path.
     """
     program = Path(sysconfig.get_path("scripts")) / "fencepost"
-    for unit in sorted(resource("deploy/systemd").iterdir()):
+    for unit in sorted(resource_path("deploy/systemd").iterdir()):
         target = (
             "etc/sysusers.d/fencepost.conf"
             if unit.suffix == ".sysusers"

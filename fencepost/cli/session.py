@@ -21,7 +21,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost import logs
-from fencepost.cli.terminal import say
+from fencepost.cli.terminal import print_status
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
@@ -34,17 +34,17 @@ from fencepost.local.postgres import database
 from fencepost.operations.context import Caller, Context
 from fencepost.publish import Producer
 from fencepost.settings import Settings
-from fencepost.settings.secrets import has_database, point_to_home
+from fencepost.settings.secrets import has_embedded_database, wrong_home_advice
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.connections import Role, connect, errors_as_ours, is_outage
-from fencepost.store.fleet import Fleet, Node, edits, nodes_of, read_fleet
-from fencepost.store.fleet.nodes import Reached, reach
-from fencepost.store.sending.workers import find_unlike_workers
+from fencepost.store.connections import Role, connect, is_outage, translate_database_errors
+from fencepost.store.fleet import Fleet, Node, edits, nodes_of_tenant, read_fleet
+from fencepost.store.fleet.nodes import NodeConnections, reach
+from fencepost.store.sending.workers import find_settings_mismatches
 
 T = TypeVar("T")
 
 
-class UndoError(Exception):
+class RollbackError(Exception):
     """Raise it inside ``Session.undoable`` to roll back."""
 
 
@@ -73,11 +73,11 @@ class Session(Context):
 
     @property
     def caller(self) -> Caller:
-        return Caller(actor())
+        return Caller(audit_actor_name())
 
     @property
     def settings(self) -> Settings:
-        return settings_at(self._settings, self._node) if self._node else self._settings
+        return settings_for_node(self._settings, self._node) if self._node else self._settings
 
     @cached_property
     def keyring(self) -> Keyring:
@@ -111,10 +111,10 @@ class Session(Context):
             yield
 
     @contextmanager
-    def undoable(self) -> Iterator[None]:
-        """Run the block in a transaction on each of ``nodes()``. UndoError rolls them all back."""
+    def transaction_on_nodes(self) -> Iterator[None]:
+        """Run the block in a transaction on each node. RollbackError rolls them all back."""
         self._connect(self.nodes())
-        with suppress(UndoError), ExitStack() as stack:
+        with suppress(RollbackError), ExitStack() as stack:
             for conn in (self._here, *self._others.values()):
                 stack.enter_context(conn.transaction())
             try:
@@ -142,13 +142,13 @@ class Session(Context):
     def missing(self) -> set[str]:
         return self._missing
 
-    def cover(self, nodes: Iterable[Node]) -> None:
+    def limit_to_nodes(self, nodes: Iterable[Node]) -> None:
         """Limit ``nodes()`` to these."""
         self._covered = list(dict.fromkeys(nodes))
 
     def nodes(self, tenant: str | None = None) -> Sequence[Node]:
         if self.fleet and tenant and tenant != EVERY_TENANT:
-            return nodes_of(self.conn, self.fleet, tenant)
+            return nodes_of_tenant(self.conn, self.fleet, tenant)
         return self._covered or self.fleet.nodes
 
     def each(
@@ -191,28 +191,32 @@ class Session(Context):
 
     def _lend(self, node: Node) -> AbstractContextManager[Connection[Any]]:
         if self.role == "producer":
-            return open_connection(settings_at(self._settings, node), "dashboard")
+            return open_connection(settings_for_node(self._settings, node), "dashboard")
         return nullcontext(self._connection(node))
 
     def node_away(self, *names: str) -> NodeAwayError:
         why = self._away.get(names[0], "")
         return NodeAwayError(f"this needs node {' and '.join(names)}, which is away. {why}".strip())
 
-    def report_lag(self, outcome: edits.Outcome) -> None:
+    def report_lag(self, outcome: edits.PropagationResult) -> None:
         for name in outcome.behind:
             effect = (
                 "so it is not in force there"
                 if name in outcome.not_in_force
                 else "and holds back whatever that concerns"
             )
-            say(f"Node {name} does not have this change yet, {effect}; see: fencepost node list")
+            print_status(
+                f"Node {name} does not have this change yet, {effect}; see: fencepost node list"
+            )
 
-    def reach(self) -> Reached:
+    def reach(self) -> NodeConnections:
         """Connect to every node, for the commands that manage the fleet itself."""
         self._connect(self.fleet)
         there = (node for node in self.fleet if node.name not in self._away)
         away = {node.name: self._away[node.name] for node in self.fleet if node.name in self._away}
-        return Reached(self.fleet, {node.name: self._connection(node) for node in there}, away)
+        return NodeConnections(
+            self.fleet, {node.name: self._connection(node) for node in there}, away
+        )
 
     def _connection(self, node: Node) -> Connection[Any]:
         self._connect([node])
@@ -224,7 +228,7 @@ class Session(Context):
         """Connect to those of the nodes that were not tried yet."""
 
         def open_(node: Node) -> Connection[Any]:
-            return open_connection(settings_at(self._settings, node), self.role)
+            return open_connection(settings_for_node(self._settings, node), self.role)
 
         tried = self._others.keys() | self._away
         if new := tuple(node for node in nodes if not node.is_here and node.name not in tried):
@@ -235,7 +239,7 @@ class Session(Context):
 
 
 @contextmanager
-def connected(*, require: Collection[str] = (), role: Role = "dashboard") -> Iterator[Session]:
+def open_session(*, require: Collection[str] = (), role: Role = "dashboard") -> Iterator[Session]:
     """Load the settings, including those in ``require``, and connect.
 
     An embedded database that is not running is started for the duration of the block. At its end,
@@ -245,31 +249,31 @@ def connected(*, require: Collection[str] = (), role: Role = "dashboard") -> Ite
     require_database(settings)
     with (
         database(settings) as resolved,
-        errors_as_ours(),
+        translate_database_errors(),
         open_connection(resolved, role) as conn,
         closing(Session(conn, resolved, role)) as db,
     ):
         yield db
         for name in sorted(db.missing):
-            say(f"Node {name} is away, so this leaves it out.")
+            print_status(f"Node {name} is away, so this leaves it out.")
 
 
 def require_database(settings: Settings) -> None:
     """Refuse to make an embedded database in whatever folder a command happens to run."""
-    if settings.is_embedded and not has_database(settings.home):
+    if settings.is_embedded and not has_embedded_database(settings.home):
         raise NotFoundError(
-            f"there is no database in {settings.home} yet; {point_to_home(settings.home)};"
+            f"there is no database in {settings.home} yet; {wrong_home_advice(settings.home)};"
             " if your settings are in a FILE: export FENCEPOST_CONFIG=FILE;"
             " otherwise set FENCEPOST_DATABASE_URL to yours, or start one with: fencepost up"
         )
 
 
-def require_own_name(db: Session) -> None:
+def require_header_prefix(db: Session) -> None:
     """Raise SettingsError if a worker has a custom header prefix but this shell does not."""
     ours = db.settings.conventions
     if ours.has_own_name:
         return
-    for worker, names in find_unlike_workers(db.conn, ours).items():
+    for worker, names in find_settings_mismatches(db.conn, ours).items():
         if "FENCEPOST_HEADER_PREFIX" in names:
             raise SettingsError(
                 f"worker {worker} has FENCEPOST_HEADER_PREFIX, but this command does not; give it"
@@ -278,9 +282,9 @@ def require_own_name(db: Session) -> None:
 
 
 @contextmanager
-def reading(*, require: Collection[str] = ()) -> Iterator[Session]:
+def open_snapshot_session(*, require: Collection[str] = ()) -> Iterator[Session]:
     """Like ``connected``, in one snapshot."""
-    with connected(require=require) as db, db.snapshot():
+    with open_session(require=require) as db, db.snapshot():
         yield db
 
 
@@ -292,14 +296,14 @@ def open_connection(settings: Settings, role: Role) -> Connection[Any]:
     return connect(settings.database_url, role=role, schema=settings.schema, name="fencepost cli")
 
 
-def settings_at(settings: Settings, node: Node) -> Settings:
+def settings_for_node(settings: Settings, node: Node) -> Settings:
     """Return the settings with another node's address, and the same login."""
     if node.is_here or settings.database_url is None:
         return settings
-    return settings.connected_to(node.url(settings.database_url))
+    return settings.with_database_url(node.url(settings.database_url))
 
 
-def actor() -> str:
+def audit_actor_name() -> str:
     """Return the current user's name for the audit log."""
     try:
         return f"cli {getpass.getuser()}"

@@ -14,33 +14,33 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.root import Group
-from fencepost.cli.session import connected
+from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
-    combine,
+    combine_options,
     confirm,
     json_option,
     print_json,
+    print_status,
     print_table,
-    print_with_tenants,
-    say,
+    print_table_with_tenants,
     yes_option,
 )
 from fencepost.deliveries.explanation import format_duration
 from fencepost.operations.configuration.reading import read_text
-from fencepost.relay.rows import Code
-from fencepost.relay.sources import MAX_KEEP_SECONDS, SourceSpec, SourceState
+from fencepost.relay.rows import RefusalCode
+from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSpec, SourceState
 from fencepost.settings import values
 from fencepost.shapes import convert
-from fencepost.store.lists import read_clock
-from fencepost.store.relay.outbox import SourceError, table_sql
-from fencepost.store.relay.refusals import Choice
+from fencepost.store.lists import read_database_time
+from fencepost.store.relay.outbox import SourceError, create_table_sql
+from fencepost.store.relay.refusals import RowSelection
 
-_NAME = click.argument("name")
-_CODE = click.Choice([*map(str, Code)])
-_URL = "postgresql://relay:secret@db.internal/billing"
-_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
+_NAME_ARGUMENT = click.argument("name")
+_REFUSAL_CODE_CHOICE = click.Choice([*map(str, RefusalCode)])
+_EXAMPLE_URL = "postgresql://relay:secret@db.internal/billing"
+_EXAMPLE_ROW_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
-_settings_options = combine(
+_settings_options = combine_options(
     click.option(
         "--url-file",
         type=click.Path(dir_okay=False, allow_dash=True),
@@ -49,16 +49,16 @@ _settings_options = combine(
     click.option("--schema", help="The schema of fencepost_outbox. A new source has public."),
     click.option(
         "--keep-seconds",
-        type=click.IntRange(0, MAX_KEEP_SECONDS),
+        type=click.IntRange(0, MAX_ROW_RETENTION_SECONDS),
         help="Keep relayed rows this long, so that a failover of Fencepost's database loses"
         " no event. A new source has 0.",
     ),
     click.option("--no-check", is_flag=True, help="Do not try the connection from this machine."),
 )
-_choice_options = combine(
-    _NAME,
+_choice_options = combine_options(
+    _NAME_ARGUMENT,
     click.argument("ids", metavar="[ID]...", nargs=-1, type=click.UUID),
-    click.option("--code", type=_CODE, help="All rows with this code."),
+    click.option("--code", type=_REFUSAL_CODE_CHOICE, help="All rows with this code."),
     click.option("--all", "is_all", is_flag=True, help="All refused rows."),
 )
 
@@ -77,7 +77,7 @@ def source_command() -> None:
 def sql(schema: str | None) -> None:
     """Print the statement that creates the table, for your own migrations."""
     try:
-        click.echo(table_sql(schema and values.schema(schema)), nl=False)
+        click.echo(create_table_sql(schema and values.parse_schema_name(schema)), nl=False)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--schema") from None
 
@@ -85,11 +85,11 @@ def sql(schema: str | None) -> None:
 @source_command.command(
     "add",
     examples=(
-        f"fencepost source add billing {_URL}",
+        f"fencepost source add billing {_EXAMPLE_URL}",
         "fencepost source add billing --url-file /run/secrets/billing --keep-seconds 600",
     ),
 )
-@_NAME
+@_NAME_ARGUMENT
 @click.argument("url", required=False)
 @_settings_options
 def add(
@@ -104,15 +104,15 @@ def add(
     url = _read_url(url, url_file)
     if url is None:
         raise click.UsageError("give the URL, or --url-file")
-    spec = ops.sources.read_spec({"name": name, "url": url, **fields})
-    with connected(require=("endpoint_keys",)) as db:
-        _try(spec, is_wanted=not no_check)
+    spec = ops.sources.parse_source_spec({"name": name, "url": url, **fields})
+    with open_session(require=("endpoint_keys",)) as db:
+        _test_connection(spec, is_wanted=not no_check)
         source = ops.sources.add(db, spec)
     click.echo(f"Added source {source.name}. Workers relay its rows from {source.address}.")
 
 
 @source_command.command("edit", examples=("fencepost source edit billing --keep-seconds 600",))
-@_NAME
+@_NAME_ARGUMENT
 @click.option("--url", help="The new URL.")
 @_settings_options
 def edit(
@@ -128,9 +128,9 @@ def edit(
     changes = {field: value for field, value in given.items() if value is not None}
     if not changes:
         raise click.UsageError("give at least one option to change")
-    with connected(require=("endpoint_keys",)) as db:
-        spec = ops.sources.edited(db, name, changes)
-        _try(spec, is_wanted=not no_check and changes.keys() != {"keep_seconds"})
+    with open_session(require=("endpoint_keys",)) as db:
+        spec = ops.sources.spec_with_changes(db, name, changes)
+        _test_connection(spec, is_wanted=not no_check and changes.keys() != {"keep_seconds"})
         ops.sources.update(db, spec)
     click.echo(f"Changed source {name}.")
 
@@ -146,10 +146,10 @@ def _read_url(url: str | None, file: str | None) -> str | None:
         raise click.BadParameter(str(error), param_hint="--url-file") from None
 
 
-def _try(spec: SourceSpec, *, is_wanted: bool) -> None:
+def _test_connection(spec: SourceSpec, *, is_wanted: bool) -> None:
     try:
         if is_wanted:
-            ops.sources.try_source(spec)
+            ops.sources.check_source_connection(spec)
     except SourceError as error:
         raise click.ClickException(
             f"source {spec.name}: {error}. Nothing was saved; to save it anyway, add --no-check"
@@ -160,7 +160,7 @@ def _try(spec: SourceSpec, *, is_wanted: bool) -> None:
 @json_option
 def list_(*, as_json: bool) -> None:
     """List the sources, with their backlog and lag."""
-    with connected() as db:
+    with open_session() as db:
         sources = ops.sources.list_all(db)
     if as_json:
         print_json({"data": [convert.source_json(source) for source in sources]})
@@ -175,54 +175,54 @@ def list_(*, as_json: bool) -> None:
     )  # fmt: skip
     for source in sources:
         if source.state is SourceState.FAILING:
-            say(f"Source {source.name}: {source.summary}")
+            print_status(f"Source {source.name}: {source.summary}")
 
 
 @source_command.command("pause", examples=("fencepost source pause billing",))
-@_NAME
+@_NAME_ARGUMENT
 def pause(name: str) -> None:
     """Stop relaying a source, and disconnect from it. Its rows wait."""
-    with connected() as db:
+    with open_session() as db:
         ops.sources.set_paused(db, name, is_paused=True)
     click.echo(f"Source {name} is paused. Its rows wait in the outbox.")
 
 
 @source_command.command("resume", examples=("fencepost source resume billing",))
-@_NAME
+@_NAME_ARGUMENT
 def resume(name: str) -> None:
     """Go on relaying a source."""
-    with connected() as db:
+    with open_session() as db:
         ops.sources.set_paused(db, name, is_paused=False)
     click.echo(f"Source {name} is relayed again.")
 
 
 @source_command.command("remove", examples=("fencepost source remove billing --yes",))
-@_NAME
+@_NAME_ARGUMENT
 @yes_option
 def remove(name: str, *, yes: bool) -> None:
     """Remove a source. Its table stays, and so do the rows that have not been relayed."""
-    with connected() as db:
+    with open_session() as db:
         source = ops.sources.get(db, name)
         if source.state is not SourceState.RELAYING:
-            say(f"Source {name} may have rows that were not relayed: {source.summary}.")
+            print_status(f"Source {name} may have rows that were not relayed: {source.summary}.")
         confirm("remove this source", name, yes=yes)
         ops.sources.remove(db, name)
     click.echo(f"Removed source {name}.")
 
 
 @source_command.command("refused", examples=("fencepost source refused billing",))
-@_NAME
+@_NAME_ARGUMENT
 @click.option("--limit", type=click.IntRange(1, 10_000), default=50, help="How many to show.")
-@click.option("--code", type=_CODE, help="Only rows with this code.")
+@click.option("--code", type=_REFUSAL_CODE_CHOICE, help="Only rows with this code.")
 @json_option
 def refused(name: str, limit: int, code: str | None, *, as_json: bool) -> None:
     """List the rows that could not become events, newest first."""
-    with connected() as db:
-        rows = ops.sources.list_refused(db, name, limit=limit, code=code).rows
+    with open_session() as db:
+        rows = ops.sources.list_refused_rows(db, name, limit=limit, code=code).rows
     if as_json:
         print_json({"data": [convert.refused_row_json(row) for row in rows]})
         return
-    print_with_tenants(
+    print_table_with_tenants(
         ("id", "published", "type", "code", "reason"),
         [(row.id, row.published_at, row.event_type, row.code, row.reason) for row in rows],
         [row.tenant for row in rows],
@@ -230,8 +230,8 @@ def refused(name: str, limit: int, code: str | None, *, as_json: bool) -> None:
     )
 
 
-@source_command.command("reveal", examples=(f"fencepost source reveal billing {_ID}",))
-@_NAME
+@source_command.command("reveal", examples=(f"fencepost source reveal billing {_EXAMPLE_ROW_ID}",))
+@_NAME_ARGUMENT
 @click.argument("row_id", metavar="ID", type=click.UUID)
 def reveal(name: str, row_id: UUID) -> None:
     """Print a refused row as JSON, so that you can publish it again corrected. This is audited.
@@ -239,18 +239,18 @@ def reveal(name: str, row_id: UUID) -> None:
     A payload that is not UTF-8 is printed as payload_base64, and one that could not be decrypted as
     encrypted_base64.
     """
-    with connected(require=("keys",)) as db:
-        row = ops.sources.reveal(db, name, row_id)
+    with open_session(require=("keys",)) as db:
+        row = ops.sources.reveal_refused_row(db, name, row_id)
     texts = ("event_type", "tenant", "content_type", "idempotency_key", "traceparent")
     columns: dict[str, object] = {name: getattr(row, name) for name in texts}
-    columns["refs"] = _as_json(row.refs)
+    columns["refs"] = _parse_json_or_keep_text(row.refs)
     columns["subscription"] = row.subscription and str(row.subscription)
     for column in ("payload", "binary_payload", "encrypted"):
         columns |= _as_text_or_base64(column, getattr(row, column), is_only=row.payload is None)
     print_json({column: value for column, value in columns.items() if value is not None})
 
 
-def _as_json(text: str | None) -> object:
+def _parse_json_or_keep_text(text: str | None) -> object:
     try:
         return text and json.loads(text)
     except (ValueError, RecursionError):
@@ -271,31 +271,37 @@ def _as_text_or_base64(column: str, body: bytes | None, *, is_only: bool) -> dic
 @source_command.command(
     "retry",
     examples=(
-        f"fencepost source retry billing {_ID}",
+        f"fencepost source retry billing {_EXAMPLE_ROW_ID}",
         "fencepost source retry billing --code too_large",
     ),
 )
 @_choice_options
 def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -> None:
     """Try refused rows again, as after raising a limit. Those that still fail stay refused."""
-    count = _decide(name, "retry", ops.sources.choose(ids, code, is_all=is_all))
+    count = _retry_or_discard_rows(
+        name, "retry", ops.sources.select_refused_rows(ids, code, is_all=is_all)
+    )
     click.echo(f"Rows to be tried again: {count:,}. See: fencepost source refused {name}")
 
 
-@source_command.command("discard", examples=(f"fencepost source discard billing {_ID} --yes",))
+@source_command.command(
+    "discard", examples=(f"fencepost source discard billing {_EXAMPLE_ROW_ID} --yes",)
+)
 @_choice_options
 @yes_option
 def discard(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool, yes: bool) -> None:
     """Delete refused rows for good."""
-    count = _decide(name, "discard", ops.sources.choose(ids, code, is_all=is_all), is_confirmed=yes)
+    count = _retry_or_discard_rows(
+        name, "discard", ops.sources.select_refused_rows(ids, code, is_all=is_all), is_confirmed=yes
+    )
     click.echo(f"Rows discarded: {count:,}.")
 
 
-def _decide(
-    name: str, verb: Literal["retry", "discard"], choice: Choice, *, is_confirmed: bool = True
+def _retry_or_discard_rows(
+    name: str, verb: Literal["retry", "discard"], choice: RowSelection, *, is_confirmed: bool = True
 ) -> int:
-    with connected() as db:
+    with open_session() as db:
         ops.sources.get(db, name)
-        seen = replace(choice, until=read_clock(db.conn))
+        seen = replace(choice, until=read_database_time(db.conn))
         confirm("delete these rows, which exist nowhere else", verb, yes=is_confirmed)
-        return ops.sources.decide(db, name, verb, seen)
+        return ops.sources.retry_or_discard_rows(db, name, verb, seen)

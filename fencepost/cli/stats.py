@@ -9,19 +9,25 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.root import Command
-from fencepost.cli.session import reading
-from fencepost.cli.terminal import json_option, print_facts, print_json, print_table, tenant_option
+from fencepost.cli.session import open_snapshot_session
+from fencepost.cli.terminal import (
+    json_option,
+    print_json,
+    print_name_value_lines,
+    print_table,
+    tenant_option,
+)
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.timeline import WaitedFor
+from fencepost.deliveries.timeline import WaitReason
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_tenant
 from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Stats
 from fencepost.store.configuration.subscriptions import find_subscription
-from fencepost.store.statistics.figures import add_up_stats, read_window
+from fencepost.store.statistics.figures import add_up_stats, resolve_time_window
 
-_COUNTS: Final = {
+_COUNT_FIELD_BY_LABEL: Final = {
     "attempts": "attempts",
     "delivered": "delivered",
     "failed": "failed",
@@ -64,10 +70,12 @@ def stats_command(
         window = DeliveryFilter.from_params({name: [t] for name, t in bounds.items() if t})
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
-    with reading() as db:
-        each = ops.statistics.on_nodes(db, tenant)
+    with open_snapshot_session() as db:
+        each = ops.statistics.make_node_query_runner(db, tenant)
         sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
-        stats = add_up_stats(each, read_window(db.conn, window.since, window.until), sub, tenant)
+        stats = add_up_stats(
+            each, resolve_time_window(db.conn, window.since, window.until), sub, tenant
+        )
     if as_json:
         print_json(stats_json(stats, tenant=tenant))
     else:
@@ -77,16 +85,18 @@ def stats_command(
 def _print(stats: Stats) -> None:
     states = ", ".join(f"{count} {state}" for state, count in stats.states.items() if count)
     figures = stats.figures
-    reasons = ", ".join(f"{count} {reason}" for reason, count in figures.dead_by_reason.items())
-    print_facts(
+    reasons = ", ".join(
+        f"{count} {reason}" for reason, count in figures.dead_letters_by_reason.items()
+    )
+    print_name_value_lines(
         {
             "from": stats.window.since,
             "to": stats.window.until,
             "as of": stats.as_of,
             "deliveries": f"{stats.received} ({states})" if states else stats.received,
-            "retry rate": _percent(figures.retry_rate),
-            "first try": _percent(figures.first_try_rate),
-            **{label: getattr(figures, name) for label, name in _COUNTS.items()},
+            "retry rate": _format_percent(figures.retry_rate),
+            "first try": _format_percent(figures.first_try_rate),
+            **{label: getattr(figures, name) for label, name in _COUNT_FIELD_BY_LABEL.items()},
             "dead letters": reasons or None,
         }
     )
@@ -94,7 +104,7 @@ def _print(stats: Stats) -> None:
         waits = [
             replace(one, kind=f"waiting for {one.kind}")
             for one in figures.waits()
-            if one.kind != WaitedFor.PAUSED  # already listed as "held"
+            if one.kind != WaitReason.PAUSED  # already listed as "held"
         ]
         click.echo()
         print_table(
@@ -107,5 +117,5 @@ def _print(stats: Stats) -> None:
         )  # fmt: skip
 
 
-def _percent(share: float | None) -> str | None:
+def _format_percent(share: float | None) -> str | None:
     return None if share is None else f"{share:.1%}"

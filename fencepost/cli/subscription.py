@@ -16,47 +16,52 @@ from fencepost import operations as ops
 from fencepost.cli import health_words
 from fencepost.cli.dlq import backfill
 from fencepost.cli.root import Group
-from fencepost.cli.session import Session, connected, reading, require_own_name
+from fencepost.cli.session import (
+    Session,
+    open_session,
+    open_snapshot_session,
+    require_header_prefix,
+)
 from fencepost.cli.subscription_fields import (
     expression_options,
     field_options,
     read_fields,
+    read_text_or_file,
     secret_options,
-    text_or_file,
-    warn_about,
+    warn_of_types_and_filters,
 )
 from fencepost.cli.terminal import (
-    combine,
+    combine_options,
     confirm,
     json_option,
-    print_facts,
     print_json,
+    print_name_value_lines,
+    print_status,
     print_table,
-    print_with_tenants,
-    say,
+    print_table_with_tenants,
     tenant_option,
     yes_option,
 )
-from fencepost.cli.waiting import tell_resumed, waiting_option, wants_discard
+from fencepost.cli.waiting import print_resumed_message, waiting_option, wants_discard
 from fencepost.errors import ConflictError, SettingsError
-from fencepost.models import CERTIFICATE_WARNING, Subscription
-from fencepost.shapes.convert import subscription_json, trial_json
+from fencepost.models import CERTIFICATE_WARNING_PERIOD, Subscription
+from fencepost.shapes.convert import expression_trial_json, subscription_json
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.snapshot import all_subscriptions
-from fencepost.store.configuration.subscriptions import open_urls, revoke_secret
+from fencepost.store.configuration.subscriptions import revoke_old_secrets, unseal_urls
 from fencepost.store.history.deliveries import count_by_state
-from fencepost.store.sending.bodies import MAX_TRIED, TRIED
+from fencepost.store.sending.bodies import DEFAULT_TRIAL_EVENTS, MAX_TRIAL_EVENTS
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import MASK
-from fencepost.subscriptions.options import Terms
-from fencepost.subscriptions.spec import FIELDS
-from fencepost.text import format_moment
+from fencepost.subscriptions.options import SubscriptionOptions
+from fencepost.subscriptions.spec import WRITABLE_FIELDS
+from fencepost.text import format_timestamp
 
-_CLEARABLE: Final = [
-    *(name for name in FIELDS if name not in {"name", "url", "tenant"}),
+_CLEARABLE_FIELDS: Final = [
+    *(name for name in WRITABLE_FIELDS if name not in {"name", "url", "tenant"}),
     *(f"oauth2.{part}" for part in ("scope", "audience", "resource", "parameters", "client_auth")),
 ]
-_SUBSCRIPTION_ARGUMENT = combine(
+_SUBSCRIPTION_ARGUMENT = combine_options(
     click.argument("which", metavar="SUBSCRIPTION"),
     tenant_option("Look only among this tenant's subscriptions."),
 )
@@ -82,7 +87,7 @@ subscription_command.add_command(backfill)
     ),
 )
 @click.argument("name")
-@click.argument("url", callback=text_or_file)
+@click.argument("url", callback=read_text_or_file)
 @tenant_option("Send this tenant's events, or all with '*'. Default: events without a tenant.")
 @field_options
 @secret_options
@@ -99,14 +104,14 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     A second subscription with the same tenant, name and URL is rejected.
     """
     fields = read_fields(options)
-    with connected(require=("endpoint_keys",)) as db:
-        require_own_name(db)
+    with open_session(require=("endpoint_keys",)) as db:
+        require_header_prefix(db)
         try:
             added, secret = ops.subscriptions.add(
                 db,
                 fields,
                 if_exists="keep" if if_missing else "refuse",
-                review=lambda terms, _: warn_about(db, [terms]),
+                review=lambda terms, _: warn_of_types_and_filters(db, [terms]),
             )
         except ops.subscriptions.DuplicateError as error:
             raise ConflictError(
@@ -116,15 +121,17 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
             ) from None
         shown = _as_json(db, added) if as_json else {}
     if secret is None:
-        _print_existing(added, shown)
+        _print_already_exists(added, shown)
         return
     if as_json:
         print_json({**shown, "secret": secret})
     else:
         label = "public key" if added.signature_scheme == "ed25519" else "secret"
-        print_facts({"id": added.id, "name": added.name, "tenant": added.tenant, label: secret})
-        say(f"Give the {label} to the receiver now.")
-    _warn_expiry([added])
+        print_name_value_lines(
+            {"id": added.id, "name": added.name, "tenant": added.tenant, label: secret}
+        )
+        print_status(f"Give the {label} to the receiver now.")
+    _warn_certificate_expiry([added])
 
 
 @subscription_command.command(
@@ -137,7 +144,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
 )
 @_SUBSCRIPTION_ARGUMENT
 @click.option("--name", help="A new name.")
-@click.option("--url", metavar="URL|@FILE", callback=text_or_file, help="A new URL.")
+@click.option("--url", metavar="URL|@FILE", callback=read_text_or_file, help="A new URL.")
 @click.option("--set-tenant", metavar="ID", help="Assign it to a tenant, if it has none.")
 @field_options
 @click.option("--remove-header", metavar="NAME", multiple=True, help="Stop sending this header.")
@@ -167,18 +174,18 @@ def edit(
     cleared = {name.replace("-", "_").replace("oauth2_", "oauth2.") for name in clear}
     for name in sorted(cleared):
         # Skip a part, such as oauth2.scope, if its whole field is cleared too.
-        if name not in _CLEARABLE or name.rpartition(".")[0] not in cleared:
+        if name not in _CLEARABLE_FIELDS or name.rpartition(".")[0] not in cleared:
             _clear_field(fields, name)
     if not fields and not remove_header:
         raise click.UsageError("nothing to change; give an option such as --url")
 
-    def review(terms: Terms, _old: Subscription | None) -> None:
+    def review(terms: SubscriptionOptions, _old: Subscription | None) -> None:
         if fields.keys() & {"event_types", "filter", "transform"}:
-            warn_about(db, [terms])
+            warn_of_types_and_filters(db, [terms])
 
-    with connected(require=("endpoint_keys",)) as db:
+    with open_session(require=("endpoint_keys",)) as db:
         old = store.find_subscription(db.conn, which, tenant)
-        merge = partial(_merge, removed_headers=remove_header)
+        merge = partial(_merge_headers_and_oauth2, removed_headers=remove_header)
         sub = ops.subscriptions.update(db, old.id, fields, merge=merge, review=review)
         shown = _as_json(db, sub) if as_json else {}
     if as_json:
@@ -186,20 +193,20 @@ def edit(
     else:
         click.echo(f"{sub.name} is changed.")
     if (old.signature_scheme == "ed25519") != (sub.signature_scheme == "ed25519"):
-        say("The receiver needs the new key: see `fencepost subscription reveal-secret`.")
-    _warn_expiry([sub])
+        print_status("The receiver needs the new key: see `fencepost subscription reveal-secret`.")
+    _warn_certificate_expiry([sub])
 
 
 def _clear_field(fields: dict[str, Any], name: str) -> None:
-    if name not in _CLEARABLE:
-        raise click.BadParameter(f"use {', '.join(_CLEARABLE)}", param_hint="--clear")
+    if name not in _CLEARABLE_FIELDS:
+        raise click.BadParameter(f"use {', '.join(_CLEARABLE_FIELDS)}", param_hint="--clear")
     whole, _, part = name.rpartition(".")
     values = fields.setdefault(whole, {}) if whole else fields
     if values.setdefault(part, None) is not None:
         raise click.UsageError(f"{name} is both set and cleared; choose one")
 
 
-def _merge(
+def _merge_headers_and_oauth2(
     fields: dict[str, Any], old: Subscription, *, removed_headers: tuple[str, ...]
 ) -> dict[str, Any]:
     """Merge the given headers and OAuth2 values into the stored ones."""
@@ -236,7 +243,10 @@ def _merge_headers(
 @tenant_option("Use this tenant's events, or all with '*'.")
 @expression_options
 @click.option(
-    "--limit", type=click.IntRange(1, MAX_TRIED), default=TRIED, help="How many events to try."
+    "--limit",
+    type=click.IntRange(1, MAX_TRIAL_EVENTS),
+    default=DEFAULT_TRIAL_EVENTS,
+    help="How many events to try.",
 )
 @json_option
 def try_(
@@ -247,7 +257,7 @@ def try_(
     Options replace those of SUBSCRIPTION. The results reveal payloads, so this is audited.
     """
     given = read_fields(options)
-    with connected(require=("keys",)) as db:
+    with open_session(require=("keys",)) as db:
         if which is not None:
             sub = store.find_subscription(db.conn, which, tenant)
             given = {name: getattr(sub, name) for name in options} | given
@@ -262,37 +272,40 @@ def try_(
     ]  # fmt: skip
     if as_json:
         data = [
-            {**trial_json(each), "result": row[-1]} for each, row in zip(trials, rows, strict=True)
+            {**expression_trial_json(each), "result": row[-1]}
+            for each, row in zip(trials, rows, strict=True)
         ]
         print_json({"data": data})
     elif rows:
         print_table(("event", "type", "outcome", "body, condition or error"), rows)
     else:
-        say("No recent event has these types and this tenant.")
+        print_status("No recent event has these types and this tenant.")
 
 
-def _warn_expiry(subs: Iterable[Subscription]) -> None:
+def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
     now = datetime.now(UTC)
     for sub in subs:
         at = sub.certificate_expires_at
-        if at and not sub.removed_at and at < now + CERTIFICATE_WARNING:
-            say(
+        if at and not sub.removed_at and at < now + CERTIFICATE_WARNING_PERIOD:
+            print_status(
                 f"Warning: the client certificate of {sub.name!r} expire{'s' if at > now else 'd'}"
-                f" at {format_moment(at)}. Replace it with `fencepost subscription edit`."
+                f" at {format_timestamp(at)}. Replace it with `fencepost subscription edit`."
             )
 
 
 def _as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
     """Return the API's object. The URL stays masked, since scripts log what commands print."""
-    return subscription_json(sub, diagnosis=ops.health.of_listed(db, [sub]).get(sub.id))
+    return subscription_json(
+        sub, diagnosis=ops.health.try_read_listed_health(db, [sub]).get(sub.id)
+    )
 
 
-def _print_existing(existing: Subscription, shown: Mapping[str, object]) -> None:
+def _print_already_exists(existing: Subscription, shown: Mapping[str, object]) -> None:
     if shown:
         print_json(shown)
     else:
-        print_facts({"id": existing.id, "name": existing.name})
-        say("It already exists and was not changed.")
+        print_name_value_lines({"id": existing.id, "name": existing.name})
+        print_status("It already exists and was not changed.")
 
 
 @subscription_command.command(
@@ -303,26 +316,33 @@ def _print_existing(existing: Subscription, shown: Mapping[str, object]) -> None
 @json_option
 def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
-    with connected() as db:
+    with open_session() as db:
         subs = all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
-        healths = ops.health.of_listed(db, subs)
-    _warn_expiry(subs)
+        healths = ops.health.try_read_listed_health(db, subs)
+    _warn_certificate_expiry(subs)
     if as_json:
         data = [subscription_json(sub, diagnosis=healths.get(sub.id)) for sub in subs]
         print_json({"data": data, "next": None, "prev": None})
         return
-    words = {sub.id: health_words.word(sub, healths.get(sub.id)) for sub in subs}
-    print_with_tenants(
+    words = {sub.id: health_words.health_label(sub, healths.get(sub.id)) for sub in subs}
+    print_table_with_tenants(
         ("name", "health", "event types", "url", "id", "uses"),
         [
-            (sub.name, words[sub.id], sub.event_types, sub.endpoint_masked, sub.id, _features(sub))
+            (
+                sub.name,
+                words[sub.id],
+                sub.event_types,
+                sub.endpoint_masked,
+                sub.id,
+                _enabled_feature_names(sub),
+            )
             for sub in subs
         ],
         [sub.tenant for sub in subs],
     )
 
 
-def _features(sub: Subscription) -> list[str]:
+def _enabled_feature_names(sub: Subscription) -> list[str]:
     features = {
         "filter": sub.filter,
         "transform": sub.transform,
@@ -341,22 +361,22 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
 
     The URL is masked unless FENCEPOST_ENDPOINT_KEYS can decrypt it.
     """
-    with reading() as db:
+    with open_snapshot_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         parts = db.each(lambda conn: Counter(count_by_state(conn, sub.id)), db.nodes(sub.tenant))
         counts = {state: sum(part[state] for part in parts) for state in parts[0]}
         url = _unmasked_url(db, sub.id)
         public_keys = [key for key, _ in store.list_public_keys(db.conn, sub.id)]
-        diagnosis = ops.health.of_listed(db, [sub]).get(sub.id)
-    _warn_expiry([sub])
+        diagnosis = ops.health.try_read_listed_health(db, [sub]).get(sub.id)
+    _warn_certificate_expiry([sub])
     shown = subscription_json(sub, url=url, diagnosis=diagnosis)
     if as_json:
         deliveries = {state.value: count for state, count in counts.items()}
         more = {"deliveries": deliveries, "public_keys": public_keys}
         print_json({**shown, **more})
         return
-    facts = health_words.in_words(shown, diagnosis) | _terminal_fields(sub, public_keys)
-    print_facts({name.replace("_", " "): value for name, value in facts.items()})
+    facts = health_words.with_readable_health(shown, diagnosis) | _terminal_fields(sub, public_keys)
+    print_name_value_lines({name.replace("_", " "): value for name, value in facts.items()})
     states = (f"{count} {state}" for state, count in counts.items() if count)
     click.echo(f"deliveries: {', '.join(states) or 'none'}")
 
@@ -385,7 +405,7 @@ def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
         keyring = db.endpoint_keyring
     except SettingsError:
         return None
-    return open_urls(db.conn, keyring, [subscription_id]).get(subscription_id)
+    return unseal_urls(db.conn, keyring, [subscription_id]).get(subscription_id)
 
 
 @subscription_command.command(
@@ -395,7 +415,7 @@ def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
 @click.option("--reason", metavar="TEXT", help="Reason for the pause, hidden from its tenant.")
 def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
-    with connected() as db:
+    with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.acting("subscription.pause", sub.id, asked={"reason": reason}) as (conn, actor):
             paused = store.pause_subscription(conn, sub.id, reason=reason, actor=actor)
@@ -411,7 +431,7 @@ def pause(which: str, tenant: str | None, reason: str | None) -> None:
 @click.option("--reason", metavar="TEXT", help="The reason, hidden from its tenant.")
 def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
     """Give a subscription no events until it is resumed. None wait for it meanwhile."""
-    with connected() as db:
+    with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.acting("subscription.pause", sub.id, asked={"reason": reason}) as (conn, actor):
             off = store.turn_off(conn, sub.id, reason=reason, actor=actor)
@@ -429,17 +449,17 @@ def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
 @waiting_option
 def resume(which: str, tenant: str | None, waiting: str | None) -> None:
     """Resume a subscription that is paused or off."""
-    with connected() as db:
+    with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        scope = ops.pauses.of_subscription(sub.id)
+        scope = ops.pauses.subscription_backlog_filter(sub.id)
         discard = sub.state == "paused" and wants_discard(db, scope, waiting)
         resumed = ops.pauses.resume_subscription(db, sub.id, discard=discard, patience=math.inf)
-    tell_resumed(resumed.name, has_discarded=discard)
+    print_resumed_message(resumed.name, has_discarded=discard)
     if sub.off_at:
         backfill_command = (
             f"fencepost subscription backfill {sub.id} --from {sub.off_at.isoformat()}"
         )
-        say(f"To send the events that it missed while it was off: {backfill_command}")
+        print_status(f"To send the events that it missed while it was off: {backfill_command}")
 
 
 @subscription_command.command(
@@ -453,7 +473,7 @@ def resume(which: str, tenant: str | None, waiting: str | None) -> None:
 @click.option(
     "--overlap-hours",
     type=click.FloatRange(0, 720),
-    default=signing.OVERLAP.total_seconds() / 3600,
+    default=signing.DEFAULT_ROTATION_OVERLAP.total_seconds() / 3600,
     help="How long the old secret stays valid.",
 )
 @secret_options
@@ -466,7 +486,7 @@ def rotate(
     During the overlap, both secrets sign. The headers of github, shopify and custom hold one
     signature, so there the old secret signs until the overlap ends.
     """
-    with connected(require=("endpoint_keys",)) as db:
+    with open_session(require=("endpoint_keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
         sub, secret = ops.subscriptions.rotate_secret(
             db, sub.id, timedelta(hours=overlap_hours), secret=read_fields(options).get("secret")
@@ -477,7 +497,7 @@ def rotate(
     else:
         click.echo(secret)
     if sub.signs_with_one_secret and overlap_hours:
-        say(
+        print_status(
             f"The old secret signs for {overlap_hours:g} more hours, then this one. Let the"
             " receiver accept both; `fencepost subscription revoke-secret` switches at once."
         )
@@ -489,16 +509,19 @@ def rotate(
 @_SUBSCRIPTION_ARGUMENT
 def reveal(which: str, tenant: str | None) -> None:
     """Print the signing secret, or the public key for ed25519. This is audited."""
-    with connected(require=("endpoint_keys",)) as db:
+    with open_session(require=("endpoint_keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.acting("subscription.reveal_secret", sub.id) as (conn, actor):
             _, secret = store.reveal_secret(conn, db.endpoint_keyring, sub.id, actor=actor)
-            stops_at = store.read_overlap_end(conn, sub.id)
+            stops_at = store.read_old_secrets_expiry(conn, sub.id)
     click.echo(secret)
     if stops_at and sub.signs_with_one_secret:
-        say(f"The old secret signs until {format_moment(stops_at)}. Let the receiver accept both.")
-    if sub.standard_signature and secret != signing.as_standard(secret):
-        say("For the standard signature, use whsec_ followed by the base64 of this text.")
+        print_status(
+            f"The old secret signs until {format_timestamp(stops_at)}. Let the receiver accept"
+            " both."
+        )
+    if sub.standard_signature and secret != signing.to_standard_secret(secret):
+        print_status("For the standard signature, use whsec_ followed by the base64 of this text.")
 
 
 @subscription_command.command(
@@ -507,10 +530,10 @@ def reveal(which: str, tenant: str | None) -> None:
 @_SUBSCRIPTION_ARGUMENT
 def revoke(which: str, tenant: str | None) -> None:
     """Immediately revoke all signing secrets but the newest."""
-    with connected() as db:
+    with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         with db.acting("subscription.revoke_secret", sub.id) as (conn, actor):
-            ended = revoke_secret(conn, sub.id, actor=actor)
+            ended = revoke_old_secrets(conn, sub.id, actor=actor)
     click.echo(f"Revoked {ended} older secret{'' if ended == 1 else 's'} of {sub.name}.")
 
 
@@ -527,10 +550,10 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
 
     Prints the event's id. See the result with `fencepost event show`.
     """
-    with connected(require=("keys",)) as db:
+    with open_session(require=("keys",)) as db:
         sub = store.find_subscription(db.conn, which, tenant)
-        require_own_name(db)
-        event_id = ops.subscriptions.send_test(db, sub.id, event_type)
+        require_header_prefix(db)
+        event_id = ops.subscriptions.send_test_event(db, sub.id, event_type)
     if as_json:
         print_json({"id": str(event_id), "duplicate": False})
     else:
@@ -545,7 +568,7 @@ def remove(which: str, tenant: str | None, *, yes: bool) -> None:
 
     Its pending deliveries go to the DLQ, and its history is kept.
     """
-    with connected() as db:
+    with open_session() as db:
         sub = store.find_subscription(db.conn, which, tenant)
         confirm(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
         with db.acting("subscription.remove", sub.id) as (conn, actor):

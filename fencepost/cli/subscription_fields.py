@@ -12,68 +12,81 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.session import Session
-from fencepost.cli.terminal import F, combine, say
+from fencepost.cli.terminal import F, combine_options, print_status
 from fencepost.errors import NodeAwayError, SettingsError
 from fencepost.files import read_at_most
-from fencepost.settings.table import decode
-from fencepost.store.configuration.typos import warn_unknown
+from fencepost.settings.table import decode_text_file
+from fencepost.store.configuration.typos import unknown_type_warnings
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import CLIENT_AUTHS, MAX_FILE_BYTES
+from fencepost.subscriptions.credentials import (
+    MAX_CREDENTIAL_FILE_BYTES,
+    OAUTH2_CLIENT_AUTH_METHODS,
+)
 from fencepost.subscriptions.options import (
     OPTIONS,
-    Authorities,
+    CaCertificates,
     Choice,
+    EventTypePatterns,
     Expression,
     Flag,
+    HeaderTemplates,
+    HttpStatusSet,
     Number,
     Option,
-    Patterns,
-    Statuses,
-    Templates,
-    Terms,
+    SubscriptionOptions,
 )
 
-_FILE: Final = click.File("rb")
-_MAX_TRIALS: Final = 20  # subscriptions tried per command; each trial scans recent events
+_BINARY_FILE_TYPE: Final = click.File("rb")
+_MAX_EXPRESSION_TRIALS: Final = (
+    20  # subscriptions tried per command; each trial scans recent events
+)
 
 
-def text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
+def read_text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
     """Replace a value of the form ``@FILE`` with the file's text."""
     if text is None or not text.startswith("@"):
         return text
     hint = option.opts[0]
     try:
         with Path(text[1:]).open("rb") as file:
-            return _read(file, hint)
+            return _read_nonempty_file(file, hint)
     except OSError as error:
         message = f"cannot read {text[1:]}: {error.strerror}"
         raise click.BadParameter(message, param_hint=hint) from None
 
 
-def from_file(ctx: click.Context, option: click.Parameter, file: BinaryIO | None) -> str | None:
+def read_file_option(
+    ctx: click.Context, option: click.Parameter, file: BinaryIO | None
+) -> str | None:
     """Return the text of an option's file."""
     try:
-        return None if file is None else _read(file, option.opts[0])
+        return None if file is None else _read_nonempty_file(file, option.opts[0])
     except click.BadParameter:
         ctx.close()  # click closes files only once a command runs
         raise
 
 
-def _trimmed(text: str, option: str) -> str:
+def _strip_option_value(text: str, option: str) -> str:
     if option.startswith("--secret") and text.strip() not in {"", text.strip("\r\n")}:
-        say(f"Warning: {option} drops the spaces around a secret. `apply` and the API keep them.")
+        print_status(
+            f"Warning: {option} drops the spaces around a secret. `apply` and the API keep them."
+        )
     return text.strip()
 
 
-def _from_variable(_ctx: click.Context, option: click.Parameter, name: str | None) -> str | None:
+def _read_env_var_option(
+    _ctx: click.Context, option: click.Parameter, name: str | None
+) -> str | None:
     if name is not None and not os.environ.get(name, "").strip():
         raise click.BadParameter("give the name of a variable that is set, without $")
-    return name and _trimmed(os.environ[name], option.opts[0])
+    return name and _strip_option_value(os.environ[name], option.opts[0])
 
 
-def _read(file: BinaryIO, option: str) -> str:
+def _read_nonempty_file(file: BinaryIO, option: str) -> str:
     try:
-        text = _trimmed(decode(read_at_most(file, MAX_FILE_BYTES)), option)
+        text = _strip_option_value(
+            decode_text_file(read_at_most(file, MAX_CREDENTIAL_FILE_BYTES)), option
+        )
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from None
     if not text:
@@ -81,10 +94,10 @@ def _read(file: BinaryIO, option: str) -> str:
     return text
 
 
-def _headers(ctx: click.Context, option: click.Parameter, given: Sequence[str]) -> object:
+def _parse_headers(ctx: click.Context, option: click.Parameter, given: Sequence[str]) -> object:
     headers: dict[str, str] = {}
     for text in given:
-        lines = str(text_or_file(ctx, option, text)).split("\n") if text[:1] == "@" else [text]
+        lines = str(read_text_or_file(ctx, option, text)).split("\n") if text[:1] == "@" else [text]
         for line in lines if len(lines) == 1 else filter(str.strip, lines):
             name, colon, value = line.partition(":")
             if not colon or name in headers:
@@ -93,23 +106,33 @@ def _headers(ctx: click.Context, option: click.Parameter, given: Sequence[str]) 
     return headers or None
 
 
-def _parameters(_ctx: click.Context, _option: click.Parameter, given: Sequence[str]) -> object:
+def _parse_name_value_pairs(
+    _ctx: click.Context, _option: click.Parameter, given: Sequence[str]
+) -> object:
     parameters = dict(text.split("=", 1) for text in given if "=" in text)
     if len(parameters) < len(given):
         raise click.BadParameter("each must be one NAME=VALUE, each name once")
     return parameters or None
 
 
-def _secret(flag: str, what: str) -> Callable[[F], F]:
-    return combine(
-        click.option(f"{flag}-file", type=_FILE, callback=from_file, help=f"File with {what}."),
+def _make_secret_options(flag: str, what: str) -> Callable[[F], F]:
+    return combine_options(
         click.option(
-            f"{flag}-env", metavar="NAME", callback=_from_variable, help=f"Variable with {what}."
+            f"{flag}-file",
+            type=_BINARY_FILE_TYPE,
+            callback=read_file_option,
+            help=f"File with {what}.",
+        ),
+        click.option(
+            f"{flag}-env",
+            metavar="NAME",
+            callback=_read_env_var_option,
+            help=f"Variable with {what}.",
         ),
     )
 
 
-def _option(option: Option) -> Callable[[F], F]:
+def _make_field_option(option: Option) -> Callable[[F], F]:
     kind, flag = option.kind, option.flag
     match kind:
         case Flag():
@@ -119,53 +142,53 @@ def _option(option: Option) -> Callable[[F], F]:
             settings = {"type": click.Choice(kind.values)}
         case Number():
             settings = {"type": int if kind.is_whole else float}
-        case Statuses():
+        case HttpStatusSet():
             settings = {"type": int, "multiple": True}
-        case Patterns():
+        case EventTypePatterns():
             settings = {"metavar": "GLOB", "multiple": True}
-        case Templates():
+        case HeaderTemplates():
             settings = {"metavar": "'NAME: VALUE'", "multiple": True}
         case Expression():
-            settings = {"metavar": "CEL|@FILE", "callback": text_or_file}
-        case Authorities():
-            settings = {"metavar": "@FILE", "callback": text_or_file}
+            settings = {"metavar": "CEL|@FILE", "callback": read_text_or_file}
+        case CaCertificates():
+            settings = {"metavar": "@FILE", "callback": read_text_or_file}
         case _:
             settings = {}
     text = f"{option.help} Repeatable." if "multiple" in settings else option.help
     return click.option(flag, option.name, help=text, **settings)
 
 
-secret_options = _secret("--secret", "the signing secret to use")
-expression_options = combine(
+secret_options = _make_secret_options("--secret", "the signing secret to use")
+expression_options = combine_options(
     *(
-        _option(OPTIONS[name])
+        _make_field_option(OPTIONS[name])
         for name in ("event_types", "filter", "transform", "transform_content_type")
     )
 )
-signature_options = combine(
+signature_options = combine_options(
     *(
-        _option(OPTIONS[name])
-        for name in (*signing.FIELDS, "header_templates", "http_method", "retry_preset")
+        _make_field_option(OPTIONS[name])
+        for name in (*signing.SIGNATURE_FIELDS, "header_templates", "http_method", "retry_preset")
     )
 )
-field_options = combine(
-    *map(_option, OPTIONS.values()),
+field_options = combine_options(
+    *map(_make_field_option, OPTIONS.values()),
     click.option(
         "--header",
         "headers",
         multiple=True,
-        callback=_headers,
+        callback=_parse_headers,
         metavar="'NAME: VALUE'|@FILE",
         help="Header to send with every request. Repeatable. Put secrets in a file, one per line.",
     ),
     click.option(
         "--oauth2-token-url",
         metavar="URL|@FILE",
-        callback=text_or_file,
+        callback=read_text_or_file,
         help="Get a bearer token here, with client credentials.",
     ),
     click.option("--oauth2-client-id", help="The OAuth2 client's id."),
-    _secret("--oauth2-client-secret", "the OAuth2 client's secret"),
+    _make_secret_options("--oauth2-client-secret", "the OAuth2 client's secret"),
     click.option("--oauth2-scope", help="Scopes to ask for, separated by spaces."),
     click.option("--oauth2-audience", help="The audience to ask for."),
     click.option("--oauth2-resource", help="The resource to ask for, as for AD FS."),
@@ -174,21 +197,21 @@ field_options = combine(
         "oauth2_parameters",
         metavar="NAME=VALUE",
         multiple=True,
-        callback=_parameters,
+        callback=_parse_name_value_pairs,
         help="Another parameter of the token request. Repeatable; NAME= removes it.",
     ),
     click.option(
         "--oauth2-client-auth",
-        type=click.Choice(CLIENT_AUTHS),
+        type=click.Choice(OAUTH2_CLIENT_AUTH_METHODS),
         help="Where the id and secret are sent. Default: basic.",
     ),
     click.option(
         "--client-certificate",
-        type=_FILE,
-        callback=from_file,
+        type=_BINARY_FILE_TYPE,
+        callback=read_file_option,
         help="PEM file with a TLS client certificate, and perhaps its key.",
     ),
-    _secret("--client-key", "the certificate's key, as PEM"),
+    _make_secret_options("--client-key", "the certificate's key, as PEM"),
 )
 
 
@@ -213,33 +236,38 @@ def read_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def warn_about(db: Session, all_terms: Iterable[Terms]) -> None:
+def warn_of_types_and_filters(db: Session, all_terms: Iterable[SubscriptionOptions]) -> None:
     """Warn about unknown event types, and about expressions that fail on recent events.
 
     Only counts are shown, so this reveals no payload.
     """
     all_terms = list(all_terms)
     patterns = dict.fromkeys(each for terms in all_terms for each in terms.event_types)
-    for warning in warn_unknown(db.conn, patterns).values():
-        say(f"Warning: {warning}")
+    for warning in unknown_type_warnings(db.conn, patterns).values():
+        print_status(f"Warning: {warning}")
     to_try = [terms for terms in all_terms if terms.filter or terms.transform]
     if not to_try:
         return
-    for terms in to_try[:_MAX_TRIALS]:
+    for terms in to_try[:_MAX_EXPRESSION_TRIALS]:
         try:
-            trials = ops.subscriptions.run_trials(db, terms)
+            trials = ops.subscriptions.try_on_recent_events(db, terms)
         except SettingsError:
-            say("Warning: without FENCEPOST_KEYS, expressions are not tried on recent events.")
+            print_status(
+                "Warning: without FENCEPOST_KEYS, expressions are not tried on recent events."
+            )
             return
         except NodeAwayError:
             continue
         outcomes = Counter(trial.outcome for trial in trials)
         for purpose in ("filter", "transform"):
             if failed := outcomes[f"{purpose}_failed"]:
-                say(
+                print_status(
                     f"Warning: the {purpose} of {terms.name!r} fails on {failed} of {len(trials)}"
                     " recent events; such events go to the DLQ. See why with"
                     " `fencepost subscription try`."
                 )
-    if len(to_try) > _MAX_TRIALS:
-        say(f"Only the first {_MAX_TRIALS} subscriptions' expressions were tried on recent events.")
+    if len(to_try) > _MAX_EXPRESSION_TRIALS:
+        print_status(
+            f"Only the first {_MAX_EXPRESSION_TRIALS} subscriptions' expressions were tried on"
+            " recent events."
+        )

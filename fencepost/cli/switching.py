@@ -14,32 +14,32 @@ import click
 
 from fencepost.cli.root import Group
 from fencepost.cli.subscription_fields import (
-    from_file,
     read_fields,
+    read_file_option,
     secret_options,
     signature_options,
 )
-from fencepost.cli.terminal import combine, say
+from fencepost.cli.terminal import combine_options, print_status
 from fencepost.client.svix import Svix, SvixError
 from fencepost.encryption.transfer import Recipient
 from fencepost.errors import SettingsError
 from fencepost.files import TooLargeError, read_at_most
-from fencepost.operations.configuration.reading import LEFT_OUT
+from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
 from fencepost.operations.switching import table
 from fencepost.operations.switching.draft import Draft
-from fencepost.operations.switching.svix import Choices, read_svix
+from fencepost.operations.switching.svix import ImportOptions, read_svix
 from fencepost.settings import Settings
 from fencepost.subscriptions import templates
-from fencepost.subscriptions.conventions import check_signing
+from fencepost.subscriptions.conventions import check_signature_fields
 from fencepost.subscriptions.options import OPTIONS
-from fencepost.subscriptions.signing import FIELDS
-from fencepost.text import one_line
+from fencepost.subscriptions.signing import SIGNATURE_FIELDS
+from fencepost.text import escape_to_one_line
 
-INCOMPLETE: Final = 3
-_MAX_SHOWN: Final = 20
-_PROGRESS_EVERY: Final = 1000
+EXIT_CODE_INCOMPLETE: Final = 3
+_MAX_SKIPPED_SHOWN: Final = 20
+_PROGRESS_EVERY_ENDPOINTS: Final = 1000
 
-_output_options = combine(
+_output_options = combine_options(
     click.option(
         "--disabled-as-off",
         is_flag=True,
@@ -82,7 +82,7 @@ def import_command() -> None:
     "token",
     required=True,
     type=click.File("rb"),
-    callback=from_file,
+    callback=read_file_option,
     help="File with an API key.",
 )
 @click.option(
@@ -110,25 +110,31 @@ def svix(
     force: bool,
 ) -> None:
     """Read the event types, applications and endpoints of a running Svix."""
-    _check_output(output, force=force)
+    _check_output_path(output, force=force)
     draft = Draft(Settings.load(program="command"), disabled_as_off=disabled_as_off)
 
     def on_progress(count: int) -> None:
-        if count % _PROGRESS_EVERY == 0:
-            say(f"Read {count:,} endpoints so far.")
+        if count % _PROGRESS_EVERY_ENDPOINTS == 0:
+            print_status(f"Read {count:,} endpoints so far.")
 
     try:
         with closing(Svix(url, token)) as server:
-            read_svix(server, draft, Choices(channels_as_refs, ignored), on_progress=on_progress)
+            read_svix(
+                server, draft, ImportOptions(channels_as_refs, ignored), on_progress=on_progress
+            )
     except SvixError as error:
         raise click.ClickException(f"{error}. Nothing was written.") from None
-    _finish(draft, output, recipient)
+    _write_file_and_summary(draft, output, recipient)
 
 
-def _read_columns(_ctx: click.Context, _option: click.Parameter, given: Iterable[str]) -> object:
+def _parse_column_mapping(
+    _ctx: click.Context, _option: click.Parameter, given: Iterable[str]
+) -> object:
     pairs = [text.partition("=") for text in given]
-    if any(name not in table.COLUMNS or not equals for name, equals, _ in pairs):
-        raise click.BadParameter(f"write FIELD=HEADING; the fields are {', '.join(table.COLUMNS)}")
+    if any(name not in table.HEADING_PATTERN_BY_FIELD or not equals for name, equals, _ in pairs):
+        raise click.BadParameter(
+            f"write FIELD=HEADING; the fields are {', '.join(table.HEADING_PATTERN_BY_FIELD)}"
+        )
     return {name: heading for name, _, heading in pairs}
 
 
@@ -145,7 +151,7 @@ def _read_columns(_ctx: click.Context, _option: click.Parameter, given: Iterable
     "columns",
     metavar="FIELD=HEADING",
     multiple=True,
-    callback=_read_columns,
+    callback=_parse_column_mapping,
     help="The column that holds a field, or with no heading, that none does. Repeatable.",
 )
 @click.option(
@@ -177,25 +183,31 @@ def csv(
     in another column leaves its row out. The signature is the installation's, unless options or the
     row name another. A secret given as an option is for the rows that have none.
     """
-    _check_output(output, force=force)
+    _check_output_path(output, force=force)
     settings = Settings.load(program="command")
     given = read_fields(options)
-    asked = {name: OPTIONS[name].read(given[name]) for name in FIELDS if name in given}
-    signature = settings.conventions.inherit_signature(asked)
-    lines = templates.check(given.get("header_templates", settings.conventions.header_templates))
-    check_signing(signature, lines)
+    asked = {name: OPTIONS[name].read(given[name]) for name in SIGNATURE_FIELDS if name in given}
+    signature = settings.conventions.fill_signature_defaults(asked)
+    lines = templates.check_templates(
+        given.get("header_templates", settings.conventions.header_templates)
+    )
+    check_signature_fields(signature, lines)
     fields = {"retry_preset": settings.conventions.retry_preset, **given, **signature}
     fields["header_templates"] = list(lines) or None
     draft = Draft(settings, disabled_as_off=disabled_as_off)
     try:
-        data = read_at_most(file, table.MAX_BYTES)
-        table.read_table(data, draft, table.Choices(columns, fields, blank_means_all, ignored))
+        data = read_at_most(file, table.MAX_FILE_BYTES)
+        table.read_table(
+            data, draft, table.ImportOptions(columns, fields, blank_means_all, ignored)
+        )
     except (SettingsError, TooLargeError) as error:
-        raise SettingsError(one_line(f"{file.name}: {error}. Nothing was written.")) from None
-    _finish(draft, output, recipient)
+        raise SettingsError(
+            escape_to_one_line(f"{file.name}: {error}. Nothing was written.")
+        ) from None
+    _write_file_and_summary(draft, output, recipient)
 
 
-def _check_output(output: str, *, force: bool) -> None:
+def _check_output_path(output: str, *, force: bool) -> None:
     """Check the output path now, so that it does not fail after a long import."""
     if output == "-":
         return
@@ -205,24 +217,26 @@ def _check_output(output: str, *, force: bool) -> None:
         raise click.UsageError(f"cannot write {output}; check its folder")
 
 
-def _finish(draft: Draft, output: str, recipient: Recipient | None) -> None:
-    left_out = draft.sections[LEFT_OUT]
+def _write_file_and_summary(draft: Draft, output: str, recipient: Recipient | None) -> None:
+    left_out = draft.sections[NOT_IMPORTED_SECTION]
     if not any(draft.sections.values()):
         raise click.ClickException("there is nothing to import. Nothing was written.")
     _write(draft.write(recipient.seal if recipient else None), output)
     for signature, count in draft.signatures.most_common():
-        say(f"{count:,} will be signed as {signature.in_words()}.")
+        print_status(f"{count:,} will be signed as {signature.in_words()}.")
     for note, count in (+draft.notes).items():
-        say(one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
-    for entry in left_out[:_MAX_SHOWN]:
+        print_status(escape_to_one_line(f"{note[0].upper()}{note[1:]}: {count:,}."))
+    for entry in left_out[:_MAX_SKIPPED_SHOWN]:
         whose = f" (tenant {entry['tenant']})" if entry.get("tenant") else ""
-        say(one_line(f"Left out {entry['from']}{whose}: {entry['why']}"))
+        print_status(escape_to_one_line(f"Left out {entry['from']}{whose}: {entry['why']}"))
     kinds = {"subscriptions": "endpoints", "event_types": "event types"}
     counts = ", ".join(f"{word}: {len(draft.sections[name]):,}" for name, word in kinds.items())
-    say(f"Wrote {'the file' if output == '-' else output} with {counts}.")
+    print_status(f"Wrote {'the file' if output == '-' else output} with {counts}.")
     if left_out:
-        say(f"Left out: {len(left_out):,}, all listed in the file under {LEFT_OUT}.")
-        raise click.exceptions.Exit(INCOMPLETE)
+        print_status(
+            f"Left out: {len(left_out):,}, all listed in the file under {NOT_IMPORTED_SECTION}."
+        )
+        raise click.exceptions.Exit(EXIT_CODE_INCOMPLETE)
 
 
 def _write(pieces: Iterable[bytes], output: str) -> None:

@@ -16,19 +16,19 @@ from fencepost import operations as ops
 from fencepost.access.accounts import MAX_LINK_SECONDS, PORTAL_LINK_SECONDS, SESSION_SECONDS
 from fencepost.cli import health_words
 from fencepost.cli.root import Group
-from fencepost.cli.session import actor as actor_name
-from fencepost.cli.session import connected, reading
+from fencepost.cli.session import audit_actor_name as actor_name
+from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.terminal import (
-    combine,
+    combine_options,
     confirm,
     json_option,
-    print_facts,
     print_json,
+    print_name_value_lines,
+    print_status,
     print_table,
-    say,
     yes_option,
 )
-from fencepost.cli.waiting import tell_resumed, waiting_option, wants_discard
+from fencepost.cli.waiting import print_resumed_message, waiting_option, wants_discard
 from fencepost.errors import (
     ConflictError,
     FencepostError,
@@ -37,48 +37,48 @@ from fencepost.errors import (
 )
 from fencepost.files import read_at_most
 from fencepost.health.diagnosis import Diagnosis
-from fencepost.models import COUNT_CAP, Tenant
+from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.settings import Settings
-from fencepost.settings.table import decode
+from fencepost.settings.table import decode_text_file
 from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, tenant_json, to_shape
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants as store
 from fencepost.store.configuration.snapshot import all_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
-from fencepost.store.connections import errors_as_ours
+from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import moves
 
-_ERASE_BATCHES: Final = 20  # batches that `tenant remove` erases itself; workers do the rest
-_NO_LIMIT: Final = "none"
+_MAX_ERASE_BATCHES: Final = 20  # batches that `tenant remove` erases itself; workers do the rest
+_NO_LIMIT_KEYWORD: Final = "none"
 _PROGRESS_SECONDS: Final = 5
 
 
-def _limit(text: str) -> float | str:
-    if text == _NO_LIMIT:
+def _parse_limit(text: str) -> float | str:
+    if text == _NO_LIMIT_KEYWORD:
         return text
     try:
         return int(text) if text.isdecimal() else float(text)
     except ValueError:
-        raise click.BadParameter(f"must be a number or {_NO_LIMIT!r}") from None
+        raise click.BadParameter(f"must be a number or {_NO_LIMIT_KEYWORD!r}") from None
 
 
-_TENANT = click.argument("tenant")
-_IN_FLIGHT = click.option(
+_TENANT_ARGUMENT = click.argument("tenant")
+_MAX_IN_FLIGHT_OPTION = click.option(
     "--max-in-flight",
-    type=_limit,
+    type=_parse_limit,
     metavar="N|none",
     help="Concurrent requests to all its endpoints.",
 )
-_RATE = click.option(
+_RATE_LIMIT_OPTION = click.option(
     "--rate-limit-per-second",
-    type=_limit,
+    type=_parse_limit,
     metavar="N|none",
     help="Requests per second to all its endpoints.",
 )
-_SETTINGS = combine(
-    _IN_FLIGHT,
-    _RATE,
+_SETTINGS_OPTIONS = combine_options(
+    _MAX_IN_FLIGHT_OPTION,
+    _RATE_LIMIT_OPTION,
     click.option(
         "--contact",
         "contacts",
@@ -94,7 +94,9 @@ _SETTINGS = combine(
         help="Opens the event types that name it. Repeatable; replaces the list.",
     ),
 )
-_USER = click.option("--user", metavar="ID", help="Your application's id for one of its users.")
+_USER_OPTION = click.option(
+    "--user", metavar="ID", help="Your application's id for one of its users."
+)
 
 
 @click.group("tenant", cls=Group)
@@ -110,9 +112,9 @@ def tenant_command() -> None:
 @json_option
 def list_(*, with_removed: bool, as_json: bool) -> None:
     """List tenants by id."""
-    with connected() as db:
+    with open_session() as db:
         tenants = _list_all(db.conn, with_removed=with_removed)
-        tenants = [ops.tenants.with_erasure(db, each) for each in tenants]
+        tenants = [ops.tenants.with_erasure_status(db, each) for each in tenants]
         healths = ops.health.of_tenants(db, tenants)
     if as_json:
         data = [tenant_json(each, healths.get(each.id)) for each in tenants]
@@ -120,7 +122,7 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
         return
     columns = ["tenant", "health", "max in flight", "per second"]
     columns += ["node"] if any(each.node for each in tenants) else []
-    words = {each.id: health_words.word(each, healths.get(each.id)) for each in tenants}
+    words = {each.id: health_words.health_label(each, healths.get(each.id)) for each in tenants}
     rows = [(t.id, words[t.id], t.max_in_flight, t.rate_limit_per_second, t.node) for t in tenants]
     print_table(columns, [row[: len(columns)] for row in rows])
 
@@ -135,104 +137,111 @@ def _list_all(conn: Connection[Any], *, with_removed: bool) -> list[Tenant]:
 
 
 @tenant_command.command("show", examples=("fencepost tenant show acme",))
-@_TENANT
+@_TENANT_ARGUMENT
 @json_option
 def show(tenant: str, *, as_json: bool) -> None:
     """Show a tenant's endpoints, backlog and failures, or how far its removal is."""
-    with reading() as db:
+    with open_snapshot_session() as db:
         found = ops.tenants.read(db, tenant)
         for each in moves.list_moves(db.conn, tenant):
-            say(each.summary)
+            print_status(each.summary)
         activity = ops.tenants.read_activity(db, found)
         diagnosis = ops.health.of_tenants(db, [found]).get(tenant)
         facts = detailed_tenant_json(found, activity, diagnosis)
         subs = list_subscriptions(db.conn, tenant=tenant)
-        healths = ops.health.of_listed(db, subs.rows)
+        healths = ops.health.try_read_listed_health(db, subs.rows)
     if as_json:
         print_json(facts)
         return
-    capped: dict[object, str] = {COUNT_CAP + 1: f"more than {COUNT_CAP}"}
-    shown = _in_words(facts, diagnosis)
-    print_facts({name.replace("_", " "): capped.get(value, value) for name, value in shown.items()})
+    capped: dict[object, str] = {MAX_ROWS_COUNTED + 1: f"more than {MAX_ROWS_COUNTED}"}
+    shown = _format_for_display(facts, diagnosis)
+    print_name_value_lines(
+        {name.replace("_", " "): capped.get(value, value) for name, value in shown.items()}
+    )
     if subs.rows:
         click.echo()
         rows = [
-            (sub.name, health_words.word(sub, healths.get(sub.id)), sub.endpoint_masked, sub.id)
+            (
+                sub.name,
+                health_words.health_label(sub, healths.get(sub.id)),
+                sub.endpoint_masked,
+                sub.id,
+            )
             for sub in subs.rows
         ]
         print_table(("name", "health", "url", "id"), rows)
     if subs.next is not None:
-        say("For all its endpoints, use `fencepost subscription list --tenant`.")
+        print_status("For all its endpoints, use `fencepost subscription list --tenant`.")
 
 
 @tenant_command.command("create", examples=("fencepost tenant create acme --max-in-flight 20",))
 @click.option("--node", metavar="NAME", help="Where it lives in a fleet.  [default: the owner]")
-@combine(_TENANT, _SETTINGS, json_option)
+@combine_options(_TENANT_ARGUMENT, _SETTINGS_OPTIONS, json_option)
 def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) -> None:
     """Create a tenant, or set the given options if it exists.
 
     Only a removed tenant needs this before it can have events and subscriptions.
     """
-    with connected() as db:
+    with open_session() as db:
         created = ops.tenants.create(db, tenant, _given_options(limits), node=node)
         _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.of_tenants(db, [created]).get(tenant)
-    _print(created, diagnosis, as_json=as_json)
+    _print_tenant(created, diagnosis, as_json=as_json)
 
 
 @tenant_command.command("update", examples=("fencepost tenant update acme --max-in-flight none",))
-@combine(_TENANT, _SETTINGS, json_option)
+@combine_options(_TENANT_ARGUMENT, _SETTINGS_OPTIONS, json_option)
 def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     """Change a tenant's contacts, features, or the limits that its subscriptions share.
 
     The tenant need not have an event or a subscription yet.
     """
-    with connected() as db:
+    with open_session() as db:
         with db.acting("tenant.update", tenant, asked=_given_options(limits)) as (conn, actor):
-            _note_if_new(conn, tenant)
+            _warn_if_tenant_is_new(conn, tenant)
             updated = store.update_tenant(conn, tenant, _given_options(limits), actor=actor)
         _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.of_tenants(db, [updated]).get(tenant)
-    _print(updated, diagnosis, as_json=as_json)
+    _print_tenant(updated, diagnosis, as_json=as_json)
 
 
-def _note_if_new(conn: Connection[Any], tenant: str) -> None:
+def _warn_if_tenant_is_new(conn: Connection[Any], tenant: str) -> None:
     try:
         store.get_tenant(conn, tenant)
     except NotFoundError:
-        say(f"note: tenant {tenant!r} is new")
+        print_status(f"note: tenant {tenant!r} is new")
 
 
 def _warn_of_unknown_features(conn: Connection[Any], limits: Mapping[str, Any]) -> None:
-    if given := set(limits["features"]) - {_NO_LIMIT}:
+    if given := set(limits["features"]) - {_NO_LIMIT_KEYWORD}:
         for name in sorted(given - {each.feature for each in all_event_types(conn)}):
-            say(f"warning: no event type names the feature {name}")
+            print_status(f"warning: no event type names the feature {name}")
 
 
 def _given_options(limits: Mapping[str, object]) -> dict[str, object]:
     return {
-        name: None if value in (_NO_LIMIT, (_NO_LIMIT,)) else value
+        name: None if value in (_NO_LIMIT_KEYWORD, (_NO_LIMIT_KEYWORD,)) else value
         for name, value in limits.items()
         if value not in (None, ())
     }
 
 
-def _in_words(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
+def _format_for_display(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
     lists = {name: ", ".join(facts[name]) or None for name in ("contacts", "features")}
-    return health_words.in_words({**facts, **lists}, diagnosis)
+    return health_words.with_readable_health({**facts, **lists}, diagnosis)
 
 
-def _print(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> None:
+def _print_tenant(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> None:
     facts = tenant_json(tenant, diagnosis)
     if as_json:
         print_json(facts)
     else:
-        shown = _in_words(facts, diagnosis)
-        print_facts({name.replace("_", " "): value for name, value in shown.items()})
+        shown = _format_for_display(facts, diagnosis)
+        print_name_value_lines({name.replace("_", " "): value for name, value in shown.items()})
 
 
 @tenant_command.command("pause", examples=("fencepost tenant pause acme --reason maintenance",))
-@_TENANT
+@_TENANT_ARGUMENT
 @click.option("--reason", metavar="TEXT", help="Reason for the pause, visible to the tenant too.")
 def pause(tenant: str, reason: str | None) -> None:
     """Hold a tenant's deliveries until it is resumed.
@@ -240,7 +249,7 @@ def pause(tenant: str, reason: str | None) -> None:
     Its events are still accepted, and still sent to subscriptions for every tenant.
     """
     with (
-        connected() as db,
+        open_session() as db,
         db.acting("tenant.pause", tenant, asked={"reason": reason}) as (conn, actor),
     ):
         paused = store.pause_tenant(conn, tenant, reason=reason, actor=actor)
@@ -248,20 +257,20 @@ def pause(tenant: str, reason: str | None) -> None:
 
 
 @tenant_command.command("resume", examples=("fencepost tenant resume acme",))
-@_TENANT
+@_TENANT_ARGUMENT
 @waiting_option
 def resume(tenant: str, waiting: str | None) -> None:
     """Resume a tenant."""
-    with connected() as db:
+    with open_session() as db:
         is_paused = store.get_tenant(db.conn, tenant).state == "paused"
-        discard = is_paused and wants_discard(db, ops.pauses.of_tenant(tenant), waiting)
+        discard = is_paused and wants_discard(db, ops.pauses.tenant_backlog_filter(tenant), waiting)
         ops.pauses.resume_tenant(db, tenant, discard=discard, patience=math.inf)
-    tell_resumed(tenant, has_discarded=discard)
+    print_resumed_message(tenant, has_discarded=discard)
 
 
 @tenant_command.command("link", examples=("fencepost tenant link acme --read-only",))
-@_TENANT
-@_USER
+@_TENANT_ARGUMENT
+@_USER_OPTION
 @click.option("--user-name", metavar="TEXT", help="That user's name, for the audit log.")
 @click.option("--tenant-name", metavar="TEXT", help="Shown in place of the tenant's id.")
 @click.option("--return-url", metavar="URL", help="Where the portal leads back to.")
@@ -286,7 +295,10 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
 
     It begins with FENCEPOST_PUBLIC_URL, or else with the address in FENCEPOST_BIND.
     """
-    with connected() as db, db.acting("tenant.portal_link", tenant, asked=terms) as (conn, actor):
+    with (
+        open_session() as db,
+        db.acting("tenant.portal_link", tenant, asked=terms) as (conn, actor),
+    ):
         made = accounts.make_portal_link(
             conn,
             tenant,
@@ -299,17 +311,17 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
 
 
 @tenant_command.command("end-sessions", examples=("fencepost tenant end-sessions acme",))
-@combine(_TENANT, _USER)
+@combine_options(_TENANT_ARGUMENT, _USER_OPTION)
 def end_sessions(tenant: str, user: str | None) -> None:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
-    with connected() as db, db.acting("tenant.end_sessions", tenant) as (conn, actor):
+    with open_session() as db, db.acting("tenant.end_sessions", tenant) as (conn, actor):
         store.get_tenant(conn, tenant)
         ended = accounts.end_portal_sessions(conn, tenant, user=user, actor=actor)
     click.echo(f"Sessions and unused links ended: {ended}.")
 
 
 @tenant_command.command("remove", examples=("fencepost tenant remove acme --yes",))
-@_TENANT
+@_TENANT_ARGUMENT
 @yes_option
 def remove(tenant: str, *, yes: bool) -> None:
     """Remove a tenant and permanently erase its data.
@@ -318,13 +330,15 @@ def remove(tenant: str, *, yes: bool) -> None:
     stored responses. Timelines and the audit log are kept. Deliveries to subscriptions for every
     tenant finish first. Later events are refused until it is created again.
     """
-    with connected() as db:
+    with open_session() as db:
         store.check_removable(db.conn, tenant)
         confirm("remove it and erase its data", tenant.strip(), yes=yes)
-        removed = ops.tenants.remove(db, tenant, batches=_ERASE_BATCHES)
+        removed = ops.tenants.remove(db, tenant, batches=_MAX_ERASE_BATCHES)
     click.echo(f"{tenant} is removed.")
     if removed.erased_at is None:
-        say("Workers will erase the rest of its data. Follow them with `fencepost tenant show`.")
+        print_status(
+            "Workers will erase the rest of its data. Follow them with `fencepost tenant show`."
+        )
 
 
 @tenant_command.command(
@@ -357,20 +371,20 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
     settings = Settings.load(program="migrate")
     if settings.database_url is None:
         raise SettingsError("FENCEPOST_DATABASE_URL: is not set; only a fleet has nodes")
-    mover = moves.Mover(settings.database_url, in_schema=settings.schema, actor=actor_name())
-    with closing(mover), errors_as_ours():
+    mover = moves.TenantMover(settings.database_url, in_schema=settings.schema, actor=actor_name())
+    with closing(mover), translate_database_errors():
         mover.fleet.named(to)
         _require_tenants(mover, ids)
         if all_from is not None:
-            ids += _tenants_on(mover, all_from)
-        left = [tenant for tenant in dict.fromkeys(ids) if not _move(mover, tenant, to)]
+            ids += _list_tenants_on_node(mover, all_from)
+        left = [tenant for tenant in dict.fromkeys(ids) if not _move_tenant(mover, tenant, to)]
     if not ids:
-        say("There is no tenant to move.")
+        print_status("There is no tenant to move.")
     if left:
         raise ConflictError(f"tenants not moved: {len(left):,}; run this again for them")
 
 
-def _require_tenants(mover: moves.Mover, ids: Sequence[str]) -> None:
+def _require_tenants(mover: moves.TenantMover, ids: Sequence[str]) -> None:
     for tenant in ids:
         try:
             store.get_tenant(mover.owner, tenant)
@@ -380,7 +394,7 @@ def _require_tenants(mover: moves.Mover, ids: Sequence[str]) -> None:
             ) from None
 
 
-def _tenants_on(mover: moves.Mover, node: str) -> list[str]:
+def _list_tenants_on_node(mover: moves.TenantMover, node: str) -> list[str]:
     """Return the tenants that are leaving a node, then those that live on it."""
     mover.fleet.named(node)
     leaving = [each.tenant for each in moves.list_moves(mover.owner) if each.source == node]
@@ -390,13 +404,15 @@ def _tenants_on(mover: moves.Mover, node: str) -> list[str]:
 
 def _read_ids(file: BinaryIO) -> list[str]:
     try:
-        text = decode(read_at_most(file, 32 * 2**20))
+        text = decode_text_file(read_at_most(file, 32 * 2**20))
         return [line.strip() for line in text.split("\n") if line.strip()]
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--file") from None
 
 
-def _interrupted(mover: moves.Mover, tenant: str, *, is_unfinished: bool) -> click.ClickException:
+def _interrupted_move_error(
+    mover: moves.TenantMover, tenant: str, *, is_unfinished: bool
+) -> click.ClickException:
     if is_unfinished:
         return click.ClickException(f"interrupted while moving {tenant}")
     home = store.get_tenant(mover.owner, tenant).node or mover.fleet.owner.name
@@ -405,7 +421,7 @@ def _interrupted(mover: moves.Mover, tenant: str, *, is_unfinished: bool) -> cli
     )
 
 
-def _move(mover: moves.Mover, tenant: str, to: str) -> bool:
+def _move_tenant(mover: moves.TenantMover, tenant: str, to: str) -> bool:
     """Move a tenant and print the result. Return False if a conflict blocks this tenant."""
     transfer = None
     shown_at = time.monotonic()
@@ -413,23 +429,23 @@ def _move(mover: moves.Mover, tenant: str, to: str) -> bool:
         for transfer in mover.move(tenant, to):
             if time.monotonic() - shown_at > _PROGRESS_SECONDS:
                 shown_at = time.monotonic()
-                say(f"{tenant}: {transfer.phase}; events so far: {transfer.events:,}")
+                print_status(f"{tenant}: {transfer.phase}; events so far: {transfer.events:,}")
     except (FencepostError, KeyboardInterrupt) as error:
         if isinstance(error, ConflictError):
-            say(f"{tenant}: {error}")
+            print_status(f"{tenant}: {error}")
         try:
             is_unfinished = bool(moves.list_moves(mover.owner, tenant))
         except (FencepostError, psycopg.Error):
             is_unfinished = True
         if is_unfinished:
-            say(
+            print_status(
                 f"{tenant}: the unfinished move can hold up its webhooks until a worker ends it,"
                 " or you run this command again"
             )
         if isinstance(error, ConflictError):
             return False
         if isinstance(error, KeyboardInterrupt):
-            raise _interrupted(mover, tenant, is_unfinished=is_unfinished) from None
+            raise _interrupted_move_error(mover, tenant, is_unfinished=is_unfinished) from None
         raise
     if transfer is None:
         click.echo(f"{tenant} already lives on node {to}.")

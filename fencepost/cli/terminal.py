@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fencepost.text import format_moment, keep_lines, one_line
+from fencepost.text import escape_keeping_lines, escape_to_one_line, format_timestamp
 
 F = TypeVar("F", bound=Callable[..., Any])
 Show = Callable[[int], None]  # called with the number of items done so far
@@ -35,7 +35,7 @@ def tenant_option(help_text: str) -> Callable[[F], F]:
     return click.option("--tenant", metavar="ID", multiple=True, callback=only, help=help_text)
 
 
-def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Combine option decorators into one, keeping their order in the help."""
 
     def decorate(command: F) -> F:
@@ -49,12 +49,12 @@ def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 def print_json(value: object) -> None:
     """Print a value as JSON, escaping non-ASCII characters unless stdout is UTF-8."""
     is_ascii = codecs.lookup(sys.stdout.encoding).name != "utf-8"
-    click.echo(keep_lines(json.dumps(value, ensure_ascii=is_ascii, indent=2)))
+    click.echo(escape_keeping_lines(json.dumps(value, ensure_ascii=is_ascii, indent=2)))
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print rows under their headings."""
-    texts = [[cell(value) for value in row] for row in rows]
+    texts = [[format_cell(value) for value in row] for row in rows]
     if sys.stdout.isatty():
         from rich.console import Console
         from rich.table import Table
@@ -72,7 +72,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
         click.echo("  ".join(padded).rstrip())
 
 
-def print_with_tenants(
+def print_table_with_tenants(
     columns: Sequence[str],
     rows: Sequence[Sequence[object]],
     tenants: Sequence[str | None],
@@ -86,28 +86,28 @@ def print_with_tenants(
     print_table(columns, rows)
 
 
-def print_facts(facts: Mapping[str, object]) -> None:
+def print_name_value_lines(facts: Mapping[str, object]) -> None:
     """Print one name and value per line, skipping values that are None."""
-    shown = {name: cell(value) for name, value in facts.items() if value is not None}
+    shown = {name: format_cell(value) for name, value in facts.items() if value is not None}
     width = max(map(len, shown), default=0)
     for name, text in shown.items():
         click.echo(f"{name:<{width}}  {text}")
 
 
-def cell(value: object) -> str:
+def format_cell(value: object) -> str:
     """Format a value on one line, without control characters."""
     if value is None:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, datetime):
-        return format_moment(value)
+        return format_timestamp(value)
     if isinstance(value, tuple | list):
-        return ", ".join(map(cell, value)) or "-"
-    return one_line(str(value))
+        return ", ".join(map(format_cell, value)) or "-"
+    return escape_to_one_line(str(value))
 
 
-def say(line: str) -> None:
+def print_status(line: str) -> None:
     """Print a status message to stderr, keeping stdout clean for scripts."""
     click.echo(line, err=True)
 
@@ -124,10 +124,10 @@ def confirm(what: str, answer: str, *, yes: bool, hint: str = "") -> None:
 
 
 @contextmanager
-def progress(what: str, total: int) -> Iterator[Show]:
+def show_progress(what: str, total: int) -> Iterator[Show]:
     """Show progress from 0 to ``total``, which may be an estimate, on stderr."""
     if not sys.stderr.isatty():
-        yield _plain(what, total)
+        yield _plain_text_progress(what, total)
         return
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
@@ -138,7 +138,7 @@ def progress(what: str, total: int) -> Iterator[Show]:
         yield lambda done: bar.update(task, completed=done, total=max(done, total))
 
 
-def _plain(what: str, total: int) -> Show:
+def _plain_text_progress(what: str, total: int) -> Show:
     printed_at = time.monotonic()
 
     def show(done: int) -> None:
@@ -147,6 +147,6 @@ def _plain(what: str, total: int) -> Show:
         if done != total and now - printed_at < _PROGRESS_SECONDS:
             return
         printed_at = now
-        say(f"{what}: {done}" if done > total else f"{what}: {done} of {total}")
+        print_status(f"{what}: {done}" if done > total else f"{what}: {done} of {total}")
 
     return show

@@ -17,9 +17,14 @@ from fencepost.settings import Settings
 from fencepost.store.connections import views_of
 from fencepost.store.fleet import read_fleet
 from fencepost.store.installation import ddl, uninstall
-from fencepost.store.installation.grants import list_misowned
+from fencepost.store.installation.grants import list_with_wrong_owner
 from fencepost.store.installation.objects import SchemaObject, list_objects
-from fencepost.store.schema import RIGHTS_LOST, administering, check_revision, head
+from fencepost.store.schema import (
+    RIGHTS_LOST_MESSAGE,
+    check_revision,
+    head_revision,
+    locked_admin_connection,
+)
 
 
 @click.command(
@@ -42,36 +47,40 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
     with database(loaded) as settings:
         schema = settings.schema
         with open_connection(settings, "owner") as conn:
-            objects = _survey(conn, schema)
-            _show(conn, schema, objects, with_names=dry_run)
+            objects = _list_objects_to_drop(conn, schema)
+            _print_objects_to_drop(conn, schema, objects, with_names=dry_run)
             if dry_run:
                 return
             if not force:
                 uninstall.require_unused(conn, schema)
             name = conn.info.dbname
         confirm("drop all of this", name, yes=yes)
-        with administering(settings.database_url or "", schema, ddl.PATIENCE) as conn:
+        with locked_admin_connection(
+            settings.database_url or "", schema, ddl.LOCK_RETRY_PERIOD
+        ) as conn:
             conn.execute("SET ROLE fencepost_owner")
-            uninstall.drop_objects(conn, schema, _survey(conn, schema), is_forced=force)
+            uninstall.drop_objects(
+                conn, schema, _list_objects_to_drop(conn, schema), is_forced=force
+            )
             kept = uninstall.drop_schemas_and_roles(conn, schema)
     click.echo("\n".join([f"Fencepost is removed from the database {name}.", *kept]))
 
 
-def _survey(conn: Connection[Any], schema: str) -> list[SchemaObject]:
+def _list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObject]:
     check_revision(conn)
-    objects = list_objects(conn, schema, head())
-    if list_misowned(objects):
-        raise SchemaError(RIGHTS_LOST)
+    objects = list_objects(conn, schema, head_revision())
+    if list_with_wrong_owner(objects):
+        raise SchemaError(RIGHTS_LOST_MESSAGE)
     if read_fleet(conn):
         raise ConflictError("this database is a node of a fleet; first run: fencepost node leave")
     return objects
 
 
-def _show(
+def _print_objects_to_drop(
     conn: Connection[Any], schema: str, objects: Sequence[SchemaObject], *, with_names: bool
 ) -> None:
     click.echo(f"In the schema {schema} of the database {conn.info.dbname}, this drops:")
-    for kind in uninstall.KINDS:
+    for kind in uninstall.DROP_ORDER:
         addresses = [each.address for each in objects if each.kind == kind]
         click.echo(f"  {len(addresses)} {kind.lower()}s")
         if with_names:
@@ -79,7 +88,7 @@ def _show(
     for name in sorted({schema, views_of(schema)} - {"public"}):
         click.echo(f"  the schema {name}, if it is empty then")
     click.echo(f"  the roles {', '.join(uninstall.ALL_ROLES)}, if nothing else uses them")
-    contents = uninstall.count_contents(conn)
+    contents = uninstall.count_activity(conn)
     click.echo(
         f"Waiting events: {contents.waiting_events:,}, waiting deliveries:"
         f" {contents.waiting_deliveries:,}, dead letters: {contents.dead_letters:,}, running"

@@ -11,24 +11,24 @@ from typing import Any, Final
 import click
 from psycopg import Connection
 
-from fencepost.cli.root import FAILED, Command
-from fencepost.cli.session import connected
-from fencepost.cli.terminal import cell, json_option, print_json, progress
-from fencepost.deliveries.filters import moment
+from fencepost.cli.root import EXIT_CODE_FAILURE, Command
+from fencepost.cli.session import open_session
+from fencepost.cli.terminal import format_cell, json_option, print_json, show_progress
+from fencepost.deliveries.filters import parse_time_bound
 from fencepost.errors import DatabaseUnavailableError, InvalidInputError, SchemaError
 from fencepost.shapes import convert
-from fencepost.store.connections import errors_as_ours
+from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import read_fleet
-from fencepost.store.fleet.nodes import Reached
-from fencepost.store.fleet.verify import FLEET_RULES, verify_fleet
-from fencepost.store.history.verify import RULES, Fault, Verified, verify
-from fencepost.store.lists import read_clock
+from fencepost.store.fleet.nodes import NodeConnections
+from fencepost.store.fleet.verify import FLEET_INVARIANTS, verify_fleet
+from fencepost.store.history.verify import RULES, Fault, VerificationResult, verify
+from fencepost.store.lists import read_database_time
 from fencepost.store.schema import check_revision
-from fencepost.text import format_moment
+from fencepost.text import format_timestamp
 
-_SAMPLE: Final = 200_000  # larger tables are sampled, so a run takes seconds
-_MAX_PRINTED: Final = 10  # violations printed per rule; --json has more
-_PAUSE_FRACTION: Final = 0.5  # pause after each statement, as a fraction of its duration
+_DEFAULT_SAMPLE_SIZE: Final = 200_000  # larger tables are sampled, so a run takes seconds
+_MAX_VIOLATIONS_PRINTED: Final = 10  # violations printed per rule; --json has more
+_PAUSE_TO_WORK_RATIO: Final = 0.5  # pause after each statement, as a fraction of its duration
 
 
 @click.command(
@@ -45,7 +45,7 @@ _PAUSE_FRACTION: Final = 0.5  # pause after each statement, as a fraction of its
     "--all",
     "wants_all",
     is_flag=True,
-    help=f"Check every delivery and event instead of a sample of about {_SAMPLE:,}.",
+    help=f"Check every delivery and event instead of a sample of about {_DEFAULT_SAMPLE_SIZE:,}.",
 )
 @click.option("--node", metavar="NAME", help="In a fleet, check only this node.")
 @json_option
@@ -66,25 +66,31 @@ def verify_command(
     if since is not None and wants_all:
         raise click.UsageError("--since and --all exclude each other", ctx)
     try:
-        bound = moment("since", since)
+        bound = parse_time_bound("since", since)
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint="--since") from error
     rules = {rule.name: rule.says for rule in RULES.values()}
-    with connected() as db:
+    with open_session() as db:
         check_revision(db.conn)
-        start = read_clock(db.conn) - bound if isinstance(bound, timedelta) else bound
-        check = partial(_verify, since=start, maximum=None if wants_all else _SAMPLE)
+        start = read_database_time(db.conn) - bound if isinstance(bound, timedelta) else bound
+        check = partial(
+            _verify_node, since=start, maximum=None if wants_all else _DEFAULT_SAMPLE_SIZE
+        )
         fleet = read_fleet(db.conn)
         nodes = []
         if node is not None:
             db.use(fleet.named(node))
-            result = Verified("all", {})
+            result = VerificationResult("all", {})
             nodes = [node]
-            result.include(node, check(db.conn, node))
+            result.add_node_result(node, check(db.conn, node))
         elif fleet:
             result, nodes = _verify_nodes(db.reach(), check)
             # Every fleet rule except "nodes" compares with the owner, so it needs the owner.
-            rules |= FLEET_RULES if fleet.owner.name in nodes else {"nodes": FLEET_RULES["nodes"]}
+            rules |= (
+                FLEET_INVARIANTS
+                if fleet.owner.name in nodes
+                else {"nodes": FLEET_INVARIANTS["nodes"]}
+            )
         else:
             result = check(db.conn, None)
     if as_json:
@@ -95,12 +101,12 @@ def verify_command(
             _describe_coverage(result, start) + (f" Nodes: {', '.join(nodes)}." if nodes else "")
         )
     if result.broken:
-        ctx.exit(FAILED)
+        ctx.exit(EXIT_CODE_FAILURE)
 
 
-def _verify(
+def _verify_node(
     conn: Connection[Any], node: str | None, *, since: datetime | None, maximum: int | None
-) -> Verified:
+) -> VerificationResult:
     pause = threading.Event()
     where = f" on node {node}" if node else ""
     if node:
@@ -109,46 +115,48 @@ def _verify(
         conn,
         since=since,
         maximum=maximum,
-        watch=lambda what, total: progress(f"Checking {what}{where}", total),
-        rest=lambda took: pause.wait(_PAUSE_FRACTION * took),
+        watch=lambda what, total: show_progress(f"Checking {what}{where}", total),
+        rest=lambda took: pause.wait(_PAUSE_TO_WORK_RATIO * took),
     )
 
 
 def _verify_nodes(
-    reached: Reached, check: Callable[[Connection[Any], str], Verified]
-) -> tuple[Verified, list[str]]:
+    reached: NodeConnections, check: Callable[[Connection[Any], str], VerificationResult]
+) -> tuple[VerificationResult, list[str]]:
     """Return the fleet's result, and the nodes checked. An unchecked node counts as a violation."""
-    result = Verified("all", {})
+    result = VerificationResult("all", {})
     checked = {}
     away = dict(reached.away)
     for name, conn in reached.conns.items():
         try:
-            with errors_as_ours():
-                result.include(name, check(conn, name))
+            with translate_database_errors():
+                result.add_node_result(name, check(conn, name))
             checked[name] = conn
         except (DatabaseUnavailableError, SchemaError) as error:
             away[name] = str(error)
     result.add(Fault("nodes", {"node": name, "error": why}) for name, why in away.items())
     if reached.fleet.owner.name in checked:
-        result.add(verify_fleet(Reached(reached.fleet, checked, away)))
+        result.add(verify_fleet(NodeConnections(reached.fleet, checked, away)))
     return result, list(checked)
 
 
-def _print(result: Verified, rules: Mapping[str, str]) -> None:
+def _print(result: VerificationResult, rules: Mapping[str, str]) -> None:
     width = max(map(len, rules))
     for rule, says in rules.items():
         broken = result.broken[rule]
         click.echo(f"{'broken' if broken else 'ok':<6}  {rule:<{width}}  {says}")
-        for row in result.rows.get(rule, ())[:_MAX_PRINTED]:
-            click.echo(" " * 8 + "  ".join(f"{name} {cell(value)}" for name, value in row.items()))
-        if broken > _MAX_PRINTED:
-            click.echo(" " * 8 + f"and {broken - _MAX_PRINTED:,} more")
+        for row in result.rows.get(rule, ())[:_MAX_VIOLATIONS_PRINTED]:
+            click.echo(
+                " " * 8 + "  ".join(f"{name} {format_cell(value)}" for name, value in row.items())
+            )
+        if broken > _MAX_VIOLATIONS_PRINTED:
+            click.echo(" " * 8 + f"and {broken - _MAX_VIOLATIONS_PRINTED:,} more")
 
 
-def _describe_coverage(result: Verified, since: datetime | None) -> str:
+def _describe_coverage(result: VerificationResult, since: datetime | None) -> str:
     counts = " and ".join(f"{result.judged[what]:,} {what}" for what in result.there)
     if since is not None:
-        return f"Checked {counts} created or changed since {format_moment(since)}."
+        return f"Checked {counts} created or changed since {format_timestamp(since)}."
     if result.coverage == "all":
         return f"Checked all {counts}."
     totals = " and ".join(f"{count:,}" for count in result.there.values())
@@ -156,11 +164,11 @@ def _describe_coverage(result: Verified, since: datetime | None) -> str:
 
 
 def _as_json(
-    result: Verified, rules: Mapping[str, str], since: datetime | None
+    result: VerificationResult, rules: Mapping[str, str], since: datetime | None
 ) -> dict[str, object]:
     return {
         "coverage": result.coverage,
-        "since": convert.moment(since),
+        "since": convert.format_rfc3339(since),
         "judged": {what: result.judged[what] for what in result.there},
         "rules": [
             {

@@ -8,9 +8,9 @@ import click
 
 from fencepost import operations as ops
 from fencepost.cli.session import Session
-from fencepost.cli.terminal import say
+from fencepost.cli.terminal import print_status
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 
 _SEND_OR_DISCARD = click.Choice(["send", "discard"])
 
@@ -23,17 +23,17 @@ waiting_option = click.option(
 
 def wants_discard(db: Session, scope: DeliveryFilter, given: str | None) -> bool:
     """Print a summary of the held deliveries, and return whether the user wants them discarded."""
-    waiting = ops.pauses.read_waiting(db, scope)
+    waiting = ops.pauses.count_waiting_deliveries(db, scope)
     if not waiting.number:
         return False
-    say(waiting.in_words(read_clock(db.conn)))
+    print_status(waiting.in_words(read_database_time(db.conn)))
     if given is None and sys.stdin.isatty():
         given = click.prompt("Send or discard", type=_SEND_OR_DISCARD, default="send", err=True)
     return given == "discard"
 
 
-def tell_resumed(name: str, *, has_discarded: bool) -> None:
+def print_resumed_message(name: str, *, has_discarded: bool) -> None:
     """Say that a pause has ended."""
     if has_discarded:
-        say("What had waited is discarded.")
+        print_status("What had waited is discarded.")
     click.echo(f"{name} is active.")

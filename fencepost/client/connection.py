@@ -22,21 +22,21 @@ from urllib3.exceptions import NewConnectionError
 from fencepost import __version__
 from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
-from fencepost.events import JSON, as_text, encode, with_ids_as_text
+from fencepost.events import JSON_CONTENT_TYPE, encode, id_as_text, with_ids_as_text
 from fencepost.publish import uuid7
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
-from fencepost.trust.adapter import SystemTrust
+from fencepost.trust.adapter import SystemTrustAdapter
 
 Shape = TypeVar("Shape")
 
 PREFIX: Final = "/api/v1"
 
-_TIMEOUTS: Final = (5.0, 30.0)  # seconds to connect, and for each read
-_LOOPBACK: Final = re.compile(r"(.+\.)?localhost|127(\.\d+){3}|::1")
+_CONNECT_READ_SECONDS: Final = (5.0, 30.0)  # seconds to connect, and for each read
+_LOOPBACK_HOST_PATTERN: Final = re.compile(r"(.+\.)?localhost|127(\.\d+){3}|::1")
 _MAX_PAGE_SIZE: Final = 100
-_MAX_WAIT: Final = timedelta(minutes=1)
-_RETRYABLE: Final = frozenset({429, 502, 503, 504})
-_NOT_PROCESSED: Final = frozenset({429, 503})
+_MAX_RETRY_WAIT: Final = timedelta(minutes=1)
+_RETRYABLE_STATUSES: Final = frozenset({429, 502, 503, 504})
+_NOT_PROCESSED_STATUSES: Final = frozenset({429, 503})
 _IDEMPOTENT_PARAMETER: Final = "idempotent"  # the query parameter
 
 
@@ -52,7 +52,7 @@ class Connection:
         self._policy = RetryPolicy(retries + 1, timedelta(seconds=0.25), timedelta(seconds=10))
         self._random = SystemRandom()
         self._session = requests.Session()
-        self._session.mount("https://", SystemTrust())
+        self._session.mount("https://", SystemTrustAdapter())
         # Set as auth, not as a header, so that a .netrc entry cannot override the token.
         self._session.auth = self._authorize
         self._session.headers["User-Agent"] = f"fencepost-client/{__version__}"
@@ -91,7 +91,9 @@ class Connection:
                     _warn_if_incomplete(method, path, response)
                     return response
                 refusal = error_of(response)
-                if is_last or refusal.status not in (_RETRYABLE if is_safe else _NOT_PROCESSED):
+                if is_last or refusal.status not in (
+                    _RETRYABLE_STATUSES if is_safe else _NOT_PROCESSED_STATUSES
+                ):
                     raise refusal
                 retry_after = parse_retry_after(
                     response.headers.get("Retry-After"), datetime.now(UTC)
@@ -101,14 +103,14 @@ class Connection:
 
     def _back_off(self, attempt: int, retry_after: timedelta | None) -> None:
         wait = max(self._policy.delay(attempt, self._random), retry_after or timedelta())
-        threading.Event().wait(min(wait, _MAX_WAIT).total_seconds())
+        threading.Event().wait(min(wait, _MAX_RETRY_WAIT).total_seconds())
 
     def _request(self, method: str, path: str, options: dict[str, Any]) -> requests.Response:
         for name, value in options.get("headers", {}).items():
             if not (value.isascii() and value.isprintable()):
                 raise InvalidInputError(name, f"{name} must be printable ASCII")
-        options = {"timeout": _TIMEOUTS, "allow_redirects": False, **options}
-        if _LOOPBACK.fullmatch(host := urlsplit(self._url).hostname or ""):
+        options = {"timeout": _CONNECT_READ_SECONDS, "allow_redirects": False, **options}
+        if _LOOPBACK_HOST_PATTERN.fullmatch(host := urlsplit(self._url).hostname or ""):
             options["proxies"] = {"no_proxy": host}  # a proxy would reach its own loopback
         response = self._session.request(method, f"{self._url}{path}", **options)
         if response.status_code == HTTPStatus.OK and not response.content:
@@ -124,25 +126,32 @@ class Connection:
             # requests would drop an empty list, which would silently remove that list filter.
             if isinstance(value, list | tuple | set | frozenset) and not value:
                 raise InvalidInputError(name, f"{name} is empty; give a value, or leave it out")
-        params = {name: _as_parameter(value) for name, value in params.items()}
-        return cast("Shape", self.send("GET", _path(segments), params=params).json())
+        params = {name: _as_query_value(value) for name, value in params.items()}
+        return cast("Shape", self.send("GET", _build_api_path(segments), params=params).json())
 
     def post(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """POST the fields that are not None."""
-        return cast("Shape", self.send("POST", _path(segments), **_post_options(fields)).json())
+        return cast(
+            "Shape",
+            self.send("POST", _build_api_path(segments), **_post_body_and_headers(fields)).json(),
+        )
 
     def create(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """Like ``post``, but also retry after a lost response, using the idempotency key."""
-        response = self.send("POST", _path(segments), is_creating=True, **_post_options(fields))
+        response = self.send(
+            "POST", _build_api_path(segments), is_creating=True, **_post_body_and_headers(fields)
+        )
         return cast("Shape", response.json())
 
     def patch(self, _shape: type[Shape], *segments: object, **fields: object) -> Shape:
         """PATCH the fields. None resets a field to its default."""
-        return cast("Shape", self.send("PATCH", _path(segments), json=_as_json(fields)).json())
+        return cast(
+            "Shape", self.send("PATCH", _build_api_path(segments), json=_as_json(fields)).json()
+        )
 
     def delete(self, *segments: object) -> None:
         """DELETE a resource."""
-        self.send("DELETE", _path(segments))
+        self.send("DELETE", _build_api_path(segments))
 
     def list(self, _shape: type[Shape], *segments: object, **params: object) -> Iterator[Shape]:
         """Iterate over all pages of a list."""
@@ -161,41 +170,41 @@ class Connection:
 
 def _warn_if_incomplete(method: str, path: str, response: Response) -> None:
     for name, nodes in response.headers.items():
-        if method == "GET" and _is_header(name, NODES_AWAY):
+        if method == "GET" and _matches_header_name(name, NODES_AWAY):
             message = f"{path} may be incomplete"
-        elif _is_header(name, NOT_IN_FORCE):
+        elif _matches_header_name(name, NOT_IN_FORCE):
             message = f"{method} {path} is not in force yet"
         else:
             continue
         warnings.warn(f"{message} ({name}: {nodes})", IncompleteWarning, stacklevel=3)
 
 
-def _is_header(name: str, ours: str) -> bool:
+def _matches_header_name(name: str, ours: str) -> bool:
     """Match a header name with any prefix, since bound tokens see the installation's prefix."""
     return name.lower().endswith(ours.lower().removeprefix("fencepost-"))
 
 
-def _post_options(fields: dict[str, object]) -> dict[str, Any]:
+def _post_body_and_headers(fields: dict[str, object]) -> dict[str, Any]:
     """Return a POST's JSON body, without None fields, and the idempotency key for all retries."""
     given = {name: value for name, value in fields.items() if value is not None}
     key = given.pop("idempotency_key", new_key())
-    return {"json": _as_json(given), "headers": {"Idempotency-Key": str(as_text(key))}}
+    return {"json": _as_json(given), "headers": {"Idempotency-Key": str(id_as_text(key))}}
 
 
 def _as_json(fields: dict[str, object]) -> object:
     """Convert fields to JSON values, with numeric tenant ids, UUIDs and the like as strings."""
-    return json.loads(encode(with_ids_as_text(fields), JSON))
+    return json.loads(encode(with_ids_as_text(fields), JSON_CONTENT_TYPE))
 
 
-def _as_parameter(value: object) -> object:
+def _as_query_value(value: object) -> object:
     """Convert a query value to text, since requests would send a lazy string letter by letter."""
     if isinstance(value, list | tuple | set | frozenset):
-        return [as_text(each) for each in value]
-    return as_text(value)
+        return [id_as_text(each) for each in value]
+    return id_as_text(value)
 
 
-def _path(segments: Iterable[object]) -> str:
-    return "/".join([PREFIX, *(quote(str(as_text(part)), safe="") for part in segments)])
+def _build_api_path(segments: Iterable[object]) -> str:
+    return "/".join([PREFIX, *(quote(str(id_as_text(part)), safe="") for part in segments)])
 
 
 def _failed_to_connect(error: requests.RequestException) -> bool:
@@ -272,7 +281,7 @@ class UnavailableError(ApiError):
     """The server or its database was still unavailable after retrying."""
 
 
-_ERRORS: Final[dict[int, type[ApiError]]] = {
+_ERROR_CLASS_BY_STATUS: Final[dict[int, type[ApiError]]] = {
     400: InvalidRequestError,
     401: UnauthenticatedError,
     403: ForbiddenError,
@@ -292,7 +301,7 @@ _ERRORS: Final[dict[int, type[ApiError]]] = {
 
 def error_of(response: Response) -> ApiError:
     """Build an error from a problem document. Any other body gets the code ``http_error``."""
-    kind = _ERRORS.get(response.status_code, ApiError)
+    kind = _ERROR_CLASS_BY_STATUS.get(response.status_code, ApiError)
     try:
         problem = response.json()
         return kind(

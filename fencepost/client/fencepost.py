@@ -17,7 +17,7 @@ from fencepost.client.resources import Bound, Id, scope
 from fencepost.publish import NewEvent, new_event
 from fencepost.shapes import ActionTraits
 
-_NDJSON = "application/x-ndjson"
+_NDJSON_CONTENT_TYPE = "application/x-ndjson"
 
 
 class Fencepost:
@@ -63,7 +63,7 @@ class Fencepost:
         event_type: str | Enum,
         payload: object,
         *,
-        content_type: str = payloads.JSON,
+        content_type: str = payloads.JSON_CONTENT_TYPE,
         idempotency_key: payloads.Id | None = None,
         tenant: payloads.Id | None = None,
         refs: Mapping[str, payloads.Id] | None = None,
@@ -91,10 +91,12 @@ class Fencepost:
             return self.publish_many([event])[0]
         headers = {
             "Content-Type": event.content_type,
-            "Idempotency-Key": _key(event),
+            "Idempotency-Key": _idempotency_key(event),
         }
         path = f"{PREFIX}/events/{quote(event.event_type)}"
-        response = self._api.send("POST", path, params=_address(event), data=body, headers=headers)
+        response = self._api.send(
+            "POST", path, params=_routing_fields(event), data=body, headers=headers
+        )
         published: shapes.Published = response.json()
         return published
 
@@ -102,8 +104,8 @@ class Fencepost:
         self, events: Iterable[NewEvent | tuple[str, object]]
     ) -> list[shapes.Published]:
         """Atomically publish up to 1,000 ``NewEvent`` objects or ``(type, payload)`` pairs."""
-        body = "\n".join(map(_line, events)).encode()
-        headers = {"Content-Type": _NDJSON}
+        body = "\n".join(map(_encode_batch_line, events)).encode()
+        headers = {"Content-Type": _NDJSON_CONTENT_TYPE}
         response = self._api.send("POST", f"{PREFIX}/events", data=body, headers=headers)
         batch: shapes.PublishedBatch = response.json()
         return batch["events"]
@@ -208,28 +210,28 @@ class Fencepost:
             return False
 
 
-def _key(event: NewEvent) -> str:
+def _idempotency_key(event: NewEvent) -> str:
     """Return the event's idempotency key or a new one. The server rejects a blank key."""
     return new_key() if event.idempotency_key is None else event.idempotency_key
 
 
-def _address(event: NewEvent) -> dict[str, object]:
+def _routing_fields(event: NewEvent) -> dict[str, object]:
     """Return the tenant, refs and subscription, omitting unset ones, which a 0.2 server rejects."""
     subscription = str(event.subscription or "")
     fields = {"tenant": event.tenant, "refs": event.refs, "subscription": subscription}
     return {name: value for name, value in fields.items() if value}
 
 
-def _line(event: NewEvent | tuple[str, object]) -> str:
+def _encode_batch_line(event: NewEvent | tuple[str, object]) -> str:
     """Encode one line of a batch. Base64 keeps newlines in the payload from splitting it."""
     if not isinstance(event, NewEvent):
-        event = NewEvent(event[0], payloads.encode(event[1], payloads.JSON))
+        event = NewEvent(event[0], payloads.encode(event[1], payloads.JSON_CONTENT_TYPE))
     return json.dumps(
         {
             "event_type": event.event_type,
             "content_type": event.content_type,
             "payload_base64": base64.b64encode(event.payload).decode(),
-            "idempotency_key": _key(event),
-            **_address(event),
+            "idempotency_key": _idempotency_key(event),
+            **_routing_fields(event),
         }
     )

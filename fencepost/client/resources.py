@@ -15,7 +15,7 @@ from uuid import UUID
 
 from fencepost import shapes
 from fencepost.client.connection import PREFIX, Connection
-from fencepost.deliveries.filters import moment_texts
+from fencepost.deliveries.filters import format_time_bound
 from fencepost.events import Id as OwnId
 from fencepost.events import check_event_type, check_tenant, require_text
 from fencepost.shapes import (
@@ -27,7 +27,7 @@ from fencepost.shapes import (
     Terms,
     TokenTerms,
 )
-from fencepost.text import path_segment
+from fencepost.text import tenant_path_segment
 
 Id: TypeAlias = UUID | str
 Bound: TypeAlias = datetime | timedelta | str | None
@@ -43,7 +43,7 @@ def scope(
     """Build the API's filter parameters."""
     bounds = {"from": since, "to": until}
     texts = {
-        name: bound if isinstance(bound, str) else moment_texts(bound)[0]
+        name: bound if isinstance(bound, str) else format_time_bound(bound)[0]
         for name, bound in bounds.items()
         if bound is not None
     }
@@ -556,7 +556,7 @@ class Tenants(_Resource):
 
     @staticmethod
     def _path(tenant: OwnId) -> tuple[str, ...]:
-        return "tenants", *map(unquote, path_segment(check_tenant(tenant)).split("/"))
+        return "tenants", *map(unquote, tenant_path_segment(check_tenant(tenant)).split("/"))
 
 
 class Users(_Resource):

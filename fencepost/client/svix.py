@@ -11,12 +11,12 @@ import requests
 from urllib3.util import Retry
 
 from fencepost.errors import FencepostError
-from fencepost.text import mask_url, one_line
-from fencepost.trust.adapter import SystemTrust
+from fencepost.text import escape_to_one_line, mask_url
+from fencepost.trust.adapter import SystemTrustAdapter
 
 CONNECTIONS: Final = 8
-_PAGE: Final = 250
-_TIMEOUTS: Final = (10, 60)
+_PAGE_SIZE: Final = 250
+_CONNECT_READ_SECONDS: Final = (10, 60)
 
 
 class SvixError(FencepostError):
@@ -51,7 +51,9 @@ class Svix:
         self._session = requests.Session()
         self._session.auth = self._authorize  # so that a .netrc entry cannot override the token
         for scheme in ("https://", "http://"):
-            self._session.mount(scheme, SystemTrust(max_retries=retry, pool_maxsize=CONNECTIONS))
+            self._session.mount(
+                scheme, SystemTrustAdapter(max_retries=retry, pool_maxsize=CONNECTIONS)
+            )
 
     def close(self) -> None:
         """Close pooled connections."""
@@ -67,13 +69,16 @@ class Svix:
         where = f"{mask_url(self._url)}, GET {path}"
         try:
             response = self._session.get(
-                self._url + path, params=params, timeout=_TIMEOUTS, allow_redirects=False
+                self._url + path,
+                params=params,
+                timeout=_CONNECT_READ_SECONDS,
+                allow_redirects=False,
             )
         except (requests.RequestException, ValueError) as error:
             inner: BaseException = error
             while cause := inner.__cause__ or inner.__context__:
                 inner = cause
-            raise SvixError(one_line(f"{where}: no answer: {inner}")) from None
+            raise SvixError(escape_to_one_line(f"{where}: no answer: {inner}")) from None
         try:
             body = response.json()
         except ValueError:
@@ -87,11 +92,11 @@ class Svix:
             why += "; the token must be an API key of this environment, and --url its region"
         elif status < HTTPStatus.BAD_REQUEST or status == HTTPStatus.NOT_FOUND:
             why += "; --url must be Svix's API, such as https://api.eu.svix.com"
-        raise SvixError(one_line(f"{where}: {why}"), status, code)
+        raise SvixError(escape_to_one_line(f"{where}: {why}"), status, code)
 
     def pages(self, *segments: str, **params: str | int) -> Iterator[list[dict[str, Any]]]:
         """Yield a list page by page, oldest first."""
-        params |= {"limit": _PAGE, "order": "ascending"}
+        params |= {"limit": _PAGE_SIZE, "order": "ascending"}
         while True:
             page = self.get(*segments, **params)
             yield page["data"]

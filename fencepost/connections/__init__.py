@@ -40,7 +40,7 @@ __all__ = [
     "wrong_node",
 ]
 
-_LIBRARIES: Final = frozenset(
+_SUPPORTED_LIBRARIES: Final = frozenset(
     {"psycopg", "psycopg_pool", "psycopg2", "asyncpg", "sqlalchemy", "django"}
 )
 
@@ -58,13 +58,13 @@ def join(connection: AnyConnection, *, advice: str = "", in_transaction: bool = 
     library, connection = _library_and_connection(connection, advice)
     match library:
         case "psycopg":
-            return on_psycopg.join(connection, in_transaction=in_transaction)
+            return on_psycopg.join_transaction(connection, in_transaction=in_transaction)
         case "psycopg2":
-            return on_psycopg2.join(connection, in_transaction=in_transaction)
+            return on_psycopg2.join_transaction(connection, in_transaction=in_transaction)
         case "sqlalchemy":
-            return on_sqlalchemy.join(connection, advice, in_transaction=in_transaction)
+            return on_sqlalchemy.join_transaction(connection, advice, in_transaction=in_transaction)
         case "django":
-            return on_django.join(connection, in_transaction=in_transaction)
+            return on_django.join_transaction(connection, in_transaction=in_transaction)
         case _:
             raise TypeError(
                 "this connection is asynchronous: await apublish(…), testing.apublished(…), or an"
@@ -79,11 +79,13 @@ async def join_async(
     library, connection = _library_and_connection(connection, advice)
     match library:
         case "async psycopg":
-            return on_psycopg.join_async(connection, in_transaction=in_transaction)
+            return on_psycopg.join_transaction_async(connection, in_transaction=in_transaction)
         case "asyncpg":
-            return on_asyncpg.join(connection, in_transaction=in_transaction)
+            return on_asyncpg.join_transaction(connection, in_transaction=in_transaction)
         case "async sqlalchemy":
-            return await on_sqlalchemy.join_async(connection, advice, in_transaction=in_transaction)
+            return await on_sqlalchemy.join_transaction_async(
+                connection, advice, in_transaction=in_transaction
+            )
         case "django":
             raise TypeError(
                 "Django's transactions are not asynchronous: put `with transaction.atomic():` and"
@@ -101,19 +103,19 @@ def address(connection: AnyConnection) -> str:
     library, connection = _library_and_connection(connection)
     match library:
         case "django":
-            return address(on_django.driver_of(connection))
+            return address(on_django.driver_connection_of(connection))
         case "sqlalchemy":
-            return address(on_sqlalchemy.driver_of(connection))
+            return address(on_sqlalchemy.driver_connection_of(connection))
         case "async sqlalchemy":
             raise TypeError(
                 "pass this function to run_sync(), as in: await conn.run_sync(testing.install)"
             )
         case "asyncpg":
-            return on_asyncpg.address(connection)
+            return on_asyncpg.connection_string(connection)
         case "psycopg2":
-            return on_psycopg2.address(connection)
+            return on_psycopg2.connection_string(connection)
         case _:
-            return on_psycopg.address(connection)
+            return on_psycopg.connection_string(connection)
 
 
 def database_of(connection: AnyConnection) -> object:
@@ -121,11 +123,11 @@ def database_of(connection: AnyConnection) -> object:
     library, connection = _library_and_connection(connection)
     match library:
         case "sqlalchemy" | "async sqlalchemy":
-            return on_sqlalchemy.database_of(connection)
+            return on_sqlalchemy.database_identity(connection)
         case "django":
-            return on_django.database_of(connection)
+            return on_django.database_identity(connection)
         case "asyncpg":
-            return on_asyncpg.database_of(connection)
+            return on_asyncpg.database_identity(connection)
         case "psycopg2":
             info = connection.info
             return info.host, info.port, info.dbname
@@ -136,20 +138,20 @@ def database_of(connection: AnyConnection) -> object:
 
 def _library_and_connection(given: AnyConnection, advice: str = "") -> tuple[str, AnyConnection]:
     """Return the library's name and the underlying connection, or raise TypeError."""
-    connection = _unwrap(given)
+    connection = _unwrap_connection(given)
     if isinstance(connection, psycopg.Connection):
         return "psycopg", connection
     if isinstance(connection, psycopg.AsyncConnection):
         return "async psycopg", connection
     library = _library_of(connection.__class__)
     if library is None or not _is_connection(library, connection):
-        raise _unsupported(given, advice)
+        raise _unsupported_type_error(given, advice)
     if library == "sqlalchemy" and hasattr(connection, "run_sync"):
         return "async sqlalchemy", connection
     return library, connection
 
 
-def _unwrap(given: AnyConnection) -> AnyConnection:
+def _unwrap_connection(given: AnyConnection) -> AnyConnection:
     """Return the connection behind a cursor, a scoped session or a pool's proxy."""
     match _library_of(given.__class__):
         case "psycopg" | "psycopg2" if hasattr(given, "fetchall"):
@@ -185,10 +187,10 @@ def _library_of(kind: type) -> str | None:
     Pass ``value.__class__``, not ``type(value)``, because proxies forward that attribute.
     """
     packages = (base.__module__.partition(".")[0] for base in kind.__mro__)
-    return next((package for package in packages if package in _LIBRARIES), None)
+    return next((package for package in packages if package in _SUPPORTED_LIBRARIES), None)
 
 
-def _unsupported(value: AnyConnection, advice: str) -> TypeError:
+def _unsupported_type_error(value: AnyConnection, advice: str) -> TypeError:
     kind = value.__class__
     if _library_of(kind) is not None:
         advice = ". Pass the connection or session that makes your change, not a pool or an engine"

@@ -10,11 +10,17 @@ from pathlib import PurePath
 
 from psycopg.conninfo import make_conninfo
 
-from fencepost.connections.statements import AnyConnection, AsyncRun, Parameters, Rows, for_asyncpg
+from fencepost.connections.statements import (
+    AnyConnection,
+    AsyncRun,
+    Parameters,
+    Rows,
+    translate_for_asyncpg,
+)
 from fencepost.errors import NotInTransactionError
 
 
-def join(connection: AnyConnection, *, in_transaction: bool) -> AsyncRun:
+def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> AsyncRun:
     """Return a function that runs statements on the connection."""
     from asyncpg import Record  # noqa: PLC0415 - not a dependency
 
@@ -24,7 +30,7 @@ def join(connection: AnyConnection, *, in_transaction: bool) -> AsyncRun:
         )
 
     async def run(statement: str, parameters: Parameters) -> Rows:
-        text, arguments = for_asyncpg(statement, parameters)
+        text, arguments = translate_for_asyncpg(statement, parameters)
         rows: Rows = await connection.fetch(text, *arguments, record_class=Record)
         return rows
 
@@ -34,7 +40,7 @@ def join(connection: AnyConnection, *, in_transaction: bool) -> AsyncRun:
 # asyncpg has no public API for a connection's address, so these functions read private attributes.
 
 
-def database_of(connection: AnyConnection) -> object:
+def database_identity(connection: AnyConnection) -> object:
     """Return a hashable value that identifies the connection's database."""
     try:
         return connection._addr, connection._params.database  # noqa: SLF001
@@ -43,7 +49,7 @@ def database_of(connection: AnyConnection) -> object:
         return connection.get_settings()
 
 
-def address(connection: AnyConnection) -> str:
+def connection_string(connection: AnyConnection) -> str:
     """Return the connection string, including the password."""
     server = connection._addr  # noqa: SLF001
     login = connection._params  # noqa: SLF001

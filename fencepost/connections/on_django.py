@@ -7,18 +7,24 @@ from typing import Final
 
 import psycopg
 
-from fencepost.connections.on_psycopg import nothing_prepared
-from fencepost.connections.statements import AnyConnection, Parameters, Rows, Run, for_psycopg2
+from fencepost.connections.on_psycopg import no_prepared_statements
+from fencepost.connections.statements import (
+    AnyConnection,
+    Parameters,
+    Rows,
+    Run,
+    translate_for_psycopg2,
+)
 from fencepost.errors import NotInTransactionError
 
-STRICT: Final = "_FENCEPOST_STRICT_TESTS"
+STRICT_TESTS_ENV_VAR: Final = "_FENCEPOST_STRICT_TESTS"
 """Environment variable that stops a TestCase's own transaction from counting as the caller's.
 
 ``testing.install`` sets it, and the processes of parallel tests inherit it.
 """
 
 
-def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
+def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
     """Return a function that runs statements through Django's cursors."""
     _require_postgresql(connection)
     if in_transaction:
@@ -27,24 +33,24 @@ def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
     def run(statement: str, parameters: Parameters) -> Rows:
         with connection.cursor() as cursor:
             if connection.Database is psycopg:
-                with nothing_prepared(connection.connection):
+                with no_prepared_statements(connection.connection):
                     cursor.execute(statement, parameters)
             else:
-                cursor.execute(*for_psycopg2(statement, parameters))
+                cursor.execute(*translate_for_psycopg2(statement, parameters))
             rows: Rows = cursor.fetchall()
             return rows
 
     return run
 
 
-def driver_of(connection: AnyConnection) -> AnyConnection:
+def driver_connection_of(connection: AnyConnection) -> AnyConnection:
     """Return the driver's connection, opening it if necessary."""
     _require_postgresql(connection)
     connection.ensure_connection()
     return connection.connection
 
 
-def database_of(connection: AnyConnection) -> object:
+def database_identity(connection: AnyConnection) -> object:
     """Return a hashable value that identifies the connection's database."""
     settings = connection.settings_dict
     return settings["HOST"], settings["PORT"], settings["NAME"]
@@ -63,7 +69,7 @@ def _require_transaction(connection: AnyConnection) -> None:
         raise NotInTransactionError(
             "Django has no transaction here: call this inside `with transaction.atomic():`"
         )
-    if _has_only_test_transaction(connection) and os.environ.get(STRICT):
+    if _has_only_test_transaction(connection) and os.environ.get(STRICT_TESTS_ENV_VAR):
         raise NotInTransactionError(
             "Django has no transaction here but that of the TestCase, so this would fail when"
             " served: call it inside `with transaction.atomic():`"

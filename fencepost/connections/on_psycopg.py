@@ -22,7 +22,7 @@ from fencepost.errors import NotInTransactionError
 _Connection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
 
 
-def join(connection: psycopg.Connection[Any], *, in_transaction: bool) -> Run:
+def join_transaction(connection: psycopg.Connection[Any], *, in_transaction: bool) -> Run:
     """Return a function that runs statements on the connection."""
     if in_transaction:
         _require_transaction(connection, "with")
@@ -30,34 +30,36 @@ def join(connection: psycopg.Connection[Any], *, in_transaction: bool) -> Run:
     def run(statement: str, parameters: Parameters) -> Rows:
         # Not connection.cursor(): the caller may have set other cursor and row factories.
         with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
-            _decode_text(cursor)
+            _force_text_as_str(cursor)
             return cursor.execute(statement.encode(), parameters, prepare=False).fetchall()
 
     return run
 
 
-def join_async(connection: psycopg.AsyncConnection[Any], *, in_transaction: bool) -> AsyncRun:
+def join_transaction_async(
+    connection: psycopg.AsyncConnection[Any], *, in_transaction: bool
+) -> AsyncRun:
     """Like ``join``, for an asynchronous connection."""
     if in_transaction:
         _require_transaction(connection, "async with")
 
     async def run(statement: str, parameters: Parameters) -> Rows:
         async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
-            _decode_text(cursor)
+            _force_text_as_str(cursor)
             await cursor.execute(statement.encode(), parameters, prepare=False)
             return await cursor.fetchall()
 
     return run
 
 
-def address(connection: _Connection) -> str:
+def connection_string(connection: _Connection) -> str:
     """Return the connection string, including the password."""
     info = connection.info
     return psycopg.conninfo.make_conninfo(**info.get_parameters() | {"password": info.password})
 
 
 @contextmanager
-def nothing_prepared(connection: _Connection) -> Iterator[None]:
+def no_prepared_statements(connection: _Connection) -> Iterator[None]:
     """Emulate ``prepare=False`` for the cursors of SQLAlchemy and Django, which lack it."""
     threshold = connection.prepare_threshold
     connection.prepare_threshold = None
@@ -72,7 +74,7 @@ class _Utf8Loader(Loader):
         return bytes(data).decode()
 
 
-def _decode_text(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
+def _force_text_as_str(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
     """Make this cursor return text as ``str``: under SQL_ASCII psycopg would return bytes."""
     if cursor.connection.info.encoding == "ascii":
         cursor.adapters.register_loader("text", _Utf8Loader)

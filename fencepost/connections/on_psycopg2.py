@@ -5,18 +5,24 @@ from __future__ import annotations
 from psycopg.conninfo import make_conninfo
 from psycopg.pq import Conninfo, TransactionStatus
 
-from fencepost.connections.statements import AnyConnection, Parameters, Rows, Run, for_psycopg2
+from fencepost.connections.statements import (
+    AnyConnection,
+    Parameters,
+    Rows,
+    Run,
+    translate_for_psycopg2,
+)
 from fencepost.errors import NotInTransactionError
 
 
-def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
+def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Run:
     """Return a function that runs statements on the connection."""
     from psycopg2 import extensions  # noqa: PLC0415 - not a dependency
 
     def run(statement: str, parameters: Parameters) -> Rows:
         # The caller may have chosen cursors that return dictionaries.
         with connection.cursor(cursor_factory=extensions.cursor) as cursor:
-            cursor.execute(*for_psycopg2(statement, parameters))
+            cursor.execute(*translate_for_psycopg2(statement, parameters))
             rows: Rows = cursor.fetchall()
             return rows
 
@@ -29,7 +35,7 @@ def join(connection: AnyConnection, *, in_transaction: bool) -> Run:
     return run
 
 
-def address(connection: AnyConnection) -> str:
+def connection_string(connection: AnyConnection) -> str:
     """Return the connection string, including the password."""
     # Drop the options that psycopg's libpq does not know: psycopg2 may bundle a newer libpq.
     known = {option.keyword.decode() for option in Conninfo.get_defaults()}

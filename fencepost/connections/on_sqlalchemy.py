@@ -6,20 +6,20 @@ sends BEGIN only with the first statement that it runs itself.
 
 from __future__ import annotations
 
-from fencepost.connections.on_psycopg import nothing_prepared
+from fencepost.connections.on_psycopg import no_prepared_statements
 from fencepost.connections.statements import (
     AnyConnection,
     AsyncRun,
     Parameters,
     Rows,
     Run,
-    for_asyncpg,
-    for_psycopg2,
+    translate_for_asyncpg,
+    translate_for_psycopg2,
 )
 from fencepost.errors import NotInTransactionError
 
 
-def join(bound: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
+def join_transaction(bound: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
     """Return a function that runs statements on a Session or Connection."""
     connection = _connection_of(bound)
 
@@ -28,11 +28,11 @@ def join(bound: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
         return rows
 
     def on_psycopg(statement: str, parameters: Parameters) -> Rows:
-        with nothing_prepared(connection.connection.driver_connection):
+        with no_prepared_statements(connection.connection.driver_connection):
             return execute(statement, parameters)
 
     def on_another(statement: str, parameters: Parameters) -> Rows:
-        translate = for_asyncpg if dialect.driver == "asyncpg" else for_psycopg2
+        translate = translate_for_asyncpg if dialect.driver == "asyncpg" else translate_for_psycopg2
         text, arguments = translate(statement, parameters)
         # Wrap the arguments in a list. Otherwise SQLAlchemy takes an array in the first argument
         # for several rows of parameters.
@@ -49,9 +49,11 @@ def join(bound: AnyConnection, advice: str, *, in_transaction: bool) -> Run:
     return on_psycopg if dialect.driver == "psycopg" else on_another
 
 
-async def join_async(bound: AnyConnection, advice: str, *, in_transaction: bool) -> AsyncRun:
+async def join_transaction_async(
+    bound: AnyConnection, advice: str, *, in_transaction: bool
+) -> AsyncRun:
     """Like ``join``, for an AsyncSession or AsyncConnection."""
-    run = await bound.run_sync(join, advice, in_transaction=in_transaction)
+    run = await bound.run_sync(join_transaction, advice, in_transaction=in_transaction)
 
     async def run_bridged(statement: str, parameters: Parameters) -> Rows:
         rows: Rows = await bound.run_sync(lambda _: run(statement, parameters))
@@ -60,12 +62,12 @@ async def join_async(bound: AnyConnection, advice: str, *, in_transaction: bool)
     return run_bridged
 
 
-def driver_of(bound: AnyConnection) -> AnyConnection:
+def driver_connection_of(bound: AnyConnection) -> AnyConnection:
     """Return the driver's connection under a Session or Connection."""
     return _connection_of(bound).connection.driver_connection
 
 
-def database_of(bound: AnyConnection) -> object:
+def database_identity(bound: AnyConnection) -> object:
     """Return a hashable value that identifies the database."""
     if hasattr(bound, "get_bind"):
         bound = bound.get_bind()

@@ -21,7 +21,7 @@ _T = TypeVar("_T")
 Steps: TypeAlias = Generator[tuple[str, Parameters], Rows, _T]
 """A generator that yields statements and receives their rows, so sync and async code share it."""
 
-_PLACEHOLDER: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
+_PLACEHOLDER_PATTERN: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
 
 
 def follow(steps: Steps[_T], run: Run) -> _T:
@@ -44,16 +44,18 @@ async def follow_async(steps: Steps[_T], run: AsyncRun) -> _T:
         return cast("_T", end.value)
 
 
-def for_psycopg2(statement: str, parameters: Parameters) -> tuple[str, tuple[object, ...]]:
+def translate_for_psycopg2(
+    statement: str, parameters: Parameters
+) -> tuple[str, tuple[object, ...]]:
     """Return the statement with ``%s`` placeholders, and its arguments."""
     text, names = _with_positional_placeholders(statement, "%s")
-    return text, tuple(_as_text(parameters[name]) for name in names)
+    return text, tuple(_parameter_as_text(parameters[name]) for name in names)
 
 
-def for_asyncpg(statement: str, parameters: Parameters) -> tuple[str, tuple[object, ...]]:
+def translate_for_asyncpg(statement: str, parameters: Parameters) -> tuple[str, tuple[object, ...]]:
     """Return the statement with ``$1`` placeholders, and its arguments."""
     text, names = _with_positional_placeholders(statement, "${number}")
-    return text, tuple(_as_text(parameters[name]) for name in names)
+    return text, tuple(_parameter_as_text(parameters[name]) for name in names)
 
 
 @cache
@@ -67,21 +69,21 @@ def _with_positional_placeholders(statement: str, placeholder: str) -> tuple[str
         casts = f"::text[]{match['array']}" if match["array"] else "::text"
         return placeholder.format(number=len(names)) + casts
 
-    text = _PLACEHOLDER.sub(replace, statement)
+    text = _PLACEHOLDER_PATTERN.sub(replace, statement)
     # Psycopg2 unescapes %% itself, but only if there are arguments.
     if placeholder == "%s" and names:
         return text, names
     return text.replace("%%", "%"), names
 
 
-def _as_text(value: object) -> object:
+def _parameter_as_text(value: object) -> object:
     match value:
         case None:
             return None
         case bytes():
             return "\\x" + value.hex()
         case list():
-            return [_as_text(item) for item in value]
+            return [_parameter_as_text(item) for item in value]
         case timedelta():
             return f"{value.total_seconds():f} seconds"
         case _:

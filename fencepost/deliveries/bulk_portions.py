@@ -8,14 +8,14 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
-from fencepost.models import BulkAction, Replay, ReplayPart
+from fencepost.models import BulkAction, Replay, SubscriptionReplayProgress
 
 B = TypeVar("B", bound=BulkAction)
-_COUNTS: Final = {
+_COUNT_FIELDS_BY_KIND: Final = {
     "replay": ("skipped", "already_delivered", "requeued", "delivered", "failed", "passed_on"),
     "discard": ("skipped", "discarded"),
 }
-_PRECEDENCE: Final = ("RUNNING", "UNKNOWN", "PAUSED", "FAILED", "CANCELLED", "DONE", "DRAFT")
+_STATE_PRECEDENCE: Final = ("RUNNING", "UNKNOWN", "PAUSED", "FAILED", "CANCELLED", "DONE", "DRAFT")
 """The combined action has the first of these states that any portion is in."""
 
 
@@ -31,7 +31,7 @@ def merge_portions(found: Mapping[str, B], fleet: Container[str]) -> B:
     portions = _portions_with_work(found, counts, fleet)
     unread = sum(counts[name] or 0 for name, portion in portions.items() if portion is None)
     state = _overall_state(portions.values(), parts)
-    whole = _add_up(parts)
+    whole = _sum_portions(parts)
     return replace(
         whole,
         state=state,
@@ -55,10 +55,10 @@ def _overall_state(portions: Iterable[B | None], parts: Sequence[B]) -> str:
     states = {each.state if each else "UNKNOWN" for each in portions}
     if "DRAFT" in states and any(each.started_at for each in parts):
         states.add("PAUSED")  # the start did not reach every node
-    return min(states, key=_PRECEDENCE.index)
+    return min(states, key=_STATE_PRECEDENCE.index)
 
 
-def _add_up(parts: Sequence[B]) -> B:
+def _sum_portions(parts: Sequence[B]) -> B:
     """Return a portion whose counts, filters and times are combined from all portions."""
     # A tenant can read the reason only on the node that logged the start.
     first = min(parts, key=lambda each: (each.started_at is None, each.reason is None))
@@ -66,7 +66,7 @@ def _add_up(parts: Sequence[B]) -> B:
     def values(name: str) -> list[Any]:
         return [value for each in parts if (value := getattr(each, name))]
 
-    counts = ("matched", "eligible", *_COUNTS[first.thing])
+    counts = ("matched", "eligible", *_COUNT_FIELDS_BY_KIND[first.thing])
     sums: dict[str, Any] = {name: sum(values(name)) for name in counts}
     return replace(
         first,
@@ -92,18 +92,22 @@ def _merge_replay_fields(parts: Sequence[Replay]) -> dict[str, Any]:
     }
 
 
-def merge_parts(of_nodes: Sequence[Sequence[ReplayPart]], limit: int) -> Sequence[ReplayPart]:
+def merge_subscription_parts(
+    of_nodes: Sequence[Sequence[SubscriptionReplayProgress]], limit: int
+) -> Sequence[SubscriptionReplayProgress]:
     """Add up a replay's parts by subscription, and return the largest."""
     if len(of_nodes) == 1:
         return of_nodes[0]
-    sums: dict[UUID, ReplayPart] = {}
+    sums: dict[UUID, SubscriptionReplayProgress] = {}
     for part in (part for parts in of_nodes for part in parts):
         other = sums.get(part.subscription_id)
-        sums[part.subscription_id] = part if other is None else _add(part, other)
+        sums[part.subscription_id] = part if other is None else _sum_replay_parts(part, other)
     return sorted(sums.values(), key=lambda part: (-part.eligible, part.subscription_id))[:limit]
 
 
-def _add(one: ReplayPart, other: ReplayPart) -> ReplayPart:
+def _sum_replay_parts(
+    one: SubscriptionReplayProgress, other: SubscriptionReplayProgress
+) -> SubscriptionReplayProgress:
     return replace(
         one,
         eligible=one.eligible + other.eligible,
@@ -112,7 +116,9 @@ def _add(one: ReplayPart, other: ReplayPart) -> ReplayPart:
     )
 
 
-def fractions(own: Mapping[UUID, int], of_nodes: Iterable[Mapping[UUID, int]]) -> dict[UUID, float]:
+def node_subscription_shares(
+    own: Mapping[UUID, int], of_nodes: Iterable[Mapping[UUID, int]]
+) -> dict[UUID, float]:
     """Return a node's fraction of each subscription that has deliveries on other nodes too."""
     totals = sum(map(Counter, of_nodes), Counter[UUID]())
     return {id_: count / totals[id_] for id_, count in own.items() if count < totals[id_]}

@@ -11,13 +11,13 @@ from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
 
-from fencepost.deliveries.dead_letters import Tally
-from fencepost.deliveries.filters import Codes, DeliveryFilter
+from fencepost.deliveries.dead_letters import FailureTally
+from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
 from fencepost.models import ErrorClass
 
-MANY_HOSTS: Final = 3
-TOGETHER: Final = timedelta(minutes=15)
-"""If ``MANY_HOSTS`` hosts begin to fail within this time, the fault is probably the sender's."""
+MIN_HOSTS_FOR_OUR_FAULT: Final = 3
+FAILURE_ONSET_WINDOW: Final = timedelta(minutes=15)
+"""If enough hosts begin to fail within this time, the fault is probably the sender's."""
 
 _LOCAL_FAULT_HINTS: Final[Mapping[str, str]] = {
     ErrorClass.LOCAL_ERROR: "The request did not leave the worker. Check its log and the proxy.",
@@ -27,7 +27,7 @@ _LOCAL_FAULT_HINTS: Final[Mapping[str, str]] = {
     ErrorClass.PAYLOAD_UNDECRYPTABLE: "The stored payloads are damaged.",
     ErrorClass.PAYLOAD_ERASED: "The payloads were erased.",
 }
-_SETTINGS: Final[Mapping[str, str]] = {
+_CONFIG_ERROR_HINTS: Final[Mapping[str, str]] = {
     ErrorClass.ADDRESS_FORBIDDEN: "The URL leads to an address that is not allowed.",
     ErrorClass.SUBSCRIPTION_REMOVED: "The subscription was removed.",
     ErrorClass.INVALID_URL: "Correct the URL.",
@@ -36,7 +36,7 @@ _SETTINGS: Final[Mapping[str, str]] = {
     ErrorClass.TRANSFORM_FAILED: "Correct the transformation.",
     ErrorClass.TOKEN_UNAVAILABLE: "The OAuth2 server gave no token. Check it and the credentials.",
 }
-_SHARED: Final[Mapping[str | int, str]] = {
+_SHARED_FAILURE_HINTS: Final[Mapping[str | int, str]] = {
     ErrorClass.DNS: "the workers' DNS resolver",
     ErrorClass.TLS: "the workers' CA certificates and clock",
     **dict.fromkeys(
@@ -72,10 +72,10 @@ class SharedCause:
         return len(self.began)
 
     @property
-    def hosts_together(self) -> int:
-        """The largest number of hosts that began to fail within one ``TOGETHER`` window."""
+    def hosts_failing_together(self) -> int:
+        """The most hosts that began to fail within one ``FAILURE_ONSET_WINDOW``."""
         starts = sorted(self.began.values())
-        return max(bisect(starts, at + TOGETHER) - n for n, at in enumerate(starts))
+        return max(bisect(starts, at + FAILURE_ONSET_WINDOW) - n for n, at in enumerate(starts))
 
     @property
     def first_at(self) -> datetime:
@@ -87,24 +87,24 @@ class SharedCause:
         """Whose fault it looks like, and why or what to check."""
         if self.error in _LOCAL_FAULT_HINTS:
             return "Us", _LOCAL_FAULT_HINTS[self.error]
-        if self.error in _SETTINGS:
-            return "Settings", _SETTINGS[self.error]
-        check = _SHARED.get(self.status or self.error)
-        if check and self.hosts_together >= MANY_HOSTS:
+        if self.error in _CONFIG_ERROR_HINTS:
+            return "Settings", _CONFIG_ERROR_HINTS[self.error]
+        check = _SHARED_FAILURE_HINTS.get(self.status or self.error)
+        if check and self.hosts_failing_together >= MIN_HOSTS_FOR_OUR_FAULT:
             return (
                 "Likely us",
-                f"{self.hosts_together} hosts began to fail together. Check {check}.",
+                f"{self.hosts_failing_together} hosts began to fail together. Check {check}.",
             )
         if self.status:
             return "Likely them", "The request arrived, and this was the response."
-        if self.hosts < MANY_HOSTS:
+        if self.hosts < MIN_HOSTS_FOR_OUR_FAULT:
             return "Likely them", f"Only {'one host' if self.hosts == 1 else 'two hosts'} so far."
         return "Likely them", "The hosts began to fail at different times."
 
     def scope(self, chosen: DeliveryFilter) -> DeliveryFilter:
         """Narrow ``chosen`` to this cause."""
         return replace(
-            chosen, err=(ErrorClass(self.error),), code=(Codes(self.status, self.status),)
+            chosen, err=(ErrorClass(self.error),), code=(StatusCodeRange(self.status, self.status),)
         )
 
 
@@ -116,15 +116,15 @@ class Causes:
     is_exact: bool
 
 
-def merge(
-    dead: Iterable[Tally],
-    retrying: Iterable[Tally],
+def causes_from_tallies(
+    dead: Iterable[FailureTally],
+    retrying: Iterable[FailureTally],
     origins: Mapping[UUID, str],
     removed: Container[UUID] = (),
 ) -> list[SharedCause]:
     """Add up tallies by cause, leaving out the subscriptions that are not in ``origins``."""
-    dead_by_cause = _by_cause(dead, origins)
-    retrying_by_cause = _by_cause(retrying, origins)
+    dead_by_cause = _group_tallies_by_cause(dead, origins)
+    retrying_by_cause = _group_tallies_by_cause(retrying, origins)
     hosts = {origin: urlsplit(origin).hostname for origin in set(origins.values())}
     causes = []
     for error, status in dead_by_cause | retrying_by_cause:
@@ -138,17 +138,19 @@ def merge(
             dead=sum(each.count for each in its_dead),
             retrying=sum(each.count for each in its_retrying),
             subscription_ids=frozenset(each.subscription_id for each in both),
-            began=_earliest((hosts[origins[each.subscription_id]], each.first_at) for each in both),
+            began=_earliest_start_by_host(
+                (hosts[origins[each.subscription_id]], each.first_at) for each in both
+            ),
             last_at=max(each.last_at for each in both),
             is_replayable=has_endpoint and error != ErrorClass.PAYLOAD_ERASED,
         )
         causes.append(cause)
-    return _ranked(causes)
+    return _most_widespread_first(causes)
 
 
-def _by_cause(
-    tallies: Iterable[Tally], subscriptions: Container[UUID]
-) -> defaultdict[tuple[str, int], list[Tally]]:
+def _group_tallies_by_cause(
+    tallies: Iterable[FailureTally], subscriptions: Container[UUID]
+) -> defaultdict[tuple[str, int], list[FailureTally]]:
     grouped = defaultdict(list)
     for each in tallies:
         if each.error and each.subscription_id in subscriptions:
@@ -161,23 +163,25 @@ def merge_causes(of_nodes: Sequence[Causes], maximum: int) -> Causes:
     if len(of_nodes) == 1:
         return of_nodes[0]
     return Causes(
-        _add_up(row for each in of_nodes for row in each.rows)[:maximum],
+        _sum_and_rank_causes(row for each in of_nodes for row in each.rows)[:maximum],
         all(each.is_exact and len(each.rows) < maximum for each in of_nodes),
     )
 
 
-def _add_up(causes: Iterable[SharedCause]) -> list[SharedCause]:
+def _sum_and_rank_causes(causes: Iterable[SharedCause]) -> list[SharedCause]:
     by_cause: dict[tuple[str, int], list[SharedCause]] = defaultdict(list)
     for each in causes:
         by_cause[each.error, each.status].append(each)
-    return _ranked(map(_combine_causes, by_cause.values()))
+    return _most_widespread_first(map(_combine_causes, by_cause.values()))
 
 
-def _ranked(causes: Iterable[SharedCause]) -> list[SharedCause]:
+def _most_widespread_first(causes: Iterable[SharedCause]) -> list[SharedCause]:
     return sorted(causes, key=lambda each: (-each.subscriptions, each.error, each.status))
 
 
-def _earliest(starts: Iterable[tuple[str | None, datetime]]) -> dict[str | None, datetime]:
+def _earliest_start_by_host(
+    starts: Iterable[tuple[str | None, datetime]],
+) -> dict[str | None, datetime]:
     return dict(sorted(starts, key=lambda start: start[1], reverse=True))  # earliest wins
 
 
@@ -187,7 +191,7 @@ def _combine_causes(same: Sequence[SharedCause]) -> SharedCause:
         dead=sum(each.dead for each in same),
         retrying=sum(each.retrying for each in same),
         subscription_ids=frozenset(id_ for each in same for id_ in each.subscription_ids),
-        began=_earliest(start for each in same for start in each.began.items()),
+        began=_earliest_start_by_host(start for each in same for start in each.began.items()),
         last_at=max(each.last_at for each in same),
         is_replayable=any(each.is_replayable for each in same),
     )

@@ -12,18 +12,18 @@ from typing import Final
 
 from fencepost.deliveries.retry import DEFAULT_MAX_ATTEMPTS, PRESETS, RetryPolicy
 
-SUSPECT_FROM: Final = 2
+EXPIRIES_UNTIL_SUSPECT: Final = 2
 """After this many expiries in a row, a delivery is a suspect. Workers claim suspects in groups."""
 
-ALONE_FROM: Final = 8
+EXPIRIES_UNTIL_ISOLATED: Final = 8
 """A suspect's group halves with each expiry. After this many in a row, it is claimed alone."""
 
-MAX_GROUP_SIZE: Final = 2 ** (ALONE_FROM - SUSPECT_FROM)
+MAX_SUSPECTS_PER_CLAIM: Final = 2 ** (EXPIRIES_UNTIL_ISOLATED - EXPIRIES_UNTIL_SUSPECT)
 
 FREE_CRASHES: Final = 5
 """For up to this many crashes in a row, a delivery is retried without delay."""
 
-FREE_EXPIRIES: Final = 20
+EXPIRIES_WITHOUT_BACKOFF: Final = 20
 """Like ``FREE_CRASHES``, but counts all expired leases, even if their worker was still alive."""
 
 
@@ -33,13 +33,13 @@ def wait_after_expiry(
     """Return how long a delivery waits after its lease expired, or None to dead-letter it.
 
     ``expiries`` counts the leases that expired since its last outcome, and ``crashes`` those whose
-    workers never reported back. Beyond ``FREE_CRASHES`` or ``FREE_EXPIRIES``, the waits follow the
-    retry schedule from its start. Only crashes can exhaust the schedule, and never in fewer steps
-    than a default schedule has.
+    workers never reported back. Beyond ``FREE_CRASHES`` or ``EXPIRIES_WITHOUT_BACKOFF``, the waits
+    follow the retry schedule from its start. Only crashes can exhaust the schedule, and never in
+    fewer steps than a default schedule has.
     """
     if _is_over(policy, crashes - FREE_CRASHES):
         return None
-    step = max(crashes - FREE_CRASHES, expiries - FREE_EXPIRIES)
+    step = max(crashes - FREE_CRASHES, expiries - EXPIRIES_WITHOUT_BACKOFF)
     return policy.delay(step, random) if step > 0 else timedelta()
 
 

@@ -11,15 +11,15 @@ from fencepost.deliveries.explanation import (
     DeliveryContext,
     Explanation,
     format_duration,
-    unanswered,
+    unanswered_attempts,
 )
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Timeline
 from fencepost.models import Delivery, ErrorClass, TrailRow
-from fencepost.text import format_moment, one_line
+from fencepost.text import escape_to_one_line, format_timestamp
 
-_OUR_FAULT: Final = ("There was a problem on our side", "You do not need to change anything.")
-_ERRORS: Final[Mapping[str | None, tuple[str, str]]] = {
+_OUR_FAULT_TEXTS: Final = ("There was a problem on our side", "You do not need to change anything.")
+_TEXTS_BY_ERROR_CLASS: Final[Mapping[str | None, tuple[str, str]]] = {
     ErrorClass.DNS: (
         "Your server's name was not found",
         "Check the URL for typos, and that the name has a public DNS record.",
@@ -104,21 +104,22 @@ _STATUS_HINTS: Final[Mapping[int | None, str]] = {
     429: "Raise its rate limit for this URL.",
     **dict.fromkeys((502, 503, 504), "Check that your application is running and not overloaded."),
 }
-NO_TLS: Final = "the server does not speak TLS on this port"
-OLD_TLS: Final = "the server offers neither TLS 1.2 nor 1.3"
-NO_CIPHER: Final = "none of our ciphers"
-UNREAD: Final = "but had not read the whole request"
-MAYBE_OUR_CERTIFICATE: Final = "the server may have rejected the client certificate"
+NO_TLS_MESSAGE: Final = "the server does not speak TLS on this port"
+OLD_TLS_MESSAGE: Final = "the server offers neither TLS 1.2 nor 1.3"
+NO_CIPHER_MESSAGE: Final = "none of our ciphers"
+REQUEST_UNREAD_MESSAGE: Final = "but had not read the whole request"
+CLIENT_CERT_MESSAGE: Final = "the server may have rejected the client certificate"
 _MESSAGE_HINTS: Final = {
-    MAYBE_OUR_CERTIFICATE: (
+    CLIENT_CERT_MESSAGE: (
         "Check that it accepts the endpoint's client certificate, and look for a crash in its log."
     ),
     "its head is too long": "Answer with shorter headers.",
     "it has more than": "Answer with fewer headers.",
-    UNREAD: "Read the request's body to its end, also if you answer first.",
-    OLD_TLS: "Turn on TLS 1.2 or 1.3.",
-    NO_CIPHER: "Check that it serves this name, with TLS 1.3 or with ECDHE ciphers in TLS 1.2.",
-    NO_TLS: "That port answers in plain HTTP. Put your server's HTTPS port into the URL.",
+    REQUEST_UNREAD_MESSAGE: "Read the request's body to its end, also if you answer first.",
+    OLD_TLS_MESSAGE: "Turn on TLS 1.2 or 1.3.",
+    NO_CIPHER_MESSAGE: "Check that it serves this name, with TLS 1.3 or with ECDHE ciphers"
+    " in TLS 1.2.",
+    NO_TLS_MESSAGE: "That port answers in plain HTTP. Put your server's HTTPS port into the URL.",
     "self signed": (
         "Its certificate is self-signed. Get one from a public authority, or edit the endpoint and"
         " add it as the certificate authority."
@@ -131,14 +132,14 @@ _MESSAGE_HINTS: Final = {
     "Hostname mismatch": "Its certificate is for another name than the one in the URL.",
 }
 """Advice for a failure, keyed by a substring of its error message."""
-_STEPS: Final[Mapping[str, str]] = {
+_TEXT_BY_TRAIL_STATE: Final[Mapping[str, str]] = {
     State.RECEIVED: "The event was created",
     State.ENCRYPTED: "It was queued for your endpoint",
     State.LEASED: "We prepared the request",
     State.DLQ: "We stopped trying",
-    Fact.LEASE_EXPIRED: _OUR_FAULT[0],
+    Fact.LEASE_EXPIRED: _OUR_FAULT_TEXTS[0],
 }
-WAITS: Final[Mapping[object, tuple[str, str]]] = {
+FIXABLE_WAIT_TEXTS: Final[Mapping[object, tuple[str, str]]] = {
     "token_unavailable": (
         "We could not get an OAuth2 token from your token server",
         "Check that it is running, and the endpoint's token URL, client id and secret.",
@@ -149,9 +150,9 @@ WAITS: Final[Mapping[object, tuple[str, str]]] = {
     ),
 }
 """Release reasons that the endpoint's owner can fix, with advice. A release uses no attempt."""
-FILTERED: Final = "The endpoint's filter left this event out"
+FILTERED_OUT_TEXT: Final = "The endpoint's filter left this event out"
 _RELEASE_TEXTS: Final[Mapping[object, str]] = {
-    **{reason: text for reason, (text, _) in WAITS.items()},
+    **{reason: text for reason, (text, _) in FIXABLE_WAIT_TEXTS.items()},
     "paused": "The endpoint was paused",
     "tenant_paused": "We had paused your deliveries",
     "limited": "A sending limit was reached",
@@ -160,15 +161,15 @@ EXPRESSION_ERRORS: Final = frozenset({ErrorClass.FILTER_FAILED, ErrorClass.TRANS
 _ANONYMOUS_OPERATOR: Final = "an operator"  # tenants' views show this instead of an operator's name
 
 
-def outcome(status: int | None, error: str | None) -> str:
+def describe_attempt_outcome(status: int | None, error: str | None) -> str:
     """Describe an attempt's outcome without a full stop, or return "" if it has none."""
     if status:
         but = ", but that answer does not count as a success" * (error == ErrorClass.BAD_RESPONSE)
         return f"Your server answered {status}{but}"
-    return _ERRORS.get(error, _OUR_FAULT)[0] if error else ""
+    return _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[0] if error else ""
 
 
-def hint(
+def suggest_fix(
     status: int | None, error: str | None, said: str | None = None, location: str | None = None
 ) -> str:
     """Suggest a fix for a failure, given its message and a redirect's target. May be empty."""
@@ -185,69 +186,79 @@ def hint(
         return known
     if status and error == ErrorClass.BAD_RESPONSE:
         return "Compare its status and body with what the endpoint counts as success."
-    return _STATUS_HINTS.get(status) or _ERRORS.get(error, _OUR_FAULT)[1] if error else ""
+    return (
+        _STATUS_HINTS.get(status) or _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXTS)[1]
+        if error
+        else ""
+    )
 
 
-def condition_of(row: TrailRow) -> str | None:
+def failed_filter_condition(row: TrailRow) -> str | None:
     """Return the condition that was false, if this row says that a filter left the event out."""
     condition = (row.detail or {}).get("condition")
     return str(condition) if row.state == Fact.DISCARDED and condition else None
 
 
-def result_of(row: TrailRow) -> tuple[int | None, str | None]:
+def status_and_error_of(row: TrailRow) -> tuple[int | None, str | None]:
     """Return the status and error class of a row that ended an attempt."""
     error = str((row.detail or {}).get("class", ErrorClass.LOCAL_ERROR))
     return row.http_status_code, None if row.state == State.DELIVERED else error
 
 
-def _describe_outcome(row: TrailRow) -> str:
-    status, error = result_of(row)
-    if error == ErrorClass.TIMEOUT and UNREAD in (row.error_message or ""):
+def _describe_row_outcome(row: TrailRow) -> str:
+    status, error = status_and_error_of(row)
+    if error == ErrorClass.TIMEOUT and REQUEST_UNREAD_MESSAGE in (row.error_message or ""):
         return "Your server answered, but did not read the whole request in time"
     if row.is_closed_early:
-        return f"{outcome(status, error)}, and hung up without reading the whole request"
+        outcome = describe_attempt_outcome(status, error)
+        return f"{outcome}, and hung up without reading the whole request"
     is_chosen = not error and (status or 0) >= HTTPStatus.MULTIPLE_CHOICES
-    return outcome(status, error) + ", which counts as a success for this endpoint" * is_chosen
+    return (
+        describe_attempt_outcome(status, error)
+        + ", which counts as a success for this endpoint" * is_chosen
+    )
 
 
-def describe(row: TrailRow) -> str:
+def describe_trail_row(row: TrailRow) -> str:
     """Describe a trail row in a single line."""
     detail = row.detail or {}
     match row.state:
         case State.RECEIVED if published := detail.get("published_at"):
-            at = format_moment(datetime.fromisoformat(str(published)))
+            at = format_timestamp(datetime.fromisoformat(str(published)))
             text = f"Your endpoint had missed this event of {at}"
         case State.ATTEMPTED:
             text = f"We tried to send it to {detail.get('url', 'your server')}"
         case State.DELIVERED | Fact.FAILED:
-            text = _describe_outcome(row)
+            text = _describe_row_outcome(row)
         case State.RETRIED if isinstance(delay := detail.get("delay_ms"), int | float) and delay:
             asked = ", as your server asked" if detail.get("reason") == "retry_after" else ""
             text = f"Next attempt after {format_duration(delay)}{asked}"
         case State.RETRIED:
             text = "It was queued again"
         case Fact.RELEASED:
-            text = _RELEASE_TEXTS.get(detail.get("reason"), _OUR_FAULT[0])
-        case Fact.DISCARDED if condition := condition_of(row):
-            text = f"{FILTERED}: {condition} is false"
+            text = _RELEASE_TEXTS.get(detail.get("reason"), _OUR_FAULT_TEXTS[0])
+        case Fact.DISCARDED if condition := failed_filter_condition(row):
+            text = f"{FILTERED_OUT_TEXT}: {condition} is false"
         case State.DLQ if detail.get("reason") == "filtered":
             text = "Nothing was sent"
         case Fact.REPLAYED | Fact.DISCARDED:
             who = "We" if detail.get("operator") == _ANONYMOUS_OPERATOR else "You"
             text = f"{who} {'replayed' if row.state == Fact.REPLAYED else 'cancelled'} it"
         case _:
-            text = _STEPS[row.state]
-    return one_line(text)
+            text = _TEXT_BY_TRAIL_STATE[row.state]
+    return escape_to_one_line(text)
 
 
 def describe_with_message(row: TrailRow) -> str:
     """Describe a trail row, and quote its message unless that says the same."""
-    if not row.error_message or UNREAD in row.error_message:
-        return describe(row)
-    return f"{describe(row)} ({row.error_message})"
+    if not row.error_message or REQUEST_UNREAD_MESSAGE in row.error_message:
+        return describe_trail_row(row)
+    return f"{describe_trail_row(row)} ({row.error_message})"
 
 
-def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) -> Explanation:
+def explain_delivery(
+    delivery: Delivery, timeline: Timeline, context: DeliveryContext
+) -> Explanation:
     """Explain a delivery's state and next step to a customer. ``causes`` holds advice."""
     told = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
     last = next(told, None)
@@ -256,37 +267,39 @@ def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) ->
         state = "It is being sent"
         advice = ""
     elif last is None or timeline.rows[-1].seq < delivery.seq:  # no outcome yet, or an older page
-        state = outcome(*result) or "It has not been sent yet"
-        advice = hint(*result)
+        state = describe_attempt_outcome(*result) or "It has not been sent yet"
+        advice = suggest_fix(*result)
     else:
         state, advice = _state_and_advice(last)
     hints = [advice] if advice else []
     if last and last.is_closed_early:
         hints.append("It may lack a part of the payload. Read the body first.")
-    if unanswered(timeline):
+    if unanswered_attempts(timeline):
         hints.append("It may have arrived more than once. Ignore a webhook-id that you have seen.")
-    return Explanation(f"{state}.", *_next(delivery, context), tuple(hints))
+    return Explanation(f"{state}.", *_describe_next_step(delivery, context), tuple(hints))
 
 
 def _state_and_advice(last: TrailRow) -> tuple[str, str]:
     """Return what a delivery's last outcome was, and what the customer can do about it."""
-    status, error = result_of(last)
+    status, error = status_and_error_of(last)
     advice = ""
     if last.state in {Fact.FAILED, Fact.LEASE_EXPIRED}:
-        advice = hint(status, error, last.error_message)
+        advice = suggest_fix(status, error, last.error_message)
     elif last.state == Fact.RELEASED:
-        _, advice = WAITS.get((last.detail or {}).get("reason"), ("", ""))
-    state = describe(last)
+        _, advice = FIXABLE_WAIT_TEXTS.get((last.detail or {}).get("reason"), ("", ""))
+    state = describe_trail_row(last)
     # These messages are safe to quote: a tenant's view shows only those about its own endpoint.
     explained = {*EXPRESSION_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
     if last.error_message and (last.state == Fact.RELEASED or error in explained):
-        state = f"{state}: {one_line(last.error_message)}"
+        state = f"{state}: {escape_to_one_line(last.error_message)}"
     if error == ErrorClass.TOKEN_UNAVAILABLE:
         state = f"Nothing was sent. {state}"
     return state, advice
 
 
-def _next(delivery: Delivery, context: DeliveryContext) -> tuple[str, datetime | None]:
+def _describe_next_step(
+    delivery: Delivery, context: DeliveryContext
+) -> tuple[str, datetime | None]:
     state = delivery.current_state
     due = delivery.next_attempt_at
     certain = (
@@ -303,7 +316,7 @@ def _next(delivery: Delivery, context: DeliveryContext) -> tuple[str, datetime |
     if text := next((text for applies, text in certain if applies), None):
         return text, None
     if due is not None and due > context.now:
-        return f"Next attempt at {format_moment(due)}.", due
+        return f"Next attempt at {format_timestamp(due)}.", due
     if not context.workers:
         return "It is delayed by a problem on our side, and will be sent once that is fixed.", None
     return _queued(context), None
@@ -314,8 +327,9 @@ def _queued(context: DeliveryContext) -> str:
         return "It waits for an earlier delivery, because the endpoint gets them in order."
     if slowdown := context.slowdown:
         return (
-            f"It is queued. {outcome(slowdown.status, slowdown.error)}, so we have sent fewer "
-            f"requests at a time since {format_moment(slowdown.since)}."
+            f"It is queued. {describe_attempt_outcome(slowdown.status, slowdown.error)}, so we have"
+            " sent fewer "
+            f"requests at a time since {format_timestamp(slowdown.since)}."
             f"{context.backlog}"
         )
     return "It is queued, and will be sent as soon as possible."

@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from uuid import UUID
 
-from fencepost.deliveries.filters import Codes, DeliveryFilter
+from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
 from fencepost.models import ErrorClass
 
 
 @dataclass(frozen=True, slots=True)
-class Tally:
+class FailureTally:
     """How many deliveries of a subscription last failed in one way, and when."""
 
     subscription_id: UUID
@@ -57,7 +57,7 @@ class DeadGroup:
             chosen,
             sub=(self.subscription_id,),
             err=(ErrorClass(self.error),),
-            code=(Codes(self.status, self.status),),
+            code=(StatusCodeRange(self.status, self.status),),
         )
 
 
@@ -69,28 +69,28 @@ class DeadGroups:
     as_of: datetime | None = None  # set if the counts are from an earlier time
     newest: int | None = None  # set if only this many recent entries were counted
     is_cut: bool = False  # smaller groups were left out
-    tallies: Sequence[Tally] = ()
+    tallies: Sequence[FailureTally] = ()
 
 
 def merge_groups(of_nodes: Sequence[DeadGroups], maximum: int) -> DeadGroups:
     """Add up several nodes' groups. Counts come from the tallies, since ``rows`` may be cut off."""
     if len(of_nodes) == 1:
         return of_nodes[0]
-    tallies: dict[tuple[UUID, str, int], list[Tally]] = defaultdict(list)
+    tallies: dict[tuple[UUID, str, int], list[FailureTally]] = defaultdict(list)
     for tally in (tally for each in of_nodes for tally in each.tallies):
-        tallies[_key(tally)].append(tally)
+        tallies[_group_key(tally)].append(tally)
     by_age = sorted((row for each in of_nodes for row in each.rows), key=lambda row: row.last_at)
-    latest = {_key(row): row for row in by_age}
+    latest = {_group_key(row): row for row in by_age}
     rows = [_with_totals(row, tallies[key]) for key, row in latest.items()]
     return DeadGroups(
-        sorted(rows, key=lambda row: (-row.count, _key(row)))[:maximum],
+        sorted(rows, key=lambda row: (-row.count, _group_key(row)))[:maximum],
         as_of=min((each.as_of for each in of_nodes if each.as_of), default=None),
         newest=min((each.newest for each in of_nodes if each.newest), default=None),
         is_cut=len(rows) > maximum or any(each.is_cut for each in of_nodes),
     )
 
 
-def _with_totals(group: DeadGroup, tallies: Sequence[Tally]) -> DeadGroup:
+def _with_totals(group: DeadGroup, tallies: Sequence[FailureTally]) -> DeadGroup:
     return replace(
         group,
         count=sum(tally.count for tally in tallies),
@@ -105,5 +105,5 @@ def merge_counts(of_nodes: Sequence[tuple[int, datetime | None]]) -> tuple[int, 
     return sum(count for count, _ in of_nodes), oldest
 
 
-def _key(group: Tally | DeadGroup) -> tuple[UUID, str, int]:
+def _group_key(group: FailureTally | DeadGroup) -> tuple[UUID, str, int]:
     return group.subscription_id, group.error, group.status

@@ -12,27 +12,27 @@ from itertools import takewhile
 from typing import Final
 from uuid import UUID
 
-from fencepost.deliveries.reasons import REFUSED_URL
+from fencepost.deliveries.reasons import REFUSED_URL_ERRORS
 from fencepost.deliveries.states import WAITING, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 from fencepost.models import (
     Delivery,
+    EndpointSlowdown,
     ErrorClass,
     FencedWrite,
-    Slowdown,
     Subscription,
     TrailRow,
-    source_of,
+    source_name_from_node,
 )
-from fencepost.text import format_moment, one_line
+from fencepost.text import escape_to_one_line, format_timestamp
 
-FENCED_OUT: Final = "FENCED_OUT"  # labels a refused write; not a state, never in the trail
+FENCED_OUT_LABEL: Final = "FENCED_OUT"  # labels a refused write; not a state, never in the trail
 _STATE_WIDTH: Final = 9
 _LONG_WAIT_MS: Final = 1_000
-_MAX_EXPIRIES: Final = 3
-_MAX_NAMED: Final = 4
+_MAX_EXPIRIES_SHOWN: Final = 3
+_MAX_ITEMS_SHOWN: Final = 4
 # After these failures, the receiver may still have processed the request.
-_UNKNOWN_OUTCOMES: Final = frozenset(
+_UNKNOWN_OUTCOME_ERRORS: Final = frozenset(
     {ErrorClass.TIMEOUT, ErrorClass.RESET, ErrorClass.BAD_RESPONSE}
 )
 
@@ -43,13 +43,13 @@ WAIT_REASONS: Final[Mapping[str, str]] = {
     "order": "an earlier delivery",
     "paused": "its subscription to be resumed",
 }
-"""Completes "waiting for ..." for each value of ``WaitedFor``."""
+"""Completes "waiting for ..." for each value of ``WaitReason``."""
 _TENANT_WAIT_REASONS: Final[Mapping[str, str]] = {
     "slot": "its tenant's concurrency limit",
     "rate": "its tenant's rate limit",
     "paused": "its tenant to be resumed",
 }
-REASONS: Final[Mapping[str, str]] = {
+REPLAY_SKIP_REASONS: Final[Mapping[str, str]] = {
     "replayed": "already being replayed",
     "held": "in flight",
     "waiting": "not attempted yet",
@@ -58,7 +58,9 @@ REASONS: Final[Mapping[str, str]] = {
     "discarded": "discarded",
 }
 """Why a bulk replay skips a matching delivery."""
-_NO_TOKEN: Final = "no request was sent to the endpoint, because there was no OAuth2 token"  # noqa: S105
+_NO_OAUTH2_TOKEN_TEXT: Final = (
+    "no request was sent to the endpoint, because there was no OAuth2 token"  # noqa: S105
+)
 _DLQ_REASONS: Final[Mapping[str, str]] = {
     "budget_spent": "The last attempt failed and no attempts remain",
     "not_retryable": "Not retried: the error is permanent",
@@ -110,7 +112,7 @@ class DeliveryContext:
     tenant_max_in_flight: int | None = None
     tenant_rate: float | None = None
     is_bound: bool = False  # read through a tenant's views
-    slowdown: Slowdown | None = None  # only read for a delivery that is due
+    slowdown: EndpointSlowdown | None = None  # only read for a delivery that is due
     backlog: str = ""  # sentences to append, if the subscription is slowed down
 
     @property
@@ -136,29 +138,34 @@ class Explanation:
     causes: tuple[str, ...]  # failures and delays so far, most serious first
 
 
-def explain(delivery: Delivery, timeline: Timeline, context: DeliveryContext) -> Explanation:
+def explain_delivery(
+    delivery: Delivery, timeline: Timeline, context: DeliveryContext
+) -> Explanation:
     """Explain a delivery's state, its next step and any problems so far."""
     due: datetime | None = None
     match delivery.current_state:
         case State.DELIVERED:
-            state, following = _delivered(delivery, timeline, context)
+            state, following = _explain_delivered(delivery, timeline, context)
         case State.DLQ:
-            state, following = _dead(delivery, context)
+            state, following = _explain_dead_letter(delivery, context)
         case State.LEASED | State.ATTEMPTED:
-            state, following = _held(delivery, context)
+            state, following = _explain_leased(delivery, context)
         case State.RECEIVED:
             state = "It was received and is not encrypted yet."
             following = f"Fan-out encrypts it{_no_worker_caveat(context)}."
         case _:
-            state, following, due = _waiting(delivery, timeline, context)
+            state, following, due = _explain_waiting(delivery, timeline, context)
     return Explanation(
-        state, following, due, (*causes(timeline), *_allow_networks_hint(delivery, context))
+        state,
+        following,
+        due,
+        (*describe_problems(timeline), *_allow_networks_hint(delivery, context)),
     )
 
 
 def _allow_networks_hint(delivery: Delivery, context: DeliveryContext) -> Iterator[str]:
     """Yield the setting that would allow a tenant's blocked address, which the trail omits."""
-    is_blocked = delivery.last_error in REFUSED_URL
+    is_blocked = delivery.last_error in REFUSED_URL_ERRORS
     if is_blocked and context.subscription.tenant not in {None, "*"}:
         yield (
             "Tenants' endpoints reach only public addresses. To allow another, restart the workers"
@@ -166,7 +173,9 @@ def _allow_networks_hint(delivery: Delivery, context: DeliveryContext) -> Iterat
         )
 
 
-def _delivered(delivery: Delivery, timeline: Timeline, context: DeliveryContext) -> tuple[str, str]:
+def _explain_delivered(
+    delivery: Delivery, timeline: Timeline, context: DeliveryContext
+) -> tuple[str, str]:
     answer = f"answered {delivery.last_status}" if delivery.last_status else "accepted it"
     if (delivery.last_status or 0) >= HTTPStatus.MULTIPLE_CHOICES:
         answer += ", which counts as a success,"
@@ -180,7 +189,7 @@ def _delivered(delivery: Delivery, timeline: Timeline, context: DeliveryContext)
     return state, "Nothing more, unless it is replayed."
 
 
-def _dead(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
+def _explain_dead_letter(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
     reason = delivery.dead_reason or "unknown"
     if reason == "filtered":
         return (
@@ -199,7 +208,7 @@ def _dead(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
     if delivery.last_status and delivery.last_error == ErrorClass.BAD_RESPONSE:
         state += " That answer does not count as a success."
     if delivery.last_error == ErrorClass.TOKEN_UNAVAILABLE:
-        state += f" In that attempt {_NO_TOKEN}."
+        state += f" In that attempt {_NO_OAUTH2_TOKEN_TEXT}."
     if context.is_removed:
         return state, "Nothing more: its subscription is removed, so it cannot be replayed."
     if context.is_erased:
@@ -207,7 +216,7 @@ def _dead(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
     return state, "It stays a dead letter until it is replayed or discarded."
 
 
-def _held(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
+def _explain_leased(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
     holder = delivery.worker_id
     attempt = delivery.attempt_count
     if delivery.current_state is State.LEASED:
@@ -217,14 +226,14 @@ def _held(delivery: Delivery, context: DeliveryContext) -> tuple[str, str]:
     expires = delivery.lease_expires_at
     if expires is None:
         return state, "The worker records the outcome."
-    until = format_moment(expires)
+    until = format_timestamp(expires)
     if expires > context.now:
         return state, f"Its lease expires at {until}. If the worker dies, another takes over."
     following = f"Its lease expired at {until}. The next available worker will reclaim it."
     return state, following if context.workers else f"{following} {_no_worker_text(context)}"
 
 
-def _waiting(
+def _explain_waiting(
     delivery: Delivery, timeline: Timeline, context: DeliveryContext
 ) -> tuple[str, str, datetime | None]:
     state = _why_waiting(timeline)
@@ -242,7 +251,7 @@ def _waiting(
         return f"{state} {held}", f"Attempt {attempt} is made when it is resumed.", None
     due = delivery.next_attempt_at
     if due is not None and due > context.now:
-        when = f"Attempt {attempt} is due at {format_moment(due)}"
+        when = f"Attempt {attempt} is due at {format_timestamp(due)}"
         return state, f"{when}{_no_worker_caveat(context)}.", due
     return state, f"Attempt {attempt} is due. {_why_not_claimed(context)}", None
 
@@ -255,7 +264,7 @@ def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per f
     detail = before.detail or {}
     match before.state:
         case Fact.FAILED if detail.get("class") == ErrorClass.TOKEN_UNAVAILABLE:
-            return f"In its last attempt {_NO_TOKEN}. That is retried."
+            return f"In its last attempt {_NO_OAUTH2_TOKEN_TEXT}. That is retried."
         case Fact.FAILED:
             outcome = before.http_status_code or detail.get("class") or "an error"
             is_unsent = any(row.state == State.LEASED for row in timeline.rows[-3:-2])
@@ -268,7 +277,7 @@ def _why_waiting(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per f
         case Fact.RELEASED if detail.get("reason") == ErrorClass.KEY_UNAVAILABLE:
             return _explain_missing_key(timeline, before)
         case Fact.RELEASED:
-            return f"{describe(before)}."
+            return f"{describe_trail_row(before)}."
         case _:
             return f"{detail.get('operator') or before.worker_id} replayed it."
 
@@ -278,7 +287,7 @@ def _explain_missing_key(timeline: Timeline, last: TrailRow) -> str:
     again = {State.LEASED, Fact.RELEASED, State.RETRIED}
     run = takewhile(lambda row: row.state in again, reversed(timeline.rows))
     since = min(row.created_at for row in run if row.state == Fact.RELEASED)
-    return f"It has waited since {format_moment(since)} for a key: {last.error_message}."
+    return f"It has waited since {format_timestamp(since)} for a key: {last.error_message}."
 
 
 def _why_not_claimed(context: DeliveryContext) -> str:
@@ -293,7 +302,7 @@ def _why_not_claimed(context: DeliveryContext) -> str:
     if slowdown := context.slowdown:
         return (
             f"Its subscription has been slowed down to {slowdown.share} in flight per worker since "
-            f"{format_moment(slowdown.since)}, because of {slowdown.status or slowdown.error}."
+            f"{format_timestamp(slowdown.since)}, because of {slowdown.status or slowdown.error}."
             f"{context.backlog}"
         )
     limits = {
@@ -325,7 +334,7 @@ def _no_worker_caveat(context: DeliveryContext) -> str:
 def _no_worker_text(context: DeliveryContext) -> str:
     if context.last_beat is None:
         return "No worker has been started yet."
-    return f"No worker is running: the last one reported at {format_moment(context.last_beat)}."
+    return f"No worker is running: the last one reported at {format_timestamp(context.last_beat)}."
 
 
 def why_not_sendable(context: DeliveryContext) -> str | None:
@@ -337,7 +346,7 @@ def why_not_sendable(context: DeliveryContext) -> str | None:
     return None
 
 
-def is_held(delivery: Delivery, context: DeliveryContext) -> bool:
+def is_held_by_pause(delivery: Delivery, context: DeliveryContext) -> bool:
     """Return whether the delivery is waiting for a paused subscription or tenant."""
     return context.is_paused and delivery.current_state in WAITING
 
@@ -345,24 +354,25 @@ def is_held(delivery: Delivery, context: DeliveryContext) -> bool:
 # Causes of failures and delays
 
 
-def causes(timeline: Timeline) -> Iterator[str]:
+def describe_problems(timeline: Timeline) -> Iterator[str]:
     """Yield one sentence per failure or delay, most serious first."""
-    yield from _expiries(timeline)
-    yield from _failures(timeline)
-    yield from _duplicates(timeline)
-    yield from _waits(timeline)
-    yield from _releases(timeline.rows)
-    yield from _operator_actions(timeline.rows)
+    yield from _describe_lease_expiries(timeline)
+    yield from _describe_failures(timeline)
+    yield from _describe_duplicate_risk(timeline)
+    yield from _describe_long_waits(timeline)
+    yield from _describe_releases(timeline.rows)
+    yield from _describe_operator_actions(timeline.rows)
 
 
-def _expiries(timeline: Timeline) -> Iterator[str]:
+def _describe_lease_expiries(timeline: Timeline) -> Iterator[str]:
     lost = [
         (segment, ending)
         for segment in timeline.segments
-        if (ending := timeline.ended_by(segment)) is not None and ending.state == Fact.LEASE_EXPIRED
+        if (ending := timeline.row_that_ended(segment)) is not None
+        and ending.state == Fact.LEASE_EXPIRED
     ]
     late = {(write.worker_id, write.fencing_token): write for write in timeline.fenced}
-    for segment, ending in lost[:_MAX_EXPIRIES]:
+    for segment, ending in lost[:_MAX_EXPIRIES_SHOWN]:
         when = (
             "while its request was in flight"
             if segment.kind is SegmentKind.IN_FLIGHT
@@ -378,16 +388,16 @@ def _expiries(timeline: Timeline) -> Iterator[str]:
             yield f"{text}; it noticed {gap} later and dropped its result."
         else:
             yield f"{text}; {gap} later its write of {write.would_write} was refused."
-    if len(lost) > _MAX_EXPIRIES:
-        yield f"{len(lost) - _MAX_EXPIRIES} more leases expired without an outcome."
+    if len(lost) > _MAX_EXPIRIES_SHOWN:
+        yield f"{len(lost) - _MAX_EXPIRIES_SHOWN} more leases expired without an outcome."
 
 
-def _failures(timeline: Timeline) -> Iterator[str]:
+def _describe_failures(timeline: Timeline) -> Iterator[str]:
     attempts: dict[str, list[int]] = defaultdict(list)
     newest: dict[str, TrailRow] = {}
     unsent: dict[str, TrailRow] = {}
     for segment in timeline.segments:
-        ending = timeline.ended_by(segment)
+        ending = timeline.row_that_ended(segment)
         if ending is None or ending.state != Fact.FAILED:
             continue
         code = ending.http_status_code
@@ -400,7 +410,8 @@ def _failures(timeline: Timeline) -> Iterator[str]:
     for name, numbers in attempts.items():
         is_unsent = name == ErrorClass.TOKEN_UNAVAILABLE
         without = ", without a request to the endpoint" if is_unsent else ""
-        yield f"{_attempt_list(numbers)} ended with {name}{without}{_error_suffix(newest[name])}."
+        suffix = _error_suffix(newest[name])
+        yield f"{_format_attempt_numbers(numbers)} ended with {name}{without}{suffix}."
     for name, row in unsent.items():
         why = f": {row.error_message}" if row.error_message else ""
         yield f"No request was sent because of {name}{why}."
@@ -414,29 +425,32 @@ def _error_suffix(row: TrailRow) -> str:
     return re.sub(f"^: {row.http_status_code}(?= )", "", f": {row.error_message}")
 
 
-def _attempt_list(numbers: list[int]) -> str:
+def _format_attempt_numbers(numbers: list[int]) -> str:
     if len(numbers) == 1:
         return f"Attempt {numbers[0]}"
     if numbers == list(range(numbers[0], numbers[-1] + 1)) and len(numbers) > 2:  # noqa: PLR2004
         return f"Attempts {numbers[0]} to {numbers[-1]}"
-    named = [str(number) for number in numbers[:_MAX_NAMED]]
-    if len(numbers) > _MAX_NAMED:
+    named = [str(number) for number in numbers[:_MAX_ITEMS_SHOWN]]
+    if len(numbers) > _MAX_ITEMS_SHOWN:
         return f"{len(numbers)} attempts ({', '.join(named)}, …)"
     return f"Attempts {', '.join(named[:-1])} and {named[-1]}"
 
 
-def unanswered(timeline: Timeline) -> list[int]:
+def unanswered_attempts(timeline: Timeline) -> list[int]:
     """Return the attempts that were repeated although the receiver may have processed them."""
     flights = [each for each in timeline.segments if each.kind is SegmentKind.IN_FLIGHT]
     return [
-        each.attempt or 0 for each in flights[:-1] if _is_outcome_unknown(timeline.ended_by(each))
+        each.attempt or 0
+        for each in flights[:-1]
+        if _is_outcome_unknown(timeline.row_that_ended(each))
     ]
 
 
-def _duplicates(timeline: Timeline) -> Iterator[str]:
-    if unknown := unanswered(timeline):
+def _describe_duplicate_risk(timeline: Timeline) -> Iterator[str]:
+    if unknown := unanswered_attempts(timeline):
         yield (
-            f"The receiver may have seen it more than once: {_attempt_list(unknown).lower()} had no"
+            "The receiver may have seen it more than once:"
+            f" {_format_attempt_numbers(unknown).lower()} had no"
             " recorded response, so it was sent again. Receivers should deduplicate on webhook-id."
         )
 
@@ -446,15 +460,15 @@ def _is_outcome_unknown(ending: TrailRow | None) -> bool:
         return False
     is_lost = ending.state == Fact.LEASE_EXPIRED
     failed_as = (ending.detail or {}).get("class")
-    return is_lost or (ending.http_status_code is None and failed_as in _UNKNOWN_OUTCOMES)
+    return is_lost or (ending.http_status_code is None and failed_as in _UNKNOWN_OUTCOME_ERRORS)
 
 
 def wait_reason(waited_for: str, *, of_tenant: bool) -> str:
-    """Complete "waiting for ..." for a value of ``WaitedFor``."""
+    """Complete "waiting for ..." for a value of ``WaitReason``."""
     return (_TENANT_WAIT_REASONS if of_tenant else WAIT_REASONS).get(waited_for, waited_for)
 
 
-def _waits(timeline: Timeline) -> Iterator[str]:
+def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
     waits: dict[str, list[Segment]] = defaultdict(list)
     for segment in timeline.segments:
         if segment.kind is SegmentKind.HELD:
@@ -462,52 +476,52 @@ def _waits(timeline: Timeline) -> Iterator[str]:
         elif segment.kind is SegmentKind.WAITING and not segment.is_open:
             reason = segment.waited_for or "worker"
             waits[wait_reason(reason, of_tenant=segment.is_tenant_wait)].append(segment)
-    for what, segments in sorted(waits.items(), key=lambda item: -_total(item[1])):
-        if _total(segments) < _LONG_WAIT_MS:
+    for what, segments in sorted(waits.items(), key=lambda item: -_total_duration_ms(item[1])):
+        if _total_duration_ms(segments) < _LONG_WAIT_MS:
             continue
         longest = max(segments, key=lambda segment: segment.duration_ms)
         times = "" if len(segments) == 1 else (
             f" (longest wait: {format_duration(longest.duration_ms)}"
             f" before attempt {longest.attempt})"
         )  # fmt: skip
-        yield f"It waited {format_duration(_total(segments))} for {what}{times}."
+        yield f"It waited {format_duration(_total_duration_ms(segments))} for {what}{times}."
 
 
-def _total(segments: Iterable[Segment]) -> int:
+def _total_duration_ms(segments: Iterable[Segment]) -> int:
     return sum(segment.duration_ms for segment in segments)
 
 
-def _releases(rows: Iterable[TrailRow]) -> Iterator[str]:
+def _describe_releases(rows: Iterable[TrailRow]) -> Iterator[str]:
     released = [row for row in rows if row.state == Fact.RELEASED]
-    counts = Counter(describe(row).partition(": ")[2] for row in released)
+    counts = Counter(describe_trail_row(row).partition(": ")[2] for row in released)
     for reason, count in counts.most_common():
         often = "once" if count == 1 else f"{count} times"
         yield f"It was released unsent {often}: {reason}."
 
 
-def _operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
+def _describe_operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
     acts = [row for row in rows if row.state in (Fact.REPLAYED, Fact.DISCARDED)]
-    for row in acts[-_MAX_NAMED:]:
-        yield f"{describe(row)}."
+    for row in acts[-_MAX_ITEMS_SHOWN:]:
+        yield f"{describe_trail_row(row)}."
 
 
 # The trail as text
 
 
-def as_text(rows: Sequence[TrailRow], fenced: Sequence[FencedWrite]) -> list[str]:
+def format_trail(rows: Sequence[TrailRow], fenced: Sequence[FencedWrite]) -> list[str]:
     """Format a trail as one line per row or refused write, in time order."""
     if not rows:
         return []
     origin = rows[0].created_at
     return [
-        format_line(entry, origin, before=before)
+        format_trail_row(entry, origin, before=before)
         if isinstance(entry, TrailRow)
-        else format_fenced(entry, origin)
-        for entry, before in interleave(rows, fenced)
+        else format_fenced_write(entry, origin)
+        for entry, before in interleave_fenced_writes(rows, fenced)
     ]
 
 
-def interleave(
+def interleave_fenced_writes(
     rows: Sequence[TrailRow], fenced: Sequence[FencedWrite]
 ) -> Iterator[tuple[TrailRow | FencedWrite, TrailRow | None]]:
     """Yield trail rows and refused writes in time order, each with the preceding row."""
@@ -521,17 +535,21 @@ def interleave(
     yield from ((write, before) for write in late)
 
 
-def format_line(row: TrailRow, origin: datetime, *, before: TrailRow | None = None) -> str:
+def format_trail_row(row: TrailRow, origin: datetime, *, before: TrailRow | None = None) -> str:
     """Format a trail row as ``[mm:ss.mmm] STATE - what happened``.
 
     Times are relative to ``origin``. The previous row, ``before``, explains a RETRIED row.
     """
-    return _line(row.created_at - origin, row.state, describe(row, before=before))
+    return _format_trail_line(
+        row.created_at - origin, row.state, describe_trail_row(row, before=before)
+    )
 
 
-def format_fenced(write: FencedWrite, origin: datetime) -> str:
+def format_fenced_write(write: FencedWrite, origin: datetime) -> str:
     """Format a refused write like a trail row."""
-    return _line(write.noted_at - origin, FENCED_OUT, describe_fenced(write))
+    return _format_trail_line(
+        write.noted_at - origin, FENCED_OUT_LABEL, describe_fenced_write(write)
+    )
 
 
 def format_offset(offset: timedelta) -> str:
@@ -563,49 +581,49 @@ def format_duration(ms: float) -> str:
     return f"{minute} min {second:02d} s" if second else f"{minute} min"
 
 
-def describe(row: TrailRow, *, before: TrailRow | None = None) -> str:
+def describe_trail_row(row: TrailRow, *, before: TrailRow | None = None) -> str:
     """Describe a trail row in a single line, without its time and state."""
     detail = row.detail or {}
     if row.state == State.RETRIED:
-        return one_line(_retried(detail, before))
-    return one_line(_DESCRIBERS[row.state](row, detail))
+        return escape_to_one_line(_describe_retried(detail, before))
+    return escape_to_one_line(_DESCRIBER_BY_STATE[row.state](row, detail))
 
 
-def describe_fenced(write: FencedWrite) -> str:
+def describe_fenced_write(write: FencedWrite) -> str:
     """Describe a refused write in a single line."""
     if write.would_write == "heartbeat":
         text = f"Worker {write.worker_id} lost its lease while its request was in flight"
     else:
         text = f"Worker {write.worker_id} was not allowed to write {write.would_write}"
-    return one_line(f"{text}, stale token={write.fencing_token}")
+    return escape_to_one_line(f"{text}, stale token={write.fencing_token}")
 
 
-def _line(offset: timedelta, state: str, what: str) -> str:
+def _format_trail_line(offset: timedelta, state: str, what: str) -> str:
     return f"[{format_offset(offset)}] {state:<{_STATE_WIDTH}} - {what}"
 
 
-def _received(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_received(row: TrailRow, detail: Mapping[str, object]) -> str:
     if backfill := detail.get("backfill"):
         published = detail.get("published_at")
         return f"Created by backfill {backfill} for an event published at {published}"
     node = detail.get("node") or row.worker_id
-    if source := source_of(node):
+    if source := source_name_from_node(node):
         return f"Written to the outbox of source {source}"
     return f"Payload received by node {node}"
 
 
-def _encrypted(_: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_encrypted(_: TrailRow, detail: Mapping[str, object]) -> str:
     by = {"producer": "by its producer", "fan-out": "at fan-out", "relay": "by the relay"}
     how = by.get(str(detail.get("sealed_by")), "")
-    return f"Encrypted {how} (key id: {_short(detail.get('key_id'))})".replace("  ", " ")
+    return f"Encrypted {how} (key id: {_shorten_key_id(detail.get('key_id'))})".replace("  ", " ")
 
 
-def _short(key_id: object) -> str:
+def _shorten_key_id(key_id: object) -> str:
     text = str(key_id)
     return text if len(text) <= 4 else f"...{text[-4:]}"  # noqa: PLR2004
 
 
-def _leased(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_leased(row: TrailRow, detail: Mapping[str, object]) -> str:
     seconds = detail.get("lease_seconds")
     length = f" ({seconds:g} s)" if isinstance(seconds, int | float) else ""
     waited_for = str(detail.get("waited_for") or "worker")
@@ -613,23 +631,23 @@ def _leased(row: TrailRow, detail: Mapping[str, object]) -> str:
     return f"Worker {row.worker_id} claimed lease{length}, token={row.fencing_token}{waited}"
 
 
-def _attempted(_: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_attempted(_: TrailRow, detail: Mapping[str, object]) -> str:
     return f"{detail.get('method', 'POST')} {detail.get('url')} (attempt {detail.get('attempt')})"
 
 
-def _failed(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_failed(row: TrailRow, detail: Mapping[str, object]) -> str:
     if row.http_status_code is not None:
         message = row.error_message or ""
         code = str(row.http_status_code)
         answer = message if message.startswith(code) else code  # includes the reason or redirect
-        return f"Endpoint returned HTTP {answer}{_latency(row)}"
+        return f"Endpoint returned HTTP {answer}{_latency_suffix(row)}"
     why = f": {row.error_message}" if row.error_message else ""
     if detail.get("class") == ErrorClass.TOKEN_UNAVAILABLE:
         return f"{ErrorClass.TOKEN_UNAVAILABLE}, so no request was sent{why}"
-    return f"{detail.get('class') or 'failed'}{why}{_latency(row)}"
+    return f"{detail.get('class') or 'failed'}{why}{_latency_suffix(row)}"
 
 
-def _retried(detail: Mapping[str, object], before: TrailRow | None) -> str:
+def _describe_retried(detail: Mapping[str, object], before: TrailRow | None) -> str:
     delay = detail.get("delay_ms")
     delay_ms = delay if isinstance(delay, int | float) else 0
     if delay_ms <= 0:
@@ -640,8 +658,8 @@ def _retried(detail: Mapping[str, object], before: TrailRow | None) -> str:
     return f"Rescheduled for +{format_duration(delay_ms)}{f' ({why})' if why else ''}"
 
 
-def _delivered_row(row: TrailRow, _: Mapping[str, object]) -> str:
-    text = f"HTTP {_status(row.http_status_code)}{_latency(row)}"
+def _describe_delivered(row: TrailRow, _: Mapping[str, object]) -> str:
+    text = f"HTTP {_format_http_status(row.http_status_code)}{_latency_suffix(row)}"
     if not row.error_message:
         return text
     if row.is_closed_early:
@@ -649,41 +667,41 @@ def _delivered_row(row: TrailRow, _: Mapping[str, object]) -> str:
     return f"{text}; its body: {row.error_message}"
 
 
-def _latency(row: TrailRow) -> str:
+def _latency_suffix(row: TrailRow) -> str:
     return "" if row.latency_ms is None else f" (latency {row.latency_ms} ms)"
 
 
-def _status(code: int | None) -> str:
+def _format_http_status(code: int | None) -> str:
     try:
         return f"{code} {HTTPStatus(code or 0).phrase}"
     except ValueError:  # no registered phrase
         return str(code)
 
 
-def _dead_row(_: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_dead_lettered(_: TrailRow, detail: Mapping[str, object]) -> str:
     if detail.get("reason") == "filtered":
         return "Closed without a request, which is not a failure"
     return f"Dead-lettered: {detail.get('reason')}"
 
 
-def _lease_expired(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_lease_expired(row: TrailRow, detail: Mapping[str, object]) -> str:
     holder = detail.get("held_by") or row.worker_id
     return f"The lease of worker {holder} expired without an outcome, token={row.fencing_token}"
 
 
-def _released(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_released(row: TrailRow, detail: Mapping[str, object]) -> str:
     reason = str(detail.get("reason"))
     has_cause = row.error_message and reason in {"token_unavailable", "expression_postponed"}
     why = f" ({row.error_message})" if has_cause else ""
     return f"Released unsent by worker {row.worker_id}: {_RELEASE_REASONS.get(reason, reason)}{why}"
 
 
-def _replayed(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_replayed(row: TrailRow, detail: Mapping[str, object]) -> str:
     bulk = f" in replay {detail['replay_id']}" if detail.get("replay_id") else ""
     return f"Replayed by {detail.get('operator') or row.worker_id}{bulk}{_reason_suffix(detail)}"
 
 
-def _discarded(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_discarded(row: TrailRow, detail: Mapping[str, object]) -> str:
     if "condition" in detail:
         return f"Left out by the filter: {detail['condition']} is false"
     return f"Discarded by {detail.get('operator') or row.worker_id}{_reason_suffix(detail)}"
@@ -693,22 +711,22 @@ def _reason_suffix(detail: Mapping[str, object]) -> str:
     return f": {detail['reason']}" if detail.get("reason") else ""
 
 
-_DESCRIBERS: Final[Mapping[str, Callable[[TrailRow, Mapping[str, object]], str]]] = {
-    State.RECEIVED: _received,
-    State.ENCRYPTED: _encrypted,
-    State.LEASED: _leased,
-    State.ATTEMPTED: _attempted,
-    State.DELIVERED: _delivered_row,
-    State.DLQ: _dead_row,
-    Fact.FAILED: _failed,
-    Fact.LEASE_EXPIRED: _lease_expired,
-    Fact.RELEASED: _released,
-    Fact.REPLAYED: _replayed,
-    Fact.DISCARDED: _discarded,
+_DESCRIBER_BY_STATE: Final[Mapping[str, Callable[[TrailRow, Mapping[str, object]], str]]] = {
+    State.RECEIVED: _describe_received,
+    State.ENCRYPTED: _describe_encrypted,
+    State.LEASED: _describe_leased,
+    State.ATTEMPTED: _describe_attempted,
+    State.DELIVERED: _describe_delivered,
+    State.DLQ: _describe_dead_lettered,
+    Fact.FAILED: _describe_failed,
+    Fact.LEASE_EXPIRED: _describe_lease_expired,
+    Fact.RELEASED: _describe_released,
+    Fact.REPLAYED: _describe_replayed,
+    Fact.DISCARDED: _describe_discarded,
 }
 
 
-def in_words(not_eligible: Mapping[str, int]) -> str:
+def summarize_skip_reasons(not_eligible: Mapping[str, int]) -> str:
     """Summarize skip reasons, most frequent first: ``7 payload erased, 2 discarded``."""
     by_number = sorted(not_eligible.items(), key=lambda item: -item[1])
-    return ", ".join(f"{number:,} {REASONS[reason]}" for reason, number in by_number)
+    return ", ".join(f"{number:,} {REPLAY_SKIP_REASONS[reason]}" for reason, number in by_number)

@@ -21,33 +21,36 @@ from fencepost.events import check_globs, check_tenant
 from fencepost.models import Delivery, ErrorClass
 from fencepost.text import check_line
 
-AUDIT_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
+AUDIT_FILTER_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
 
 
 Outcome: TypeAlias = Literal["done", "denied", "refused"]
-OUTCOMES: Final[tuple[str, ...]] = get_args(Outcome)
+AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(Outcome)
 
-COUNTS: Final = ("delivered", "failed", "dead", "replayed")
-DURATIONS: Final = (*(str(kind) for kind in SegmentKind if kind is not SegmentKind.FENCED), "total")
-FIGURES: Final = (*COUNTS, *DURATIONS)
+COUNT_STATISTICS: Final = ("delivered", "failed", "dead", "replayed")
+DURATION_STATISTICS: Final = (
+    *(str(kind) for kind in SegmentKind if kind is not SegmentKind.FENCED),
+    "total",
+)
+LISTABLE_STATISTICS: Final = (*COUNT_STATISTICS, *DURATION_STATISTICS)
 """The figures of the statistics whose deliveries can be listed."""
 
 MAX_ATTEMPTS: Final = 2**31 - 1
 MAX_TEXT_LENGTH: Final = 200
-MAX_VALUES: Final = 100  # per parameter
+MAX_VALUES_PER_FILTER: Final = 100  # per parameter
 
 Value = TypeVar("Value")
 Row = TypeVar("Row")
 
-_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
-AGO: Final = r"^-([0-9]{1,6}[sm]|[0-9]{1,5}h|[0-9]{1,4}d)$"
-CODE: Final = r"^(none|[1-9]xx|[1-9][0-9]{2}(-[1-9][0-9]{2})?)$"
-_AGO: Final = re.compile(AGO)
-_CODE: Final = re.compile(CODE)
-_OFFSET: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
+_UUID_REGEX: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+RELATIVE_TIME_PATTERN: Final = r"^-([0-9]{1,6}[sm]|[0-9]{1,5}h|[0-9]{1,4}d)$"
+STATUS_CODE_PATTERN: Final = r"^(none|[1-9]xx|[1-9][0-9]{2}(-[1-9][0-9]{2})?)$"
+_RELATIVE_TIME_REGEX: Final = re.compile(RELATIVE_TIME_PATTERN)
+_STATUS_CODE_REGEX: Final = re.compile(STATUS_CODE_PATTERN)
+_SPACED_UTC_OFFSET_REGEX: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
 """A UTC offset whose unescaped ``+`` was decoded from a URL as a space."""
-_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
-_FIRST_YEAR: Final = 1970
+_TIME_UNIT_BY_SUFFIX: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+_MIN_YEAR: Final = 1970
 _MAC_BYTES: Final = 16
 _MAX_CURSOR_LENGTH: Final = 800  # fits the longest tenant id
 
@@ -72,7 +75,7 @@ class DeliveryFilter:
     type: tuple[str, ...] = ()
     since: datetime | timedelta | None = None
     until: datetime | timedelta | None = None
-    code: tuple[Codes, ...] = ()
+    code: tuple[StatusCodeRange, ...] = ()
     err: tuple[ErrorClass, ...] = ()
     min_attempts: int | None = None
     max_attempts: int | None = None
@@ -102,7 +105,11 @@ class DeliveryFilter:
         rejects both, so that a misspelled filter cannot select everything.
         """
         given = _select_params(
-            params, known=NAMES, repeatable=_REPEATABLE, known_only=known_only, also=also
+            params,
+            known=PARAMETER_NAMES,
+            repeatable=_REPEATABLE_PARAMETERS,
+            known_only=known_only,
+            also=also,
         )
         return cls._from_lists(given)
 
@@ -120,7 +127,7 @@ class DeliveryFilter:
             if not all(isinstance(text, str) for text in texts) or not texts:
                 raise InvalidInputError(name, f"{name[:40]} must be a string or a list of strings")
             params[name] = texts
-        hashes = ids("ref_hash", params.pop("ref_hash", ()))
+        hashes = parse_ids("ref_hash", params.pop("ref_hash", ()))
         as_sent = bool(params.pop("as_sent", None))
         return replace(cls.from_params(params), ref_hash=hashes, as_sent=as_sent)
 
@@ -128,12 +135,12 @@ class DeliveryFilter:
     def _from_lists(cls, given: Mapping[str, list[str]]) -> DeliveryFilter:
         result = cls(
             **{
-                each.attribute: each.read(given[name])
+                each.filter_field_name: each.read(given[name])
                 for name, each in PARAMETERS.items()
                 if name in given
             }
         )
-        if _is_after(result.since, result.until):
+        if _is_time_range_reversed(result.since, result.until):
             raise InvalidInputError("from", "from is later than to")
         if (result.min_attempts or 0) > (result.max_attempts or MAX_ATTEMPTS):
             raise InvalidInputError("min_attempts", "min_attempts is more than max_attempts")
@@ -142,7 +149,8 @@ class DeliveryFilter:
     def to_params(self) -> dict[str, list[str]]:
         """Return the parameters that are set, in canonical form and order."""
         lists = {
-            name: each.write(getattr(self, each.attribute)) for name, each in PARAMETERS.items()
+            name: each.write(getattr(self, each.filter_field_name))
+            for name, each in PARAMETERS.items()
         }
         return {name: texts for name, texts in lists.items() if texts}
 
@@ -153,7 +161,7 @@ class DeliveryFilter:
         return self.to_params() | {name: texts for name, texts in more.items() if texts}
 
     @property
-    def stored_err(self) -> tuple[ErrorClass, ...]:
+    def stored_error_classes(self) -> tuple[ErrorClass, ...]:
         """The values of ``last_error`` that ``err`` stands for.
 
         Each error's own name is included too, so that a later release can store that name instead.
@@ -188,20 +196,22 @@ class DeliveryFilter:
         """Whether only dead letters match, so that order and range use the time of DLQ entry."""
         return self.state == (State.DLQ,)
 
-    def position_of(self, row: Delivery) -> Position:
+    def sort_key_of(self, row: Delivery) -> KeysetPosition:
         """Return a delivery's sort key in this list."""
-        return Position(row.id, row.dead_at if self.is_by_entry else None)
+        return KeysetPosition(row.id, row.dead_at if self.is_by_entry else None)
 
     @property
-    def is_relative(self) -> bool:
+    def has_relative_time(self) -> bool:
         """Whether either time bound is relative to now."""
         return isinstance(self.since, timedelta) or isinstance(self.until, timedelta)
 
     def pinned(self, now: datetime) -> DeliveryFilter:
         """Return a copy with relative bounds resolved against ``now``."""
-        return replace(self, since=_pin(self.since, now), until=_pin(self.until, now))
+        return replace(
+            self, since=_to_absolute_time(self.since, now), until=_to_absolute_time(self.until, now)
+        )
 
-    def with_own_times(self) -> DeliveryFilter:
+    def with_indexable_times(self) -> DeliveryFilter:
         """Keep only the time bounds that an index of deliveries can apply.
 
         With ``counted``, the bounds apply to trail rows, and the delivery itself may be much older.
@@ -210,16 +220,18 @@ class DeliveryFilter:
             return self
         return replace(self, since=None, until=None if self.is_by_entry else self.until)
 
-    def of_dead_letters(self) -> DeliveryFilter:
+    def with_dlq_as_default(self) -> DeliveryFilter:
         """Default the state to the DLQ, as bulk actions do."""
         return self if self.state else replace(self, state=(State.DLQ,))
 
 
-def _pin(bound: datetime | timedelta | None, now: datetime) -> datetime | None:
+def _to_absolute_time(bound: datetime | timedelta | None, now: datetime) -> datetime | None:
     return now - bound if isinstance(bound, timedelta) else bound
 
 
-def _is_after(since: datetime | timedelta | None, until: datetime | timedelta | None) -> bool:
+def _is_time_range_reversed(
+    since: datetime | timedelta | None, until: datetime | timedelta | None
+) -> bool:
     if isinstance(since, datetime) and isinstance(until, datetime):
         return since > until
     if isinstance(since, timedelta) and isinstance(until, timedelta):
@@ -231,14 +243,14 @@ def _is_after(since: datetime | timedelta | None, until: datetime | timedelta | 
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Codes:
+class StatusCodeRange:
     """An inclusive range of status codes. 0 to 0 means that there was no response."""
 
     low: int
     high: int
 
     def __str__(self) -> str:
-        if self == NO_RESPONSE:
+        if self == NO_RESPONSE_RANGE:
             return "none"
         if self.low == self.high:
             return str(self.low)
@@ -247,7 +259,7 @@ class Codes:
         return f"{self.low}-{self.high}"
 
 
-NO_RESPONSE: Final = Codes(0, 0)
+NO_RESPONSE_RANGE: Final = StatusCodeRange(0, 0)
 
 
 def _select_params(
@@ -265,7 +277,7 @@ def _select_params(
         if name not in known:
             raise InvalidInputError(name, f"there is no filter {name[:40]!r}")
         kept = [value for value in values if value] if known_only else list(values)
-        if len(kept) > (MAX_VALUES if name in repeatable else 1):
+        if len(kept) > (MAX_VALUES_PER_FILTER if name in repeatable else 1):
             raise InvalidInputError(name, f"{name} is given too often")
         if kept:
             given[name] = kept
@@ -274,64 +286,74 @@ def _select_params(
 
 def parse_id(text: str) -> UUID | None:
     """Parse a UUID in its hyphenated form. Return None for anything else."""
-    return UUID(text) if _UUID.fullmatch(text) else None
+    return UUID(text) if _UUID_REGEX.fullmatch(text) else None
 
 
-def ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
+def parse_ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
     """Parse ids."""
-    return _each(texts, lambda text: _require(name, parse_id(text), "a UUID"))
+    return _parse_sorted_unique(texts, lambda text: _require_parsed(name, parse_id(text), "a UUID"))
 
 
-def states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
+def parse_states(name: str, texts: Iterable[str]) -> tuple[State, ...]:
     """Parse state names, in lower case or in the upper case that API responses use."""
     known = {state.lower(): state for state in State}
     expected = f"one of {' '.join(known)}"
     known |= {state.value: state for state in State}
-    return _each(texts, lambda text: _require(name, known.get(text), expected))
+    return _parse_sorted_unique(
+        texts, lambda text: _require_parsed(name, known.get(text), expected)
+    )
 
 
-def phase(name: str, text: str | None) -> Phase | None:
+def parse_phase(name: str, text: str | None) -> Phase | None:
     """Parse a phase."""
     known = {item.value: item for item in Phase}
-    return None if text is None else _require(name, known.get(text), f"one of {' '.join(known)}")
+    return (
+        None
+        if text is None
+        else _require_parsed(name, known.get(text), f"one of {' '.join(known)}")
+    )
 
 
-def error_classes(name: str, texts: Iterable[str]) -> tuple[ErrorClass, ...]:
+def parse_error_classes(name: str, texts: Iterable[str]) -> tuple[ErrorClass, ...]:
     """Parse error classes."""
     known = {item.value: item for item in ErrorClass}
     expected = f"one of {' '.join(known)}"
-    return _each(texts, lambda text: _require(name, known.get(text), expected))
+    return _parse_sorted_unique(
+        texts, lambda text: _require_parsed(name, known.get(text), expected)
+    )
 
 
-def codes(name: str, texts: Iterable[str]) -> tuple[Codes, ...]:
+def parse_status_ranges(name: str, texts: Iterable[str]) -> tuple[StatusCodeRange, ...]:
     """Parse status codes: ``503``, ``5xx``, ``400-499`` or ``none``."""
     expected = "a status such as 503, 5xx or 400-499, or none"
-    return _each(texts, lambda text: _require(name, _codes(text), expected))
+    return _parse_sorted_unique(
+        texts, lambda text: _require_parsed(name, _parse_status_range(text), expected)
+    )
 
 
-def _codes(text: str) -> Codes | None:
+def _parse_status_range(text: str) -> StatusCodeRange | None:
     if text == "none":
-        return NO_RESPONSE
-    if not _CODE.fullmatch(text):
+        return NO_RESPONSE_RANGE
+    if not _STATUS_CODE_REGEX.fullmatch(text):
         return None
     first, last = text.replace("xx", "00"), text.replace("xx", "99")
-    parsed = Codes(int(first[:3]), int(last[-3:]))
+    parsed = StatusCodeRange(int(first[:3]), int(last[-3:]))
     return parsed if parsed.low <= parsed.high else None
 
 
-def moment(name: str, text: str | None) -> datetime | timedelta | None:
+def parse_time_bound(name: str, text: str | None) -> datetime | timedelta | None:
     """Parse an ISO 8601 timestamp (UTC by default) or a relative time such as ``-15m``."""
     if text is None:
         return None
-    if _AGO.fullmatch(text):
-        return timedelta(**{_UNITS[text[-1]]: int(text[1:-1])})
+    if _RELATIVE_TIME_REGEX.fullmatch(text):
+        return timedelta(**{_TIME_UNIT_BY_SUFFIX[text[-1]]: int(text[1:-1])})
     try:
         # Converting to UTC can overflow on the first or last representable day.
-        at = datetime.fromisoformat(_OFFSET.sub(r"\1+\2", text))
+        at = datetime.fromisoformat(_SPACED_UTC_OFFSET_REGEX.sub(r"\1+\2", text))
         at = at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
     except (ValueError, OverflowError):
         at = None
-    if at is None or at.year < _FIRST_YEAR:
+    if at is None or at.year < _MIN_YEAR:
         raise InvalidInputError(
             name,
             f"{name} must be a time such as 2026-11-30T16:55:00Z, or a time ago: -15m -24h -7d",
@@ -339,7 +361,7 @@ def moment(name: str, text: str | None) -> datetime | timedelta | None:
     return at
 
 
-def moment_texts(bound: datetime | timedelta | None) -> list[str]:
+def format_time_bound(bound: datetime | timedelta | None) -> list[str]:
     """Format a bound as parameter values that ``moment`` can parse."""
     if bound is None:
         return []
@@ -366,18 +388,20 @@ def text(name: str, value: str | None) -> str | None:
     return None if value is None else check_line(value, field=name, longest=MAX_TEXT_LENGTH)
 
 
-def flag(name: str, text: str | None) -> bool | None:
+def parse_flag(name: str, text: str | None) -> bool | None:
     """Parse ``0`` or ``1``."""
-    return None if text is None else _require(name, {"0": False, "1": True}.get(text), "0 or 1")
+    return (
+        None if text is None else _require_parsed(name, {"0": False, "1": True}.get(text), "0 or 1")
+    )
 
 
-def _require(name: str, parsed: Value | None, expected: str) -> Value:
+def _require_parsed(name: str, parsed: Value | None, expected: str) -> Value:
     if parsed is None:
         raise InvalidInputError(name, f"{name} must be {expected}")
     return parsed
 
 
-def _each(texts: Iterable[str], parse: Callable[[str], Value]) -> tuple[Value, ...]:
+def _parse_sorted_unique(texts: Iterable[str], parse: Callable[[str], Value]) -> tuple[Value, ...]:
     """Parse, deduplicate and sort, so that equivalent filters compare equal."""
     return tuple(sorted({parse(text) for text in texts}))  # type: ignore[type-var]
 
@@ -408,7 +432,7 @@ class Parameter:
     since: str | None = None
 
     @property
-    def attribute(self) -> str:
+    def filter_field_name(self) -> str:
         """The name of the matching ``DeliveryFilter`` field."""
         return {"from": "since", "to": "until"}.get(self.name, self.name)
 
@@ -420,7 +444,7 @@ class Parameter:
         """Format a field's value as parameter values. This is the inverse of ``read``."""
         match value:
             case None | datetime() | timedelta():
-                return moment_texts(value)
+                return format_time_bound(value)
             case bool():
                 return [str(int(value))]
             case State():
@@ -431,70 +455,183 @@ class Parameter:
                 return [str(value)]
 
 
-def _tenants(_name: str, texts: Iterable[str]) -> tuple[str, ...]:
-    return _each(texts, check_tenant)
+def _parse_tenants(_name: str, texts: Iterable[str]) -> tuple[str, ...]:
+    return _parse_sorted_unique(texts, check_tenant)
 
 
-def _globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
-    return tuple(sorted(check_globs(texts, field=name, maximum=MAX_VALUES)))
+def _parse_globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
+    return tuple(sorted(check_globs(texts, field=name, maximum=MAX_VALUES_PER_FILTER)))
 
 
-def _figure(name: str, text: str) -> str:
-    return _require(name, text if text in FIGURES else None, f"one of {' '.join(FIGURES)}")
+def _parse_statistic_name(name: str, text: str) -> str:
+    return _require_parsed(
+        name,
+        text if text in LISTABLE_STATISTICS else None,
+        f"one of {' '.join(LISTABLE_STATISTICS)}",
+    )
 
 
-def _one_id(name: str, text: str) -> UUID:
-    return ids(name, [text])[0]
+def _parse_single_id(name: str, text: str) -> UUID:
+    return parse_ids(name, [text])[0]
 
 
-# fmt: off
-PARAMETERS: Final[Mapping[str, Parameter]] = {each.name: each for each in (
-    Parameter("id", ids, "ID", "id", "the delivery's id", is_repeatable=True, is_in_portal=True),
-    Parameter("tenant", _tenants, "ID", "tenant", "the tenant", is_repeatable=True),
-    Parameter("sub", ids, "NAME|ID", "subscription", "the subscription",
-              flags=("--subscription",), is_repeatable=True, is_in_portal=True),
-    Parameter("state", states, "STATE", "state", "the current state",
-              is_repeatable=True, is_for_dlq=False),
-    Parameter("phase", phase, "PHASE", "phase", f"the current phase: {', '.join(Phase)}",
-              is_for_dlq=False),
-    Parameter("type", _globs, "GLOB", "event type", "the event type, or a pattern: invoice.*",
-              flags=("--event-type",), is_repeatable=True, needs_scan=True, is_in_portal=True),
-    Parameter("from", moment, "TIME", "since", "the start: 2026-11-30T16:00Z, -15m or -7d",
-              is_in_portal=True),
-    Parameter("to", moment, "TIME", "to", "the end, exclusive", is_in_portal=True),
-    Parameter("code", codes, "STATUS", "response", "the last status: 503, 5xx, 400-499 or none",
-              is_repeatable=True, is_in_portal=True),
-    Parameter("err", error_classes, "CLASS", "error", "the class of the last failure",
-              flags=("--error",), is_repeatable=True),
-    Parameter("min_attempts", count, "N", "min. attempts", "at least this many attempts",
-              needs_scan=True),
-    Parameter("max_attempts", count, "N", "max. attempts", "at most this many attempts",
-              needs_scan=True),
-    Parameter("min_ms", count, "N", "min. duration (ms)",
-              "finished, and took at least this many milliseconds", needs_scan=True),
-    Parameter("q", text, "TEXT", "search",
-              "a reference (4711 or order:4711), an idempotency key, or the start of an id",
-              flags=("--search", "--ref"), is_in_portal=True),
-    Parameter("replay", _one_id, "ID", "replay", "the bulk replay that last touched it",
-              is_in_portal=True),
-    Parameter("incident", _one_id, "ID", "incident", "an incident that delayed or lost it",
-              is_in_portal=True, since="0099"),
-    Parameter("worker", text, "ID", "worker", "a worker that held it at any time", needs_scan=True),
-    Parameter("fenced", flag, "0|1", "fenced out", "whether fencing refused a write to it"),
-    Parameter("discarded", flag, "0|1", "discarded", "whether an operator discarded it",
-              is_for_dlq=False),
-    Parameter("counted", _figure, "FIGURE", "counted as",
-              "a figure that counted it between from and to, such as delivered or in_flight",
-              needs_scan=True, is_for_dlq=False, since="0099"),
-)}
+PARAMETERS: Final[Mapping[str, Parameter]] = {
+    each.name: each
+    for each in (
+        Parameter(
+            "id", parse_ids, "ID", "id", "the delivery's id", is_repeatable=True, is_in_portal=True
+        ),
+        Parameter("tenant", _parse_tenants, "ID", "tenant", "the tenant", is_repeatable=True),
+        Parameter(
+            "sub",
+            parse_ids,
+            "NAME|ID",
+            "subscription",
+            "the subscription",
+            flags=("--subscription",),
+            is_repeatable=True,
+            is_in_portal=True,
+        ),
+        Parameter(
+            "state",
+            parse_states,
+            "STATE",
+            "state",
+            "the current state",
+            is_repeatable=True,
+            is_for_dlq=False,
+        ),
+        Parameter(
+            "phase",
+            parse_phase,
+            "PHASE",
+            "phase",
+            f"the current phase: {', '.join(Phase)}",
+            is_for_dlq=False,
+        ),
+        Parameter(
+            "type",
+            _parse_globs,
+            "GLOB",
+            "event type",
+            "the event type, or a pattern: invoice.*",
+            flags=("--event-type",),
+            is_repeatable=True,
+            needs_scan=True,
+            is_in_portal=True,
+        ),
+        Parameter(
+            "from",
+            parse_time_bound,
+            "TIME",
+            "since",
+            "the start: 2026-11-30T16:00Z, -15m or -7d",
+            is_in_portal=True,
+        ),
+        Parameter("to", parse_time_bound, "TIME", "to", "the end, exclusive", is_in_portal=True),
+        Parameter(
+            "code",
+            parse_status_ranges,
+            "STATUS",
+            "response",
+            "the last status: 503, 5xx, 400-499 or none",
+            is_repeatable=True,
+            is_in_portal=True,
+        ),
+        Parameter(
+            "err",
+            parse_error_classes,
+            "CLASS",
+            "error",
+            "the class of the last failure",
+            flags=("--error",),
+            is_repeatable=True,
+        ),
+        Parameter(
+            "min_attempts",
+            count,
+            "N",
+            "min. attempts",
+            "at least this many attempts",
+            needs_scan=True,
+        ),
+        Parameter(
+            "max_attempts",
+            count,
+            "N",
+            "max. attempts",
+            "at most this many attempts",
+            needs_scan=True,
+        ),
+        Parameter(
+            "min_ms",
+            count,
+            "N",
+            "min. duration (ms)",
+            "finished, and took at least this many milliseconds",
+            needs_scan=True,
+        ),
+        Parameter(
+            "q",
+            text,
+            "TEXT",
+            "search",
+            "a reference (4711 or order:4711), an idempotency key, or the start of an id",
+            flags=("--search", "--ref"),
+            is_in_portal=True,
+        ),
+        Parameter(
+            "replay",
+            _parse_single_id,
+            "ID",
+            "replay",
+            "the bulk replay that last touched it",
+            is_in_portal=True,
+        ),
+        Parameter(
+            "incident",
+            _parse_single_id,
+            "ID",
+            "incident",
+            "an incident that delayed or lost it",
+            is_in_portal=True,
+            since="0099",
+        ),
+        Parameter(
+            "worker", text, "ID", "worker", "a worker that held it at any time", needs_scan=True
+        ),
+        Parameter(
+            "fenced", parse_flag, "0|1", "fenced out", "whether fencing refused a write to it"
+        ),
+        Parameter(
+            "discarded",
+            parse_flag,
+            "0|1",
+            "discarded",
+            "whether an operator discarded it",
+            is_for_dlq=False,
+        ),
+        Parameter(
+            "counted",
+            _parse_statistic_name,
+            "FIGURE",
+            "counted as",
+            "a figure that counted it between from and to, such as delivered or in_flight",
+            needs_scan=True,
+            is_for_dlq=False,
+            since="0099",
+        ),
+    )
+}
 """The filters of delivery lists. ``store/lists.py`` has their SQL."""
-# fmt: on
-NAMES: Final = tuple(PARAMETERS)
-_REPEATABLE: Final = frozenset(name for name, each in PARAMETERS.items() if each.is_repeatable)
+PARAMETER_NAMES: Final = tuple(PARAMETERS)
+_REPEATABLE_PARAMETERS: Final = frozenset(
+    name for name, each in PARAMETERS.items() if each.is_repeatable
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ActionFilter:
+class AuditLogFilter:
     """Selects audit log entries. Time bounds work as in ``DeliveryFilter``."""
 
     actor: str | None = None  # "user dana", "token ci"
@@ -511,20 +648,20 @@ class ActionFilter:
         *,
         known_only: bool = False,
         also: Collection[str] = (),
-    ) -> ActionFilter:
+    ) -> AuditLogFilter:
         """Parse a query string, like ``DeliveryFilter.from_params``."""
-        values = _select_params(params, known=AUDIT_NAMES, known_only=known_only, also=also)
+        values = _select_params(params, known=AUDIT_FILTER_NAMES, known_only=known_only, also=also)
         given = {name: value for name, (value,) in values.items()}
         outcome = given.get("outcome")
-        if outcome is not None and outcome not in OUTCOMES:
-            raise InvalidInputError("outcome", f"outcome must be one of {' '.join(OUTCOMES)}")
+        if outcome is not None and outcome not in AUDIT_OUTCOMES:
+            raise InvalidInputError("outcome", f"outcome must be one of {' '.join(AUDIT_OUTCOMES)}")
         return cls(
             actor=text("actor", given.get("actor")),
             action=text("action", given.get("action")),
             target=text("target", given.get("target")),
             outcome=outcome,
-            since=moment("from", given.get("from")),
-            until=moment("to", given.get("to")),
+            since=parse_time_bound("from", given.get("from")),
+            until=parse_time_bound("to", given.get("to")),
         )
 
     def to_params(self) -> dict[str, str]:
@@ -534,8 +671,8 @@ class ActionFilter:
             "action": self.action,
             "target": self.target,
             "outcome": self.outcome,
-            "from": next(iter(moment_texts(self.since)), None),
-            "to": next(iter(moment_texts(self.until)), None),
+            "from": next(iter(format_time_bound(self.since)), None),
+            "to": next(iter(format_time_bound(self.until)), None),
         }
         return {name: value for name, value in values.items() if value is not None}
 
@@ -549,7 +686,7 @@ class ActionFilter:
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class KeysetPosition:
     """A row's sort key, for keyset pagination."""
 
     id: UUID | int | str
@@ -561,11 +698,11 @@ class Page(Generic[Row]):
     """One page of a list. Pass ``next`` as ``after``, or ``prev`` as ``before``, to get another."""
 
     rows: Sequence[Row]
-    next: Position | None
-    prev: Position | None
+    next: KeysetPosition | None
+    prev: KeysetPosition | None
 
 
-class Cursors:
+class CursorCodec:
     """Encodes positions as opaque cursors, signed with a key derived from ``settings.secret()``.
 
     With a ``tenant``, they are valid only for that tenant's tokens and sessions.
@@ -575,7 +712,7 @@ class Cursors:
         label = f"fencepost.cursor.v1{tenant or ''}"
         self._key: Final = hmac.digest(secret, label.encode(), "sha256")
 
-    def write(self, position: Position | None, *, scope: str) -> str | None:
+    def write(self, position: KeysetPosition | None, *, scope: str) -> str | None:
         """Encode a cursor that is valid only for ``scope``, such as a filter's fingerprint."""
         if position is None:
             return None
@@ -583,20 +720,20 @@ class Cursors:
         at = None if position.at is None else position.at.astimezone(UTC).isoformat()
         parts = [key, at, "text"] if isinstance(position.id, str) else [key, at]
         data = json.dumps(parts, separators=(",", ":"), ensure_ascii=False).encode()
-        return _encode(self._mac(data, scope) + data)
+        return _encode_base64url(self._mac(data, scope) + data)
 
-    def read(self, text: str | None, *, scope: str, field: str) -> Position | None:
+    def read(self, text: str | None, *, scope: str, field: str) -> KeysetPosition | None:
         """Decode a cursor. Raise ``InvalidInputError`` if it is altered or for another scope."""
         if text is None:
             return None
-        blob = _decode(text)
+        blob = _decode_base64url(text)
         data = blob[_MAC_BYTES:]
         if not hmac.compare_digest(blob[:_MAC_BYTES], self._mac(data, scope)):
             raise InvalidInputError(
                 field, f"{field} is not a cursor of this list with these filters; leave it out"
             )
         key, at, *is_text = json.loads(data)
-        return Position(
+        return KeysetPosition(
             key if is_text or isinstance(key, int) else UUID(key),
             None if at is None else datetime.fromisoformat(at),
         )
@@ -606,16 +743,16 @@ class Cursors:
         return hmac.digest(self._key, scoped, "sha256")[:_MAC_BYTES]
 
 
-def _encode(blob: bytes) -> str:
+def _encode_base64url(blob: bytes) -> str:
     return base64.urlsafe_b64encode(blob).decode().rstrip("=")
 
 
-def _decode(text: str) -> bytes:
-    """Reverse ``_encode``. Return empty bytes for anything it could not have produced."""
+def _decode_base64url(text: str) -> bytes:
+    """Reverse ``_encode_base64url``. Return empty bytes for anything it could not have produced."""
     if len(text) > _MAX_CURSOR_LENGTH or not re.fullmatch(r"[A-Za-z0-9_-]+", text):
         return b""
     try:
         blob = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
     except binascii.Error:
         return b""
-    return blob if _encode(blob) == text else b""
+    return blob if _encode_base64url(blob) == text else b""

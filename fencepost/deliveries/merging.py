@@ -6,12 +6,12 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fencepost.deliveries.filters import Page, Position, Row
+from fencepost.deliveries.filters import KeysetPosition, Page, Row
 
 
 def merge_pages(
     pages: Sequence[Page[Row]],
-    position: Callable[[Row], Position],
+    position: Callable[[Row], KeysetPosition],
     *,
     limit: int,
     is_backwards: bool = False,
@@ -39,19 +39,19 @@ def _reverse_page(page: Page[Row]) -> Page[Row]:
 
 def _merge_forwards(
     pages: Sequence[Page[Row]],
-    position: Callable[[Row], Position],
+    position: Callable[[Row], KeysetPosition],
     limit: int,
     *,
     is_descending: bool,
 ) -> Page[Row]:
     stops = [page.next for page in pages if page.next is not None]
     earliest = max if is_descending else min
-    stop = earliest(stops, key=_key, default=None)
+    stop = earliest(stops, key=_sort_key, default=None)
     unique = {position(row).id: row for page in reversed(pages) for row in page.rows}
-    rows = sorted(unique.values(), key=lambda row: _key(position(row)), reverse=is_descending)
+    rows = sorted(unique.values(), key=lambda row: _sort_key(position(row)), reverse=is_descending)
     if stop is not None:
         is_before = operator.ge if is_descending else operator.le
-        rows = [row for row in rows if is_before(_key(position(row)), _key(stop))]
+        rows = [row for row in rows if is_before(_sort_key(position(row)), _sort_key(stop))]
     if len(rows) > limit:
         rows = rows[:limit]
         stop = position(rows[-1])
@@ -59,5 +59,5 @@ def _merge_forwards(
     return Page(rows, stop, position(rows[0]) if has_previous else None)
 
 
-def _key(position: Position) -> tuple[Any, ...]:
+def _sort_key(position: KeysetPosition) -> tuple[Any, ...]:
     return position.at, position.id

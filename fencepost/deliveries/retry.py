@@ -12,35 +12,41 @@ from random import Random
 from types import MappingProxyType
 from typing import Final
 
-from fencepost.models import ErrorClass, Reply
-from fencepost.subscriptions.options import Sending
+from fencepost.models import AttemptResult, ErrorClass
+from fencepost.subscriptions.options import SendingOptions
 from fencepost.text import mask_url
 
-DEFAULT_MAX_ATTEMPTS: Final = Sending().max_attempts
-DEFAULT_BASE: Final = timedelta(seconds=Sending().backoff_base_seconds)
-DEFAULT_CAP: Final = timedelta(seconds=Sending().backoff_cap_seconds)
+DEFAULT_MAX_ATTEMPTS: Final = SendingOptions().max_attempts
+DEFAULT_BACKOFF_BASE: Final = timedelta(seconds=SendingOptions().backoff_base_seconds)
+DEFAULT_BACKOFF_CAP: Final = timedelta(seconds=SendingOptions().backoff_cap_seconds)
 MAX_RETRY_AFTER: Final = timedelta(hours=24)
-SUCCESSES: Final = frozenset(range(200, 300))
+SUCCESS_STATUSES: Final = frozenset(range(200, 300))
 DEFAULT_RETRY_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)})
 # These requests cannot be sent, and would be identical on a retry.
-_NEVER_SENDABLE: Final = frozenset({ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER})
+_NEVER_SENDABLE_ERRORS: Final = frozenset({ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER})
 MAX_TEXT_CHARACTERS: Final = 500
 
 
-_SECONDS: Final = re.compile(r"[0-9]+")
+_SECONDS_PATTERN: Final = re.compile(r"[0-9]+")
 _MONTHS: Final = (
     *("jan", "feb", "mar", "apr", "may", "jun"),
     *("jul", "aug", "sep", "oct", "nov", "dec"),
 )
-_MONTH: Final = r"(?P<month>[a-z]{3})"
-_TIME: Final = r"(?P<hour>[0-9]{2}):(?P<minute>[0-9]{2}):(?P<second>[0-9]{2})"
+_MONTH_PATTERN: Final = r"(?P<month>[a-z]{3})"
+_TIME_PATTERN: Final = r"(?P<hour>[0-9]{2}):(?P<minute>[0-9]{2}):(?P<second>[0-9]{2})"
 # RFC 9110, section 5.6.7: IMF-fixdate and the two obsolete formats that recipients must accept.
-_DATES: Final = tuple(
+_HTTP_DATE_PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE)
     for pattern in (
-        rf"[a-z]{{3}}, (?P<day>[0-9]{{2}}) {_MONTH} (?P<year>[0-9]{{4}}) {_TIME} GMT",
-        rf"[a-z]{{6,9}}, (?P<day>[0-9]{{2}})-{_MONTH}-(?P<year>[0-9]{{2}}) {_TIME} GMT",
-        rf"[a-z]{{3}} {_MONTH} (?P<day>[ 0-9][0-9]) {_TIME} (?P<year>[0-9]{{4}})",
+        (
+            rf"[a-z]{{3}}, (?P<day>[0-9]{{2}}) {_MONTH_PATTERN} (?P<year>[0-9]{{4}})"
+            rf" {_TIME_PATTERN} GMT"
+        ),
+        (
+            rf"[a-z]{{6,9}}, (?P<day>[0-9]{{2}})-{_MONTH_PATTERN}-(?P<year>[0-9]{{2}})"
+            rf" {_TIME_PATTERN} GMT"
+        ),
+        rf"[a-z]{{3}} {_MONTH_PATTERN} (?P<day>[ 0-9][0-9]) {_TIME_PATTERN} (?P<year>[0-9]{{4}})",
     )
 )
 
@@ -91,8 +97,8 @@ class RetryPolicy:
     """A subscription's retry schedule. ``attempt_of_budget`` counts from 1 after each replay."""
 
     max_attempts: int = DEFAULT_MAX_ATTEMPTS
-    base: timedelta = DEFAULT_BASE
-    cap: timedelta = DEFAULT_CAP
+    base: timedelta = DEFAULT_BACKOFF_BASE
+    cap: timedelta = DEFAULT_BACKOFF_CAP
     preset: str | None = None  # a key of PRESETS; overrides base and cap
 
     def delay(self, attempt_of_budget: int, random: Random) -> timedelta:
@@ -117,7 +123,7 @@ class RetryPolicy:
             return self.cap
         return self.base * (1 << doublings)
 
-    def next_attempt(
+    def next_delay(
         self,
         attempt_of_budget: int,
         first_attempt_at: datetime,
@@ -141,7 +147,7 @@ def parse_retry_after(value: str | None, now: datetime) -> timedelta | None:
     Never raises. Returns None for a past date or an invalid value, including a repeated header.
     """
     text = (value or "").strip(" \t")
-    if _SECONDS.fullmatch(text):
+    if _SECONDS_PATTERN.fullmatch(text):
         digits = text.lstrip("0") or "0"
         # Check the length first, because int() rejects very long numbers.
         too_long = len(digits) > len(str(int(MAX_RETRY_AFTER.total_seconds())))
@@ -153,7 +159,7 @@ def parse_retry_after(value: str | None, now: datetime) -> timedelta | None:
 
 
 def _parse_http_date(text: str, now: datetime) -> datetime | None:
-    parts = next((match for date in _DATES if (match := date.fullmatch(text))), None)
+    parts = next((match for date in _HTTP_DATE_PATTERNS if (match := date.fullmatch(text))), None)
     if parts is None or parts["month"].lower() not in _MONTHS:
         return None
     year = int(parts["year"])
@@ -189,7 +195,7 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Success:
+class SuccessCriteria:
     """A subscription's own rules for what counts as delivered."""
 
     statuses: Collection[int] = ()  # empty: every 2xx
@@ -197,7 +203,7 @@ class Success:
     failure_text: str | None = None
     says_failed: Callable[[bytes], bool] | None = None
 
-    def objection(self, reply: Reply) -> str | None:
+    def why_not_successful(self, reply: AttemptResult) -> str | None:
         """Return why a response does not count as a success, without quoting its body."""
         if self.statuses and reply.status not in self.statuses:
             return "that is not a success status of this endpoint"
@@ -207,18 +213,18 @@ class Success:
             return "its body was cut off and may report a failure"
         if self.text and self.text.encode() not in reply.body:
             return "its body lacks the success text"
-        if self.says_failed and reply.status in SUCCESSES and self.says_failed(reply.body):
+        if self.says_failed and reply.status in SUCCESS_STATUSES and self.says_failed(reply.body):
             return "its body reports a failure"
         return None
 
 
-def classify(
-    reply: Reply,
+def classify_reply(
+    reply: AttemptResult,
     *,
     retry_statuses: Collection[int] = (),
     no_retry_statuses: Collection[int] = (),
     preset: str | None = None,
-    success: Success | None = None,
+    success: SuccessCriteria | None = None,
 ) -> Outcome:
     """Classify a reply. Its body matters only to the rules of ``success``.
 
@@ -227,13 +233,13 @@ def classify(
     status = reply.status
     if status is None:
         error = reply.error or ErrorClass.BAD_RESPONSE
-        verdict = Verdict.REJECT if error in _NEVER_SENDABLE else Verdict.RETRY
+        verdict = Verdict.REJECT if error in _NEVER_SENDABLE_ERRORS else Verdict.RETRY
         return Outcome(verdict, error, reply.message, None)
-    if status in SUCCESSES or (success and status in success.statuses):
-        if success and (objection := success.objection(reply)):
-            message = f"{with_phrase(status)}, but {objection}"
+    if status in SUCCESS_STATUSES or (success and status in success.statuses):
+        if success and (objection := success.why_not_successful(reply)):
+            message = f"{status_with_phrase(status)}, but {objection}"
             kind = ErrorClass.BAD_RESPONSE
-            return Outcome(Verdict.RETRY, kind, message, status, _retry_after(reply))
+            return Outcome(Verdict.RETRY, kind, message, status, _read_retry_after_header(reply))
         return Outcome(Verdict.DELIVERED, None, reply.message, status)
     error = _error_class_of(status)
     retried = _is_retried_by_default(status, error, preset) or status in retry_statuses
@@ -241,9 +247,9 @@ def classify(
     return Outcome(
         verdict=Verdict.RETRY if retried else Verdict.REJECT,
         error=error,
-        message=_describe(reply, status, error),
+        message=_describe_response(reply, status, error),
         status=status,
-        retry_after_raw=_retry_after(reply) if retried else None,
+        retry_after_raw=_read_retry_after_header(reply) if retried else None,
         # A subscription that retries 410 does not treat it as permanent.
         pauses=status == HTTPStatus.GONE and not retried,
     )
@@ -267,7 +273,7 @@ def _error_class_of(status: int) -> ErrorClass:
             return ErrorClass.BAD_RESPONSE
 
 
-def with_phrase(status: int) -> str:
+def status_with_phrase(status: int) -> str:
     """Return a status with its standard phrase, such as ``503 Service Unavailable``."""
     try:
         return f"{status} {HTTPStatus(status).phrase}"
@@ -275,42 +281,42 @@ def with_phrase(status: int) -> str:
         return f"{status}"
 
 
-def _describe(reply: Reply, status: int, error: ErrorClass) -> str:
-    text = with_phrase(status)
+def _describe_response(reply: AttemptResult, status: int, error: ErrorClass) -> str:
+    text = status_with_phrase(status)
     location = header(reply, "location")
     if error is ErrorClass.REDIRECT and location:
         text += f" to {mask_url(location)}, not followed"  # may repeat secrets from our URL
     if reply.message:
         text += f"; {reply.message}"
-    return clean_text(text)
+    return escape_and_truncate(text)
 
 
-def _retry_after(reply: Reply) -> str | None:
+def _read_retry_after_header(reply: AttemptResult) -> str | None:
     value = header(reply, "retry-after")
-    return None if value is None else clean_text(value)
+    return None if value is None else escape_and_truncate(value)
 
 
-def header(reply: Reply, name: str) -> str | None:
+def header(reply: AttemptResult, name: str) -> str | None:
     """Look up a header case-insensitively, joining repeated values with commas."""
     values = [value for key, value in reply.headers if key.lower() == name]
     return ", ".join(values) if values else None
 
 
-def clean_text(text: str, *, limit: int = MAX_TEXT_CHARACTERS) -> str:
+def escape_and_truncate(text: str, *, limit: int = MAX_TEXT_CHARACTERS) -> str:
     """Escape unprintable characters in untrusted text and truncate it, for storage and display.
 
     PostgreSQL rejects NUL and lone surrogates, which would fail a whole batch of outcomes.
     """
     shown = text[: limit + 1]
     if not shown.isprintable():
-        shown = "".join(char if char.isprintable() else _escape(char) for char in shown)
+        shown = "".join(char if char.isprintable() else _escape_character(char) for char in shown)
     return shown if len(shown) <= limit else shown[: limit - 1] + "…"
 
 
-def clean_bytes(raw: bytes, *, limit: int = MAX_TEXT_CHARACTERS) -> str:
+def bytes_to_printable_text(raw: bytes, *, limit: int = MAX_TEXT_CHARACTERS) -> str:
     """Convert untrusted bytes to text, escaping everything except printable ASCII."""
-    return clean_text(raw[: limit + 1].decode("ascii", "backslashreplace"), limit=limit)
+    return escape_and_truncate(raw[: limit + 1].decode("ascii", "backslashreplace"), limit=limit)
 
 
-def _escape(char: str) -> str:
+def _escape_character(char: str) -> str:
     return char.encode("unicode_escape").decode("ascii")

@@ -26,7 +26,7 @@ class SegmentKind(StrEnum):
     PARKED = "parked"  # finished, unless it is replayed
 
 
-class WaitedFor(StrEnum):
+class WaitReason(StrEnum):
     """The reason for a wait, as recorded by the claim that ended it."""
 
     WORKER = "worker"  # no worker was available
@@ -36,7 +36,7 @@ class WaitedFor(StrEnum):
     PAUSED = "paused"  # the subscription or its tenant was paused
 
 
-class Part(StrEnum):
+class IntervalPart(StrEnum):
     """A part of the time between two trail rows."""
 
     WHOLE = "whole"
@@ -44,26 +44,26 @@ class Part(StrEnum):
     SINCE_DUE = "since_due"  # absent if the next row came before the due time
 
 
-class Rule(NamedTuple):
+class SegmentRule(NamedTuple):
     """Assigns ``kind`` to one part of the time that follows a row in ``state``."""
 
     state: State
-    part: Part
+    part: IntervalPart
     kind: SegmentKind
 
 
-RULES: Final = (
-    Rule(State.RECEIVED, Part.WHOLE, SegmentKind.INGEST),
-    Rule(State.ENCRYPTED, Part.UNTIL_DUE, SegmentKind.SLEEPING),
-    Rule(State.ENCRYPTED, Part.SINCE_DUE, SegmentKind.WAITING),
-    Rule(State.RETRIED, Part.UNTIL_DUE, SegmentKind.SLEEPING),
-    Rule(State.RETRIED, Part.SINCE_DUE, SegmentKind.WAITING),
-    Rule(State.LEASED, Part.WHOLE, SegmentKind.PREPARING),
-    Rule(State.ATTEMPTED, Part.WHOLE, SegmentKind.IN_FLIGHT),
-    Rule(State.DELIVERED, Part.WHOLE, SegmentKind.PARKED),
-    Rule(State.DLQ, Part.WHOLE, SegmentKind.PARKED),
+SEGMENT_RULES: Final = (
+    SegmentRule(State.RECEIVED, IntervalPart.WHOLE, SegmentKind.INGEST),
+    SegmentRule(State.ENCRYPTED, IntervalPart.UNTIL_DUE, SegmentKind.SLEEPING),
+    SegmentRule(State.ENCRYPTED, IntervalPart.SINCE_DUE, SegmentKind.WAITING),
+    SegmentRule(State.RETRIED, IntervalPart.UNTIL_DUE, SegmentKind.SLEEPING),
+    SegmentRule(State.RETRIED, IntervalPart.SINCE_DUE, SegmentKind.WAITING),
+    SegmentRule(State.LEASED, IntervalPart.WHOLE, SegmentKind.PREPARING),
+    SegmentRule(State.ATTEMPTED, IntervalPart.WHOLE, SegmentKind.IN_FLIGHT),
+    SegmentRule(State.DELIVERED, IntervalPart.WHOLE, SegmentKind.PARKED),
+    SegmentRule(State.DLQ, IntervalPart.WHOLE, SegmentKind.PARKED),
 )
-"""In time order. ``divide`` applies them to one trail; the statistics' rollups turn them into SQL.
+"""In time order. ``split_into_spans`` applies them to one trail, and the rollups do so in SQL.
 
 Facts have no rule: a fact ends a segment, and the row written with it starts the next.
 """
@@ -77,7 +77,7 @@ class Span(NamedTuple):
     end: datetime
 
 
-def divide(
+def split_into_spans(
     state: State, *, begin: datetime, end: datetime, due: datetime | None, waited_for: str | None
 ) -> tuple[Span, ...]:
     """Split the time from a row (``begin``) to the next row or now (``end``) into spans.
@@ -86,21 +86,21 @@ def divide(
     span runs backwards only if ``begin`` is after ``end`` because the clock was set back.
     """
     spans = []
-    for rule in RULES:
+    for rule in SEGMENT_RULES:
         if rule.state is not state:
             continue
-        if rule.part is Part.UNTIL_DUE:
+        if rule.part is IntervalPart.UNTIL_DUE:
             if due is not None and due > begin:
                 spans.append(Span(rule.kind, begin, min(due, end)))
-        elif rule.part is Part.WHOLE or due is None or due <= begin:
-            spans.append(Span(_held(rule.kind, waited_for), begin, end))
+        elif rule.part is IntervalPart.WHOLE or due is None or due <= begin:
+            spans.append(Span(_held_kind_if_paused(rule.kind, waited_for), begin, end))
         elif due <= end:
-            spans.append(Span(_held(rule.kind, waited_for), due, end))
+            spans.append(Span(_held_kind_if_paused(rule.kind, waited_for), due, end))
     return tuple(spans)
 
 
-def _held(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
-    is_held = kind is SegmentKind.WAITING and waited_for == WaitedFor.PAUSED
+def _held_kind_if_paused(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
+    is_held = kind is SegmentKind.WAITING and waited_for == WaitReason.PAUSED
     return SegmentKind.HELD if is_held else kind
 
 
@@ -120,7 +120,7 @@ class Segment:
     fencing_token: int | None = None
     attempt: int | None = None  # None for ``ingest`` and ``parked``
     outcome: str | None = None
-    waited_for: str | None = None  # a ``WaitedFor`` value, once the wait is over
+    waited_for: str | None = None  # a ``WaitReason`` value, once the wait is over
     seq: int | None = None  # of the row that started it
     is_open: bool = False
     is_tenant_wait: bool = False  # the wait was for a pause or limit of the tenant
@@ -148,7 +148,7 @@ class Timeline:
         """Return the milliseconds since the first trail row."""
         return 0 if self.origin is None else (moment - self.origin) // timedelta(milliseconds=1)
 
-    def ended_by(self, segment: Segment) -> TrailRow | None:
+    def row_that_ended(self, segment: Segment) -> TrailRow | None:
         """Return the row that ended a segment, if any."""
         if segment.outcome is None or segment.seq is None or segment.kind is SegmentKind.FENCED:
             return None
@@ -156,7 +156,7 @@ class Timeline:
 
 
 @dataclass(frozen=True, slots=True)
-class Excerpt:
+class TrailPagePosition:
     """The position of one page of rows within a long trail."""
 
     origin: datetime  # time of the first row of the whole trail
@@ -164,12 +164,12 @@ class Excerpt:
     is_last: bool  # the page includes the newest row
 
 
-_FACTS: Final = frozenset(Fact)
+_FACT_ROW_STATES: Final = frozenset(Fact)
 _KINDS_WITH_WORKER: Final = frozenset(
     {SegmentKind.INGEST, SegmentKind.PREPARING, SegmentKind.IN_FLIGHT}
 )
-_WAITS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
-_OUTSIDE_ATTEMPTS: Final = frozenset({SegmentKind.INGEST, SegmentKind.PARKED})
+_WAITING_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
+_KINDS_WITHOUT_ATTEMPT: Final = frozenset({SegmentKind.INGEST, SegmentKind.PARKED})
 
 
 def build(
@@ -180,7 +180,7 @@ def build(
     now: datetime,
     is_paused: bool = False,
     is_tenant_paused: bool = False,
-    excerpt: Excerpt | None = None,
+    excerpt: TrailPagePosition | None = None,
 ) -> Timeline:
     """Build a timeline from trail rows sorted by ``seq``.
 
@@ -191,17 +191,17 @@ def build(
     late = tuple(sorted(fenced, key=lambda write: write.noted_at))
     if not rows:
         return Timeline(None, (), (), late, 0)
-    at = excerpt or Excerpt(rows[0].created_at, attempts=0, is_last=True)
+    at = excerpt or TrailPagePosition(rows[0].created_at, attempts=0, is_last=True)
     chain = _SegmentList(at.origin, begins=rows[0].created_at)
     attempts = at.attempts
     for row, ending in zip_longest(rows, rows[1:]):
         attempts += row.state == State.ATTEMPTED
-        if row.state in _FACTS:
+        if row.state in _FACT_ROW_STATES:
             continue  # a fact ends a segment; the following row starts the next one
         if ending is None and (row.state == State.DELIVERED or not at.is_last):
             break  # either delivered, or the segment belongs to the next page
-        waited_for = _waited_for(ending, is_paused=is_paused or is_tenant_paused)
-        *before, last = divide(
+        waited_for = _read_wait_reason(ending, is_paused=is_paused or is_tenant_paused)
+        *before, last = split_into_spans(
             State(row.state),
             begin=row.created_at,
             end=now if ending is None else ending.created_at,
@@ -209,28 +209,30 @@ def build(
             waited_for=waited_for,
         )
         for span in before:
-            chain.add_until(_begin(row, span.kind, attempts), span.end)
-        segment = _begin(row, last.kind, attempts)
+            chain.add_until(_begin_segment(row, span.kind, attempts), span.end)
+        segment = _begin_segment(row, last.kind, attempts)
         if ending is None:
             chain.add_until(_mark_tenant_wait(segment, is_held=is_tenant_paused), now, is_open=True)
         else:
-            _add_ended(chain, segment, ending, waited_for)
+            _add_ended_segment(chain, segment, ending, waited_for)
     if excerpt is not None:
         late = _fenced_writes_of_rows(rows, late)
-    return Timeline(at.origin, tuple(rows), _with_fenced(chain, late), late, chain.total_ms)
+    return Timeline(
+        at.origin, tuple(rows), _insert_fenced_segments(chain, late), late, chain.total_ms
+    )
 
 
-def _add_ended(
+def _add_ended_segment(
     chain: _SegmentList, segment: Segment, ending: TrailRow, waited_for: str | None
 ) -> None:
     segment = _mark_tenant_wait(segment, is_held="tenant_wait" in (ending.detail or {}))
-    reason = waited_for if segment.kind in _WAITS else None
+    reason = waited_for if segment.kind in _WAITING_KINDS else None
     chain.add_until(segment, ending.created_at, outcome=ending.state, waited_for=reason)
 
 
 def _mark_tenant_wait(segment: Segment, *, is_held: bool) -> Segment:
     """Mark a wait that the tenant's pause or limits caused, rather than the subscription's."""
-    if is_held and segment.kind in _WAITS:
+    if is_held and segment.kind in _WAITING_KINDS:
         return replace(segment, is_tenant_wait=True)
     return segment
 
@@ -267,7 +269,7 @@ class _SegmentList:
         self.segments.append(replace(segment, start_ms=start, duration_ms=length, **fields))
 
 
-def _begin(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
+def _begin_segment(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
     attempt = attempts if kind is SegmentKind.IN_FLIGHT else attempts + 1
     is_owned = kind in _KINDS_WITH_WORKER
     return Segment(
@@ -276,7 +278,7 @@ def _begin(row: TrailRow, kind: SegmentKind, attempts: int) -> Segment:
         duration_ms=0,
         worker_id=row.worker_id if is_owned else None,
         fencing_token=row.fencing_token if is_owned else None,
-        attempt=None if kind in _OUTSIDE_ATTEMPTS else attempt,
+        attempt=None if kind in _KINDS_WITHOUT_ATTEMPT else attempt,
         seq=row.seq,
     )
 
@@ -292,14 +294,16 @@ def _due_at(row: TrailRow, delivery: Delivery) -> datetime | None:
     return delivery.next_attempt_at if delivery.seq == row.seq else None
 
 
-def _waited_for(ending: TrailRow | None, *, is_paused: bool) -> str | None:
+def _read_wait_reason(ending: TrailRow | None, *, is_paused: bool) -> str | None:
     if ending is None:
-        return WaitedFor.PAUSED if is_paused else None
+        return WaitReason.PAUSED if is_paused else None
     reason = (ending.detail or {}).get("waited_for")
     return reason if isinstance(reason, str) else None
 
 
-def _with_fenced(chain: _SegmentList, late: Sequence[FencedWrite]) -> tuple[Segment, ...]:
+def _insert_fenced_segments(
+    chain: _SegmentList, late: Sequence[FencedWrite]
+) -> tuple[Segment, ...]:
     """Insert each refused write after the segment during which its lease expired."""
     segments = list(chain.segments)
     for write in reversed(late):

@@ -14,7 +14,7 @@ from fnmatch import fnmatch
 from random import Random
 from typing import Any, Final
 
-PAUSE: Final = timedelta(seconds=4)
+EVENT_INTERVAL: Final = timedelta(seconds=4)
 """The time between events in the live demo, and at the end of the generated history."""
 
 EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
@@ -23,15 +23,15 @@ EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
     "invoice.paid": ("An invoice was paid in full.", {"amount": 12900, "currency": "EUR"}),
     "invoice.sent": ("An invoice was sent.", {"amount": 12900, "due_in_days": 30}),
 }
-SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_cap_seconds": 8}
+RETRY_SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_cap_seconds": 8}
 """The retry schedule, short enough to watch."""
 
 _SURE_SUCCESS_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
-_GOLDEN: Final = 0.618034
+_GOLDEN_RATIO_FRACTION: Final = 0.618034
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class SimulatedResponse:
     """A response, sent after ``delay`` seconds."""
 
     status: int
@@ -43,7 +43,7 @@ class Answer:
 class Outage:
     """A period in which an endpoint returns only ``answer``. Times count back from the start."""
 
-    answer: Answer
+    answer: SimulatedResponse
     began: timedelta
     ended: timedelta | None = None  # None while the outage is ongoing
 
@@ -75,30 +75,36 @@ class Endpoint:
         """Return whether it subscribes to an event type."""
         return fnmatch(event_type, self.event_types)
 
-    def answer(self, roll: float, attempt: int) -> Answer:
-        """Return the response outside an outage. ``roll`` is the event's value from ``rolls``."""
+    def answer(self, roll: float, attempt: int) -> SimulatedResponse:
+        """Return the response outside an outage. ``roll`` is the event's number, from 0 to 1."""
         if roll < self.flaky / attempt**3 and attempt < _SURE_SUCCESS_ATTEMPT:
-            return Answer(503, b"the upstream is restarting\n")
-        return Answer(200, b'{"received": true}\n', self.delay * (0.5 + roll + 2 * roll**16))
+            return SimulatedResponse(503, b"the upstream is restarting\n")
+        return SimulatedResponse(
+            200, b'{"received": true}\n', self.delay * (0.5 + roll + 2 * roll**16)
+        )
 
 
-def rolls() -> Iterator[float]:
+def evenly_spread_fractions() -> Iterator[float]:
     """Yield numbers from 0 to 1, evenly spread so that a flaky endpoint has no failure streaks."""
-    return (n * _GOLDEN % 1 for n in itertools.count())
+    return (n * _GOLDEN_RATIO_FRACTION % 1 for n in itertools.count())
 
 
-FLAKY: Final = Endpoint("acme", "orders", flaky=0.15)
-DOWN: Final = Endpoint(
+FLAKY_ENDPOINT: Final = Endpoint("acme", "orders", flaky=0.15)
+DOWN_ENDPOINT: Final = Endpoint(
     "globex",
     "erp",
-    outage=Outage(Answer(503, b"the ERP connector is not running\n"), timedelta(minutes=26)),
+    outage=Outage(
+        SimulatedResponse(503, b"the ERP connector is not running\n"), timedelta(minutes=26)
+    ),
 )
-SLOW: Final = Endpoint("initech", "warehouse", delay=1.2)
-_RECOVERED: Final = Endpoint(
+SLOW_ENDPOINT: Final = Endpoint("initech", "warehouse", delay=1.2)
+_RECOVERED_ENDPOINT: Final = Endpoint(
     "oakline-dental",
     "billing",
     outage=Outage(
-        Answer(502, b"no healthy upstream\n", 0.3), timedelta(hours=18), timedelta(hours=16.5)
+        SimulatedResponse(502, b"no healthy upstream\n", 0.3),
+        timedelta(hours=18),
+        timedelta(hours=16.5),
     ),
 )
 _SMALL_TENANTS: Final = """
@@ -108,13 +114,13 @@ _SMALL_TENANTS: Final = """
     orchard-pay pinebrook quarry-coffee redwing sable-outdoor tidewater upland-farms vesper-wines
     willow-kids yarrow-health
 """.split()  # noqa: SIM905 - a list would take a line for each
-_NAMES: Final = ("orders", "accounting", "crm", "shop", "shipping")
+_ENDPOINT_NAMES: Final = ("orders", "accounting", "crm", "shop", "shipping")
 
 ENDPOINTS: Final = (
-    FLAKY,
-    DOWN,
-    SLOW,
-    _RECOVERED,
+    FLAKY_ENDPOINT,
+    DOWN_ENDPOINT,
+    SLOW_ENDPOINT,
+    _RECOVERED_ENDPOINT,
     Endpoint(
         "acme",
         "billing",
@@ -130,18 +136,18 @@ ENDPOINTS: Final = (
         },
     ),
     *(
-        Endpoint(tenant, _NAMES[n % len(_NAMES)], delay=0.03 + 0.02 * (n % 7))
+        Endpoint(tenant, _ENDPOINT_NAMES[n % len(_ENDPOINT_NAMES)], delay=0.03 + 0.02 * (n % 7))
         for n, tenant in enumerate(_SMALL_TENANTS)
     ),
 )
-SHOWN: Final = (FLAKY.tenant, DOWN.tenant)
+FEATURED_TENANTS: Final = (FLAKY_ENDPOINT.tenant, DOWN_ENDPOINT.tenant)
 """The tenants whose portals the demo links to."""
 
-_EVENT_SHARES: Final = {
-    FLAKY.tenant: 24,
-    DOWN.tenant: 12,
-    SLOW.tenant: 3,
-    _RECOVERED.tenant: 16,
+_EVENT_WEIGHT_BY_TENANT: Final = {
+    FLAKY_ENDPOINT.tenant: 24,
+    DOWN_ENDPOINT.tenant: 12,
+    SLOW_ENDPOINT.tenant: 3,
+    _RECOVERED_ENDPOINT.tenant: 16,
 } | {tenant: 1 + 4 / (n + 1) for n, tenant in enumerate(_SMALL_TENANTS)}
 
 
@@ -172,9 +178,9 @@ class Event:
         )
 
 
-def tenants() -> Iterator[str]:
+def weighted_tenant_sequence() -> Iterator[str]:
     """Yield the tenant of each event, each in proportion to its size and at an even pace."""
-    names = list(_EVENT_SHARES)
-    bounds = list(itertools.accumulate(_EVENT_SHARES.values()))
-    for roll in rolls():
+    names = list(_EVENT_WEIGHT_BY_TENANT)
+    bounds = list(itertools.accumulate(_EVENT_WEIGHT_BY_TENANT.values()))
+    for roll in evenly_spread_fractions():
         yield names[bisect(bounds, roll * bounds[-1])]

@@ -18,29 +18,37 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.retry import RetryPolicy, classify
+from fencepost.deliveries.retry import RetryPolicy, classify_reply
 from fencepost.deliveries.states import Fact, State
-from fencepost.demo.customers import PAUSE, SCHEDULE, Answer, Endpoint, Event, rolls, tenants
+from fencepost.demo.customers import (
+    EVENT_INTERVAL,
+    RETRY_SCHEDULE,
+    Endpoint,
+    Event,
+    SimulatedResponse,
+    evenly_spread_fractions,
+    weighted_tenant_sequence,
+)
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import seal_refs
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.publish import uuid7
 from fencepost.store.history.deliveries import seal_response
 from fencepost.store.history.events import index_refs
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-GENERATED: Final = "generated"
-LENGTH: Final = timedelta(days=1)
+FAKE_NODE_AND_WORKER_NAME: Final = "generated"
+HISTORY_DURATION: Final = timedelta(days=1)
 
-_SQL: Final = load("demo.sql")
-_BATCH: Final = 1000
-_JSON: Final = "application/json"
+_SQL: Final = load_sql_file("demo.sql")
+_BATCH_ROWS: Final = 1000
+_JSON_CONTENT_TYPE: Final = "application/json"
 _HOUR: Final = timedelta(hours=1)
-_MS: Final = timedelta(milliseconds=1)
+_MILLISECOND: Final = timedelta(milliseconds=1)
 _RETRY_POLICY: Final = RetryPolicy(
-    max_attempts=SCHEDULE["max_attempts"],
-    base=timedelta(seconds=SCHEDULE["backoff_base_seconds"]),
-    cap=timedelta(seconds=SCHEDULE["backoff_cap_seconds"]),
+    max_attempts=RETRY_SCHEDULE["max_attempts"],
+    base=timedelta(seconds=RETRY_SCHEDULE["backoff_base_seconds"]),
+    cap=timedelta(seconds=RETRY_SCHEDULE["backoff_cap_seconds"]),
 )
 
 
@@ -62,10 +70,12 @@ def write_history(conn: Connection[Any], installation: Installation) -> None:
     ``conn`` needs the owner role and no open transaction. The rows are generated before the
     transaction starts, since on a busy machine that would exceed the idle-in-transaction timeout.
     """
-    now, since = next(conn.execute(_SQL.read_gap, {"length": LENGTH}))
-    history = _History(installation, now)
+    now, since = next(conn.execute(_SQL.read_gap, {"length": HISTORY_DURATION}))
+    history = _HistoryRows(installation, now)
     random = Random(now.timestamp())  # noqa: S311 - no secret
-    for at, tenant in zip(_times(since, now, random), tenants(), strict=False):
+    for at, tenant in zip(
+        _event_times(since, now, random), weighted_tenant_sequence(), strict=False
+    ):
         history.add_event(Event.at(at, tenant, random), at, random)
     params = {
         "since": since,
@@ -85,16 +95,16 @@ def write_history(conn: Connection[Any], installation: Installation) -> None:
 
 def _batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
     """Split rows, to stay well within the statement and idle-in-transaction timeouts."""
-    for start in range(0, len(rows), _BATCH):
-        yield rows[start : start + _BATCH]
+    for start in range(0, len(rows), _BATCH_ROWS):
+        yield rows[start : start + _BATCH_ROWS]
 
 
-def _times(since: datetime, now: datetime, random: Random) -> Iterator[datetime]:
+def _event_times(since: datetime, now: datetime, random: Random) -> Iterator[datetime]:
     """Yield the events' times. Traffic is highest now, and the live events go on at that pace."""
     at = since
     while True:
-        at += PAUSE * (random.uniform(0.4, 1.6) / _relative_traffic((now - at) / _HOUR))
-        if at > now - PAUSE:
+        at += EVENT_INTERVAL * (random.uniform(0.4, 1.6) / _relative_traffic((now - at) / _HOUR))
+        if at > now - EVENT_INTERVAL:
             return
         yield at
 
@@ -105,7 +115,7 @@ def _relative_traffic(hours_ago: float) -> float:
     return 0.12 + 0.3 * wave + 0.65 * math.exp(-((hours_ago / 2.2) ** 2))
 
 
-class _History:
+class _HistoryRows:
     """Collects the rows of each table, in the order of the columns in ``demo.sql``."""
 
     def __init__(self, installation: Installation, now: datetime) -> None:
@@ -114,25 +124,34 @@ class _History:
         self._endpoints = defaultdict(list)
         for endpoint in installation.subscriptions:
             if not endpoint.expressions:
-                self._endpoints[endpoint.tenant].append((endpoint, rolls()))
+                self._endpoints[endpoint.tenant].append((endpoint, evenly_spread_fractions()))
         self.rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
 
     def add_event(self, event: Event, at: datetime, random: Random) -> None:
-        id_ = _id(at, random)
+        id_ = _random_uuid7_at(at, random)
         payload = json.dumps(event.payload, separators=(",", ":")).encode()
         key_id, sealed = self._of.keyring.seal_payload(
-            payload, event_id=id_, content_type=_JSON, event_type=event.type
+            payload, event_id=id_, content_type=_JSON_CONTENT_TYPE, event_type=event.type
         )
         self.rows["events"].append(
-            (id_, event.type, _JSON, len(payload), GENERATED, "producer", at, event.tenant)
+            (
+                id_,
+                event.type,
+                _JSON_CONTENT_TYPE,
+                len(payload),
+                FAKE_NODE_AND_WORKER_NAME,
+                "producer",
+                at,
+                event.tenant,
+            )
         )
         self.rows["payloads"].append((id_, key_id, sealed))
         self.rows["references"].append((id_, seal_refs(self._of.keyring, id_, event.refs)))
-        created_at = at + _MS * random.lognormvariate(2, 0.5)
+        created_at = at + _MILLISECOND * random.lognormvariate(2, 0.5)
         for endpoint, its_rolls in self._endpoints[event.tenant]:
             if endpoint.wants(event.type):
-                life = _SimulatedDelivery(_id(created_at, random), self.rows["trail"])
-                life.add(State.RECEIVED, at, {"node": GENERATED})
+                life = _SimulatedDelivery(_random_uuid7_at(created_at, random), self.rows["trail"])
+                life.add(State.RECEIVED, at, {"node": FAKE_NODE_AND_WORKER_NAME})
                 life.add(State.ENCRYPTED, created_at, {"key_id": key_id, "sealed_by": "producer"})
                 self._send(life, endpoint, next(its_rolls), random)
                 sub = self._of.subscriptions[endpoint]
@@ -146,11 +165,13 @@ class _History:
         """Make attempts until the delivery is finished, or the next would end in the future."""
         life.due = life.at
         while life.due:
-            leased_at = life.due + _MS * random.lognormvariate(1.2, 0.7)
-            sent_at = leased_at + _MS * random.lognormvariate(1, 0.4)
-            answer = self._in_outage(endpoint, sent_at) or endpoint.answer(roll, life.attempts + 1)
+            leased_at = life.due + _MILLISECOND * random.lognormvariate(1.2, 0.7)
+            sent_at = leased_at + _MILLISECOND * random.lognormvariate(1, 0.4)
+            answer = self._outage_response(endpoint, sent_at) or endpoint.answer(
+                roll, life.attempts + 1
+            )
             latency = round(1000 * answer.delay * random.uniform(1, 1.15)) + 1
-            ended_at = sent_at + _MS * (latency + 2)
+            ended_at = sent_at + _MILLISECOND * (latency + 2)
             if ended_at > self._now:
                 return
             life.attempts += 1
@@ -159,13 +180,13 @@ class _History:
             life.add(State.LEASED, leased_at, leased)
             url = self._of.receivers_url + endpoint.path
             life.add(State.ATTEMPTED, sent_at, {"url": url, "attempt": life.attempts})
-            reply = Reply(answer.status, body=answer.body, latency_ms=latency)
+            reply = AttemptResult(answer.status, body=answer.body, latency_ms=latency)
             life.settle(reply, ended_at, random)
             if life.error:
                 sealed = seal_response(self._of.endpoint_keyring, life.id, life.attempts, reply)
                 self.rows["responses"].append((life.id, life.attempts, sealed, ended_at))
 
-    def _in_outage(self, endpoint: Endpoint, at: datetime) -> Answer | None:
+    def _outage_response(self, endpoint: Endpoint, at: datetime) -> SimulatedResponse | None:
         outage = endpoint.outage
         age = self._now - at
         if outage is None or age > outage.began or (outage.ended and age < outage.ended):
@@ -206,15 +227,15 @@ class _SimulatedDelivery:
                 self._seq,
                 state.value,
                 at,
-                GENERATED,
+                FAKE_NODE_AND_WORKER_NAME,
                 self.attempts,
-                _as_json(*detail.items()),
+                _encode_trail_detail(*detail.items()),
                 *answer,
             )
         )
 
-    def settle(self, reply: Reply, at: datetime, random: Random) -> None:
-        outcome = classify(reply)
+    def settle(self, reply: AttemptResult, at: datetime, random: Random) -> None:
+        outcome = classify_reply(reply)
         self._status = reply.status
         self.error = outcome.error and outcome.error.value
         self.due = None
@@ -224,12 +245,14 @@ class _SimulatedDelivery:
             self.add(State.DELIVERED, at, timing, answer)
             return
         self.add(Fact.FAILED, at, timing | {"code": "status", "class": self.error}, answer)
-        delay = _RETRY_POLICY.next_attempt(self.attempts, self.first_attempt_at or at, at, random)
+        delay = _RETRY_POLICY.next_delay(self.attempts, self.first_attempt_at or at, at, random)
         if delay is None:
             self.add(State.DLQ, at, {"reason": "budget_spent"})
             return
         self.due = at + delay
-        self.add(State.RETRIED, at, {"due_at": self.due.isoformat(), "delay_ms": delay // _MS})
+        self.add(
+            State.RETRIED, at, {"due_at": self.due.isoformat(), "delay_ms": delay // _MILLISECOND}
+        )
 
     def columns(self, created_at: datetime) -> tuple[Any, ...]:
         """Return the delivery's columns from ``current_state`` on. Each lease made one attempt."""
@@ -241,10 +264,10 @@ class _SimulatedDelivery:
 
 
 @lru_cache(maxsize=4096)
-def _as_json(*items: tuple[str, object]) -> str:
+def _encode_trail_detail(*items: tuple[str, object]) -> str:
     """Encode a trail row's detail. Cached, since most details repeat."""
     return json.dumps(dict(items))
 
 
-def _id(at: datetime, random: Random) -> UUID:
+def _random_uuid7_at(at: datetime, random: Random) -> UUID:
     return uuid7(int(at.timestamp() * 1000), random.randbytes(10))

@@ -13,10 +13,17 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Final
 
-from fencepost.demo.customers import DOWN, ENDPOINTS, Answer, Endpoint, rolls
+from fencepost.demo.customers import (
+    DOWN_ENDPOINT,
+    ENDPOINTS,
+    Endpoint,
+    SimulatedResponse,
+    evenly_spread_fractions,
+)
 
 _ENDPOINT_BY_PATH: Final = {endpoint.path: endpoint for endpoint in ENDPOINTS}
-_PAGE: Final = """<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title>
+_REPAIR_PAGE_HTML: Final = """<!doctype html><html lang="en"><meta charset="utf-8">
+<title>{title}</title>
 <meta name="viewport" content="width=device-width"><link rel="icon" href="data:,">
 <style>:root {{ color-scheme: light dark; font: 16px/1.5 system-ui }}
 main {{ max-width: 32em; margin: 18vh auto; padding: 0 1em }} h1 {{ font-size: 1.4em }}
@@ -51,7 +58,7 @@ class Receivers(ThreadingHTTPServer):
         self.back_url = "/"  # the incident of the broken endpoint
         self.stopping = threading.Event()
         self._lock = threading.Lock()
-        self._rolls = {endpoint: rolls() for endpoint in ENDPOINTS}
+        self._rolls = {endpoint: evenly_spread_fractions() for endpoint in ENDPOINTS}
         self._rolled: dict[tuple[Endpoint, str], float] = {}
         self._customers: dict[tuple[str, str], str] = {}  # by the endpoint's tenant and event id
 
@@ -61,7 +68,9 @@ class Receivers(ThreadingHTTPServer):
             self._memory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._memory.write_text(json.dumps([self.server_port, self.is_down]))
 
-    def answer(self, endpoint: Endpoint, event_id: str, attempt: int, body: bytes) -> Answer:
+    def answer(
+        self, endpoint: Endpoint, event_id: str, attempt: int, body: bytes
+    ) -> SimulatedResponse:
         """Record a request, and return its response."""
         with self._lock:
             # An event that the user published may have no "customer".
@@ -70,7 +79,7 @@ class Receivers(ThreadingHTTPServer):
             if (endpoint, event_id) not in self._rolled:
                 self._rolled[endpoint, event_id] = next(self._rolls[endpoint])
             roll = self._rolled[endpoint, event_id]
-        if endpoint is DOWN and endpoint.outage and self.is_down:
+        if endpoint is DOWN_ENDPOINT and endpoint.outage and self.is_down:
             return endpoint.outage.answer
         return endpoint.answer(roll, attempt)
 
@@ -81,7 +90,7 @@ class Receivers(ThreadingHTTPServer):
 
 
 @contextmanager
-def receivers(memory: Path | None = None) -> Iterator[Receivers]:
+def run_receivers(memory: Path | None = None) -> Iterator[Receivers]:
     """Run the receivers for the duration of the block."""
     with Receivers(memory) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="receivers")
@@ -108,8 +117,8 @@ class _Handler(BaseHTTPRequestHandler):
             state = "down"
             action = "/repair"
             label = "Repair it"
-        page = _PAGE.format(
-            title=f"The server of {DOWN.tenant}/{DOWN.name} is {state}",
+        page = _REPAIR_PAGE_HTML.format(
+            title=f"The server of {DOWN_ENDPOINT.tenant}/{DOWN_ENDPOINT.name} is {state}",
             back_url=html.escape(self.server.back_url),
             action=action,
             label=label,
@@ -125,7 +134,7 @@ class _Handler(BaseHTTPRequestHandler):
             location = "/" if self.server.is_down else self.server.back_url
             self._send(HTTPStatus.SEE_OTHER, b"done\n", {"Location": location})
             return
-        answer = Answer(HTTPStatus.OK, b"")  # for endpoints that the user adds
+        answer = SimulatedResponse(HTTPStatus.OK, b"")  # for endpoints that the user adds
         if endpoint := _ENDPOINT_BY_PATH.get(self.path):
             attempt = int(self.headers.get("Fencepost-Attempt") or 1)
             answer = self.server.answer(endpoint, self.headers.get("webhook-id", ""), attempt, body)

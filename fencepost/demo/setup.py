@@ -9,8 +9,8 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.catalogue.entries import Contents
-from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, SCHEDULE, Endpoint, Event
+from fencepost.catalogue.entries import ImportFileContents
+from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, RETRY_SCHEDULE, Endpoint, Event
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError
 from fencepost.events import EVERY_TENANT
@@ -20,13 +20,20 @@ from fencepost.store.configuration.event_types import import_event_types, list_e
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import SubscriptionSpec, read_change, read_spec
 
-_RETIRED_NAMES: Final = frozenset({  # subscriptions made by the demos of versions 0.2 and 0.3
-    "demo-well", "demo-flaky", "demo-down",
-    "demo-acme-billing", "demo-acme-flaky", "demo-globex-billing", "demo-globex-down",
-})  # fmt: skip
+_OLD_SUBSCRIPTION_NAMES: Final = frozenset(
+    {  # subscriptions made by the demos of versions 0.2 and 0.3
+        "demo-well",
+        "demo-flaky",
+        "demo-down",
+        "demo-acme-billing",
+        "demo-acme-flaky",
+        "demo-globex-billing",
+        "demo-globex-down",
+    }
+)
 
 
-def read_specs(rules: EndpointRules, url: str) -> dict[Endpoint, SubscriptionSpec]:
+def build_subscription_specs(rules: EndpointRules, url: str) -> dict[Endpoint, SubscriptionSpec]:
     """Validate the subscriptions. Call it outside a transaction: it starts the CEL evaluator."""
     specs = {}
     for endpoint in ENDPOINTS:
@@ -36,11 +43,11 @@ def read_specs(rules: EndpointRules, url: str) -> dict[Endpoint, SubscriptionSpe
             "tenant": endpoint.tenant,
             "event_types": [endpoint.event_types],
         }
-        specs[endpoint] = read_spec({**fields, **SCHEDULE, **endpoint.expressions}, rules)
+        specs[endpoint] = read_spec({**fields, **RETRY_SCHEDULE, **endpoint.expressions}, rules)
     return specs
 
 
-def subscribe(
+def subscribe_receivers(
     conn: Connection[Any],
     keyring: Keyring,
     rules: EndpointRules,
@@ -55,7 +62,7 @@ def subscribe(
     """
     existing = store.list_subscriptions(conn, limit=200).rows
     ours = {endpoint: one for one in existing if (endpoint := _endpoint_of(one))}
-    retired = [one for one in existing if one.name in _RETIRED_NAMES]
+    retired = [one for one in existing if one.name in _OLD_SUBSCRIPTION_NAMES]
     others = [one for one in existing if one not in retired and one not in ours.values()]
     _refuse_other_subscriptions(others, has_run_before=bool(ours or retired))
     for one in retired:
@@ -90,7 +97,7 @@ def _endpoint_of(subscription: Subscription) -> Endpoint | None:
     return next((one for one in ENDPOINTS if place == ("127.0.0.1", one.path, one.tenant)), None)
 
 
-def describe_event_types(conn: Connection[Any], *, actor: str) -> None:
+def seed_event_catalogue(conn: Connection[Any], *, actor: str) -> None:
     """Fill an empty catalogue."""
     if list_event_types(conn):
         return
@@ -108,4 +115,4 @@ def describe_event_types(conn: Connection[Any], *, actor: str) -> None:
             "schema": {"type": "object", "properties": fields, "required": list(fields)},
             "validation": "note",
         }
-    import_event_types(conn, Contents(types, warnings=[]), actor=actor)
+    import_event_types(conn, ImportFileContents(types, warnings=[]), actor=actor)

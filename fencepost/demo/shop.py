@@ -10,27 +10,27 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.access.accounts import PORTAL_LINKS
+from fencepost.access.accounts import PORTAL_LINKS_SCOPE
 from fencepost.local.processes import Program
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
 
-_TOKEN: Final = "demo-shop"  # noqa: S105 - a name
+_API_TOKEN_NAME: Final = "demo-shop"  # noqa: S105 - a name
 
 
 def make_token(conn: Connection[Any], *, actor: str) -> str:
     """Create the application's token, and revoke that of the last run."""
     for old in list_tokens(conn, max_bound=0):
-        if old.name == _TOKEN and old.revoked_at is None:
+        if old.name == _API_TOKEN_NAME and old.revoked_at is None:
             revoke_token(conn, old.id, actor=actor)
     life = timedelta(days=7)
-    return create_token(conn, _TOKEN, role="admin", scopes=[PORTAL_LINKS], life=life, actor=actor)[
-        1
-    ]
+    return create_token(
+        conn, _API_TOKEN_NAME, role="admin", scopes=[PORTAL_LINKS_SCOPE], life=life, actor=actor
+    )[1]
 
 
-def program(environ: Mapping[str, str], port: int, log: Path | None) -> Program:
+def build_shop_program(environ: Mapping[str, str], port: int, log: Path | None) -> Program:
     """Return the application, to be served on loopback."""
-    app = resource("examples/portal") / "shop.py"
+    app = resource_path("examples/portal") / "shop.py"
     argv = [sys.executable, "-m", "flask", "--app", str(app), "run", "--port", str(port)]
     return Program("shop", argv, environ, log)

@@ -15,12 +15,12 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import State
 from fencepost.models import Delivery
-from fencepost.store.history.deliveries import list_of_event, read_fenced
+from fencepost.store.history.deliveries import list_of_event, read_fenced_writes
 
 _MAX_FREEZE_SECONDS: Final = 60.0  # seconds, in case the user pauses or breaks the slow endpoint
 
 
-def play(
+def run_takeover_scenario(
     conn: Callable[[], Connection[Any]],
     *,
     publish: Callable[[], UUID],
@@ -50,7 +50,7 @@ def play(
         )
     if ended.fencing_token == held.fencing_token:
         return None
-    return (yield from wait_for(lambda delivery: read_fenced(conn(), delivery.id)))
+    return (yield from wait_for(lambda delivery: read_fenced_writes(conn(), delivery.id)))
 
 
 @contextmanager

@@ -14,16 +14,16 @@ from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
 from fencepost.encryption import sealing
-from fencepost.encryption.kms import SETTINGS, KeyStore, Kms, Purpose, WrappedKeys
+from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyStore, Kms, Purpose, WrappedKeys
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 
-AWS_KMS: Final = "aws-kms:"
-_KMS_KEY: Final = re.compile(
+AWS_KMS_PREFIX: Final = "aws-kms:"
+_KMS_KEY_PATTERN: Final = re.compile(
     r"arn:aws[a-z-]*:kms:[a-z0-9-]+:[0-9]{12}:(key/[A-Za-z0-9-]+|alias/[A-Za-z0-9/_-]+)"
     r"|alias/[A-Za-z0-9/_-]+|(mrk-)?[0-9a-f-]{32,36}",
     re.ASCII,
 )
-_SEPARATOR: Final = re.compile(r"\s*[,\n]\s*")
+_ENTRY_SEPARATOR_PATTERN: Final = re.compile(r"\s*[,\n]\s*")
 _MIN_DISTINCT_BYTES: Final = 8
 """A key with fewer distinct bytes is rejected as not random, such as a constant or a word.
 
@@ -32,11 +32,11 @@ For 32 random bytes, the odds of that are 1 in 10^37.
 _DUPLICATE_ID_SUFFIX: Final = " (another)"
 _T = TypeVar("_T")
 
-# Precomputed parts of ``sealing.bind``'s result: the prefixes before an event's id, and the cached
+# Precomputed parts of the associated data: the prefixes before an event's id, and the cached
 # encoding of the types after it.
-_EVENT: Final = sealing.bind("fencepost.event.v1", bytes(16))[:-16]
-_PAYLOAD: Final = sealing.bind("fencepost.payload.v1", bytes(16))[:-16]
-_bind_types: Final = lru_cache(maxsize=1024)(sealing.bind)
+_EVENT_BINDING_PREFIX: Final = sealing.join_length_prefixed("fencepost.event.v1", bytes(16))[:-16]
+_PAYLOAD_AAD_PREFIX: Final = sealing.join_length_prefixed("fencepost.payload.v1", bytes(16))[:-16]
+_bind_types: Final = lru_cache(maxsize=1024)(sealing.join_length_prefixed)
 
 
 class Keyring:
@@ -68,12 +68,12 @@ class Keyring:
     def parse(
         cls, text: str, *, purpose: Purpose = "payloads", key_store: KeyStore | None = None
     ) -> Self:
-        """Build a keyring from the text of the setting for ``purpose``. See ``Entries.parse``.
+        """Build a keyring from the text of the setting for ``purpose``.
 
         ``key_store`` stores the KMS-wrapped keys. Producers have none.
         """
-        name = SETTINGS[purpose]
-        entries = Entries.parse(text, name=name)
+        name = SETTING_NAME_BY_PURPOSE[purpose]
+        entries = ParsedKeySetting.parse(text, name=name)
         wrapped = None
         if entries.kms_keys:
             wrapped = WrappedKeys(entries.kms_keys, purpose, kms=Kms(), key_store=key_store)
@@ -102,9 +102,9 @@ class Keyring:
 
     def checks(self, purpose: Purpose) -> Sequence[str]:
         """Return a check value for each local key, which identifies it without revealing it."""
-        return [_check(purpose, *key) for key in self._keys]
+        return [_key_check_string(purpose, *key) for key in self._keys]
 
-    def for_workers(self, rows: Sequence[Sequence[Any]], purpose: Purpose) -> Self:
+    def preferring_worker_keys(self, rows: Sequence[Sequence[Any]], purpose: Purpose) -> Self:
         """Return a keyring that seals with the first key the workers also have.
 
         During a rollout, other processes may get a new key before the workers do. ``rows`` holds
@@ -114,7 +114,7 @@ class Keyring:
             return self  # workers load KMS-wrapped keys from the database
         known = {check for (checks,) in rows for check in checks}
         for first in self._keys:
-            if _check(purpose, *first) in known:
+            if _key_check_string(purpose, *first) in known:
                 others = [key for key in self._keys if key != first]
                 return type(self)([first, *others], self.wrapped, setting=self._setting)
         ours = self._first[0]
@@ -125,7 +125,7 @@ class Keyring:
             else f"the workers do not have key {ours}, but {', '.join(theirs) or 'none like it'}"
         )
         fix = "give both sides the same keys, and keep any that may have encrypted something"
-        raise KeyUnavailableError(f"{SETTINGS[purpose]}: {problem}: {fix}")
+        raise KeyUnavailableError(f"{SETTING_NAME_BY_PURPOSE[purpose]}: {problem}: {fix}")
 
     @property
     def is_kms_first(self) -> bool:
@@ -158,8 +158,8 @@ class Keyring:
     ) -> tuple[str, bytes]:
         """Encrypt a payload, bound to its event's id and types. Return the key id and the blob."""
         key_id, key = self._sealing_key()
-        place = _event(event_id)
-        aad = _payload(event_id, content_type, event_type)
+        place = _event_key_binding(event_id)
+        aad = _payload_aad(event_id, content_type, event_type)
         return key_id, sealing.seal(data, key=key, key_id=key_id, place=place, aad=aad)
 
     def open_payload(
@@ -171,51 +171,56 @@ class Keyring:
             KeyUnavailableError: The key is missing or the format is too new. Try again later.
             UndecryptableError: The blob was modified, moved or truncated. Never send it.
         """
-        place = _event(event_id)
-        aad = _payload(event_id, content_type, event_type)
+        place = _event_key_binding(event_id)
+        aad = _payload_aad(event_id, content_type, event_type)
         return self._try(blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=aad))
 
     def rewrap_payload(self, blob: bytes, *, event_id: UUID) -> tuple[str, bytes]:
         """Rewrap a payload's data key with the sealing key. Raises like ``open_payload``.
 
-        The payload is not decrypted, so the first ``sealing.HEAD_MAX`` bytes are enough.
+        The payload is not decrypted, so the first ``sealing.MAX_HEADER_BYTES`` bytes are enough.
         """
-        return self.sealing_id, self._rewrap(blob, _event(event_id))
+        return self.sealing_id, self._rewrap(blob, _event_key_binding(event_id))
 
     def seal(self, data: bytes, *, context: tuple[str, ...]) -> bytes:
         """Encrypt data, bound to a context such as ``("endpoint", subscription_id)``."""
         key_id, key = self._sealing_key()
-        place = sealing.bind("fencepost.secret.v1", *context)
+        place = sealing.join_length_prefixed("fencepost.secret.v1", *context)
         return sealing.seal(data, key=key, key_id=key_id, place=place, aad=place)
 
     def open(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
         """Decrypt the result of ``seal``, given the same context. Raises like ``open_payload``."""
-        place = sealing.bind("fencepost.secret.v1", *context)
+        place = sealing.join_length_prefixed("fencepost.secret.v1", *context)
         return self._try(blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=place))
 
     def rewrap(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
         """Like ``rewrap_payload``, for the result of ``seal``."""
-        return self._rewrap(blob, sealing.bind("fencepost.secret.v1", *context))
+        return self._rewrap(blob, sealing.join_length_prefixed("fencepost.secret.v1", *context))
 
     def mac(self, *parts: str | bytes) -> bytes:
         """Return a keyed fingerprint: the key id's length, the key id and a 32-byte HMAC."""
         key_id, key = self._sealing_key()
-        digest = sealing.digest(self._mac_key(key_id, key), sealing.bind(*parts))
+        digest = sealing.hmac_sha256(
+            self._mac_key(key_id, key), sealing.join_length_prefixed(*parts)
+        )
         return bytes((len(key_id),)) + key_id.encode("ascii") + digest
 
     def verify_mac(self, mac: bytes, *parts: str | bytes) -> bool:
         """Return whether ``mac`` is a fingerprint of ``parts``. Raises like ``open_payload``."""
         key_id = mac_key_id(mac)
-        data = sealing.bind(*parts)
+        data = sealing.join_length_prefixed(*parts)
         given = mac[1 + len(key_id) :]
         return any(
-            hmac.compare_digest(given, sealing.digest(self._mac_key(key_id, key), data))
-            for key in self._named(key_id)
+            hmac.compare_digest(given, sealing.hmac_sha256(self._mac_key(key_id, key), data))
+            for key in self._keys_with_id(key_id)
         )
 
     def derive(self, key_id: str, purpose: str) -> list[bytes]:
         """Derive a key for ``purpose`` from each key with this id, or raise KeyUnavailableError."""
-        return [sealing.derive(key, sealing.bind(purpose, key_id)) for key in self._named(key_id)]
+        return [
+            sealing.derive_key(key, sealing.join_length_prefixed(purpose, key_id))
+            for key in self._keys_with_id(key_id)
+        ]
 
     def key_id_of(self, blob: bytes) -> str:
         """Return the id of the key that wraps ``blob``, as ``key_ids`` lists it.
@@ -227,7 +232,7 @@ class Keyring:
         is_first = len(keys) < 2 or sealing.is_wrapped_by(keys[0], blob)  # noqa: PLR2004
         return key_id if is_first else key_id + _DUPLICATE_ID_SUFFIX
 
-    def may_lack(self, blob: bytes) -> bool:
+    def may_have_wrong_key(self, blob: bytes) -> bool:
         """Return whether the keyring has ``blob``'s key id, but apparently with a different key.
 
         Only decrypting tells for sure, because the oldest blobs have no check value.
@@ -238,7 +243,7 @@ class Keyring:
     def has(self, key_id: str) -> bool:
         """Return whether a key is available."""
         try:
-            self._named(key_id.removesuffix(_DUPLICATE_ID_SUFFIX))
+            self._keys_with_id(key_id.removesuffix(_DUPLICATE_ID_SUFFIX))
         except KeyUnavailableError:
             return False
         return True
@@ -258,7 +263,7 @@ class Keyring:
 
     def _try(self, blob: bytes, use: Callable[[bytes], _T]) -> _T:
         """Call ``use`` with each key that has ``blob``'s key id, until one is the right key."""
-        *others, last = self._named(sealing.key_id_of(blob))
+        *others, last = self._keys_with_id(sealing.key_id_of(blob))
         for key in others:
             with suppress(sealing.WrongKeyError):
                 return use(key)
@@ -267,7 +272,7 @@ class Keyring:
         except sealing.WrongKeyError as error:
             raise sealing.WrongKeyError(f"{error}: append that key to {self._setting}") from None
 
-    def _named(self, key_id: str) -> Sequence[bytes]:
+    def _keys_with_id(self, key_id: str) -> Sequence[bytes]:
         if keys := self._by_id.get(key_id):
             return keys
         if self.wrapped is not None:
@@ -278,33 +283,33 @@ class Keyring:
 
     def _mac_key(self, key_id: str, key: bytes) -> bytes:
         if key not in self._mac_keys:
-            info = sealing.bind("fencepost.mac.v1", key_id)
-            self._mac_keys[key] = sealing.derive(key, info)
+            info = sealing.join_length_prefixed("fencepost.mac.v1", key_id)
+            self._mac_keys[key] = sealing.derive_key(key, info)
         return self._mac_keys[key]
 
 
 def mac_key_id(mac: bytes) -> str:
     """Return the id of the key that made a fingerprint, or raise UndecryptableError."""
     key_id = mac[1 : 1 + mac[0]].decode("ascii", "replace") if mac else ""
-    if not sealing.KEY_ID.fullmatch(key_id):
+    if not sealing.KEY_ID_PATTERN.fullmatch(key_id):
         raise UndecryptableError("this is not a fingerprint that Fencepost made")
     return key_id
 
 
-def _check(purpose: Purpose, key_id: str, key: bytes) -> str:
-    return f"{purpose}:{key_id}:{sealing.check_value(key).hex()}"
+def _key_check_string(purpose: Purpose, key_id: str, key: bytes) -> str:
+    return f"{purpose}:{key_id}:{sealing.key_check_value(key).hex()}"
 
 
-def _event(event_id: UUID) -> bytes:
-    return _EVENT + event_id.bytes
+def _event_key_binding(event_id: UUID) -> bytes:
+    return _EVENT_BINDING_PREFIX + event_id.bytes
 
 
-def _payload(event_id: UUID, content_type: str, event_type: str) -> bytes:
-    return _PAYLOAD + event_id.bytes + _bind_types(content_type, event_type)
+def _payload_aad(event_id: UUID, content_type: str, event_type: str) -> bytes:
+    return _PAYLOAD_AAD_PREFIX + event_id.bytes + _bind_types(content_type, event_type)
 
 
 @dataclass(frozen=True, slots=True)
-class Entries:
+class ParsedKeySetting:
     """A parsed key setting: local keys and AWS KMS keys (id, alias or ARN), each in order."""
 
     keys: Sequence[tuple[str, bytes]] = field(repr=False)
@@ -320,22 +325,22 @@ class Entries:
         keys: list[tuple[str, bytes]] = []
         kms_keys: list[str] = []
         errors = []
-        entries = _SEPARATOR.split(text.strip())
+        entries = _ENTRY_SEPARATOR_PATTERN.split(text.strip())
         for position, entry in enumerate(entries, start=1):
             try:
-                if entry.startswith(AWS_KMS):
-                    _add_kms_key(entry.removeprefix(AWS_KMS), position, kms_keys)
+                if entry.startswith(AWS_KMS_PREFIX):
+                    _add_kms_key(entry.removeprefix(AWS_KMS_PREFIX), position, kms_keys)
                 else:
                     _add_key(entry, position, keys)
             except ValueError as error:
                 errors.append(f"{name}: {error}")
         if errors:
             raise SettingsError("\n".join(errors))
-        return cls(keys, tuple(kms_keys), entries[0].startswith(AWS_KMS))
+        return cls(keys, tuple(kms_keys), entries[0].startswith(AWS_KMS_PREFIX))
 
 
 def _add_kms_key(kms_key: str, position: int, known: list[str]) -> None:
-    if not _KMS_KEY.fullmatch(kms_key):
+    if not _KMS_KEY_PATTERN.fullmatch(kms_key):
         raise ValueError(
             f"entry {position} must name a key in AWS KMS by its id, by its ARN or as alias/NAME"
         )
@@ -346,10 +351,10 @@ def _add_kms_key(kms_key: str, position: int, known: list[str]) -> None:
 
 def _add_key(entry: str, position: int, known: list[tuple[str, bytes]]) -> None:
     key_id, colon, encoded = entry.partition(":")
-    if not colon or not sealing.KEY_ID.fullmatch(key_id):
+    if not colon or not sealing.KEY_ID_PATTERN.fullmatch(key_id):
         raise ValueError(
             f"entry {position} must be id:base64key, the id made of 1 to"
-            f" {sealing.KEY_ID_MAX} letters, digits, _ and -"
+            f" {sealing.MAX_KEY_ID_LENGTH} letters, digits, _ and -"
         )
     try:
         key = base64.b64decode(encoded, validate=True)

@@ -26,17 +26,17 @@ Client = Any  # boto3 is untyped
 Purpose = Literal["payloads", "endpoints"]
 """Producers get the payload keys, never the endpoint keys."""
 
-SETTINGS: Final[Mapping[Purpose, str]] = MappingProxyType(
+SETTING_NAME_BY_PURPOSE: Final[Mapping[Purpose, str]] = MappingProxyType(
     {"payloads": "FENCEPOST_KEYS", "endpoints": "FENCEPOST_ENDPOINT_KEYS"}
 )
 
-_CONNECT_SECONDS: Final = 2
-_READ_SECONDS: Final = 3
-_TRIES: Final = 2
+_CONNECT_TIMEOUT_SECONDS: Final = 2
+_READ_TIMEOUT_SECONDS: Final = 3
+_MAX_CALL_ATTEMPTS: Final = 2
 _CALL_TIMEOUT_SECONDS: Final = 10  # includes fetching credentials from AWS STS or another program
 _REFRESH_SECONDS: Final = 300.0  # how often to check for a rotated key
 # No retry for this long after a failure, so that not every page and batch waits for KMS.
-_PAUSE_SECONDS: Final = 5.0
+_FAILURE_BACKOFF_SECONDS: Final = 5.0
 _RETRY_WAIT_SECONDS: Final = 1.0  # how long ``prefetch`` waits when it retries a failed key
 
 _KEY_ERROR_HINTS: Final = MappingProxyType(
@@ -63,7 +63,7 @@ _CLIENT_ERROR_HINTS: Final = MappingProxyType(
 )
 
 
-class KmsAwayError(KeyUnavailableError):
+class KmsUnavailableError(KeyUnavailableError):
     """AWS KMS is unavailable. A later attempt may succeed."""
 
 
@@ -101,7 +101,7 @@ class DataKey:
 
 
 class Kms:
-    """AWS KMS client that raises KmsAwayError or KmsRefusedError on failure.
+    """AWS KMS client that raises KmsUnavailableError or KmsRefusedError on failure.
 
     Credentials come from the AWS environment, as does the region unless the key is an ARN. Calls
     time out after ``limit`` seconds because producers make them inside a transaction. Slow
@@ -150,13 +150,15 @@ class Kms:
             return response
 
         try:
-            return _in_background(request).result(self._limit)
+            return _run_in_daemon_thread(request).result(self._limit)
         except TimeoutError:
-            raise _unavailable("no answer", f"it took longer than {self._limit:g} s") from None
+            raise _unavailable_error(
+                "no answer", f"it took longer than {self._limit:g} s"
+            ) from None
         except exceptions.ClientError as error:
             code = error.response["Error"]["Code"]
             if code not in _KEY_ERROR_HINTS:
-                raise _unavailable(code, "the service returned an error") from error
+                raise _unavailable_error(code, "the service returned an error") from error
             hint = _KEY_ERROR_HINTS[code].format(action=action)
             raise KmsRefusedError(
                 f"AWS KMS refuses {action} with {kms_key} ({code}): {hint}"
@@ -164,15 +166,17 @@ class Kms:
         except exceptions.BotoCoreError as error:
             if type(error) is exceptions.HTTPClientError:  # its text may include credentials
                 hint = "the request could not be made: look for newlines in the AWS credentials"
-                raise _unavailable("HTTPClientError", hint) from None
-            raise _unavailable(type(error).__name__, " ".join(str(error).split())) from error
+                raise _unavailable_error("HTTPClientError", hint) from None
+            raise _unavailable_error(type(error).__name__, " ".join(str(error).split())) from error
 
 
-def _unavailable(code: str, detail: str) -> KmsAwayError:
-    return KmsAwayError(f"AWS KMS is unavailable ({code}): {_CLIENT_ERROR_HINTS.get(code, detail)}")
+def _unavailable_error(code: str, detail: str) -> KmsUnavailableError:
+    return KmsUnavailableError(
+        f"AWS KMS is unavailable ({code}): {_CLIENT_ERROR_HINTS.get(code, detail)}"
+    )
 
 
-def _in_background(call: Callable[[], _T]) -> Future[_T]:
+def _run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
     """Run a function in a daemon thread, which may outlive the caller."""
     future: Future[_T] = Future()
 
@@ -189,9 +193,9 @@ def _in_background(call: Callable[[], _T]) -> Future[_T]:
 def _make_client(region: str | None) -> Client:
     boto3, botocore = _import_boto3()
     config = botocore.config.Config(
-        connect_timeout=_CONNECT_SECONDS,
-        read_timeout=_READ_SECONDS,
-        retries={"mode": "standard", "total_max_attempts": _TRIES},
+        connect_timeout=_CONNECT_TIMEOUT_SECONDS,
+        read_timeout=_READ_TIMEOUT_SECONDS,
+        retries={"mode": "standard", "total_max_attempts": _MAX_CALL_ATTEMPTS},
     )
     session = botocore.session.get_session()
     session.set_default_client_config(config)  # also covers credential requests to AWS STS
@@ -286,10 +290,10 @@ class WrappedKeys:
             for each in due:
                 self._refresh(store.read, each)
 
-        is_retry = all(map(self._has_failed, due))
+        is_retry = all(map(self._has_load_failed, due))
         running = self._prefetching
         if running is None or running.done():
-            running = self._prefetching = _in_background(fetch)
+            running = self._prefetching = _run_in_daemon_thread(fetch)
         if wait([running], _RETRY_WAIT_SECONDS if is_retry else None).done:
             running.result()
 
@@ -314,7 +318,7 @@ class WrappedKeys:
         if self._store is None:
             raise ValueError("a producer's keyring cannot create keys")
         with self._lock:
-            self._make(self._store, self._store.read(self._purpose), {})
+            self._create_key(self._store, self._store.read(self._purpose), {})
             return self.sealing_id()
 
     def _fetch_on_use(self, missing: str | None) -> None:
@@ -325,10 +329,10 @@ class WrappedKeys:
         if self._store is None or not self._should_refresh(missing):
             return
         is_cached = missing is None and self._newest is not None
-        if not (self._is_prefetched and (is_cached or self._has_failed(missing))):
+        if not (self._is_prefetched and (is_cached or self._has_load_failed(missing))):
             self._refresh(self._store.read, missing)
 
-    def _has_failed(self, missing: str | None) -> bool:
+    def _has_load_failed(self, missing: str | None) -> bool:
         return None in self._failures or missing in self._failures
 
     def _should_refresh(self, missing: str | None) -> bool:
@@ -346,7 +350,7 @@ class WrappedKeys:
                 return  # another thread just refreshed
             try:
                 self._unwrap(self._restore_sealing_key(read(self._purpose)), missing)
-            except (KmsAwayError, DatabaseUnavailableError) as error:
+            except (KmsUnavailableError, DatabaseUnavailableError) as error:
                 self._record_failure(None, str(error))
             except KeyUnavailableError as error:
                 self._record_failure(missing, str(error))
@@ -358,7 +362,7 @@ class WrappedKeys:
     def _record_failure(self, missing: str | None, why: str) -> None:
         if self._failures.get(missing, (0, ""))[1] != why:
             log.warning("keys.unavailable purpose=%s key=%s error=%s", self._purpose, missing, why)
-        self._failures[missing] = (self._clock() + _PAUSE_SECONDS, why)
+        self._failures[missing] = (self._clock() + _FAILURE_BACKOFF_SECONDS, why)
 
     def _restore_sealing_key(self, stored: Sequence[WrappedKey]) -> Sequence[WrappedKey]:
         """Store the sealing key again if a failover or a restored backup has lost it.
@@ -368,7 +372,7 @@ class WrappedKeys:
         ours = self._newest
         if self._store is None or ours is None or any(entry.id == ours.id for entry in stored):
             return stored
-        self._store.add(self._purpose, replace(ours, number=_next_number(stored)))
+        self._store.add(self._purpose, replace(ours, number=_next_key_number(stored)))
         return self._store.read(self._purpose)
 
     def _unwrap(self, stored: Sequence[WrappedKey], missing: str | None) -> None:
@@ -383,7 +387,7 @@ class WrappedKeys:
                 raise KeyUnavailableError(
                     detail or "no key was made yet: start a worker, which makes one"
                 )
-            self._make(self._store, stored, refused)
+            self._create_key(self._store, stored, refused)
 
     def _unwrap_new_and_missing(
         self, stored: Sequence[WrappedKey], missing: str | None
@@ -408,7 +412,7 @@ class WrappedKeys:
         refusals = []
         for kms_key in self._kms_keys:
             try:
-                key = self._kms.unwrap(kms_key, entry.wrapped, self._context(entry.id))
+                key = self._kms.unwrap(kms_key, entry.wrapped, self._encryption_context(entry.id))
             except KmsRefusedError as error:
                 refusals.append(str(error))
             else:
@@ -418,7 +422,7 @@ class WrappedKeys:
                 return
         raise KmsRefusedError("; ".join(refusals))
 
-    def _make(
+    def _create_key(
         self,
         key_store: KeyStore,
         stored: Sequence[WrappedKey],
@@ -427,12 +431,12 @@ class WrappedKeys:
         """Create a key under the first KMS key, unless that refused to unwrap a stored key."""
         key_id = f"kms-{secrets.token_hex(4)}"
         try:
-            data_key = self._kms.make(self._kms_keys[0], self._context(key_id))
+            data_key = self._kms.make(self._kms_keys[0], self._encryption_context(key_id))
         except KmsRefusedError as error:
             raise next(iter(refused.values()), error) from error
         if data_key.kms_key in refused:
             raise refused[data_key.kms_key]
-        entry = WrappedKey(key_id, _next_number(stored), data_key.kms_key, data_key.wrapped)
+        entry = WrappedKey(key_id, _next_key_number(stored), data_key.kms_key, data_key.wrapped)
         if key_store.add(self._purpose, entry):
             self._opened[key_id] = data_key.key
             self._primary.add(key_id)
@@ -440,10 +444,10 @@ class WrappedKeys:
         else:  # another process won the race
             self._unwrap(key_store.read(self._purpose), None)
 
-    def _context(self, key_id: str) -> Mapping[str, str]:
+    def _encryption_context(self, key_id: str) -> Mapping[str, str]:
         """Return the encryption context, which KMS enforces, logs and exposes to policies."""
         return {"fencepost:purpose": self._purpose, "fencepost:key": key_id}
 
 
-def _next_number(stored: Sequence[WrappedKey]) -> int:
+def _next_key_number(stored: Sequence[WrappedKey]) -> int:
     return stored[0].number + 1 if stored else 1

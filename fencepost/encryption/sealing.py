@@ -4,7 +4,7 @@
 1 byte                  version, now 1
 4 bytes                 CRC-32 of the version, the key id's length and the key id
 1 byte, 1 to 32 bytes   length of the key id, and the id of the keyring's wrapping key
-4 bytes                 wrapping nonce, first part: the wrapping key's ``check_value``
+4 bytes                 wrapping nonce, first part: the wrapping key's ``key_check_value``
 8 bytes                 wrapping nonce, second part: random
 48 bytes                data key (32 bytes) and tag, AES-256-GCM
 12 bytes                nonce of the data
@@ -38,31 +38,31 @@ from cryptography.hazmat.primitives.hmac import HMAC
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 
 KEY_BYTES: Final = 32
-KEY_ID_MAX: Final = 32
-KEY_ID: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{KEY_ID_MAX}}}", re.ASCII)
+MAX_KEY_ID_LENGTH: Final = 32
+KEY_ID_PATTERN: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{MAX_KEY_ID_LENGTH}}}", re.ASCII)
 
-_VERSION: Final = 1
+_FORMAT_VERSION: Final = 1
 _NONCE_BYTES: Final = 12
 _TAG_BYTES: Final = 16
-_WRAPPED_BYTES: Final = KEY_BYTES + _TAG_BYTES
-HEAD_MAX: Final = 6 + KEY_ID_MAX + _NONCE_BYTES + _WRAPPED_BYTES
+_WRAPPED_KEY_BYTES: Final = KEY_BYTES + _TAG_BYTES
+MAX_HEADER_BYTES: Final = 6 + MAX_KEY_ID_LENGTH + _NONCE_BYTES + _WRAPPED_KEY_BYTES
 """The maximum header size. Rewrapping needs only this many bytes of a blob."""
 
-_CHECK_BYTES: Final = 4
+_KEY_CHECK_BYTES: Final = 4
 _MAX_FLIPPED_BITS: Final = 4
 """A check value that differs in at most this many bits counts as corrupted, not as another key's.
 
 The check values of two different keys are this close only once in 100,000 times.
 """
 
-_DAMAGED: Final = "this ciphertext was changed, moved or cut"
+_DAMAGED_MESSAGE: Final = "this ciphertext was changed, moved or cut"
 
 
 class WrongKeyError(KeyUnavailableError):
     """The blob was encrypted with a different key that has the same id."""
 
 
-def bind(*parts: str | bytes) -> bytes:
+def join_length_prefixed(*parts: str | bytes) -> bytes:
     """Concatenate parts unambiguously by prefixing each with its length."""
     bound = b""
     for part in parts:
@@ -71,7 +71,7 @@ def bind(*parts: str | bytes) -> bytes:
     return bound
 
 
-def digest(key: bytes, data: bytes) -> bytes:
+def hmac_sha256(key: bytes, data: bytes) -> bytes:
     """Return HMAC-SHA256.
 
     ``hmac.digest`` is slower: on every call it sets up the key and releases the GIL.
@@ -86,18 +86,18 @@ def _hmac_with_key(key: bytes) -> HMAC:
     return HMAC(key, SHA256())
 
 
-def derive(key: bytes, info: bytes) -> bytes:
+def derive_key(key: bytes, info: bytes) -> bytes:
     """Derive a 32-byte key with one block of HKDF-Expand and SHA-256 (RFC 5869, section 2.3).
 
     ``key`` must be 32 uniformly random bytes, because the extract step is skipped.
     """
-    return digest(key, info + b"\x01")
+    return hmac_sha256(key, info + b"\x01")
 
 
 @lru_cache(maxsize=64)
-def check_value(key: bytes) -> bytes:
+def key_check_value(key: bytes) -> bytes:
     """Return 8 bytes that identify a key without revealing anything about it."""
-    return derive(key, bind("fencepost.check-value.v1"))[:8]
+    return derive_key(key, join_length_prefixed("fencepost.check-value.v1"))[:8]
 
 
 def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> bytes:
@@ -105,89 +105,89 @@ def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> b
     random = os.urandom(KEY_BYTES + _NONCE_BYTES)
     data_key = random[:KEY_BYTES]
     nonce = random[KEY_BYTES:]
-    head = _wrap(data_key, key=key, key_id=key_id, place=place)
+    head = _wrap_data_key(data_key, key=key, key_id=key_id, place=place)
     return head + nonce + AESGCM(data_key).encrypt(nonce, data, aad)
 
 
 def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
     """Decrypt the result of ``seal``, or raise UndecryptableError or WrongKeyError."""
     key_id = key_id_of(blob)
-    start = 6 + len(key_id) + _NONCE_BYTES + _WRAPPED_BYTES
+    start = 6 + len(key_id) + _NONCE_BYTES + _WRAPPED_KEY_BYTES
     if len(blob) < start + _NONCE_BYTES + _TAG_BYTES:
-        raise UndecryptableError(_DAMAGED)
-    data_key = _unwrap(blob, key, key_id, place)
+        raise UndecryptableError(_DAMAGED_MESSAGE)
+    data_key = _unwrap_data_key(blob, key, key_id, place)
     nonce = blob[start : start + _NONCE_BYTES]
     try:
         return AESGCM(data_key).decrypt(nonce, blob[start + _NONCE_BYTES :], aad)
     except InvalidTag:
-        raise UndecryptableError(_DAMAGED) from None
+        raise UndecryptableError(_DAMAGED_MESSAGE) from None
 
 
 def rewrap(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     """Wrap a blob's data key with a different key, leaving the bytes after the header unchanged."""
-    data_key = _unwrap(blob, old_key, key_id_of(blob), place)
-    rest = blob[_offset_after_key_id(blob) + _NONCE_BYTES + _WRAPPED_BYTES :]
-    return _wrap(data_key, key=key, key_id=key_id, place=place) + rest
+    data_key = _unwrap_data_key(blob, old_key, key_id_of(blob), place)
+    rest = blob[_offset_after_key_id(blob) + _NONCE_BYTES + _WRAPPED_KEY_BYTES :]
+    return _wrap_data_key(data_key, key=key, key_id=key_id, place=place) + rest
 
 
 def key_id_of(blob: bytes) -> str:
     """Return the id of the key that wraps ``blob``, after checking the header and its version."""
-    return _read_label(blob[: 6 + int.from_bytes(blob[5:6])])
+    return _read_key_id(blob[: 6 + int.from_bytes(blob[5:6])])
 
 
 @lru_cache(maxsize=64)
-def _read_label(blob: bytes) -> str:
+def _read_key_id(blob: bytes) -> str:
     end = _offset_after_key_id(blob)
-    if blob[0] > _VERSION:
+    if blob[0] > _FORMAT_VERSION:
         raise KeyUnavailableError(
             f"this is sealed in form {blob[0]}, newer than this version of Fencepost reads:"
             " upgrade this process"
         )
     key_id = blob[6:end].decode("ascii", "replace")
-    if not KEY_ID.fullmatch(key_id):
-        raise UndecryptableError(_DAMAGED)
+    if not KEY_ID_PATTERN.fullmatch(key_id):
+        raise UndecryptableError(_DAMAGED_MESSAGE)
     return key_id
 
 
 def is_wrapped_by(key: bytes, blob: bytes) -> bool:
     """Return whether ``key`` wraps ``blob``, without decrypting it."""
     start = _offset_after_key_id(blob)
-    return blob[start : start + _CHECK_BYTES] == check_value(key)[:_CHECK_BYTES]
+    return blob[start : start + _KEY_CHECK_BYTES] == key_check_value(key)[:_KEY_CHECK_BYTES]
 
 
-def _wrap(data_key: bytes, *, key: bytes, key_id: str, place: bytes) -> bytes:
+def _wrap_data_key(data_key: bytes, *, key: bytes, key_id: str, place: bytes) -> bytes:
     label = bytes((len(key_id),)) + key_id.encode("ascii")
-    check = zlib.crc32(bytes((_VERSION,)) + label)
-    nonce = check_value(key)[:_CHECK_BYTES] + os.urandom(_NONCE_BYTES - _CHECK_BYTES)
-    aad = bind("fencepost.data-key.v1", place, key_id)
-    wrapped = AESGCM(derive(key, aad)).encrypt(nonce, data_key, aad)
-    return bytes((_VERSION,)) + check.to_bytes(4, "big") + label + nonce + wrapped
+    check = zlib.crc32(bytes((_FORMAT_VERSION,)) + label)
+    nonce = key_check_value(key)[:_KEY_CHECK_BYTES] + os.urandom(_NONCE_BYTES - _KEY_CHECK_BYTES)
+    aad = join_length_prefixed("fencepost.data-key.v1", place, key_id)
+    wrapped = AESGCM(derive_key(key, aad)).encrypt(nonce, data_key, aad)
+    return bytes((_FORMAT_VERSION,)) + check.to_bytes(4, "big") + label + nonce + wrapped
 
 
-def _unwrap(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
+def _unwrap_data_key(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     start = 6 + len(key_id)
     middle = start + _NONCE_BYTES
-    end = start + _NONCE_BYTES + _WRAPPED_BYTES
+    end = start + _NONCE_BYTES + _WRAPPED_KEY_BYTES
     if len(blob) < end:
-        raise UndecryptableError(_DAMAGED)
-    aad = bind("fencepost.data-key.v1", place, key_id)
+        raise UndecryptableError(_DAMAGED_MESSAGE)
+    aad = join_length_prefixed("fencepost.data-key.v1", place, key_id)
     try:
-        return AESGCM(derive(key, aad)).decrypt(blob[start:middle], blob[middle:end], aad)
+        return AESGCM(derive_key(key, aad)).decrypt(blob[start:middle], blob[middle:end], aad)
     except InvalidTag:
         # A few flipped bits in the check value mean corruption, not a different key.
-        ours = int.from_bytes(check_value(key)[:_CHECK_BYTES], "big")
-        theirs = int.from_bytes(blob[start : start + _CHECK_BYTES], "big")
+        ours = int.from_bytes(key_check_value(key)[:_KEY_CHECK_BYTES], "big")
+        theirs = int.from_bytes(blob[start : start + _KEY_CHECK_BYTES], "big")
         if (ours ^ theirs).bit_count() <= _MAX_FLIPPED_BITS:
-            raise UndecryptableError(_DAMAGED) from None
+            raise UndecryptableError(_DAMAGED_MESSAGE) from None
         raise WrongKeyError(f"another key that is also called {key_id} sealed this") from None
 
 
 def _offset_after_key_id(blob: bytes) -> int:
     """Verify the header's CRC and return the offset just after the key id."""
     label = blob[5:6]
-    if not label or not 1 <= label[0] <= KEY_ID_MAX or blob[0] < 1:
-        raise UndecryptableError(_DAMAGED)
+    if not label or not 1 <= label[0] <= MAX_KEY_ID_LENGTH or blob[0] < 1:
+        raise UndecryptableError(_DAMAGED_MESSAGE)
     end = 6 + label[0]
     if len(blob) < end or zlib.crc32(blob[:1] + blob[5:end]) != int.from_bytes(blob[1:5], "big"):
-        raise UndecryptableError(_DAMAGED)
+        raise UndecryptableError(_DAMAGED_MESSAGE)
     return end

@@ -19,9 +19,11 @@ from fencepost.encryption import sealing
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 
-_SUITE: Final = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
-_PURPOSE: Final = "fencepost.transfer.v1"
-_PREFIX: Final = "fppk:"  # marks public keys, so that a secret key pasted by mistake is refused
+_HPKE_SUITE: Final = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+_KEY_PURPOSE_LABEL: Final = "fencepost.transfer.v1"
+_PUBLIC_KEY_PREFIX: Final = (
+    "fppk:"  # marks public keys, so that a secret key pasted by mistake is refused
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +42,8 @@ class Recipient:
     def parse(cls, text: str) -> Self:
         """Read a public key, or raise InvalidInputError."""
         with suppress(ValueError):
-            if text.startswith(_PREFIX):
-                key_id, raw = _split(text.removeprefix(_PREFIX))
+            if text.startswith(_PUBLIC_KEY_PREFIX):
+                key_id, raw = _split_key_id_and_data(text.removeprefix(_PUBLIC_KEY_PREFIX))
                 key = X25519PublicKey.from_public_bytes(raw)
                 X25519PrivateKey.generate().exchange(key)  # refuses points of small order
                 return cls(key_id, key)
@@ -51,19 +53,21 @@ class Recipient:
 
     def seal(self, text: str) -> str:
         """Encrypt text so that only the installation with this key can read it."""
-        return _join(self.key_id, _SUITE.encrypt(text.encode(), self.key, _PURPOSE.encode()))
+        return _join_key_id_and_data(
+            self.key_id, _HPKE_SUITE.encrypt(text.encode(), self.key, _KEY_PURPOSE_LABEL.encode())
+        )
 
     def __str__(self) -> str:
-        return _PREFIX + _join(self.key_id, self.key.public_bytes_raw())
+        return _PUBLIC_KEY_PREFIX + _join_key_id_and_data(self.key_id, self.key.public_bytes_raw())
 
 
 def unseal(keyring: Keyring, sealed: str) -> str:
     """Decrypt the result of ``Recipient.seal``, or raise UndecryptableError."""
     with suppress(ValueError, KeyUnavailableError):
-        key_id, blob = _split(sealed)
+        key_id, blob = _split_key_id_and_data(sealed)
         for key in _private_keys(keyring, key_id):
             with suppress(InvalidTag):
-                return _SUITE.decrypt(blob, key, _PURPOSE.encode()).decode()
+                return _HPKE_SUITE.decrypt(blob, key, _KEY_PURPOSE_LABEL.encode()).decode()
     raise UndecryptableError(
         "this is damaged, or sealed for a key that is not here; export it again with --seal-for"
         " and the output of `fencepost keys public`"
@@ -71,15 +75,18 @@ def unseal(keyring: Keyring, sealed: str) -> str:
 
 
 def _private_keys(keyring: Keyring, key_id: str) -> list[X25519PrivateKey]:
-    return [X25519PrivateKey.from_private_bytes(key) for key in keyring.derive(key_id, _PURPOSE)]
+    return [
+        X25519PrivateKey.from_private_bytes(key)
+        for key in keyring.derive(key_id, _KEY_PURPOSE_LABEL)
+    ]
 
 
-def _join(key_id: str, data: bytes) -> str:
+def _join_key_id_and_data(key_id: str, data: bytes) -> str:
     return f"{key_id}:{base64.b64encode(data).decode()}"
 
 
-def _split(text: str) -> tuple[str, bytes]:
+def _split_key_id_and_data(text: str) -> tuple[str, bytes]:
     key_id, _, data = "".join(text.split()).partition(":")
-    if not sealing.KEY_ID.fullmatch(key_id):
+    if not sealing.KEY_ID_PATTERN.fullmatch(key_id):
         raise ValueError("no key id")
     return key_id, base64.b64decode(data, validate=True)

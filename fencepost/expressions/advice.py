@@ -7,18 +7,18 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from fencepost.expressions.signatures import CALENDAR, JSON, SIGNATURES, Types
-from fencepost.expressions.syntax import RELATIONS, ExpressionError, Node, tokens
+from fencepost.expressions.signatures import DATE_PART_METHODS, JSON_TYPES, SIGNATURES, Types
+from fencepost.expressions.syntax import RELATIONAL_OPERATORS, ExpressionError, Node, tokenize
 
-NOT_A_CONDITION: Final = (
+NOT_A_CONDITION_MESSAGE: Final = (
     "a filter must be true or false, such as payload.total > 100 or payload.coupon != null"
 )
-NOT_A_BODY: Final = 'the result must be a map, list or string: {"id": event.id}'
+NOT_A_BODY_MESSAGE: Final = 'the result must be a map, list or string: {"id": event.id}'
 
-_SYNTAX: Final = re.compile(
+_SYNTAX_ERROR_PATTERN: Final = re.compile(
     r"ERROR: <input>:(\d+):(\d+): (?:Syntax error: )?(.*?)(?: expecting|\n|$)"
 )
-_PARSER_ERROR: Final = re.compile(
+_PARSER_ERROR_PATTERN: Final = re.compile(
     r"(?:missing (?P<missing>'.+?') at|(?P<unknown>token recognition error at:)|[a-z ]+ input)"
     r" '(?P<text>.*)'"
 )
@@ -37,7 +37,7 @@ _OTHER_LANGUAGES_SYNTAX: Final = {
     }.items()
     for token in words.split()
 }
-_SYNONYMS: Final = {
+_SUGGESTED_NAMES: Final = {
     "none": "null", "nil": "null", "null": "null", "undefined": "null", "true": "true",
     "false": "false", "len": "size", "length": "size", "includes": "contains", "str": "string",
     "tostring": "string", "tolowercase": "lowerAscii", "lower": "lowerAscii", "now": "event.time",
@@ -47,18 +47,20 @@ _ARGUMENT_ADVICE: Final = {
     "timestamp": 'takes seconds since 1970, or a time such as "2026-01-31T12:00:00Z"',
     "duration": 'takes a text such as "1h30m" in h, m, s, ms, us or ns, of at most 292 years',
     "matches": "needs a valid regular expression, without look-around or back references",
-    **dict.fromkeys(CALENDAR.split(), 'needs a time zone such as "Europe/Paris" or "+01:00"'),
+    **dict.fromkeys(
+        DATE_PART_METHODS.split(), 'needs a time zone such as "Europe/Paris" or "+01:00"'
+    ),
     **dict.fromkeys(("first", "last"), "got an empty list; test size() first"),
 }
 
 
 def syntax_error(text: str, error: ValueError) -> ExpressionError:
     """Convert the CEL library's syntax error, adding advice if it is another language's syntax."""
-    found = _SYNTAX.search(str(error))
+    found = _SYNTAX_ERROR_PATTERN.search(str(error))
     message = "it cannot be read"
     if found:
-        message = f"line {found[1]}, column {found[2]}: {_in_words(found[3])}"
-    words = ["", *(token[0].lower() for token in tokens(text))]
+        message = f"line {found[1]}, column {found[2]}: {_reword_parser_error(found[3])}"
+    words = ["", *(token[0].lower() for token in tokenize(text))]
     habits = [
         word
         for n, word in enumerate(words)
@@ -69,9 +71,9 @@ def syntax_error(text: str, error: ValueError) -> ExpressionError:
     )
 
 
-def _in_words(complaint: str) -> str:
+def _reword_parser_error(complaint: str) -> str:
     """Reword a message of the CEL parser in plain English."""
-    found = _PARSER_ERROR.fullmatch(complaint)
+    found = _PARSER_ERROR_PATTERN.fullmatch(complaint)
     if found is None:
         return "this cannot be read"
     if found["missing"]:
@@ -84,10 +86,10 @@ def _in_words(complaint: str) -> str:
     return f"'{quoted.strip()}' does not belong here"
 
 
-def unknown(node: Node, what: str, known: Collection[str]) -> ExpressionError:
+def unknown_name_error(node: Node, what: str, known: Collection[str]) -> ExpressionError:
     """Return the error for a name that does not exist."""
     close = difflib.get_close_matches(node.name, known, n=1)
-    if meant := _SYNONYMS.get(node.name.lower()) or (close and close[0]):
+    if meant := _SUGGESTED_NAMES.get(node.name.lower()) or (close and close[0]):
         fix = f"did you mean {meant}?"
     elif what == "variable":
         fix = f"a field of the payload is payload.{node.name}, and text needs quotes"
@@ -96,25 +98,27 @@ def unknown(node: Node, what: str, known: Collection[str]) -> ExpressionError:
     return ExpressionError(f"there is no {what} {node.name!r}; {fix}", node.at)
 
 
-def named(types: Types) -> str:
+def describe_types(types: Types) -> str:
     """Return types in words."""
-    if types >= JSON:
+    if types >= JSON_TYPES:
         return "a JSON value"
     return " or ".join(sorted({"int" if one == "large" else one for one in types}))
 
 
-def no_condition(part: Node, types: Types) -> ExpressionError:
+def not_a_condition_error(part: Node, types: Types) -> ExpressionError:
     """Return the error for a non-boolean value that is used as a condition."""
     fix = "write out each comparison" if part.kind == "literal" else "compare it with == or != null"
-    return ExpressionError(f"{part.quote} is {_a(types)}, not true or false; {fix}", part.start)
+    return ExpressionError(
+        f"{part.quote} is {_types_with_article(types)}, not true or false; {fix}", part.start
+    )
 
 
-def misfit(node: Node, types: Sequence[Types]) -> ExpressionError:
+def operand_type_error(node: Node, types: Sequence[Types]) -> ExpressionError:
     """Return the error for operands of these types, which a node cannot take."""
-    return ExpressionError(_misfit(node, types), node.at)
+    return ExpressionError(_operand_type_message(node, types), node.at)
 
 
-def _misfit(node: Node, types: Sequence[Types]) -> str:  # noqa: PLR0911 - a return per mistake
+def _operand_type_message(node: Node, types: Sequence[Types]) -> str:  # noqa: PLR0911 - a return per mistake
     for part, one in zip(node.parts, types, strict=False):
         if one == {"null"} and part.kind != "literal":
             return f"{part.quote} is null; test {part.quote} != null first"
@@ -122,21 +126,23 @@ def _misfit(node: Node, types: Sequence[Types]) -> str:  # noqa: PLR0911 - a ret
             return f"{part.quote} has more than 64 bits; use string(), or double() to round it"
     if node.kind in {"field", "has"}:
         fix = "; use size()" if node.name in {"length", "size", "count"} else ""
-        return f"{node.parts[0].quote} is {_a(types[0])}, which has no fields{fix}"
+        return f"{node.parts[0].quote} is {_types_with_article(types[0])}, which has no fields{fix}"
     if node.kind == "loop":
-        return f"{node.name}() needs a list or map, and {node.parts[0].quote} is {_a(types[0])}"
-    given = [named(one) for one in types]
+        found = _types_with_article(types[0])
+        return f"{node.name}() needs a list or map, and {node.parts[0].quote} is {found}"
+    given = [describe_types(one) for one in types]
     if node.kind == "call":
         forms = " or ".join(f"({form.partition(':')[0]})" for form in SIGNATURES[node.name])
         return f"{node.name}() takes {forms}, not ({', '.join(given)})"
     if node.name == "[]":
-        return f"{node.parts[0].quote} is {_a(types[0])}, which has no index of type {given[1]}"
+        found = _types_with_article(types[0])
+        return f"{node.parts[0].quote} is {found}, which has no index of type {given[1]}"
     what = f" {node.name} ".join(given) if len(given) > 1 else f"{node.name}{given[0]}"
-    return f"{what} is not defined; {_conversion(node, types)}"
+    return f"{what} is not defined; {_conversion_advice(node, types)}"
 
 
-def _conversion(node: Node, types: Sequence[Types]) -> str:
-    if node.name in RELATIONS and node.parts[0].name in RELATIONS:
+def _conversion_advice(node: Node, types: Sequence[Types]) -> str:
+    if node.name in RELATIONAL_OPERATORS and node.parts[0].name in RELATIONAL_OPERATORS:
         return "join two comparisons with &&"
     if node.name == "in" and types[1] == {"string"}:
         return "search in text with contains()"
@@ -144,12 +150,12 @@ def _conversion(node: Node, types: Sequence[Types]) -> str:
         return 'convert one with timestamp(), or duration() as in duration("1h")'
     if {"type"} in types:
         return "write a type without quotes"
-    if node.name in RELATIONS and {"bool"} in types:
+    if node.name in RELATIONAL_OPERATORS and {"bool"} in types:
         return "compare a bool only with true or false"
     return "convert one with string(), int() or double()"
 
 
-def refused(node: Node) -> ExpressionError:
+def operand_value_error(node: Node) -> ExpressionError:
     """Return the error for operands of the right types, but with values that a node cannot take."""
     if node.kind == "call":
         message = f"{node.name}() {_ARGUMENT_ADVICE.get(node.name, 'cannot take these arguments')}"
@@ -160,8 +166,8 @@ def refused(node: Node) -> ExpressionError:
     return ExpressionError(message, node.at)
 
 
-def _a(types: Types) -> str:
-    words = named(types)
+def _types_with_article(types: Types) -> str:
+    words = describe_types(types)
     return (
         words if words.startswith(("a ", "null")) else f"{'an' if words[0] == 'i' else 'a'} {words}"
     )

@@ -8,12 +8,12 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from fencepost.events import claims_json
+from fencepost.events import is_any_json_media_type
 from fencepost.expressions import advice
 from fencepost.expressions.syntax import ExpressionError
 from fencepost.expressions.values import to_json
 
-_FORM: Final = "application/x-www-form-urlencoded"
+_FORM_CONTENT_TYPE: Final = "application/x-www-form-urlencoded"
 
 
 def to_body(value: object, content_type: str | None) -> tuple[str, bytes]:
@@ -21,29 +21,29 @@ def to_body(value: object, content_type: str | None) -> tuple[str, bytes]:
     if isinstance(value, str):
         return content_type or "text/plain; charset=utf-8", value.encode()
     if not isinstance(value, dict | list):
-        raise ExpressionError(advice.NOT_A_BODY)
-    if content_type is None or claims_json(content_type):
+        raise ExpressionError(advice.NOT_A_BODY_MESSAGE)
+    if content_type is None or is_any_json_media_type(content_type):
         return content_type or "application/json", to_json(value)
-    is_form = content_type.partition(";")[0].strip().lower() == _FORM
+    is_form = content_type.partition(";")[0].strip().lower() == _FORM_CONTENT_TYPE
     if is_form and isinstance(value, dict):
-        fields = _fields("", msgspec.json.decode(to_json(value)))
+        fields = _flatten_form_fields("", msgspec.json.decode(to_json(value)))
         return content_type, urlencode(list(fields)).encode()
     needed = "a map or a string" if is_form else "a string"
     raise ExpressionError(f"for {content_type} the result must be {needed}")
 
 
-def _fields(name: str, value: object) -> Iterator[tuple[str, str]]:
+def _flatten_form_fields(name: str, value: object) -> Iterator[tuple[str, str]]:
     """Yield a form's fields, nested as ``to[city]`` and ``lines[0][sku]``.
 
     A list of plain values repeats its name, and null is empty.
     """
     if isinstance(value, dict):
         for key, item in value.items():
-            yield from _fields(f"{name}[{key}]" if name else key, item)
+            yield from _flatten_form_fields(f"{name}[{key}]" if name else key, item)
     elif isinstance(value, list):
         is_nested = any(isinstance(item, dict | list) for item in value)
         for index, item in enumerate(value):
-            yield from _fields(f"{name}[{index}]" if is_nested else name, item)
+            yield from _flatten_form_fields(f"{name}[{index}]" if is_nested else name, item)
     elif isinstance(value, str | None):
         yield name, value or ""
     else:

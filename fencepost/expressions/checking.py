@@ -8,67 +8,78 @@ from typing import Final
 
 from fencepost.expressions import advice
 from fencepost.expressions.functions import MAX_DURATION
-from fencepost.expressions.programs import evaluate, read
+from fencepost.expressions.programs import evaluate, parse_expression
 from fencepost.expressions.signatures import (
-    ANY,
-    CALENDAR,
-    JSON,
-    NUMBER,
+    ALL_TYPES,
+    DATE_PART_METHODS,
+    JSON_TYPES,
+    NUMBER_TYPES,
     SIGNATURES,
     Types,
-    result_of,
+    result_types_of,
 )
-from fencepost.expressions.syntax import LOOPS, ExpressionError, Node, uint_keys, ungrouped
+from fencepost.expressions.syntax import (
+    LOOP_MACROS,
+    ExpressionError,
+    Node,
+    strip_parentheses,
+    uint_keys,
+)
 from fencepost.expressions.values import to_json
 
-_BOOL = Types({"bool"})
-_STRING = Types({"string"})
-_EVENT_FIELDS: Final = {
-    "id": _STRING,
+_BOOL_TYPE = Types({"bool"})
+_STRING_TYPE = Types({"string"})
+_EVENT_FIELD_TYPES: Final = {
+    "id": _STRING_TYPE,
     "refs": Types({"map"}),
-    "tenant": _STRING | {"null"},
+    "tenant": _STRING_TYPE | {"null"},
     "time": Types({"timestamp"}),
-    "type": _STRING,
+    "type": _STRING_TYPE,
 }
-_EVENT: Final = Types({"map"})  # compared with `is`, to distinguish the event from other maps
-_VARIABLES: Final = {"event": _EVENT, "payload": JSON | {"bytes"}}
+_EVENT_VARIABLE_TYPE: Final = Types(
+    {"map"}
+)  # compared with `is`, to distinguish the event from other maps
+_VARIABLE_TYPES: Final = {"event": _EVENT_VARIABLE_TYPE, "payload": JSON_TYPES | {"bytes"}}
 _TYPE_NAMES: Final = "bool bytes double int list map null_type string type uint".split()  # noqa: SIM905
-_FUNCTIONS: Final = {name for name in SIGNATURES if name[0].isalpha()} - {"in"} | {"has", *LOOPS}
-_SAMPLES: Final[dict[str, object]] = {
+_FUNCTION_NAMES: Final = {name for name in SIGNATURES if name[0].isalpha()} - {"in"} | {
+    "has",
+    *LOOP_MACROS,
+}
+_SAMPLE_VALUE_BY_METHOD: Final[dict[str, object]] = {
     "matches": "",
-    **dict.fromkeys(CALENDAR.split(), datetime(2000, 1, 1, tzinfo=UTC)),
+    **dict.fromkeys(DATE_PART_METHODS.split(), datetime(2000, 1, 1, tzinfo=UTC)),
 }
 """Sample values to call these methods on, to validate a constant pattern or time zone."""
-_ROUNDING: Final = frozenset({"math.ceil", "math.floor", "math.round", "math.trunc"})
+_ROUNDING_FUNCTIONS: Final = frozenset({"math.ceil", "math.floor", "math.round", "math.trunc"})
 
 
-def check(purpose: str, text: str) -> None:
+def check_statically(purpose: str, text: str) -> None:
     """Raise ExpressionError for the first mistake in a ``filter`` or a ``transform``."""
-    tree = read(text)
-    types = _infer(tree, _VARIABLES)
+    tree = parse_expression(text)
+    types = _infer_types(tree, _VARIABLE_TYPES)
     if purpose == "filter" and "bool" not in types:
-        raise ExpressionError(advice.NOT_A_CONDITION)
+        raise ExpressionError(advice.NOT_A_CONDITION_MESSAGE)
     if purpose == "transform":
         if not types & {"map", "list", "string"}:
-            raise ExpressionError(advice.NOT_A_BODY)
+            raise ExpressionError(advice.NOT_A_BODY_MESSAGE)
         _check_body(tree)
-    _try_constants(tree)
+    _evaluate_constant_parts(tree)
 
 
-def _infer(node: Node, variables: Mapping[str, Types]) -> Types:
+def _infer_types(node: Node, variables: Mapping[str, Types]) -> Types:
     """Return the types that a node may have."""
     if node.kind == "loop":
-        return _loop(node, variables)
+        return _infer_loop_types(node, variables)
     if node.kind == "call" and node.name not in SIGNATURES:
-        if node.name in _FUNCTIONS:
+        if node.name in _FUNCTION_NAMES:
             usage = "has(payload.a), or payload.lines.exists(line, line.total > 1)"
             raise ExpressionError(f"{node.name}() is used as in {usage}", node.at)
-        raise advice.unknown(node, "function", _FUNCTIONS)
+        raise advice.unknown_name_error(node, "function", _FUNCTION_NAMES)
     deciding = {"&&": "false", "||": "true"}.get(node.name)
     if any(part.text == deciding for part in node.parts) and _is_constant(node):
-        return _BOOL  # short-circuits, so the other operands are not checked
+        return _BOOL_TYPE  # short-circuits, so the other operands are not checked
     keys = uint_keys(node)
-    types = tuple(Types({"int"}) if p in keys else _infer(p, variables) for p in node.parts)
+    types = tuple(Types({"int"}) if p in keys else _infer_types(p, variables) for p in node.parts)
     return _infer_from_parts(node, types, variables)
 
 
@@ -83,54 +94,56 @@ def _infer_from_parts(  # noqa: PLR0911 - a return per kind of node
         case "name" if node.name in _TYPE_NAMES:
             return Types({"type"})
         case "name":
-            raise advice.unknown(node, "variable", variables)
+            raise advice.unknown_name_error(node, "variable", variables)
         case "group":
             return types[0]
         case "list":
             return Types({"list"})
         case "map":
-            return _map(node, types)
+            return _infer_map_types(node, types)
         case "field" | "has":
-            return _field(node, types[0])
+            return _infer_field_types(node, types[0])
         case _:
-            return _call(node, types)
+            return _infer_call_types(node, types)
 
 
-def _field(node: Node, whole: Types) -> Types:
+def _infer_field_types(node: Node, whole: Types) -> Types:
     if "map" not in whole:
-        raise advice.misfit(node, [whole])
-    if whole is _EVENT and node.name not in _EVENT_FIELDS:
-        raise advice.unknown(node, "field of event named", _EVENT_FIELDS)
+        raise advice.operand_type_error(node, [whole])
+    if whole is _EVENT_VARIABLE_TYPE and node.name not in _EVENT_FIELD_TYPES:
+        raise advice.unknown_name_error(node, "field of event named", _EVENT_FIELD_TYPES)
     if node.kind == "has":
-        return _BOOL
-    return _EVENT_FIELDS[node.name] if whole is _EVENT else _items(whole)
+        return _BOOL_TYPE
+    return (
+        _EVENT_FIELD_TYPES[node.name] if whole is _EVENT_VARIABLE_TYPE else _infer_item_types(whole)
+    )
 
 
-def _items(whole: Types) -> Types:
+def _infer_item_types(whole: Types) -> Types:
     """Return the possible types of a list's or map's items: JSON in the payload, otherwise any."""
-    return JSON if whole in (JSON, _VARIABLES["payload"]) else ANY
+    return JSON_TYPES if whole in (JSON_TYPES, _VARIABLE_TYPES["payload"]) else ALL_TYPES
 
 
-def _loop(node: Node, variables: Mapping[str, Types]) -> Types:
+def _infer_loop_types(node: Node, variables: Mapping[str, Types]) -> Types:
     whole, variable, *bodies = node.parts
-    if not (types := _infer(whole, variables)) & {"list", "map"}:
-        raise advice.misfit(node, [types])
+    if not (types := _infer_types(whole, variables)) & {"list", "map"}:
+        raise advice.operand_type_error(node, [types])
     if len(bodies) > (2 if node.name == "map" else 1):
         raise ExpressionError(f"{node.name}() takes one variable and one expression", node.at)
-    inside = {**variables, variable.name: _items(types)}
+    inside = {**variables, variable.name: _infer_item_types(types)}
     if node.name == "map":
-        _infer(bodies.pop(), inside)
+        _infer_types(bodies.pop(), inside)
     for body in bodies:
-        _require_condition(body, _infer(body, inside))
-    return Types({"list"}) if node.name in {"map", "filter"} else _BOOL
+        _require_condition(body, _infer_types(body, inside))
+    return Types({"list"}) if node.name in {"map", "filter"} else _BOOL_TYPE
 
 
-def _map(node: Node, types: tuple[Types, ...]) -> Types:
+def _infer_map_types(node: Node, types: tuple[Types, ...]) -> Types:
     seen = set()
     for key, one in zip(node.parts[::2], types[::2], strict=True):
         # No uint keys: the CEL library treats 1u and 1 as different keys.
         if not one & {"string", "int", "bool"}:
-            raise advice.refused(node._replace(at=key.start))
+            raise advice.operand_value_error(node._replace(at=key.start))
         if key.kind == "literal":
             if (value := repr(evaluate(key, {}))) in seen:
                 raise ExpressionError(f"the key {key.quote} is repeated", key.start)
@@ -138,31 +151,31 @@ def _map(node: Node, types: tuple[Types, ...]) -> Types:
     return Types({"map"})
 
 
-def _call(node: Node, types: tuple[Types, ...]) -> Types:
+def _infer_call_types(node: Node, types: tuple[Types, ...]) -> Types:
     if node.name in {"&&", "||", "!", "?"}:
-        return _logical(node, types)
-    if not (result := result_of(node.name, types)):
-        raise advice.misfit(node, types)
+        return _infer_logical_op_types(node, types)
+    if not (result := result_types_of(node.name, types)):
+        raise advice.operand_type_error(node, types)
     if node.name in {"==", "!="} and not _may_be_equal(*types):
-        raise advice.misfit(node, types)
+        raise advice.operand_type_error(node, types)
     _refuse_pitfalls(node, types, result)
     if node.name == "[]":
-        return _items(types[0])
+        return _infer_item_types(types[0])
     return types[0] if node.name == "dyn" else result
 
 
-def _logical(node: Node, types: tuple[Types, ...]) -> Types:
+def _infer_logical_op_types(node: Node, types: tuple[Types, ...]) -> Types:
     if node.name == "?":
         _require_condition(node.parts[0], types[0])
         return types[1] | types[2]
     for part, one in zip(node.parts, types, strict=True):
         _require_condition(part, one)
-    return _BOOL
+    return _BOOL_TYPE
 
 
 def _refuse_pitfalls(node: Node, types: tuple[Types, ...], result: Types) -> None:
     """Refuse calls whose types fit, but that cannot do what their author expects."""
-    if node.name in _ROUNDING and types[0] == {"int"}:
+    if node.name in _ROUNDING_FUNCTIONS and types[0] == {"int"}:
         raise ExpressionError("an int is whole already; use double() before dividing", node.at)
     if node.name == "getMilliseconds" and types[0] == {"duration"}:
         raise ExpressionError("CEL's libraries disagree on this; use getSeconds()", node.at)
@@ -170,44 +183,49 @@ def _refuse_pitfalls(node: Node, types: tuple[Types, ...], result: Types) -> Non
     if is_fixed_span and abs(evaluate(node, {})) > MAX_DURATION:
         raise ExpressionError("a duration is at most 292 years long", node.at)
     if node.name in {"/", "%"} and node.parts[1].text == "0":
-        raise advice.refused(node)
+        raise advice.operand_value_error(node)
 
 
 def _may_be_equal(one: Types, other: Types) -> bool:
-    return bool(one & other or (one & NUMBER and other & NUMBER) or {"null"} in (one, other))
+    return bool(
+        one & other or (one & NUMBER_TYPES and other & NUMBER_TYPES) or {"null"} in (one, other)
+    )
 
 
 def _require_condition(node: Node, types: Types) -> None:
     if "bool" not in types:
-        raise advice.no_condition(node, types)
+        raise advice.not_a_condition_error(node, types)
 
 
 def _check_body(node: Node) -> None:
     """Refuse the keys and constants that JSON cannot hold."""
-    node = ungrouped(node)
+    node = strip_parentheses(node)
     if _is_constant(node):
         to_json(evaluate(node, {}))
     elif node.kind in {"list", "map"}:
         for key in node.parts[::2] if node.kind == "map" else ():
-            if "string" not in _infer(key, _VARIABLES):
+            if "string" not in _infer_types(key, _VARIABLE_TYPES):
                 raise ExpressionError("the keys of a map must be strings", key.start)
         for part in node.parts:
             _check_body(part)
 
 
-def _try_constants(node: Node) -> None:
+def _evaluate_constant_parts(node: Node) -> None:
     """Evaluate the largest constant subexpressions, to raise their errors now."""
     if _is_constant(node):
         evaluate(node, {})
         return
     for part in node.parts:
-        _try_constants(part)
+        _evaluate_constant_parts(part)
     has_argument = node.kind == "call" and len(node.parts) > 1
-    if has_argument and node.name in _SAMPLES and _is_constant(node.parts[1]):
+    if has_argument and node.name in _SAMPLE_VALUE_BY_METHOD and _is_constant(node.parts[1]):
         try:
-            evaluate(read(f"it.{node.name}({node.parts[1].text})"), {"it": _SAMPLES[node.name]})
+            evaluate(
+                parse_expression(f"it.{node.name}({node.parts[1].text})"),
+                {"it": _SAMPLE_VALUE_BY_METHOD[node.name]},
+            )
         except ExpressionError:
-            raise advice.refused(node) from None
+            raise advice.operand_value_error(node) from None
 
 
 def _is_constant(node: Node, bound: frozenset[str] = frozenset()) -> bool:

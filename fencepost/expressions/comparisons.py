@@ -13,15 +13,21 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from fencepost.expressions.sandbox import MATCHED, Job, Matched, Rejected, read_event
-from fencepost.expressions.source import read_source
+from fencepost.expressions.sandbox import (
+    MATCHED_RESULT,
+    Job,
+    Matched,
+    Rejected,
+    build_event_variable,
+)
+from fencepost.expressions.source import find_fields_used
 from fencepost.expressions.syntax import ExpressionError, Node, parse
 from fencepost.expressions.values import decode_payload
 
-_MAX_TEXT_LENGTH = 200
+_MAX_FILTER_LENGTH = 200
 _MAX_PAYLOAD_BYTES = 16_384
-_CONSTANT: Final = re.compile(r"""true|false|-?(?:0|[1-9][0-9]{0,14})|"[^"\\]*"|'[^'\\]*'""")
-_TESTS: Final[Mapping[tuple[str, type], Callable[[Any, Any], bool]]] = {
+_LITERAL_PATTERN: Final = re.compile(r"""true|false|-?(?:0|[1-9][0-9]{0,14})|"[^"\\]*"|'[^'\\]*'""")
+_COMPARISON_FUNCTIONS: Final[Mapping[tuple[str, type], Callable[[Any, Any], bool]]] = {
     **{("==", type_): operator.eq for type_ in (bool, int, str)},
     **{("!=", type_): operator.ne for type_ in (bool, int, str)},
     ("<", int): operator.lt,
@@ -39,14 +45,16 @@ class _Comparison(NamedTuple):
     if_false: Rejected
 
 
-def decide(job: Job) -> Matched | Rejected | None:
+def evaluate_simple_filter(job: Job) -> Matched | Rejected | None:
     """Return a simple filter's result, or None if the evaluator process is needed."""
-    if job.purpose != "filter" or len(job.text) > _MAX_TEXT_LENGTH:
+    if job.purpose != "filter" or len(job.text) > _MAX_FILTER_LENGTH:
         return None
-    if len(job.subject.payload) > _MAX_PAYLOAD_BYTES or not (comparisons := _read(job.text)):
+    if len(job.subject.payload) > _MAX_PAYLOAD_BYTES or not (
+        comparisons := _parse_comparisons(job.text)
+    ):
         return None
-    source = read_source(job.text)
-    variables: dict[str, object] = {"event": read_event(job.subject, source)}
+    source = find_fields_used(job.text)
+    variables: dict[str, object] = {"event": build_event_variable(job.subject, source)}
     if source.reads_payload:
         variables["payload"] = decode_payload(job.subject.payload, source.payload_fields)
     for path, test, constant, if_false in comparisons:
@@ -57,19 +65,19 @@ def decide(job: Job) -> Matched | Rejected | None:
             return None
         if not test(value, constant):
             return if_false
-    return MATCHED
+    return MATCHED_RESULT
 
 
 @lru_cache(maxsize=4096)
-def _read(text: str) -> list[_Comparison] | None:
+def _parse_comparisons(text: str) -> list[_Comparison] | None:
     try:
         tree = parse(text)
-        return [_comparison(node) for node in (tree.parts if tree.name == "&&" else [tree])]
+        return [_node_to_comparison(node) for node in (tree.parts if tree.name == "&&" else [tree])]
     except (ExpressionError, ValueError, LookupError, RecursionError):
         return None
 
 
-def _comparison(node: Node) -> _Comparison:
+def _node_to_comparison(node: Node) -> _Comparison:
     """Convert a node that compares a field with a constant, or raise ValueError or KeyError."""
     field, literal = node.parts
     path: list[str] = []
@@ -78,8 +86,8 @@ def _comparison(node: Node) -> _Comparison:
         (field,) = field.parts
     text = literal.text
     is_function = node.at == node.start
-    if field.kind != "name" or not path or is_function or not _CONSTANT.fullmatch(text):
+    if field.kind != "name" or not path or is_function or not _LITERAL_PATTERN.fullmatch(text):
         raise ValueError(node.text)
     constant = text[1:-1] if literal.name == "string" else json.loads(text)
-    test = _TESTS[node.name, type(constant)]
+    test = _COMPARISON_FUNCTIONS[node.name, type(constant)]
     return _Comparison((field.name, *path), test, constant, Rejected(node.text))

@@ -24,31 +24,37 @@ import msgspec
 from fencepost.errors import InvalidInputError
 from fencepost.expressions import advice
 from fencepost.expressions.bodies import to_body
-from fencepost.expressions.checking import check
+from fencepost.expressions.checking import check_statically
 from fencepost.expressions.functions import FUNCTIONS
 from fencepost.expressions.library import cel
-from fencepost.expressions.programs import Search, program, read
+from fencepost.expressions.programs import FailureFinder, compile_program, parse_expression
 from fencepost.expressions.syntax import ExpressionError, Node
 from fencepost.expressions.values import read_payload
 
-_LARGE_BYTES: Final = 16_384
-_FREE_COMPILE_SECONDS, _MAX_COMPILE_SECONDS = 0.01, 0.25
+_LARGE_PAYLOAD_BYTES: Final = 16_384
+_UNCOUNTED_COMPILE_SECONDS, _MAX_COMPILE_SECONDS = 0.01, 0.25
 """Seconds of compile time that are not charged to a job, since it is cached, and the limit."""
-_KILLS: Final = {-signal.SIGPROF: "slow", -signal.SIGABRT: "memory", -signal.SIGSEGV: "memory"}
-_RENEW: Final = 75
+_FAILURE_KIND_BY_SIGNAL: Final = {
+    -signal.SIGPROF: "slow",
+    -signal.SIGABRT: "memory",
+    -signal.SIGSEGV: "memory",
+}
+_RESTART_EXIT_STATUS: Final = 75
 """The exit status with which a process asks to be replaced."""
-_RSS_UNIT: Final = 1 if sys.platform == "darwin" else 1024
+_RSS_UNIT_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 
 
 @lru_cache(maxsize=4096)
-def _programs(purpose: str, text: str, *, has_large: bool) -> list[tuple[Node, cel.Program]]:
+def _compile_programs(
+    purpose: str, text: str, *, has_large: bool
+) -> list[tuple[Node, cel.Program]]:
     """Compile a transformation, or each condition of a filter's outermost ``&&``."""
-    tree = read(text)
+    tree = parse_expression(text)
     nodes = tree.parts if purpose == "filter" and tree.name == "&&" else (tree,)
-    return [(node, program(node, has_large=has_large)) for node in nodes]
+    return [(node, compile_program(node, has_large=has_large)) for node in nodes]
 
 
-def _allow(seconds: float) -> None:
+def _set_cpu_time_limit(seconds: float) -> None:
     """Have the kernel kill this process after this much more processor time; 0 cancels that."""
     signal.setitimer(signal.ITIMER_PROF, seconds)
 
@@ -76,15 +82,15 @@ class Evaluator:
         seconds, spare = limits
         began = time.thread_time()
         try:
-            _allow(spare if purpose == "schema" else _MAX_COMPILE_SECONDS)
+            _set_cpu_time_limit(spare if purpose == "schema" else _MAX_COMPILE_SECONDS)
             work = self._compile(purpose, text, content_type, spare)
-            began = min(began + _FREE_COMPILE_SECONDS, time.thread_time())
-            is_large = len(payload) > _LARGE_BYTES
-            _allow(spare if is_large else seconds)
+            began = min(began + _UNCOUNTED_COMPILE_SECONDS, time.thread_time())
+            is_large = len(payload) > _LARGE_PAYLOAD_BYTES
+            _set_cpu_time_limit(spare if is_large else seconds)
             if purpose in {"filter", "transform"}:
-                self._load(event, payload, fields)
+                self._load_variables(event, payload, fields)
             if is_large:
-                _allow(seconds)
+                _set_cpu_time_limit(seconds)
             kind = "ok"
             value = work(payload)
         except ExpressionError as error:
@@ -102,45 +108,47 @@ class Evaluator:
         except BaseException as error:  # noqa: BLE001 - a Rust panic is not an Exception
             kind = "error"
             value = f"it cannot be evaluated ({type(error).__name__})"
-        _allow(0)
+        _set_cpu_time_limit(0)
         return kind, value, time.thread_time() - began
 
     def _compile(
         self, purpose: str, text: str, content_type: str | None, spare: float
     ) -> Callable[[bytes], object]:
         if purpose == "schema":
-            from fencepost.catalogue.json_schemas import compile_text, find_mismatch  # noqa: PLC0415 - large
+            from fencepost.catalogue.json_schemas import compile_stored_schema, find_mismatch  # noqa: PLC0415 - large
 
-            validator = compile_text(text)
+            validator = compile_stored_schema(text)
             return lambda payload: find_mismatch(validator, payload)
         if purpose.startswith("check "):
-            read(text)
-            return lambda _: check(purpose.removeprefix("check "), text)
-        _programs(purpose, text, has_large=False)
+            parse_expression(text)
+            return lambda _: check_statically(purpose.removeprefix("check "), text)
+        _compile_programs(purpose, text, has_large=False)
         if purpose == "filter":
-            return lambda _: self._filter(text, spare)
-        return lambda _: self._transform(text, content_type, spare)
+            return lambda _: self._evaluate_filter(text, spare)
+        return lambda _: self._evaluate_transform(text, content_type, spare)
 
-    def _load(self, event: dict[str, Any], payload: bytes, fields: list[str] | None) -> None:
+    def _load_variables(
+        self, event: dict[str, Any], payload: bytes, fields: list[str] | None
+    ) -> None:
         """Set the variables, unless the last job had the same. Converting values is costly."""
         if event != self._variables.get("event"):
-            self._set("event", event)
+            self._set_variable("event", event)
         if fields != [] and (payload is not self._payload or self._fields not in (None, fields)):
             self._payload = None
             value, self._has_large = read_payload(payload, fields)
-            self._set("payload", value)
+            self._set_variable("payload", value)
             self._payload = payload
             self._fields = fields
 
-    def _set(self, name: str, value: object) -> None:
+    def _set_variable(self, name: str, value: object) -> None:
         self._context.add_variable(name, value)
         self._variables[name] = value
 
-    def _filter(self, text: str, spare: float) -> str | None:
+    def _evaluate_filter(self, text: str, spare: float) -> str | None:
         """Return the first false condition, or None. As in CEL, false wins over errors."""
         failed = None
         is_boolean = True
-        for node, condition in _programs("filter", text, has_large=self._has_large):
+        for node, condition in _compile_programs("filter", text, has_large=self._has_large):
             try:
                 value = condition.execute(self._context)
             except Exception:  # noqa: BLE001 - _cause finds the reason below
@@ -150,29 +158,29 @@ class Evaluator:
                 return node.text
             is_boolean &= value is True
         if failed:
-            raise self._cause(failed, spare)
+            raise self._find_failure_cause(failed, spare)
         if not is_boolean:
-            raise ExpressionError(advice.NOT_A_CONDITION)
+            raise ExpressionError(advice.NOT_A_CONDITION_MESSAGE)
         return None
 
-    def _transform(self, text: str, named: str | None, spare: float) -> tuple[str, bytes]:
+    def _evaluate_transform(self, text: str, named: str | None, spare: float) -> tuple[str, bytes]:
         """Return a content type and a body."""
-        ((node, transformation),) = _programs("transform", text, has_large=self._has_large)
+        ((node, transformation),) = _compile_programs("transform", text, has_large=self._has_large)
         try:
             value = transformation.execute(self._context)
         except Exception:  # noqa: BLE001 - the library raises many kinds
-            raise self._cause(node, spare) from None
+            raise self._find_failure_cause(node, spare) from None
         content_type, body = to_body(value, named)
         if len(body) > self._result_bytes:
             raise ExpressionError(f"the result is larger than {self._result_bytes:,} bytes")
         return content_type, body
 
-    def _cause(self, node: Node, spare: float) -> ExpressionError:
-        _allow(spare)
-        return Search(self._variables, has_large=self._has_large).cause(node)
+    def _find_failure_cause(self, node: Node, spare: float) -> ExpressionError:
+        _set_cpu_time_limit(spare)
+        return FailureFinder(self._variables, has_large=self._has_large).cause(node)
 
 
-def _answer(parent: socket.socket, kind: str, value: object, seconds: float) -> None:
+def _send_result(parent: socket.socket, kind: str, value: object, seconds: float) -> None:
     data = msgspec.msgpack.encode((kind, value, seconds))
     parent.sendall(len(data).to_bytes(4) + data)
 
@@ -185,18 +193,18 @@ def _serve(parent: socket.socket, evaluator: Evaluator, is_busy: mmap.mmap, memo
             until = time.thread_time() + budget
             for n, (*job, place) in enumerate(jobs):
                 if n and time.thread_time() > until:
-                    _answer(parent, "late", None, 0)
+                    _send_result(parent, "late", None, 0)
                     break
                 is_busy[0] = True
                 kind, value, seconds = evaluator.run(job, payloads[place], limits)
                 is_busy[0] = False
-                _answer(parent, kind, value, seconds)
+                _send_result(parent, kind, value, seconds)
                 if kind == "memory":
-                    return _RENEW
+                    return _RESTART_EXIT_STATUS
             # Restart once half of the memory limit is used, so that caches filled by earlier jobs
             # do not count against a later expression.
-            if resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _RSS_UNIT > memory // 2:
-                return _RENEW
+            if resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _RSS_UNIT_BYTES > memory // 2:
+                return _RESTART_EXIT_STATUS
     return 0
 
 
@@ -223,9 +231,9 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
             if (pid := os.fork()) == 0:
                 os._exit(_serve(parent, evaluator, is_busy, memory_bytes))
             status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-            if is_busy[0] and status in _KILLS:
-                _answer(parent, _KILLS[status], None, 0)
-            elif status != _RENEW:
+            if is_busy[0] and status in _FAILURE_KIND_BY_SIGNAL:
+                _send_result(parent, _FAILURE_KIND_BY_SIGNAL[status], None, 0)
+            elif status != _RESTART_EXIT_STATUS:
                 return
 
 

@@ -17,26 +17,28 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from fencepost.expressions.library import stdlib
-from fencepost.expressions.signatures import Types, result_of
+from fencepost.expressions.signatures import Types, result_types_of
 from fencepost.expressions.values import (
-    INTEGERS,
+    EXACT_INTEGER_RANGE,
     are_equal,
-    is_wrapped,
+    is_wrapped_large_int,
     to_json,
     type_name,
-    unwrapped,
+    unwrap_large_ints,
 )
 
 MAX_DURATION: Final = timedelta(microseconds=2**63 // 1000)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_INT64: Final = range(-(2**63), 2**63)
-_TIMESTAMP: Final = re.compile(r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:\d\d)")
-_OFFSET: Final = re.compile(r"([+-]?)(\d\d):([0-5]\d)")
-_SPAN: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h)")
-_NANOSECONDS: Final = {
+_INT64_RANGE: Final = range(-(2**63), 2**63)
+_TIMESTAMP_PATTERN: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:\d\d)"
+)
+_UTC_OFFSET_PATTERN: Final = re.compile(r"([+-]?)(\d\d):([0-5]\d)")
+_DURATION_PART_PATTERN: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h)")
+_NANOSECONDS_PER_UNIT: Final = {
     "ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9,
 }  # fmt: skip
-_CALENDAR: Final[dict[str, Callable[[datetime], int]]] = {
+_DATE_PART_GETTERS: Final[dict[str, Callable[[datetime], int]]] = {
     "getFullYear": lambda at: at.year,
     "getMonth": lambda at: at.month - 1,
     "getDate": lambda at: at.day,
@@ -50,7 +52,7 @@ _CALENDAR: Final[dict[str, Callable[[datetime], int]]] = {
 }
 
 
-def _require(condition: object) -> bool:
+def _fail_unless(condition: object) -> bool:
     """Fail the expression unless ``condition`` holds. ``advice.py`` supplies the message."""
     if not condition:
         raise ValueError
@@ -65,7 +67,7 @@ def _timestamp_text(value: object, text: str) -> str:
     fraction = ""
     if type(value) is int:
         at = _EPOCH + timedelta(seconds=value)
-    elif found := _TIMESTAMP.fullmatch(text.upper()):
+    elif found := _TIMESTAMP_PATTERN.fullmatch(text.upper()):
         at = datetime.fromisoformat(found[1] + found[3])
         fraction = found[2] or ""
     else:
@@ -73,11 +75,16 @@ def _timestamp_text(value: object, text: str) -> str:
     return f"{at.astimezone(UTC).replace(tzinfo=None).isoformat()}{fraction}Z"
 
 
-def _nanoseconds(text: str) -> int:
+def _duration_nanoseconds(text: str) -> int:
     """Return the length of a duration, without its sign."""
     spans = text[1:] if text.startswith(("+", "-")) else text
-    _require(spans == "0" or (spans and not _SPAN.sub("", spans)))
-    return int(sum(Decimal(count) * _NANOSECONDS[unit] for count, unit in _SPAN.findall(spans)))
+    _fail_unless(spans == "0" or (spans and not _DURATION_PART_PATTERN.sub("", spans)))
+    return int(
+        sum(
+            Decimal(count) * _NANOSECONDS_PER_UNIT[unit]
+            for count, unit in _DURATION_PART_PATTERN.findall(spans)
+        )
+    )
 
 
 def _is_duration_text(value: str | timedelta) -> bool:
@@ -85,24 +92,26 @@ def _is_duration_text(value: str | timedelta) -> bool:
 
     The CEL library would ignore what it cannot parse, and clamp a duration that is too long.
     """
-    return not isinstance(value, timedelta) and _require(_nanoseconds(value) in _INT64)
+    return not isinstance(value, timedelta) and _fail_unless(
+        _duration_nanoseconds(value) in _INT64_RANGE
+    )
 
 
-def _string(value: object, text: str) -> str:
+def _fix_string_conversion(value: object, text: str) -> str:
     """Fix ``text``, the result of the CEL library's ``string(value)``."""
     if isinstance(value, bytes):
-        return str(unwrapped(value)) if is_wrapped(value) else value.decode()
+        return str(unwrap_large_ints(value)) if is_wrapped_large_int(value) else value.decode()
     if isinstance(value, timedelta):
-        _require(abs(value) <= MAX_DURATION)
+        _fail_unless(abs(value) <= MAX_DURATION)
         # The library wraps negative durations around at 2**64.
-        length = min(_nanoseconds(text), 2**64 - _nanoseconds(text))
+        length = min(_duration_nanoseconds(text), 2**64 - _duration_nanoseconds(text))
         return f"{'-' * text.startswith('-')}{Decimal(length).scaleb(-9).normalize():f}s"
     return _timestamp_text(value, text) if isinstance(value, datetime) else text
 
 
-def _in_zone(read: Callable[[datetime], int], at: datetime, name: str) -> int:
+def _get_date_part_in_zone(read: Callable[[datetime], int], at: datetime, name: str) -> int:
     zone: tzinfo
-    if found := _OFFSET.fullmatch(name):
+    if found := _UTC_OFFSET_PATTERN.fullmatch(name):
         offset = timedelta(hours=int(found[2]), minutes=int(found[3]))
         zone = timezone(-offset if found[1] == "-" else offset)
     else:
@@ -116,7 +125,7 @@ def _contains(whole: Any, item: object) -> bool:  # noqa: ANN401 - any value of 
     return any(are_equal(item, one) for one in whole)
 
 
-def _covers(items: list[object], others: list[object]) -> bool:
+def _contains_all(items: list[object], others: list[object]) -> bool:
     return all(_contains(items, other) for other in others)
 
 
@@ -128,18 +137,18 @@ def _distinct(items: list[object]) -> list[object]:
     return kept
 
 
-def _of_one_kind(function: Callable[[list[Any]], object], *arguments: Any) -> object:  # noqa: ANN401
+def _call_if_comparable(function: Callable[[list[Any]], object], *arguments: Any) -> object:  # noqa: ANN401
     """Call min, max or sort, rejecting large integers and booleans mixed with other types."""
     items = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], list) else arguments
-    _require(len({isinstance(item, bool) for item in items}) <= 1)
-    _require(not any(map(is_wrapped, items)))
+    _fail_unless(len({isinstance(item, bool) for item in items}) <= 1)
+    _fail_unless(not any(map(is_wrapped_large_int, items)))
     return function(list(items))
 
 
 def _compare(one: object, other: object) -> float:
     """Return a number with the sign of ``one - other``, which may be wrapped integers."""
-    _require(result_of("<", (Types({type_name(one)}), Types({type_name(other)}))))
-    left, right = unwrapped(one), unwrapped(other)
+    _fail_unless(result_types_of("<", (Types({type_name(one)}), Types({type_name(other)}))))
+    left, right = unwrap_large_ints(one), unwrap_large_ints(other)
     if left == right:
         return 0.0
     if left > right:
@@ -147,33 +156,35 @@ def _compare(one: object, other: object) -> float:
     return -1.0 if left < right else float("nan")
 
 
-def _checked(name: str, function: Callable[..., object]) -> Callable[..., object]:
+def _with_type_checks(name: str, function: Callable[..., object]) -> Callable[..., object]:
     """Wrap a function to check its argument types, and that an integer result fits in 64 bits."""
 
     def call(*arguments: object) -> object:
-        _require(result_of(name, tuple(Types({type_name(one)}) for one in arguments)))
+        _fail_unless(result_types_of(name, tuple(Types({type_name(one)}) for one in arguments)))
         result = function(*arguments)
-        if isinstance(result, int) and result not in _INT64:
-            _require(result in INTEGERS and name not in {"math.abs", "sum"})
+        if isinstance(result, int) and result not in _INT64_RANGE:
+            _fail_unless(result in EXACT_INTEGER_RANGE and name not in {"math.abs", "sum"})
         return result
 
     return call
 
 
-_PUBLIC: Final[dict[str, Callable[..., Any]]] = {
+_PUBLIC_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     **stdlib.STDLIB_FUNCTIONS,
-    **{name: partial(_in_zone, read) for name, read in _CALENDAR.items()},
-    **dict.fromkeys(("min", "math.least"), partial(_of_one_kind, min)),
-    **dict.fromkeys(("max", "math.greatest"), partial(_of_one_kind, max)),
-    "sort": partial(_of_one_kind, sorted),
+    **{name: partial(_get_date_part_in_zone, read) for name, read in _DATE_PART_GETTERS.items()},
+    **dict.fromkeys(("min", "math.least"), partial(_call_if_comparable, min)),
+    **dict.fromkeys(("max", "math.greatest"), partial(_call_if_comparable, max)),
+    "sort": partial(_call_if_comparable, sorted),
     "contains": _contains,
     "distinct": _distinct,
     "first": lambda items: items[0],
     "last": lambda items: items[-1],
-    "sets.contains": _covers,
-    "sets.equivalent": lambda items, others: _covers(items, others) and _covers(others, items),
+    "sets.contains": _contains_all,
+    "sets.equivalent": lambda items, others: (
+        _contains_all(items, others) and _contains_all(others, items)
+    ),
     "sets.intersects": lambda items, others: any(_contains(items, other) for other in others),
-    "double": lambda large: float(unwrapped(large)),
+    "double": lambda large: float(unwrap_large_ints(large)),
     "int": lambda at: (at - _EPOCH) // timedelta(seconds=1),
     "string": lambda truth: str(truth).lower(),
     "toJson": lambda value: msgspec.json.format(to_json(value), indent=2).decode(),
@@ -183,15 +194,17 @@ _PUBLIC: Final[dict[str, Callable[..., Any]]] = {
 }
 
 FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
-    **{name: _checked(name, function) for name, function in _PUBLIC.items()},
+    **{name: _with_type_checks(name, function) for name, function in _PUBLIC_FUNCTIONS.items()},
     "_size": len,
     "_position": list.index,
-    "_string": _string,
+    "_string": _fix_string_conversion,
     "_timestamp": _timestamp_text,
     "_is_duration_text": _is_duration_text,
-    "_can_negate": lambda value: _require(not isinstance(value, bool) and value != _INT64.start),
-    "_are_distinct": lambda keys: _require(len(_distinct(keys)) == len(keys)),
-    "_is_large": is_wrapped,
+    "_can_negate": lambda value: _fail_unless(
+        not isinstance(value, bool) and value != _INT64_RANGE.start
+    ),
+    "_are_distinct": lambda keys: _fail_unless(len(_distinct(keys)) == len(keys)),
+    "_is_large": is_wrapped_large_int,
     "_compare": _compare,
     "_equal": are_equal,
 }

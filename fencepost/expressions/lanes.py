@@ -14,35 +14,35 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from fencepost.caches import remember
-from fencepost.expressions.comparisons import decide
+from fencepost.caches import put_with_eviction
+from fencepost.expressions.comparisons import evaluate_simple_filter
 from fencepost.expressions.sandbox import (
-    BROKEN,
-    TOO_LARGE,
-    TOO_SLOW,
-    Body,
+    EVALUATOR_DOWN_RESULT,
+    OUT_OF_MEMORY_RESULT,
+    TOO_SLOW_RESULT,
     Job,
     Result,
     Sandbox,
+    TransformedBody,
 )
 
-QUICK_SECONDS: Final = 0.005
+QUICK_JOB_MAX_SECONDS: Final = 0.005
 """The processor time that a job may take in the quick lane."""
 
-TURN_SECONDS: Final = 0.002
+TIME_SLICE_SECONDS: Final = 0.002
 """A lane picks the next owner after this much processor time, or after one longer job."""
 
-FREE_SECONDS, DETOUR_SECONDS = 0.0005, 0.01
-"""The budget of ``try_quickly``: a free amount per job (about a delivery's cost), plus a total."""
+INLINE_FREE_JOB_SECONDS, INLINE_BUDGET_SECONDS = 0.0005, 0.01
+"""The budget of ``evaluate_quick_jobs``: about a delivery's cost for each job, plus a total."""
 
-_MIN_SECONDS: Final = 0.00002
-_BYTES_A_SECOND: Final = 50_000_000  # the assumed rate of encrypting and storing a body
-_DECAY: Final = 0.75
-_MAX_REMEMBERED: Final = 20_000
+_MIN_JOB_COST_SECONDS: Final = 0.00002
+_PAYLOAD_BYTES_PER_SECOND: Final = 50_000_000  # the assumed rate of encrypting and storing a body
+_COST_DECAY_FACTOR: Final = 0.75
+_MAX_COST_ENTRIES: Final = 20_000
 
 
 @dataclass(eq=False, slots=True)
-class Task:
+class QueuedJob:
     """A job in a lane, and then its result."""
 
     job: Job
@@ -50,7 +50,7 @@ class Task:
     is_slow: bool = False
 
 
-class Costs:
+class CostEstimator:
     """Estimates each expression's processor time as its recent peak, which decays with each run.
 
     A new expression inherits the estimate of its owner's other new expressions. Otherwise an owner
@@ -63,14 +63,16 @@ class Costs:
     def of(self, job: Job) -> float:
         """Return the seconds that a job will probably take."""
         known = self._known.get((job.owner, job.purpose, hash(job.text)))
-        return self._known.get(job.owner, _MIN_SECONDS) if known is None else known
+        return self._known.get(job.owner, _MIN_JOB_COST_SECONDS) if known is None else known
 
     def note(self, job: Job, seconds: float) -> None:
         """Record what a job took."""
         own = job.owner, job.purpose, hash(job.text)
         for key in (own,) if own in self._known else (own, job.owner):
-            expected = max(seconds, _MIN_SECONDS, _DECAY * self._known.get(key, 0))
-            remember(self._known, key, expected, limit=_MAX_REMEMBERED)
+            expected = max(
+                seconds, _MIN_JOB_COST_SECONDS, _COST_DECAY_FACTOR * self._known.get(key, 0)
+            )
+            put_with_eviction(self._known, key, expected, limit=_MAX_COST_ENTRIES)
 
 
 @dataclass(slots=True)
@@ -79,33 +81,33 @@ class _Lane:
 
     sandbox: Sandbox
     is_busy: bool = False
-    queues: dict[str | None, deque[Task]] = field(default_factory=dict)
+    queues: dict[str | None, deque[QueuedJob]] = field(default_factory=dict)
     used: dict[str | None, float] = field(default_factory=dict)
     level: float = 0.0
 
-    def queue(self, owner: str | None) -> deque[Task]:
+    def queue(self, owner: str | None) -> deque[QueuedJob]:
         if owner not in self.queues:
             self.queues[owner] = deque()
             self.used[owner] = max(self.used.get(owner, 0), self.level)
         return self.queues[owner]
 
-    def take(self, cost: Callable[[Job], float]) -> list[Task]:
+    def take(self, cost: Callable[[Job], float]) -> list[QueuedJob]:
         """Dequeue the tasks for one turn, whose time is divided equally among the owners."""
         owners = sorted(self.queues, key=lambda o: self.used[o] + cost(self.queues[o][0].job))
         self.level = min(self.used[owner] for owner in owners)
-        if len(self.used) > len(owners) + _MAX_REMEMBERED:
+        if len(self.used) > len(owners) + _MAX_COST_ENTRIES:
             self.used = {owner: self.used[owner] for owner in owners}
         tasks = []
         total = 0.0
         for owner in owners:
             queue = self.queues[owner]
-            until = total + TURN_SECONDS / len(owners)
+            until = total + TIME_SLICE_SECONDS / len(owners)
             while queue and total < until:
                 tasks.append(queue.popleft())
                 total += cost(tasks[-1].job)
             if not queue:
                 del self.queues[owner]
-            if total >= TURN_SECONDS:
+            if total >= TIME_SLICE_SECONDS:
                 break
         return tasks
 
@@ -115,7 +117,7 @@ class Lanes:
 
     def __init__(self, make_sandbox: Callable[..., Sandbox] = Sandbox) -> None:
         self._lanes = {slow: _Lane(make_sandbox(is_gentle=slow)) for slow in (False, True)}
-        self._costs = Costs()
+        self._costs = CostEstimator()
         self._changed = threading.Condition()
 
     def close(self) -> None:
@@ -123,14 +125,14 @@ class Lanes:
         for lane in self._lanes.values():
             lane.sandbox.close()
 
-    def submit(self, tasks: Iterable[Task]) -> None:
+    def submit(self, tasks: Iterable[QueuedJob]) -> None:
         """Put each task into the lane that suits it."""
         with self._changed:
             for task in tasks:
                 task.is_slow |= not self._cost_if_quick(task.job)
                 self._lanes[task.is_slow].queue(task.job.owner).append(task)
 
-    def withdraw(self, tasks: Iterable[Task]) -> list[Task]:
+    def withdraw_waiting_tasks(self, tasks: Iterable[QueuedJob]) -> list[QueuedJob]:
         """Remove and return those of these tasks that are still waiting."""
         withdrawn = []
         with self._changed:
@@ -147,7 +149,7 @@ class Lanes:
         """Return whether any task waits in a lane."""
         return bool(self._lanes[is_slow].queues)
 
-    def step(self, *, is_slow: bool) -> list[Task]:
+    def step(self, *, is_slow: bool) -> list[QueuedJob]:
         """Evaluate one turn of a lane, unless another thread does. Return the finished tasks."""
         lane = self._lanes[is_slow]
         with self._changed:
@@ -161,16 +163,16 @@ class Lanes:
             lane.is_busy = True
         done: Sequence[tuple[Result | None, float]] = ()
         try:
-            done = self._evaluate([task.job for task in tasks], is_slow=is_slow)
+            done = self._run_time_slice([task.job for task in tasks], is_slow=is_slow)
         finally:
             with self._changed:
-                self._note_results(lane, tasks, done)
+                self._requeue_unfinished_tasks(lane, tasks, done)
                 lane.is_busy = False
                 self._changed.notify_all()
         return [task for task in tasks if task.result is not None]
 
-    def _note_results(
-        self, lane: _Lane, tasks: Sequence[Task], done: Sequence[tuple[Result | None, float]]
+    def _requeue_unfinished_tasks(
+        self, lane: _Lane, tasks: Sequence[QueuedJob], done: Sequence[tuple[Result | None, float]]
     ) -> None:
         """Move tasks that ran out of time to the slow lane, and requeue those not reached."""
         for task, (result, seconds) in zip(tasks, done, strict=False):
@@ -184,9 +186,9 @@ class Lanes:
 
     def run(self, jobs: Sequence[Job]) -> list[Result]:
         """Return the result of each job. While waiting, a thread also runs other threads' jobs."""
-        return [self._run(Task(job)) for job in jobs]
+        return [self._run(QueuedJob(job)) for job in jobs]
 
-    def _run(self, task: Task) -> Result:
+    def _run(self, task: QueuedJob) -> Result:
         self.submit([task])
         while True:
             with self._changed:
@@ -196,47 +198,49 @@ class Lanes:
                     return task.result
             self.step(is_slow=task.is_slow)
 
-    def try_quickly(self, jobs: Sequence[Job]) -> list[Result | None]:
+    def evaluate_quick_jobs(self, jobs: Sequence[Job]) -> list[Result | None]:
         """Return the results of the jobs that are quick, and None for the rest."""
-        results: list[Result | None] = [decide(job) for job in jobs]
+        results: list[Result | None] = [evaluate_simple_filter(job) for job in jobs]
         order = deque(n for n, result in enumerate(results) if result is None)
         put_off = set()
-        left = DETOUR_SECONDS
+        left = INLINE_BUDGET_SECONDS
         while order and left > 0:
             turn = []
             total = 0.0
             with self._changed:
-                while order and total < TURN_SECONDS:
+                while order and total < TIME_SLICE_SECONDS:
                     cost = self._cost_if_quick(jobs[n := order.popleft()])
-                    if cost > FREE_SECONDS and n not in put_off:
+                    if cost > INLINE_FREE_JOB_SECONDS and n not in put_off:
                         put_off.add(n)
                         order.append(n)
                     elif cost:
                         turn.append(n)
                         total += cost
-            done = self._evaluate([jobs[n] for n in turn], is_slow=False) if turn else []
+            done = self._run_time_slice([jobs[n] for n in turn], is_slow=False) if turn else []
             for n, (result, seconds) in zip(turn, done, strict=False):
-                if result is BROKEN:
+                if result is EVALUATOR_DOWN_RESULT:
                     return results
                 results[n] = result
-                left -= max(0, seconds - FREE_SECONDS)
+                left -= max(0, seconds - INLINE_FREE_JOB_SECONDS)
             order.extendleft(reversed(turn[len(done) :]))
         return results
 
     def _cost_if_quick(self, job: Job) -> float:
         """Return a job's estimated cost, or 0 if the job belongs in the slow lane."""
-        return cost if (cost := self._costs.of(job)) < QUICK_SECONDS else 0
+        return cost if (cost := self._costs.of(job)) < QUICK_JOB_MAX_SECONDS else 0
 
-    def _evaluate(self, jobs: Sequence[Job], *, is_slow: bool) -> list[tuple[Result | None, float]]:
+    def _run_time_slice(
+        self, jobs: Sequence[Job], *, is_slow: bool
+    ) -> list[tuple[Result | None, float]]:
         """Run jobs for one turn, and return results and costs. None means "needs the slow lane"."""
-        limits = {} if is_slow else {"limit": QUICK_SECONDS, "spare": QUICK_SECONDS}
-        answers = self._lanes[is_slow].sandbox.run_some(jobs, budget=TURN_SECONDS, **limits)
+        limits = {} if is_slow else {"limit": QUICK_JOB_MAX_SECONDS, "spare": QUICK_JOB_MAX_SECONDS}
+        answers = self._lanes[is_slow].sandbox.run_some(jobs, budget=TIME_SLICE_SECONDS, **limits)
         done: list[tuple[Result | None, float]] = []
         with self._changed:
             for job, (result, seconds) in zip(jobs, answers, strict=False):
-                size = len(result.data) if isinstance(result, Body) else 0
-                cost = seconds + size / _BYTES_A_SECOND
-                is_stopped = not is_slow and result in (TOO_SLOW, TOO_LARGE)
+                size = len(result.data) if isinstance(result, TransformedBody) else 0
+                cost = seconds + size / _PAYLOAD_BYTES_PER_SECOND
+                is_stopped = not is_slow and result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
                 self._costs.note(job, 2 * cost if is_stopped else cost)
                 done.append((None if is_stopped else result, cost))
         return done

@@ -12,18 +12,18 @@ from fencepost.expressions import advice
 from fencepost.expressions.functions import FUNCTIONS
 from fencepost.expressions.library import cel
 from fencepost.expressions.rewriting import rewrite
-from fencepost.expressions.signatures import SIGNATURES, Types, result_of
-from fencepost.expressions.syntax import ExpressionError, Node, parse, ungrouped
+from fencepost.expressions.signatures import SIGNATURES, Types, result_types_of
+from fencepost.expressions.syntax import ExpressionError, Node, parse, strip_parentheses
 from fencepost.expressions.values import type_name
 
-_SEARCH_SECONDS: Final = 0.1
+_CAUSE_SEARCH_SECONDS: Final = 0.1
 """Processor time for finding the cause of a failure. After that the message is less precise."""
 
 _compile = lru_cache(maxsize=4096)(cel.compile)
 
 
 @lru_cache(maxsize=4096)
-def read(text: str) -> Node:
+def parse_expression(text: str) -> Node:
     """Return the tree of an expression, or raise ExpressionError for its syntax."""
     try:
         _compile(text)
@@ -32,7 +32,7 @@ def read(text: str) -> Node:
     return parse(text)
 
 
-def program(node: Node, *, has_large: bool = False) -> cel.Program:
+def compile_program(node: Node, *, has_large: bool = False) -> cel.Program:
     """Compile a subexpression, after ``rewrite`` has worked around the library's bugs."""
     try:
         return _compile(rewrite(node, has_large=has_large))
@@ -42,14 +42,14 @@ def program(node: Node, *, has_large: bool = False) -> cel.Program:
 
 def evaluate(node: Node, variables: Mapping[str, object]) -> Any:  # noqa: ANN401 - any value
     """Return the value of a part of an expression, or raise ExpressionError."""
-    search = Search(variables)
+    search = FailureFinder(variables)
     try:
         return search.value(node)
     except Exception:  # noqa: BLE001 - the library raises many kinds
         raise search.cause(node) from None
 
 
-class Search:
+class FailureFinder:
     """Evaluates the parts of a failed expression, since the library does not say which failed.
 
     The library's messages are not used at all, since they can quote a payload.
@@ -58,80 +58,84 @@ class Search:
     def __init__(self, variables: Mapping[str, object], *, has_large: bool = False) -> None:
         self._context = cel.Context(dict(variables), FUNCTIONS)
         self._has_large = has_large
-        self._until = time.thread_time() + _SEARCH_SECONDS
+        self._until = time.thread_time() + _CAUSE_SEARCH_SECONDS
 
     def value(self, node: Node) -> Any:  # noqa: ANN401 - any value
         """Return the value of a part, or raise what the library raises."""
-        return program(node, has_large=self._has_large).execute(self._context)
+        return compile_program(node, has_large=self._has_large).execute(self._context)
 
     def cause(self, node: Node) -> ExpressionError:
         """Return the error of the innermost part that fails."""
         try:
-            return self._inside(node)
+            return self._find_error_in_parts(node)
         except ExpressionError as error:
             return error
 
-    def _inside(self, node: Node) -> ExpressionError:
+    def _find_error_in_parts(self, node: Node) -> ExpressionError:
         if node.kind == "loop":
-            return self._in_loop(node)
+            return self._find_error_in_loop(node)
         if node.name == "?":
-            self._operand(node.parts[1 if self._condition(node.parts[0]) else 2])
-            return _unexplained(node)
+            self._evaluate_operand(node.parts[1 if self._evaluate_condition(node.parts[0]) else 2])
+            return _unknown_cause_error(node)
         if node.name in {"&&", "||", "!"}:
             for part in node.parts:
-                self._condition(part)
-            return _unexplained(node)
-        return _explain(node, [self._operand(part) for part in node.parts])
+                self._evaluate_condition(part)
+            return _unknown_cause_error(node)
+        return _error_for_operands(node, [self._evaluate_operand(part) for part in node.parts])
 
-    def _in_loop(self, node: Node) -> ExpressionError:
+    def _find_error_in_loop(self, node: Node) -> ExpressionError:
         whole, variable, *bodies = node.parts
-        if not isinstance(items := self._operand(whole), list | dict):
-            return advice.misfit(node, [_types(items)])
+        if not isinstance(items := self._evaluate_operand(whole), list | dict):
+            return advice.operand_type_error(node, [_types_of_value(items)])
         result = bodies.pop() if node.name == "map" else None
         for item in items:
             self._context.add_variable(variable.name, item)
-            if all(map(self._condition, bodies)) and result:
-                self._operand(result)
-        return _unexplained(node)
+            if all(map(self._evaluate_condition, bodies)) and result:
+                self._evaluate_operand(result)
+        return _unknown_cause_error(node)
 
-    def _condition(self, node: Node) -> bool:
-        if not isinstance(value := self._operand(node), bool):
-            raise advice.no_condition(node, _types(value))
+    def _evaluate_condition(self, node: Node) -> bool:
+        if not isinstance(value := self._evaluate_operand(node), bool):
+            raise advice.not_a_condition_error(node, _types_of_value(value))
         return value
 
-    def _operand(self, node: Node) -> Any:  # noqa: ANN401 - any value
+    def _evaluate_operand(self, node: Node) -> Any:  # noqa: ANN401 - any value
         if time.thread_time() > self._until:
-            raise _unexplained(node)
+            raise _unknown_cause_error(node)
         with suppress(Exception):
             return self.value(node)
-        raise self._inside(node)
+        raise self._find_error_in_parts(node)
 
 
-def _explain(node: Node, values: list[Any]) -> ExpressionError:
+def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:
     """Return the error of a node whose operands have these values."""
-    types = tuple(map(_types, values))
+    types = tuple(map(_types_of_value, values))
     if node.kind in {"field", "has"}:
         if not isinstance(values[0], dict):
-            return advice.misfit(node, types)
+            return advice.operand_type_error(node, types)
         return ExpressionError(f"there is no field {node.name!r}; test for it with has()", node.at)
     if node.kind == "name" or (node.kind == "call" and node.name not in SIGNATURES):
         return ExpressionError(f"{node.name!r} is unknown", node.at)
-    if node.name in SIGNATURES and not result_of(node.name, types):
-        return advice.misfit(node, types)
-    return _missing_item_error(node, values[0]) if node.name == "[]" else advice.refused(node)
+    if node.name in SIGNATURES and not result_types_of(node.name, types):
+        return advice.operand_type_error(node, types)
+    return (
+        _missing_item_error(node, values[0])
+        if node.name == "[]"
+        else advice.operand_value_error(node)
+    )
 
 
 def _missing_item_error(node: Node, whole: object) -> ExpressionError:
     if isinstance(whole, list):
         return ExpressionError("a list is too short for its index; test size() first", node.at)
-    key = ungrouped(node.parts[1])
+    key = strip_parentheses(node.parts[1])
     which = key.quote if key.kind == "literal" else "that is looked up"
     return ExpressionError(f"a map lacks the key {which}; test for it with 'in'", node.at)
 
 
-def _unexplained(node: Node) -> ExpressionError:
+def _unknown_cause_error(node: Node) -> ExpressionError:
     return ExpressionError(f"{node.quote} fails; look for a missing field or a null", node.start)
 
 
-def _types(value: object) -> Types:
+def _types_of_value(value: object) -> Types:
     return Types({type_name(value)})

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from fencepost.expressions.syntax import ORDERINGS, Node, splice, uint_keys
+from fencepost.expressions.syntax import ORDERING_OPERATORS, Node, rewrite_child_nodes, uint_keys
 
-_EXTREMES: Final = frozenset({"min", "max", "math.least", "math.greatest"})
+_MIN_MAX_FUNCTIONS: Final = frozenset({"min", "max", "math.least", "math.greatest"})
 
 
 def rewrite(node: Node, *, has_large: bool = False) -> str:
@@ -21,17 +21,21 @@ def rewrite(node: Node, *, has_large: bool = False) -> str:
     if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
         # These operations would treat a wrapped integer as bytes, so force an error with 1 / 0.
         parts = {
-            part.start: _let(part, parts[part.start], lambda v: f"_is_large({v}) ? 1 / 0 : {v}")
+            part.start: _write_let_binding(
+                part, parts[part.start], lambda v: f"_is_large({v}) ? 1 / 0 : {v}"
+            )
             for part in node.parts
         }
     texts = list(parts.values())
-    better = _corrected(node, texts) or (has_large and _rewrite_for_large_ints(node, texts))
-    return better or splice(node, lambda part: parts[part.start])
+    better = _rewrite_for_cel_bugs(node, texts) or (
+        has_large and _rewrite_for_large_ints(node, texts)
+    )
+    return better or rewrite_child_nodes(node, lambda part: parts[part.start])
 
 
-def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR0911 - case per bug
+def _rewrite_for_cel_bugs(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR0911 - case per bug
     def let(write: Callable[[str], str]) -> str:
-        return _let(node.parts[0], texts[0], write)
+        return _write_let_binding(node.parts[0], texts[0], write)
 
     match node.kind, node.name, texts:
         case "call", "size", [_]:  # the library counts bytes, not characters
@@ -53,9 +57,11 @@ def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR09
             return f"({right} + {left})"  # the library only supports timestamp + duration
         case "operator", "+", [left, right] if _may_be_map(node.parts[1]):
             # For list + map the library appends the map's keys, so force an error with 1 / 0.
-            checked = _let(node.parts[1], right, lambda v: f"type({v}) == type({{}}) ? 1 / 0 : {v}")
+            checked = _write_let_binding(
+                node.parts[1], right, lambda v: f"type({v}) == type({{}}) ? 1 / 0 : {v}"
+            )
             return f"{left} + {checked}"
-        case "call", name, _ if name in _EXTREMES and any(map(_is_uint, node.parts)):
+        case "call", name, _ if name in _MIN_MAX_FUNCTIONS and any(map(_is_uint, node.parts)):
             # Python would return a uint as an int.
             return f"[[{', '.join(texts)}]].map(_v, _v[_position(_v, {name}(_v))])[0]"
         case "map", _, [_, _, _, *_] if any(key.kind != "literal" for key in node.parts[::2]):
@@ -67,14 +73,16 @@ def _corrected(node: Node, texts: list[str]) -> str | None:  # noqa: C901, PLR09
 
 def _rewrite_for_large_ints(node: Node, texts: list[str]) -> str | None:
     match node.kind, node.name, texts:
-        case "operator", operator, [left, right] if operator in ORDERINGS:
+        case "operator", operator, [left, right] if operator in ORDERING_OPERATORS:
             return f"(_compare({left}, {right}) {operator} 0.0)"
         case "operator", "==" | "!=", [left, right]:
             return f"(_equal({left}, {right}) {node.name} true)"
         case "operator", "in", [item, _] if node.parts[1].kind == "list":
             return f"contains({texts[1]}, {item})"
         case "call", "type", [value]:
-            return _let(node.parts[0], value, lambda v: f"_is_large({v}) ? type(0) : type({v})")
+            return _write_let_binding(
+                node.parts[0], value, lambda v: f"_is_large({v}) ? type(0) : type({v})"
+            )
         case _:
             return None
 
@@ -88,7 +96,7 @@ def _may_be_map(node: Node) -> bool:
     return gives_any or node.kind in {"name", "field", "group", "map"}
 
 
-def _let(node: Node, text: str, write: Callable[[str], str]) -> str:
+def _write_let_binding(node: Node, text: str, write: Callable[[str], str]) -> str:
     """Write an expression that needs a value several times, and computes it only once."""
     while node.kind == "field":
         (node,) = node.parts

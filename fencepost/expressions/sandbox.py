@@ -25,33 +25,33 @@ from uuid import UUID
 
 import msgspec
 
-from fencepost.events import tested_type
-from fencepost.expressions.source import Source, read_source
+from fencepost.events import type_of_test_event
+from fencepost.expressions.source import FieldsUsed, find_fields_used
 
 log = logging.getLogger(__name__)
 
-SECONDS: Final = 0.1
+MAX_CPU_SECONDS: Final = 0.1
 """Processor time for one expression on one event."""
-MEMORY_BYTES: Final = 256 * 1024 * 1024
-RESULT_BYTES: Final = 1024 * 1024
+MAX_MEMORY_BYTES: Final = 256 * 1024 * 1024
+MAX_RESULT_BYTES: Final = 1024 * 1024
 
-_SPARE_SECONDS: Final = 5.0
+_MAX_OVERHEAD_SECONDS: Final = 5.0
 """Loading a large payload and explaining a failure have this limit, not the expression's."""
-_SILENCE_SECONDS: Final = 60.0
-_CHUNK_BYTES: Final = 4 * 1024 * 1024  # of payloads per message
+_REPLY_TIMEOUT_SECONDS: Final = 60.0
+_MAX_BATCH_BYTES: Final = 4 * 1024 * 1024  # of payloads per message
 _NICENESS: Final = 10
 
-_EVENT_FIELDS: Final[Mapping[str, Callable[[Subject], object]]] = {
+_EVENT_FIELD_GETTERS: Final[Mapping[str, Callable[[InputEvent], object]]] = {
     "id": lambda event: event.id,
     "tenant": lambda event: event.tenant,
     "time": lambda event: event.created_at,
-    "type": lambda event: tested_type(event.event_type) or event.event_type,
+    "type": lambda event: type_of_test_event(event.event_type) or event.event_type,
 }
 
 Purpose = Literal["filter", "transform"]
 
 
-class Subject(NamedTuple):
+class InputEvent(NamedTuple):
     """The event that an expression is about. ``payload`` and ``refs`` are empty if not read."""
 
     id: UUID
@@ -67,7 +67,7 @@ class Job(NamedTuple):
 
     purpose: Purpose | Literal["check filter", "check transform", "schema"]
     text: str
-    subject: Subject
+    subject: InputEvent
     owner: str | None = None
     content_type: str | None = None  # the subscription's transform_content_type
 
@@ -85,7 +85,7 @@ class Rejected:
 
 
 @dataclass(frozen=True, slots=True)
-class Body:
+class TransformedBody:
     """The result of a transformation."""
 
     content_type: str
@@ -107,34 +107,39 @@ class Postponed:
     delay: timedelta = timedelta(seconds=30)
 
 
-Result = Matched | Rejected | Body | Failed | Postponed
+Result = Matched | Rejected | TransformedBody | Failed | Postponed
 
-TOO_SLOW: Final = Failed(
-    f"it takes longer than {SECONDS * 1000:.0f} ms; avoid nested loops, and map() or filter() on"
+TOO_SLOW_RESULT: Final = Failed(
+    f"it takes longer than {MAX_CPU_SECONDS * 1000:.0f} ms; avoid nested loops, and map() or"
+    " filter() on"
     " long lists"
 )
-TOO_LARGE: Final = Failed(
-    f"it needs more than {MEMORY_BYTES >> 20} MB of memory; build smaller values"
+OUT_OF_MEMORY_RESULT: Final = Failed(
+    f"it needs more than {MAX_MEMORY_BYTES >> 20} MB of memory; build smaller values"
 )
-BROKEN: Final = Postponed("the process that evaluates expressions does not run; see the log")
-MATCHED: Final = Matched()
+EVALUATOR_DOWN_RESULT: Final = Postponed(
+    "the process that evaluates expressions does not run; see the log"
+)
+MATCHED_RESULT: Final = Matched()
 
 
-def read_event(subject: Subject, source: Source) -> dict[str, object]:
+def build_event_variable(subject: InputEvent, source: FieldsUsed) -> dict[str, object]:
     """Return the variable ``event``, with the fields that an expression reads."""
-    names = _EVENT_FIELDS if source.event_fields is None else source.event_fields
-    event = {name: _EVENT_FIELDS[name](subject) for name in names if name in _EVENT_FIELDS}
+    names = _EVENT_FIELD_GETTERS if source.event_fields is None else source.event_fields
+    event = {
+        name: _EVENT_FIELD_GETTERS[name](subject) for name in names if name in _EVENT_FIELD_GETTERS
+    }
     return event | {"refs": dict(subject.refs)} if source.reads_refs else event
 
 
-class _Child:
+class _EvaluatorProcess:
     """The evaluator's process. It exits when its socket is closed, also if we are killed."""
 
     def __init__(self, niceness: int) -> None:
         self._socket, theirs = socket.socketpair()
-        self._socket.settimeout(_SILENCE_SECONDS)
+        self._socket.settimeout(_REPLY_TIMEOUT_SECONDS)
         self._stream = self._socket.makefile("rb")
-        arguments = map(str, (MEMORY_BYTES, RESULT_BYTES, niceness))
+        arguments = map(str, (MAX_MEMORY_BYTES, MAX_RESULT_BYTES, niceness))
         # All other variables are withheld, since they may hold keys.
         kept = ("PYTHON", "LD_", "DYLD_", "HOME")
         environ = {name: value for name, value in os.environ.items() if name.startswith(kept)}
@@ -157,12 +162,12 @@ class _Child:
         size = 0
         for purpose, text, subject, _, content_type in jobs:
             if id(subject.payload) not in payloads:
-                if (size := size + len(subject.payload)) > _CHUNK_BYTES and encoded:
+                if (size := size + len(subject.payload)) > _MAX_BATCH_BYTES and encoded:
                     break
                 payloads[id(subject.payload)] = len(payloads), subject.payload
-            source = read_source("" if purpose == "schema" else text)
+            source = find_fields_used("" if purpose == "schema" else text)
             place, _ = payloads[id(subject.payload)]
-            event = read_event(subject, source)
+            event = build_event_variable(subject, source)
             encoded.append((purpose, text, source.payload_fields, event, content_type, place))
         batch = budget, limits, [data for _, data in payloads.values()], encoded
         data = msgspec.msgpack.encode(batch)
@@ -202,13 +207,13 @@ class Sandbox:
     def __init__(self, *, is_gentle: bool = False) -> None:
         self._niceness = _NICENESS if is_gentle else 0
         self._lock = threading.Lock()
-        self._running: list[_Child] = []  # at most one
-        weakref.finalize(self, _close, self._running)
+        self._running: list[_EvaluatorProcess] = []  # at most one
+        weakref.finalize(self, _close_child_processes, self._running)
 
     def close(self) -> None:
         """End the process. A later batch starts another."""
         with self._lock:
-            _close(self._running)
+            _close_child_processes(self._running)
 
     def run(self, jobs: Sequence[Job]) -> list[Result]:
         """Return the result of each job."""
@@ -222,8 +227,8 @@ class Sandbox:
         jobs: Sequence[Job],
         *,
         budget: float = math.inf,
-        limit: float = SECONDS,
-        spare: float = _SPARE_SECONDS,
+        limit: float = MAX_CPU_SECONDS,
+        spare: float = _MAX_OVERHEAD_SECONDS,
     ) -> list[tuple[Result, float]]:
         """Return the results of the first jobs, at least one, each with its processor time.
 
@@ -232,31 +237,36 @@ class Sandbox:
         done: list[tuple[Result, float]] = []
         with self._lock:
             if self._running and not self._running[0].is_running:
-                _close(self._running)
+                _close_child_processes(self._running)
             try:
-                self._running[:] = self._running or [_Child(self._niceness)]
+                self._running[:] = self._running or [_EvaluatorProcess(self._niceness)]
                 for kind, value, seconds in self._running[0].ask(jobs, budget, (limit, spare)):
-                    result = _result(kind, value)
-                    done.append((result, limit if result in (TOO_SLOW, TOO_LARGE) else seconds))
+                    result = _result_from_reply(kind, value)
+                    done.append(
+                        (
+                            result,
+                            limit if result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT) else seconds,
+                        )
+                    )
             except OSError as error:
                 status = self._running.pop().close() if self._running else None
                 log.error("evaluator.failed status=%s error=%r", status, error)  # noqa: TRY400
-                done += [(BROKEN, 0.0)] * (len(jobs) - len(done))
+                done += [(EVALUATOR_DOWN_RESULT, 0.0)] * (len(jobs) - len(done))
             except BaseException:
                 # End the child, or its unread responses would be taken for the next batch's.
-                _close(self._running)
+                _close_child_processes(self._running)
                 raise
         return done
 
 
-def _close(running: list[_Child]) -> None:
+def _close_child_processes(running: list[_EvaluatorProcess]) -> None:
     while running:
         running.pop().close()
 
 
-def _result(kind: str, value: Any) -> Result:  # noqa: ANN401 - as the evaluator sent it
+def _result_from_reply(kind: str, value: Any) -> Result:  # noqa: ANN401 - as the evaluator sent it
     if kind != "ok":
-        return {"slow": TOO_SLOW, "memory": TOO_LARGE}.get(kind) or Failed(value)
+        return {"slow": TOO_SLOW_RESULT, "memory": OUT_OF_MEMORY_RESULT}.get(kind) or Failed(value)
     if value is None:
-        return MATCHED
-    return Rejected(value) if isinstance(value, str) else Body(*value)
+        return MATCHED_RESULT
+    return Rejected(value) if isinstance(value, str) else TransformedBody(*value)

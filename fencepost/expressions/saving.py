@@ -9,30 +9,34 @@ from uuid import UUID
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.expressions import lanes
 from fencepost.expressions.sandbox import (
-    TOO_LARGE,
-    TOO_SLOW,
+    OUT_OF_MEMORY_RESULT,
+    TOO_SLOW_RESULT,
     Failed,
+    InputEvent,
     Job,
     Postponed,
     Purpose,
-    Subject,
 )
 
-MAX_LENGTH: Final = 4000
+MAX_EXPRESSION_LENGTH: Final = 4000
 
-_SAMPLE: Final = Subject(UUID(int=0), "a.b", "a", datetime(2000, 1, 1, tzinfo=UTC), b"{}")
+_SAMPLE_EVENT: Final = InputEvent(UUID(int=0), "a.b", "a", datetime(2000, 1, 1, tzinfo=UTC), b"{}")
 
 
 def check_expression(purpose: Purpose, text: str) -> None:
     """Raise InvalidInputError if an expression is malformed, or would fail on every event."""
-    if len(text) > MAX_LENGTH:
-        raise InvalidInputError(purpose, f"{purpose} must be at most {MAX_LENGTH} characters long")
+    if len(text) > MAX_EXPRESSION_LENGTH:
+        raise InvalidInputError(
+            purpose, f"{purpose} must be at most {MAX_EXPRESSION_LENGTH} characters long"
+        )
     # A separate owner per expression, so that checks are scheduled fairly.
-    trial = Job(purpose, text, _SAMPLE, owner=str(hash(text)))
+    trial = Job(purpose, text, _SAMPLE_EVENT, owner=str(hash(text)))
     check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
     for job in (check, trial):
         (result,) = lanes.shared.run([job])
         if isinstance(result, Postponed):
             raise ConflictError(f"The {purpose} cannot be checked: {result.why}.")
-        if isinstance(result, Failed) and (job is check or result in (TOO_SLOW, TOO_LARGE)):
+        if isinstance(result, Failed) and (
+            job is check or result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
+        ):
             raise InvalidInputError(purpose, f"{purpose}: {result.message}")

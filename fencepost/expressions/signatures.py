@@ -9,18 +9,18 @@ from typing import Final
 Types = frozenset[str]
 """The types that a value may have."""
 
-JSON: Final = Types({"null", "bool", "int", "double", "string", "list", "map", "large"})
-ANY: Final = JSON | {"uint", "bytes", "timestamp", "duration", "type"}
-NUMBER: Final = Types({"int", "uint", "double", "large"})
+JSON_TYPES: Final = Types({"null", "bool", "int", "double", "string", "list", "map", "large"})
+ALL_TYPES: Final = JSON_TYPES | {"uint", "bytes", "timestamp", "duration", "type"}
+NUMBER_TYPES: Final = Types({"int", "uint", "double", "large"})
 
-CALENDAR: Final = (
+DATE_PART_METHODS: Final = (
     "getFullYear getMonth getDate getDayOfMonth getDayOfWeek getDayOfYear"
     " getHours getMinutes getSeconds getMilliseconds"
 )
-_ARITHMETIC: Final = "int int: int, uint uint: uint, double double: double"
+_ARITHMETIC_OVERLOADS: Final = "int int: int, uint uint: uint, double double: double"
 
 # Python sees a uint as an int, so most functions that are written in Python take none.
-_TABLE: Final = {
+_OVERLOADS_BY_NAMES: Final = {
     "!": "bool: bool",
     "?": "bool any any: any",
     "== !=": "any any: bool",
@@ -28,11 +28,11 @@ _TABLE: Final = {
     " timestamp timestamp: bool, duration duration: bool",
     "in": "any list: bool, string|int|bool map: bool",
     "[]": "list int|uint: any, map string|int|bool: any",
-    "+": f"{_ARITHMETIC}, string string: string, bytes bytes: bytes, list list: list,"
+    "+": f"{_ARITHMETIC_OVERLOADS}, string string: string, bytes bytes: bytes, list list: list,"
     " timestamp duration: timestamp, duration timestamp: timestamp, duration duration: duration",
-    "-": f"{_ARITHMETIC}, timestamp duration: timestamp, timestamp timestamp: duration,"
+    "-": f"{_ARITHMETIC_OVERLOADS}, timestamp duration: timestamp, timestamp timestamp: duration,"
     " duration duration: duration, int: int, double: double, duration: duration",
-    "* /": _ARITHMETIC,
+    "* /": _ARITHMETIC_OVERLOADS,
     "%": "int int: int, uint uint: uint",
     "bool": "bool|string: bool",
     "bytes": "bytes|string: bytes",
@@ -47,7 +47,7 @@ _TABLE: Final = {
     "size": "string|bytes|list|map: int",
     "contains": "string string: bool, bytes bytes: bool, list|map any: bool",
     "startsWith endsWith matches": "string string: bool",
-    CALENDAR: "timestamp: int, timestamp string: int",
+    DATE_PART_METHODS: "timestamp: int, timestamp string: int",
     "getHours getMinutes getSeconds getMilliseconds": "duration: int",
     "charAt": "string int: string",
     "indexOf lastIndexOf": "string string: int, string string int: int",
@@ -78,29 +78,29 @@ _TABLE: Final = {
 
 SIGNATURES: Final[dict[str, list[str]]] = {}
 """Each function's overloads, such as ``string int: string``. ``...`` means one or more."""
-for _names, _forms in _TABLE.items():
+for _names, _forms in _OVERLOADS_BY_NAMES.items():
     for _name in _names.split():
         SIGNATURES.setdefault(_name, []).extend(_forms.split(", "))
 
 
 @lru_cache(maxsize=4096)
-def result_of(name: str, arguments: tuple[Types, ...]) -> Types:
+def result_types_of(name: str, arguments: tuple[Types, ...]) -> Types:
     """Return a function's possible result types, which are empty if no overload matches."""
     result = Types()
     for form in SIGNATURES[name]:
         takes, gives = form.split(": ")
         wanted = [takes[:-3]] * max(1, len(arguments)) if takes.endswith("...") else takes.split()
-        if _fit(arguments, wanted):
-            result |= _types(gives)
+        if _arguments_match(arguments, wanted):
+            result |= _parse_type_names(gives)
     return result
 
 
-def _fit(arguments: Sequence[Types], wanted: Sequence[str]) -> bool:
+def _arguments_match(arguments: Sequence[Types], wanted: Sequence[str]) -> bool:
     return len(arguments) == len(wanted) and all(
-        given & _types(words) for given, words in zip(arguments, wanted, strict=True)
+        given & _parse_type_names(words) for given, words in zip(arguments, wanted, strict=True)
     )
 
 
-def _types(words: str) -> Types:
-    groups = {"any": ANY, "number": NUMBER}
+def _parse_type_names(words: str) -> Types:
+    groups = {"any": ALL_TYPES, "number": NUMBER_TYPES}
     return Types(type_ for word in words.split("|") for type_ in groups.get(word, [word]))

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-from fencepost.expressions.syntax import tokens
+from fencepost.expressions.syntax import tokenize
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class FieldsUsed:
     """The fields of the payload and the event that an expression reads.
 
     Attributes:
@@ -30,19 +30,23 @@ class Source:
 
 
 @lru_cache(maxsize=4096)
-def read_source(text: str) -> Source:
+def find_fields_used(text: str) -> FieldsUsed:
     """Scan an expression. This never fails: the evaluator checks the syntax."""
-    words = ["", *(token[0] for token in tokens(text)), "", "", ""]
+    words = ["", *(token[0] for token in tokenize(text)), "", "", ""]
     has_refs = ("event", ".", "refs") in zip(words, words[1:], words[2:], strict=False)
-    return Source(_fields(words, "payload"), _fields(words, "event"), has_refs)
+    return FieldsUsed(
+        _fields_used_of_variable(words, "payload"),
+        _fields_used_of_variable(words, "event"),
+        has_refs,
+    )
 
 
 def reads_refs(*texts: str | None) -> bool:
     """Return whether any of these expressions needs the event's references."""
-    return any(text and read_source(text).reads_refs for text in texts)
+    return any(text and find_fields_used(text).reads_refs for text in texts)
 
 
-def _fields(words: Sequence[str], variable: str) -> tuple[str, ...] | None:
+def _fields_used_of_variable(words: Sequence[str], variable: str) -> tuple[str, ...] | None:
     fields = set()
     for n, word in enumerate(words):
         if word == variable and words[n - 1] != ".":

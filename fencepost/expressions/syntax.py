@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-_TOKEN: Final = re.compile(
+_TOKEN_PATTERN: Final = re.compile(
     r"""//[^\n]*
       | [bB]?[rR](?:\"\"\".*?\"\"\" | '''.*?''' | "[^"]*" | '[^']*')
       | [bB]?(?:\"\"\"(?:\\.|[^\\])*?\"\"\" | '''(?:\\.|[^\\])*?'''
@@ -15,7 +15,7 @@ _TOKEN: Final = re.compile(
       | \w+ | && | \|\| | [=!]==? | [<>]= | <> | \?\.(?!\d) | \S""",
     re.VERBOSE | re.DOTALL,
 )
-_LITERALS: Final = {
+_LITERAL_PATTERNS: Final = {
     "bool": re.compile(r"true|false"),
     "null": re.compile(r"null"),
     "int": re.compile(r"0x[0-9a-fA-F]+|\d+"),
@@ -24,13 +24,19 @@ _LITERALS: Final = {
     "bytes": re.compile(r"[bB][rR]?['\"].*", re.DOTALL),
     "string": re.compile(r"[rR]?['\"].*", re.DOTALL),
 }
-_NAMESPACES: Final = frozenset({"base64", "lists", "math", "sets", "strings"})
+_FUNCTION_NAMESPACES: Final = frozenset({"base64", "lists", "math", "sets", "strings"})
 _MAX_QUOTE_LENGTH: Final = 60
 
-LOOPS: Final = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
-ORDERINGS: Final = frozenset({"<", "<=", ">", ">="})
-RELATIONS: Final = ORDERINGS | {"==", "!=", "in"}
-_BINARY: Final = ({"||"}, {"&&"}, RELATIONS, {"+", "-"}, {"*", "/", "%"})  # lowest precedence first
+LOOP_MACROS: Final = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
+ORDERING_OPERATORS: Final = frozenset({"<", "<=", ">", ">="})
+RELATIONAL_OPERATORS: Final = ORDERING_OPERATORS | {"==", "!=", "in"}
+_BINARY_OPERATOR_LEVELS: Final = (
+    {"||"},
+    {"&&"},
+    RELATIONAL_OPERATORS,
+    {"+", "-"},
+    {"*", "/", "%"},
+)  # lowest precedence first
 
 
 class ExpressionError(Exception):
@@ -80,9 +86,9 @@ class Node(NamedTuple):
         return line if len(line) <= _MAX_QUOTE_LENGTH else f"{line[: _MAX_QUOTE_LENGTH - 1]}…"
 
 
-def tokens(text: str) -> list[re.Match[str]]:
+def tokenize(text: str) -> list[re.Match[str]]:
     """Split any text into tokens, without its comments."""
-    return [token for token in _TOKEN.finditer(text) if not token[0].startswith("//")]
+    return [token for token in _TOKEN_PATTERN.finditer(text) if not token[0].startswith("//")]
 
 
 def parse(text: str) -> Node:
@@ -96,107 +102,118 @@ def parse(text: str) -> Node:
 class _Parser:
     def __init__(self, text: str) -> None:
         self._text = text
-        self._ahead = [("", len(text)), *((t[0], t.start()) for t in reversed(tokens(text)))]
+        self._ahead = [("", len(text)), *((t[0], t.start()) for t in reversed(tokenize(text)))]
         self._end = 0
 
     def expression(self) -> Node:
-        condition = self._binary(0)
-        if self._next != "?":
+        condition = self._parse_binary(0)
+        if self._peek_text != "?":
             return condition
-        _, at = self._take()
-        chosen = self._binary(0)
+        _, at = self._consume_token()
+        chosen = self._parse_binary(0)
         self.expect(":")
         return self._node("operator", "?", [condition, chosen, self.expression()], at)
 
     def expect(self, word: str) -> None:
-        if self._next != word:
-            raise self._unsupported()
-        self._take()
+        if self._peek_text != word:
+            raise self._unsupported_token_error()
+        self._consume_token()
 
-    def _binary(self, level: int) -> Node:
-        if level == len(_BINARY):
-            return self._unary()
-        left = self._binary(level + 1)
-        while self._next in _BINARY[level]:
-            operator, at = self._take()
+    def _parse_binary(self, level: int) -> Node:
+        if level == len(_BINARY_OPERATOR_LEVELS):
+            return self._parse_unary()
+        left = self._parse_binary(level + 1)
+        while self._peek_text in _BINARY_OPERATOR_LEVELS[level]:
+            operator, at = self._consume_token()
             is_chain = operator in {"&&", "||"} and left.name == operator
-            parts = [*(left.parts if is_chain else [left]), self._binary(level + 1)]
+            parts = [*(left.parts if is_chain else [left]), self._parse_binary(level + 1)]
             left = self._node("operator", operator, parts, at)
         return left
 
-    def _unary(self) -> Node:
-        if self._next == "!" or (self._next == "-" and not self._is_negative_number):
-            operator, at = self._take()
-            return self._node("operator", operator, [self._unary()], at)
+    def _parse_unary(self) -> Node:
+        if self._peek_text == "!" or (self._peek_text == "-" and not self._is_negative_number):
+            operator, at = self._consume_token()
+            return self._node("operator", operator, [self._parse_unary()], at)
         node = self._primary()
-        while self._next in {".", "["}:
-            operator, at = self._take()
+        while self._peek_text in {".", "["}:
+            operator, at = self._consume_token()
             if operator == "[":
-                node = self._node("operator", "[]", [node, *self._list("]")], at)
+                node = self._node("operator", "[]", [node, *self._parse_items("]")], at)
             else:
-                node = self._member(node)
+                node = self._parse_member_access(node)
         return node
 
-    def _member(self, receiver: Node) -> Node:
-        if not self._next.isidentifier():
-            raise self._unsupported()
-        name, at = self._take()
-        if self._next != "(":
+    def _parse_member_access(self, receiver: Node) -> Node:
+        if not self._peek_text.isidentifier():
+            raise self._unsupported_token_error()
+        name, at = self._consume_token()
+        if self._peek_text != "(":
             return self._node("field", name, [receiver], at)
-        self._take()
-        arguments = self._list(")")
-        if name in LOOPS and len(arguments) > 1 and arguments[0].kind == "name":
+        self._consume_token()
+        arguments = self._parse_items(")")
+        if name in LOOP_MACROS and len(arguments) > 1 and arguments[0].kind == "name":
             return self._node("loop", name, [receiver, *arguments], at)
-        if receiver.text in _NAMESPACES and self._is_qualified(receiver.text, name):
+        if receiver.text in _FUNCTION_NAMESPACES and self._is_namespaced_function(
+            receiver.text, name
+        ):
             return self._node("call", f"{receiver.text}.{name}", arguments, receiver.start)
         return self._node("call", name, [receiver, *arguments], at)
 
-    def _is_qualified(self, namespace: str, name: str) -> bool:
+    def _is_namespaced_function(self, namespace: str, name: str) -> bool:
         """Return whether ``namespace.name`` is a function, rather than a loop variable's method."""
-        is_variable = re.search(rf"\.\s*(?:{'|'.join(LOOPS)})\s*\(\s*{namespace}\s*,", self._text)
+        is_variable = re.search(
+            rf"\.\s*(?:{'|'.join(LOOP_MACROS)})\s*\(\s*{namespace}\s*,", self._text
+        )
         return not is_variable or name == "range"
 
     def _primary(self) -> Node:
         at = self._ahead[-1][1]
         if self._is_negative_number:
-            self._take()
-        if type_ := next((t for t, form in _LITERALS.items() if form.fullmatch(self._next)), None):
-            self._take()
+            self._consume_token()
+        if type_ := next(
+            (t for t, form in _LITERAL_PATTERNS.items() if form.fullmatch(self._peek_text)), None
+        ):
+            self._consume_token()
             return self._node("literal", type_, [], at)
-        if brackets := {"(": ("group", ")"), "[": ("list", "]"), "{": ("map", "}")}.get(self._next):
-            self._take()
-            return self._node(brackets[0], "", self._list(brackets[1]), at)
-        if not self._next.isidentifier():
-            raise self._unsupported()
-        name, _ = self._take()
-        if self._next != "(":
+        if brackets := {"(": ("group", ")"), "[": ("list", "]"), "{": ("map", "}")}.get(
+            self._peek_text
+        ):
+            self._consume_token()
+            return self._node(brackets[0], "", self._parse_items(brackets[1]), at)
+        if not self._peek_text.isidentifier():
+            raise self._unsupported_token_error()
+        name, _ = self._consume_token()
+        if self._peek_text != "(":
             return self._node("name", name, [], at)
-        self._take()
-        arguments = self._list(")")
+        self._consume_token()
+        arguments = self._parse_items(")")
         if name == "has" and len(arguments) == 1:
-            field = ungrouped(arguments[0])
+            field = strip_parentheses(arguments[0])
             return self._node("has", field.name, list(field.parts), at)
         return self._node("call", name, arguments, at)
 
-    def _list(self, closing: str) -> list[Node]:
+    def _parse_items(self, closing: str) -> list[Node]:
         items = []
-        while self._next != closing:
-            if self._next in {",", ":"}:
-                self._take()
+        while self._peek_text != closing:
+            if self._peek_text in {",", ":"}:
+                self._consume_token()
             else:
                 items.append(self.expression())
-        self._take()
+        self._consume_token()
         return items
 
     @property
-    def _next(self) -> str:
+    def _peek_text(self) -> str:
         return self._ahead[-1][0]
 
     @property
     def _is_negative_number(self) -> bool:
-        return self._next == "-" and _LITERALS["double"].match(self._ahead[-2][0]) is not None
+        return (
+            self._peek_text == "-"
+            and _LITERAL_PATTERNS["double"].match(self._ahead[-2][0]) is not None
+        )
 
-    def _take(self) -> tuple[str, int]:
+    def _consume_token(self) -> tuple[str, int]:
         word, at = self._ahead.pop()
         self._end = at + len(word)
         return word, at
@@ -205,11 +222,11 @@ class _Parser:
         start = min(at, parts[0].start) if parts else at
         return Node(kind, name, tuple(parts), self._text, start, self._end, at)
 
-    def _unsupported(self) -> ExpressionError:
-        return ExpressionError(f"{self._next!r} is not supported here", self._ahead[-1][1])
+    def _unsupported_token_error(self) -> ExpressionError:
+        return ExpressionError(f"{self._peek_text!r} is not supported here", self._ahead[-1][1])
 
 
-def ungrouped(node: Node) -> Node:
+def strip_parentheses(node: Node) -> Node:
     """Return what is inside a node's parentheses, or else the node."""
     while node.kind == "group":
         (node,) = node.parts
@@ -223,7 +240,7 @@ def uint_keys(node: Node) -> list[Node]:
     return [key for key in keys if key[:2] == ("literal", "uint")]
 
 
-def splice(node: Node, write: Callable[[Node], str]) -> str:
+def rewrite_child_nodes(node: Node, write: Callable[[Node], str]) -> str:
     """Return a node's text, with each of its parts replaced by ``write(part)``."""
     pieces = []
     done = node.start

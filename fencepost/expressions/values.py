@@ -14,13 +14,14 @@ import msgspec
 
 from fencepost.expressions.syntax import ExpressionError
 
-INTEGERS: Final = range(-(2**63), 2**64)
+EXACT_INTEGER_RANGE: Final = range(-(2**63), 2**64)
 """The integers that the CEL library represents exactly; it would round others to doubles.
 
-Those are *wrapped*: passed as bytes (a type that JSON lacks), with ``_MARK`` before the digits.
+Those are *wrapped*: passed as bytes (a type that JSON lacks), with ``_LARGE_INT_PREFIX`` before the
+digits.
 """
-_MARK: Final = b"\xfflarge"
-_MARK_IN_JSON: Final = base64.b64encode(_MARK)
+_LARGE_INT_PREFIX: Final = b"\xfflarge"
+_LARGE_INT_PREFIX_BASE64: Final = base64.b64encode(_LARGE_INT_PREFIX)
 
 _TYPE_NAMES: Final = {
     type(None): "null", bool: "bool", int: "int", float: "double", str: "string", bytes: "bytes",
@@ -32,12 +33,12 @@ _split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 def type_name(value: object) -> str:
     """Return the name of a value's type. That of a wrapped integer is ``large``."""
-    return "large" if is_wrapped(value) else _TYPE_NAMES[type(value)]
+    return "large" if is_wrapped_large_int(value) else _TYPE_NAMES[type(value)]
 
 
-def is_wrapped(value: object) -> bool:
+def is_wrapped_large_int(value: object) -> bool:
     """Return whether a value stands for an integer of more than 64 bits."""
-    return isinstance(value, bytes) and value.startswith(_MARK)
+    return isinstance(value, bytes) and value.startswith(_LARGE_INT_PREFIX)
 
 
 def read_payload(payload: bytes, fields: Sequence[str] | None) -> tuple[object, bool]:
@@ -49,7 +50,7 @@ def read_payload(payload: bytes, fields: Sequence[str] | None) -> tuple[object, 
     if b"0" * 19 not in payload.translate(_DIGITS_TO_ZEROS):
         return value, False
     wrapped: list[int] = []
-    return _wrap(value, wrapped), bool(wrapped)
+    return _wrap_large_ints(value, wrapped), bool(wrapped)
 
 
 def decode_payload(payload: bytes, fields: Sequence[str] | None) -> object:
@@ -71,24 +72,24 @@ def _decode_leniently(payload: bytes) -> object:
     return json.loads(json.dumps(json.loads(payload), ensure_ascii=False).encode(errors="replace"))
 
 
-def _wrap(value: object, wrapped: list[int]) -> object:
+def _wrap_large_ints(value: object, wrapped: list[int]) -> object:
     if isinstance(value, dict):
-        return {key: _wrap(item, wrapped) for key, item in value.items()}
+        return {key: _wrap_large_ints(item, wrapped) for key, item in value.items()}
     if isinstance(value, list):
-        return [_wrap(item, wrapped) for item in value]
-    if isinstance(value, int) and value not in INTEGERS:
+        return [_wrap_large_ints(item, wrapped) for item in value]
+    if isinstance(value, int) and value not in EXACT_INTEGER_RANGE:
         wrapped.append(value)
-        return b"%s%d" % (_MARK, value)
+        return b"%s%d" % (_LARGE_INT_PREFIX, value)
     return value
 
 
-def unwrapped(value: Any) -> Any:  # noqa: ANN401 - any value of an expression
+def unwrap_large_ints(value: Any) -> Any:  # noqa: ANN401 - any value of an expression
     """Return a value with integers in the place of wrapped ones."""
     if isinstance(value, dict):
-        return {key: unwrapped(item) for key, item in value.items()}
+        return {key: unwrap_large_ints(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [unwrapped(item) for item in value]
-    return int(value.removeprefix(_MARK)) if is_wrapped(value) else value
+        return [unwrap_large_ints(item) for item in value]
+    return int(value.removeprefix(_LARGE_INT_PREFIX)) if is_wrapped_large_int(value) else value
 
 
 def are_equal(one: object, other: object) -> bool:
@@ -97,9 +98,9 @@ def are_equal(one: object, other: object) -> bool:
         return len(one) == len(other) and all(map(are_equal, one, other))
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(are_equal(one[key], other[key]) for key in one)
-    if is_wrapped(one) or is_wrapped(other):
-        one = unwrapped(one)
-        other = unwrapped(other)
+    if is_wrapped_large_int(one) or is_wrapped_large_int(other):
+        one = unwrap_large_ints(one)
+        other = unwrap_large_ints(other)
     return one == other and isinstance(one, bool) == isinstance(other, bool)
 
 
@@ -109,8 +110,8 @@ def to_json(value: object) -> bytes:
         data = msgspec.json.encode(value, order="sorted")
     except TypeError:
         raise ExpressionError("the keys of a map must be strings") from None
-    if _MARK_IN_JSON in data:
-        data = msgspec.json.encode(unwrapped(value), order="sorted")
+    if _LARGE_INT_PREFIX_BASE64 in data:
+        data = msgspec.json.encode(unwrap_large_ints(value), order="sorted")
     if b"null" in data and not _is_finite(value):  # the encoder writes infinity and NaN as null
         raise ExpressionError("JSON has no infinity and no NaN; test with math.isFinite() first")
     return data

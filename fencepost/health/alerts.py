@@ -11,9 +11,9 @@ from typing import Final
 from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
-from fencepost.health.diagnosis import Survey, full_name
-from fencepost.health.incidents import RECOVERY, TELL_AFTER
-from fencepost.relay.sources import BEHIND_SECONDS, Source, SourceState
+from fencepost.health.diagnosis import UnhealthySubscriptions, name_with_tenant
+from fencepost.health.incidents import NOTIFY_AFTER, RELAPSE_WINDOW
+from fencepost.relay.sources import LAG_WARNING_SECONDS, Source, SourceState
 
 
 class AlertKind(StrEnum):
@@ -79,7 +79,7 @@ _IMMEDIATELY: Final = timedelta()
 _1_MIN: Final = timedelta(minutes=1)
 _5_MIN: Final = timedelta(minutes=5)
 _10_MIN: Final = timedelta(minutes=10)
-"""Longer than ``FIGURES_WINDOW``, so a single burst of failures opens no alert."""
+"""Longer than ``RATE_WINDOW``, so a single burst of failures opens no alert."""
 
 RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
     {
@@ -96,8 +96,8 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
         # This alert opens and closes with the same delays as the incident.
         AlertKind.SUBSCRIPTION_FAILING: Rule(
             0,
-            TELL_AFTER,
-            RECOVERY,
+            NOTIFY_AFTER,
+            RELAPSE_WINDOW,
             "{share} of the latest attempts for {subscription} fail{because}",
         ),
         AlertKind.SUBSCRIPTION_PAUSED: Rule(
@@ -116,7 +116,7 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
         ),
         AlertKind.JOB_FAILING: Rule(1, _1_MIN, _5_MIN, "A background job keeps failing: {note}"),
         AlertKind.SOURCE_FAILING: Rule(0, _1_MIN, _1_MIN, "Source {note}"),
-        AlertKind.SOURCE_BEHIND: Rule(BEHIND_SECONDS, _1_MIN, _1_MIN, "Source {note}"),
+        AlertKind.SOURCE_BEHIND: Rule(LAG_WARNING_SECONDS, _1_MIN, _1_MIN, "Source {note}"),
         AlertKind.SOURCE_REFUSED: Rule(1, _IMMEDIATELY, _IMMEDIATELY, "Source {note}"),
         # The thresholds of node alerts are in store/fleet/nodes.py. Their note is the node's name.
         AlertKind.NODE_AWAY: Rule(0, _1_MIN, _5_MIN, "Node {note} cannot be reached"),
@@ -134,15 +134,15 @@ RULES: Final[Mapping[AlertKind, Rule]] = MappingProxyType(
     }
 )
 
-FIGURES_WINDOW: Final = timedelta(minutes=5)
+RATE_WINDOW: Final = timedelta(minutes=5)
 """The window over which rates are computed."""
-DEATH_WINDOW: Final = timedelta(hours=1)
-MAX_COUNTED: Final = 1_000
+DLQ_GROWTH_WINDOW: Final = timedelta(hours=1)
+MAX_DEAD_LETTERS_COUNTED: Final = 1_000
 """Dead letters are counted up to this number, which then means "or more"."""
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class Measurement:
     """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
 
     In a reading about a node, a source or a reason, ``subscription_id`` holds its id instead.
@@ -156,35 +156,35 @@ class Reading:
     since: datetime | None = None
 
 
-def readings_of(survey: Survey) -> Sequence[Reading]:
+def measure_blocking_reasons(survey: UnhealthySubscriptions) -> Sequence[Measurement]:
     """Return one reading per reason that blocks deliveries, counting the subscriptions affected."""
     readings = []
-    for reason, hit in survey.by_reason().items():
+    for reason, hit in survey.problems_by_reason().items():
         if reason.alert == AlertKind.DELIVERIES_BLOCKED:
             example, problem = hit[0]
             others = f" and {len(hit) - 1:,} more" if hit[1:] else ""
             note = f"{example.full_name}{others} are blocked, because {problem.detail}"
             key = uuid5(UUID(int=0), reason.code)
-            readings.append(Reading(AlertKind.DELIVERIES_BLOCKED, key, float(len(hit)), note))
+            readings.append(Measurement(AlertKind.DELIVERIES_BLOCKED, key, float(len(hit)), note))
     return readings
 
 
-def readings_of_source(source: Source) -> Iterator[Reading]:
+def measure_source_problems(source: Source) -> Iterator[Measurement]:
     """Yield what is wrong with a source."""
     note = f"{source.name}: {source.summary}"
     if source.state is SourceState.FAILING:
-        yield Reading(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
+        yield Measurement(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
     elif source.is_late:
-        yield Reading(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
+        yield Measurement(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
     if source.refused:
         rows = "1 row was" if source.refused == 1 else f"{source.refused:,} rows were"
         note = f"{source.name}: {rows} refused"
-        yield Reading(AlertKind.SOURCE_REFUSED, source.id, source.refused, note)
+        yield Measurement(AlertKind.SOURCE_REFUSED, source.id, source.refused, note)
 
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """A problem that lasted long enough to report, with its last ``Reading``'s value and note."""
+    """A problem that lasted long enough to report, with its last measured value and note."""
 
     id: UUID
     kind: AlertKind
@@ -206,12 +206,12 @@ class Alert:
     @property
     def summary(self) -> str:
         """A one-sentence description, without the final period."""
-        more = " or more" if self.note or self.value >= MAX_COUNTED else ""
+        more = " or more" if self.note or self.value >= MAX_DEAD_LETTERS_COUNTED else ""
         text = RULES[self.kind].says.format(
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",
             time=format_duration(self.value * 1000),
-            subscription=full_name(self.tenant, self.subscription or ""),
+            subscription=name_with_tenant(self.tenant, self.subscription or ""),
             size=f"{self.value / 1024**2:,.0f} MB",
             note=self.note,
             because=f": {self.note}" if self.note else "",

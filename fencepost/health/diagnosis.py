@@ -10,15 +10,23 @@ from itertools import chain
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.reasons import OUR_SIDE, REASONS, End, Reason, Source, Whose, reason_of
+from fencepost.deliveries.reasons import (
+    GENERIC_SENDER_REASON,
+    REASONS,
+    DeliveryEffect,
+    DetectionPoint,
+    Reason,
+    ResponsibleParty,
+    reason_for_code,
+)
 from fencepost.events import EVERY_TENANT
-from fencepost.health.incidents import RECENT, Health
+from fencepost.health.incidents import FAILURE_RATE_WINDOW, Health
 from fencepost.models import Tenant
 
-LATE: Final = timedelta(minutes=1)
+MIN_REPORTED_WAIT: Final = timedelta(minutes=1)
 """A wait that ends by itself counts as a problem only after this long."""
 
-_RANKS: Final = {health: rank for rank, health in enumerate(Health)}
+_RANK_BY_HEALTH: Final = {health: rank for rank, health in enumerate(Health)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +44,7 @@ class Problem:
         return f"{self.reason.detail}: {self.message}" if self.message else self.reason.detail
 
 
-class Trouble(NamedTuple):
+class IncidentSummary(NamedTuple):
     """The fields of an incident's record that a diagnosis needs.
 
     Attributes:
@@ -58,23 +66,24 @@ class Trouble(NamedTuple):
         """The cause of the failures, or just "failed" if the endpoint is recovering."""
         if self.health == Health.RECOVERING:
             return Problem(REASONS["failed"])
-        return Problem(reason_of(self.cause), self.since, None, self.example_id)
+        return Problem(reason_for_code(self.cause), self.since, None, self.example_id)
 
 
-class Signs(NamedTuple):
+class SubscriptionFacts(NamedTuple):
     """What one database knows about a subscription.
 
     Attributes:
         trouble: its current incident, or else a past one that still makes it degraded.
         waits: why its deliveries are released, are not claimed, or fail on our side.
-        has_delivered: a request has succeeded within ``RECENT``. Known only if there are waits.
+        has_delivered: a request has succeeded within ``FAILURE_RATE_WINDOW``. Known only if there
+            are waits.
     """
 
     now: datetime
     name: str = ""
     tenant: str | None = None
     pause: Problem | None = None
-    trouble: Trouble | None = None
+    trouble: IncidentSummary | None = None
     waits: Sequence[Problem] = ()
     has_delivered: bool = False
 
@@ -99,7 +108,7 @@ class Diagnosis:
     @property
     def full_name(self) -> str:
         """The subscription's name, prefixed with its tenant."""
-        return full_name(self.tenant, self.name)
+        return name_with_tenant(self.tenant, self.name)
 
     @property
     def is_off(self) -> bool:
@@ -109,7 +118,7 @@ class Diagnosis:
     @classmethod
     def merged(cls, parts: Sequence[Diagnosis]) -> Diagnosis:
         """Return the worst of a subscription's diagnoses on several nodes, with all problems."""
-        ranked = sorted(parts, key=lambda part: _RANKS[part.health])
+        ranked = sorted(parts, key=lambda part: _RANK_BY_HEALTH[part.health])
         if ranked[0].health is Health.PAUSED:
             return ranked[0]
         return replace(
@@ -124,32 +133,34 @@ class Diagnosis:
     def for_customer(self) -> Diagnosis:
         """Return the diagnosis without workers' messages or details of problems on our side."""
         shown = (
-            Problem(OUR_SIDE, each.since) if each.reason.whose is Whose.SENDER else each
+            Problem(GENERIC_SENDER_REASON, each.since)
+            if each.reason.whose is ResponsibleParty.SENDER
+            else each
             for each in self.problems
         )
         problems = _unique_by_reason(replace(each, message=None) for each in shown)
         return replace(self, problems=problems)
 
 
-def full_name(tenant: str | None, name: str) -> str:
+def name_with_tenant(tenant: str | None, name: str) -> str:
     """Name a subscription for an operator. Two tenants may use the same name."""
     return name if tenant in {None, EVERY_TENANT} else f"{tenant}/{name}"
 
 
-def diagnose(signs: Signs) -> Diagnosis:
+def diagnose(signs: SubscriptionFacts) -> Diagnosis:
     """Return a subscription's health: the worst of its pause, its incident and its waits."""
     trouble = signs.trouble
     incident_id = trouble.incident_id if trouble else None
     if signs.pause:
         problems = (signs.pause,)
         return Diagnosis(Health.PAUSED, problems, signs.name, signs.tenant, incident_id=incident_id)
-    waits = [wait for wait in signs.waits if _counts(wait, signs.now)]
+    waits = [wait for wait in signs.waits if _is_wait_a_problem(wait, signs.now)]
     health = _health_of_waits(waits, signs)
     if trouble is None or trouble.health == Health.HEALTHY:
-        return Diagnosis(health, _ranked(waits), signs.name, signs.tenant)
+        return Diagnosis(health, _rank_problems(waits), signs.name, signs.tenant)
     return Diagnosis(
-        min(health, Health(trouble.health), key=_RANKS.__getitem__),
-        _ranked([*waits, trouble.problem]) if waits else (trouble.problem,),
+        min(health, Health(trouble.health), key=_RANK_BY_HEALTH.__getitem__),
+        _rank_problems([*waits, trouble.problem]) if waits else (trouble.problem,),
         signs.name,
         signs.tenant,
         trouble.failed,
@@ -159,7 +170,7 @@ def diagnose(signs: Signs) -> Diagnosis:
     )
 
 
-def _health_of_waits(waits: Sequence[Problem], signs: Signs) -> Health:
+def _health_of_waits(waits: Sequence[Problem], signs: SubscriptionFacts) -> Health:
     if not waits:
         return Health.HEALTHY
     is_stopped = any(_blocks_deliveries(wait, signs.now) for wait in waits)
@@ -167,15 +178,21 @@ def _health_of_waits(waits: Sequence[Problem], signs: Signs) -> Health:
 
 
 def _blocks_deliveries(wait: Problem, now: datetime) -> bool:
-    is_past = wait.reason.source is Source.FAILURE and now - (wait.since or now) > RECENT
+    is_past = (
+        wait.reason.source is DetectionPoint.FAILURE
+        and now - (wait.since or now) > FAILURE_RATE_WINDOW
+    )
     return wait.reason.stops and not is_past
 
 
-def _counts(wait: Problem, now: datetime) -> bool:
-    return wait.reason.end is not End.ITSELF or now - (wait.since or now) >= LATE
+def _is_wait_a_problem(wait: Problem, now: datetime) -> bool:
+    return (
+        wait.reason.end is not DeliveryEffect.ITSELF
+        or now - (wait.since or now) >= MIN_REPORTED_WAIT
+    )
 
 
-def _ranked(problems: Sequence[Problem]) -> Sequence[Problem]:
+def _rank_problems(problems: Sequence[Problem]) -> Sequence[Problem]:
     """Sort blocking problems first. Report busy workers only if there is no other problem."""
     others = [each for each in problems if each.reason.code != "busy"]
     return _unique_by_reason(sorted(others or problems, key=lambda each: not each.reason.stops))
@@ -195,10 +212,10 @@ def diagnose_tenants(
     owned: defaultdict[str | None, list[Diagnosis]] = defaultdict(list)
     for each in subscriptions:
         owned[each.tenant].append(each)
-    return {one.id: _of_tenant(one, owned[one.id]) for one in tenants if not one.removed_at}
+    return {one.id: _diagnose_tenant(one, owned[one.id]) for one in tenants if not one.removed_at}
 
 
-def _of_tenant(tenant: Tenant, parts: Sequence[Diagnosis]) -> Diagnosis:
+def _diagnose_tenant(tenant: Tenant, parts: Sequence[Diagnosis]) -> Diagnosis:
     # A tenant is paused only if nothing is sent to it. One paused endpoint of two degrades it.
     if tenant.paused_reason:
         return Diagnosis(Health.PAUSED, (Problem(REASONS["tenant_paused"]),))
@@ -211,7 +228,7 @@ def _of_tenant(tenant: Tenant, parts: Sequence[Diagnosis]) -> Diagnosis:
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class UnhealthySubscriptions:
     """The subscriptions that are neither healthy nor paused.
 
     Attributes:
@@ -221,7 +238,7 @@ class Survey:
     found: Mapping[UUID, Diagnosis] = field(default_factory=dict)
     estimates: Counter[str] = field(default_factory=Counter)
 
-    def having(self, health: Health) -> list[UUID]:
+    def ids_with_health(self, health: Health) -> list[UUID]:
         """Return the subscriptions with this health, most dead letters and failures first."""
         rows = [(id_, each) for id_, each in self.found.items() if each.health is health]
         rows.sort(key=lambda row: (-row[1].dead, -row[1].failed, row[1].name, row[0]))
@@ -229,7 +246,7 @@ class Survey:
 
     def ranked(self) -> list[UUID]:
         """Return the ids of all subscriptions found, worst health first."""
-        return [id_ for health in Health for id_ in self.having(health)]
+        return [id_ for health in Health for id_ in self.ids_with_health(health)]
 
     def worst(self, maximum: int) -> list[UUID]:
         """Return the ids of up to ``maximum`` subscriptions, worst health first."""
@@ -237,9 +254,9 @@ class Survey:
 
     def count(self) -> Counter[str]:
         """Count subscriptions by health and by the code of each reason, estimates included."""
-        return count_words(self.found.values()) + self.estimates
+        return count_by_health_and_reason(self.found.values()) + self.estimates
 
-    def by_reason(self) -> Mapping[Reason, Sequence[tuple[Diagnosis, Problem]]]:
+    def problems_by_reason(self) -> Mapping[Reason, Sequence[tuple[Diagnosis, Problem]]]:
         """Group the problems by reason."""
         groups: dict[Reason, list[tuple[Diagnosis, Problem]]] = {}
         for each in self.found.values():
@@ -248,7 +265,7 @@ class Survey:
         return groups
 
 
-def count_words(diagnoses: Iterable[Diagnosis]) -> Counter[str]:
+def count_by_health_and_reason(diagnoses: Iterable[Diagnosis]) -> Counter[str]:
     """Count diagnoses by health and by the code of each reason."""
     return Counter(
         word

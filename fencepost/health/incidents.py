@@ -16,31 +16,31 @@ from uuid import UUID
 
 from fencepost.deliveries.customer_wording import EXPRESSION_ERRORS
 
-RECENT: Final = timedelta(minutes=5)
+FAILURE_RATE_WINDOW: Final = timedelta(minutes=5)
 """The window for failure rates. Its start is rounded down to a whole minute."""
-MANY: Final = 10
-"""This many failures open an incident, if in a row or ``FAILING_SHARE`` of recent attempts."""
-LASTING: Final = timedelta(minutes=1)
-"""Fewer than ``MANY`` failures in a row open an incident if they span this long."""
-FAILING_SHARE: Final = 0.5
-DEGRADED_SHARE: Final = 0.05
+FAILURES_TO_OPEN: Final = 10
+"""This many failures open an incident, if they are in a row or most of the recent attempts."""
+FAILING_TIME_TO_OPEN: Final = timedelta(minutes=1)
+"""Fewer than ``FAILURES_TO_OPEN`` failures in a row open an incident if they span this long."""
+FAILING_FAILURE_RATE: Final = 0.5
+DEGRADED_FAILURE_RATE: Final = 0.05
 
-QUIET: Final = timedelta(seconds=15)
+QUIET_TIME_TO_RECOVER: Final = timedelta(seconds=15)
 """While the failure rate is still high, recovery needs a success and this long without failure."""
-CALM: Final = timedelta(seconds=1)
-"""An open incident is "recovering" once ``MANY`` succeed in a row, this long after a failure."""
-RECOVERY: Final = timedelta(minutes=15)
+QUIET_TIME_TO_RECOVERING: Final = timedelta(seconds=1)
+"""An open incident is "recovering" after a run of successes, this long after its last failure."""
+RELAPSE_WINDOW: Final = timedelta(minutes=15)
 """Failures within this time after a recovery belong to the same incident."""
 
-TELL_AFTER: Final = timedelta(minutes=10)
-PAUSE_AFTER: Final = timedelta(days=5)
-REMIND_BEFORE: Final = timedelta(days=1)
+NOTIFY_AFTER: Final = timedelta(minutes=10)
+AUTO_PAUSE_AFTER: Final = timedelta(days=5)
+REMIND_BEFORE_PAUSE: Final = timedelta(days=1)
 
 MAX_RELAPSE_STEPS: Final = 25
 """Relapses beyond this number are counted, but not added to the incident's history."""
 
-GONE: Final = "the endpoint answered 410 Gone"
-_FAILING: Final = "failing without one success since "
+GONE_PAUSE_REASON: Final = "the endpoint answered 410 Gone"
+_FAILING_REASON_PREFIX: Final = "failing without one success since "
 _MINUTE: Final = timedelta(minutes=1)
 
 
@@ -74,9 +74,9 @@ class PauseCause(StrEnum):
     @classmethod
     def of(cls, reason: str) -> PauseCause:
         """Derive the cause from the reason text, which is all that 0.4.0 and other nodes send."""
-        if reason == GONE:
+        if reason == GONE_PAUSE_REASON:
             return cls.GONE
-        return cls.FAILING if reason.startswith(_FAILING) else cls.MANUAL
+        return cls.FAILING if reason.startswith(_FAILING_REASON_PREFIX) else cls.MANUAL
 
 
 class StepKind(StrEnum):
@@ -92,7 +92,7 @@ class StepKind(StrEnum):
     REMOVED = "removed"
 
 
-class Step(NamedTuple):
+class HistoryStep(NamedTuple):
     """A line of an incident's history.
 
     Attributes:
@@ -105,7 +105,7 @@ class Step(NamedTuple):
     note: str | None = None
 
 
-class Outcome(NamedTuple):
+class AttemptOutcome(NamedTuple):
     """A failure, or all successes within a second.
 
     Attributes:
@@ -139,7 +139,7 @@ class Endpoint(NamedTuple):
     removed_at: datetime | None = None
 
 
-class Minute(NamedTuple):
+class MinuteCounts(NamedTuple):
     """The outcomes of a minute, which begins at ``at`` seconds of Unix time."""
 
     at: int
@@ -163,9 +163,9 @@ class Incident:
         settled_at: when the last missing event was delivered or discarded.
         is_of_own_events: only alerts and notices have failed, so nobody is notified.
         streak: the failures since the last success, the first at ``failing_since``.
-        success_streak: the successes since the last failure, up to ``MANY``.
+        success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN``.
         oldest_delivery_id: the oldest delivery that has failed.
-        minutes: counts per minute within ``RECENT``.
+        minutes: counts per minute within ``FAILURE_RATE_WINDOW``.
             ``failed``, ``delivered`` and ``dead`` are their sums.
         review_at: when to re-evaluate the incident even without new outcomes.
         steps: history entries that have not been stored yet.
@@ -200,12 +200,12 @@ class Incident:
     last_failure_seq: int
     last_failure_at: datetime
     oldest_delivery_id: UUID
-    minutes: list[Minute] = field(default_factory=list)
+    minutes: list[MinuteCounts] = field(default_factory=list)
     failed: int = 0
     delivered: int = 0
     dead: int = 0
     review_at: datetime | None = None
-    steps: list[Step] = field(default_factory=list, compare=False)
+    steps: list[HistoryStep] = field(default_factory=list, compare=False)
 
     @property
     def stage(self) -> Stage:
@@ -228,18 +228,18 @@ class Incident:
         """The reason with which to pause the subscription now, if that is due."""
         if not (self.pauses_at and self.failing_since and self.last_failure_at >= self.pauses_at):
             return None
-        return f"{_FAILING}{self.failing_since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+        return f"{_FAILING_REASON_PREFIX}{self.failing_since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
 
     # Outcomes
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: AttemptOutcome) -> None:
         """Count a failure, or a second's successes."""
         if outcome.cause and outcome.delivery_id:
             self._add_failure(outcome, outcome.delivery_id)
         else:
             self._add_successes(outcome)
 
-    def _add_failure(self, failure: Outcome, delivery_id: UUID) -> None:
+    def _add_failure(self, failure: AttemptOutcome, delivery_id: UUID) -> None:
         """Count a failure. If it is older than the last success, it does not extend the streak."""
         self._count(failure.at, failed=1, dead=failure.is_dead)
         self.oldest_delivery_id = min(self.oldest_delivery_id, delivery_id)
@@ -258,7 +258,7 @@ class Incident:
         if failure.cause in EXPRESSION_ERRORS:  # no retry will help
             self._open(failure.at)
 
-    def _add_successes(self, successes: Outcome) -> None:
+    def _add_successes(self, successes: AttemptOutcome) -> None:
         """Count successes, and end the failure streak unless they predate it."""
         self._count(successes.at, delivered=successes.attempts)
         if self.cause in EXPRESSION_ERRORS:
@@ -269,7 +269,7 @@ class Incident:
         elif self.failing_since and successes.at < self.failing_since:
             return
         self.streak = 0
-        self.success_streak = min(MANY, self.success_streak + successes.attempts)
+        self.success_streak = min(FAILURES_TO_OPEN, self.success_streak + successes.attempts)
         self.failing_since = None
         self.last_success_at = max(successes.at, self.last_success_at or successes.at)
         if not self.has_succeeded:
@@ -285,15 +285,17 @@ class Incident:
         if self.minutes and self.minutes[-1].at >= start:
             last = self.minutes.pop()
         else:
-            last = Minute(start, 0, 0, 0)
+            last = MinuteCounts(start, 0, 0, 0)
         self.minutes.append(
-            Minute(last.at, last.failed + failed, last.delivered + delivered, last.dead + dead)
+            MinuteCounts(
+                last.at, last.failed + failed, last.delivered + delivered, last.dead + dead
+            )
         )
         self.failed += failed
         self.delivered += delivered
         self.dead += dead
 
-    def keep_minutes(self, minutes: Iterable[Minute]) -> None:
+    def set_minute_counts(self, minutes: Iterable[MinuteCounts]) -> None:
         """Replace the recent minutes."""
         self.minutes = list(minutes)
         self.failed = sum(minute.failed for minute in self.minutes)
@@ -302,7 +304,7 @@ class Incident:
 
     @property
     def _counts(self) -> bool:
-        is_flapping = self.failed >= MANY and self._mostly_fails
+        is_flapping = self.failed >= FAILURES_TO_OPEN and self._mostly_fails
         loses_events = self.dead > 1 and self._often_fails
         return self._is_down or is_flapping or loses_events
 
@@ -310,15 +312,18 @@ class Incident:
     def _is_down(self) -> bool:
         if self.failing_since is None:
             return False
-        return self.streak >= MANY or self.last_failure_at - self.failing_since >= LASTING
+        return (
+            self.streak >= FAILURES_TO_OPEN
+            or self.last_failure_at - self.failing_since >= FAILING_TIME_TO_OPEN
+        )
 
     @property
     def _mostly_fails(self) -> bool:
-        return self.failed >= FAILING_SHARE * (self.failed + self.delivered)
+        return self.failed >= FAILING_FAILURE_RATE * (self.failed + self.delivered)
 
     @property
     def _often_fails(self) -> bool:
-        return self.failed > DEGRADED_SHARE * (self.failed + self.delivered)
+        return self.failed > DEGRADED_FAILURE_RATE * (self.failed + self.delivered)
 
     @property
     def has_succeeded(self) -> bool:
@@ -326,11 +331,13 @@ class Incident:
         since = self.succeeding_since
         return since is not None and since >= (self.resumed_at or since)
 
-    def is_noise_before(self, failure: Outcome) -> bool:
+    def is_unrelated_to_failure(self, failure: AttemptOutcome) -> bool:
         """Return whether this record's failures are too few or old to be related to ``failure``."""
         if self.opened_at or self.streak:
             return False
-        return failure.at - self.began_at > RECENT or not (self.dead or self._often_fails)
+        return failure.at - self.began_at > FAILURE_RATE_WINDOW or not (
+            self.dead or self._often_fails
+        )
 
     def _open(self, at: datetime) -> None:
         if self.opened_at is None:
@@ -345,11 +352,11 @@ class Incident:
 
     def _step(self, at: datetime, kind: StepKind, note: str | None = None) -> None:
         if self.opened_at:
-            self.steps.append(Step(self.id, at, kind, note))
+            self.steps.append(HistoryStep(self.id, at, kind, note))
 
     # The subscription
 
-    def follow_resume(self, endpoint: Endpoint) -> None:
+    def record_resume(self, endpoint: Endpoint) -> None:
         """Note that the subscription or its tenant was resumed."""
         resumed_at = endpoint.resumed_at or self.paused_at
         if (
@@ -365,7 +372,7 @@ class Incident:
     def _is_paused_again(self, endpoint: Endpoint) -> bool:
         return endpoint.resumed_at != self.resumed_at and endpoint.paused_at != self.paused_at
 
-    def follow_pause(self, endpoint: Endpoint, now: datetime) -> None:
+    def record_pause(self, endpoint: Endpoint, now: datetime) -> None:
         """Record that the subscription was paused. An automatic pause always opens the incident."""
         if self.paused_at or not (endpoint.paused_reason and endpoint.paused_at):
             return
@@ -386,15 +393,17 @@ class Incident:
 
     # Time
 
-    def pass_time(self, now: datetime) -> None:
+    def advance_to_time(self, now: datetime) -> None:
         """Forget old minutes, and recover or close if that is due."""
-        oldest = _start_of_minute(now - RECENT)
+        oldest = _start_of_minute(now - FAILURE_RATE_WINDOW)
         if self.minutes and self.minutes[0].at < oldest:
-            self.keep_minutes(minute for minute in self.minutes if minute.at >= oldest)
-        if self._may_recover and (now - self.last_failure_at >= QUIET or not self._counts):
+            self.set_minute_counts(minute for minute in self.minutes if minute.at >= oldest)
+        if self._may_recover and (
+            now - self.last_failure_at >= QUIET_TIME_TO_RECOVER or not self._counts
+        ):
             self._recover(self.succeeding_since or now)
-        if self.recovered_at and now - self.recovered_at >= RECOVERY:
-            self.closed_at = self.recovered_at + RECOVERY
+        if self.recovered_at and now - self.recovered_at >= RELAPSE_WINDOW:
+            self.closed_at = self.recovered_at + RELAPSE_WINDOW
         elif not (self.opened_at or self.streak or self.failed):
             self.closed_at = now
 
@@ -404,7 +413,7 @@ class Incident:
 
     def _recover(self, at: datetime) -> None:
         self.recovered_at = at
-        self.keep_minutes([])  # failures from before the recovery must not cause a relapse
+        self.set_minute_counts([])  # failures from before the recovery must not cause a relapse
         if self.relapses < MAX_RELAPSE_STEPS:
             self._step(at, StepKind.RECOVERED)
 
@@ -419,7 +428,7 @@ class Incident:
         self.pauses_at = None
         if self.is_open and self.opened_at and self.failing_since and not self.paused_at:
             since = max(self.failing_since, self.opened_at, self.resumed_at or self.opened_at)
-            self.pauses_at = since + PAUSE_AFTER
+            self.pauses_at = since + AUTO_PAUSE_AFTER
         self.review_at = None if self.closed_at else min(self._deadlines(now), default=None)
 
     @property
@@ -446,16 +455,16 @@ class Incident:
     def _is_recovering(self) -> bool:
         if not (self._may_recover and self.last_success_at):
             return False
-        is_calm = self.last_success_at - self.last_failure_at >= CALM
-        return is_calm and self.success_streak >= MANY
+        is_calm = self.last_success_at - self.last_failure_at >= QUIET_TIME_TO_RECOVERING
+        return is_calm and self.success_streak >= FAILURES_TO_OPEN
 
     def _deadlines(self, now: datetime) -> Iterator[datetime]:
         if self.minutes:
-            yield datetime.fromtimestamp(self.minutes[0].at, UTC) + RECENT + _MINUTE
+            yield datetime.fromtimestamp(self.minutes[0].at, UTC) + FAILURE_RATE_WINDOW + _MINUTE
         if self._may_recover:
-            yield self.last_failure_at + QUIET
+            yield self.last_failure_at + QUIET_TIME_TO_RECOVER
         if self.recovered_at:
-            yield self.recovered_at + RECOVERY
+            yield self.recovered_at + RELAPSE_WINDOW
         if self.pause_reason:  # review again at once, in case a row lock delays the pause
             yield now
 
@@ -464,14 +473,14 @@ def _start_of_minute(at: datetime) -> int:
     return int(at.timestamp()) // 60 * 60
 
 
-def follow(
+def apply_attempt_outcomes(
     current: Incident | None,
     endpoint: Endpoint,
-    outcomes: Sequence[Outcome],
+    outcomes: Sequence[AttemptOutcome],
     *,
     now: datetime,
     new_id: Callable[[datetime], UUID],
-    earlier: Sequence[Minute] = (),
+    earlier: Sequence[MinuteCounts] = (),
 ) -> list[Incident]:
     """Apply a subscription's new outcomes, and return each record that they touch, oldest first.
 
@@ -482,47 +491,47 @@ def follow(
     if current and current.tenant != endpoint.tenant:
         current.abandon(now)
     elif current:
-        current.follow_resume(endpoint)
+        current.record_resume(endpoint)
     for _, same in groupby(outcomes, key=lambda outcome: outcome.at.replace(microsecond=0)):
         second = list(same)
-        if record := _still_open(records, second[0].at):
+        if record := _latest_unclosed_incident(records, second[0].at):
             earlier = ()
         for outcome in second:
-            if outcome.cause and (record is None or record.is_noise_before(outcome)):
-                record = _begin(new_id(outcome.at), endpoint, outcome, record, earlier)
+            if outcome.cause and (record is None or record.is_unrelated_to_failure(outcome)):
+                record = _begin_incident(new_id(outcome.at), endpoint, outcome, record, earlier)
                 records.append(record)
             if record:
                 record.add(outcome)
         if record:
             record.judge(second[-1].at)
-    _follow_endpoint(records, endpoint, now)
+    _apply_endpoint_state(records, endpoint, now)
     return records
 
 
-def _follow_endpoint(records: Sequence[Incident], endpoint: Endpoint, now: datetime) -> None:
+def _apply_endpoint_state(records: Sequence[Incident], endpoint: Endpoint, now: datetime) -> None:
     if records and not records[-1].closed_at:
-        records[-1].follow_pause(endpoint, now)
-        records[-1].pass_time(now)
+        records[-1].record_pause(endpoint, now)
+        records[-1].advance_to_time(now)
         if endpoint.removed_at:
             records[-1].abandon(endpoint.removed_at)
     for record in records:
         record.sum_up(now)
 
 
-def _still_open(records: Sequence[Incident], at: datetime) -> Incident | None:
+def _latest_unclosed_incident(records: Sequence[Incident], at: datetime) -> Incident | None:
     """Return the latest record, unless it is closed by the time ``at``."""
     if not records or records[-1].closed_at:
         return None
-    records[-1].pass_time(at)
+    records[-1].advance_to_time(at)
     return None if records[-1].closed_at else records[-1]
 
 
-def _begin(
+def _begin_incident(
     id_: UUID,
     endpoint: Endpoint,
-    failure: Outcome,
+    failure: AttemptOutcome,
     noise: Incident | None,
-    earlier: Sequence[Minute],
+    earlier: Sequence[MinuteCounts],
 ) -> Incident:
     """Start a record at a failure. It replaces the record ``noise``, and inherits its counts."""
     delivery_id = cast("UUID", failure.delivery_id)
@@ -541,7 +550,7 @@ def _begin(
         last_failure_at=failure.at,
         oldest_delivery_id=delivery_id,
     )
-    record.keep_minutes(noise.minutes if noise else earlier)
+    record.set_minute_counts(noise.minutes if noise else earlier)
     if noise:
         noise.closed_at = failure.at
     return record

@@ -9,23 +9,26 @@ from typing import Final, Literal, NotRequired, TypedDict
 from uuid import UUID
 
 from fencepost.health.alerts import Alert
-from fencepost.health.diagnosis import full_name
+from fencepost.health.diagnosis import name_with_tenant
 from fencepost.health.notices import Notice
 
-_RESUME: Final = "Its events wait until you resume it."
-_RENEW: Final = "Edit the endpoint to replace it."
-_WORDS: Final = {
+_RESUME_ADVICE: Final = "Its events wait until you resume it."
+_RENEW_CERTIFICATE_ADVICE: Final = "Edit the endpoint to replace it."
+_NOTICE_WORDING: Final = {
     ("failing", "failing"): ("keeps failing", "It began at {since}. {cause}"),
     ("reminder", "failing"): (
         "will be paused",
         "It has failed since {since}. If it still does after {due}, we pause it. {cause}",
     ),
-    ("paused", "failing"): ("was paused because it kept failing", f"{{cause}} {_RESUME}"),
+    ("paused", "failing"): ("was paused because it kept failing", f"{{cause}} {_RESUME_ADVICE}"),
     ("paused", "gone"): (
         "was paused",
-        f"Your server answered 410, which asks us to stop. {_RESUME}",
+        f"Your server answered 410, which asks us to stop. {_RESUME_ADVICE}",
     ),
-    ("paused", "manual"): ("was paused by our team", f"Contact support to learn why. {_RESUME}"),
+    ("paused", "manual"): (
+        "was paused by our team",
+        f"Contact support to learn why. {_RESUME_ADVICE}",
+    ),
     ("paused", "off"): ("was turned off", "It gets no events until you turn it on."),
     ("resumed", "manual"): ("was resumed", "We send it events again."),
     ("recovered", "complete"): ("works again", "No event was lost."),
@@ -35,17 +38,17 @@ _WORDS: Final = {
     ),
     ("certificate_expiring", "expiring"): (
         "has a client certificate that expires soon",
-        f"It is valid until {{due}}. {_RENEW}",
+        f"It is valid until {{due}}. {_RENEW_CERTIFICATE_ADVICE}",
     ),
     ("certificate_expiring", "expired"): (
         "has a client certificate that has expired",
-        f"It was valid until {{due}}. {_RENEW}",
+        f"It was valid until {{due}}. {_RENEW_CERTIFICATE_ADVICE}",
     ),
 }
-_GOOD: Final = {("resumed", "manual"), ("recovered", "complete")}
+_GOOD_NEWS_NOTICES: Final = {("resumed", "manual"), ("recovered", "complete")}
 
 
-class Item(TypedDict):
+class MailItem(TypedDict):
     """One item in an e-mail. It never contains a payload, response, secret or URL path.
 
     Attributes:
@@ -71,7 +74,7 @@ class MailStatus:
     id: UUID
     tenant: str | None
     recipient: str
-    items: Sequence[Item]
+    items: Sequence[MailItem]
     attempts: int
     created_at: datetime
     next_attempt_at: datetime | None
@@ -88,10 +91,10 @@ class MailStatus:
         return "waiting" if self.last_error is None else "retrying"
 
 
-NOT_TAKEN: Final = (
+NOT_SENT_YET_MESSAGE: Final = (
     "no worker has sent it yet; check that one is running, with FENCEPOST_SMTP_URL set"
 )
-TEST: Final[Item] = {
+TEST_MAIL_ITEM: Final[MailItem] = {
     "title": "This is a test message",
     "about": "",
     "text": "The mail server takes the workers' messages. You need not do anything.",
@@ -99,56 +102,56 @@ TEST: Final[Item] = {
 }
 
 
-def topic_of(subscription_id: UUID, kind: str) -> str:
+def notice_topic(subscription_id: UUID, kind: str) -> str:
     """Return a notice's topic. A recovery or resume shares the topic of the problem it ends."""
     topics = {"reminder": "failing", "recovered": "failing", "resumed": "paused"}
     return f"{subscription_id} {topics.get(kind, kind)}"
 
 
-def describe(notice: Notice, cause: str = "", *, for_operator: bool = False) -> Item:
+def describe_notice(notice: Notice, cause: str = "", *, for_operator: bool = False) -> MailItem:
     """Return the e-mail item for a notice. ``cause`` describes the last failure in sentences."""
-    happened, text = _WORDS[notice.kind, notice.reason]
+    happened, text = _NOTICE_WORDING[notice.kind, notice.reason]
     values = {
-        "since": _minute(notice.since),
-        "due": _minute(notice.due_at or notice.since),
+        "since": _format_utc_minute(notice.since),
+        "due": _format_utc_minute(notice.due_at or notice.since),
         "cause": cause,
         "missing": "an event" if notice.missing == 1 else f"{notice.missing:,} events",
     }
     who = f"Your webhook endpoint {notice.name}"
     if for_operator:
-        who = full_name(notice.tenant, notice.name)
-    item: Item = {
+        who = name_with_tenant(notice.tenant, notice.name)
+    item: MailItem = {
         "title": f"{who} {happened.format(**values)}",
         "about": notice.origin,
         "text": text.format(**values).strip(),
-        "is_good": (notice.kind, notice.reason) in _GOOD,
-        "topic": topic_of(notice.subscription_id, notice.kind),
+        "is_good": (notice.kind, notice.reason) in _GOOD_NEWS_NOTICES,
+        "topic": notice_topic(notice.subscription_id, notice.kind),
         "is_first": notice.kind in {"failing", "paused"},
         "kind": notice.kind,
     }
-    return _with_incident(item, notice.incident_id)
+    return _with_incident_id(item, notice.incident_id)
 
 
-def describe_alert(alert: Alert) -> Item:
+def describe_alert(alert: Alert) -> MailItem:
     """Return the e-mail item for an alert that has opened or closed."""
-    item: Item = {
+    item: MailItem = {
         "title": alert.summary,
         "about": str(alert.kind),
-        "text": f"It began at {_minute(alert.since)}.",
+        "text": f"It began at {_format_utc_minute(alert.since)}.",
         "is_good": alert.closed_at is not None,
         "topic": f"{alert.subscription_id or alert.id} {alert.kind}",
         "kind": "alert",
     }
-    return _with_incident(item, alert.incident_id)
+    return _with_incident_id(item, alert.incident_id)
 
 
-def _with_incident(item: Item, incident_id: UUID | None) -> Item:
+def _with_incident_id(item: MailItem, incident_id: UUID | None) -> MailItem:
     if incident_id:
         item["incident_id"] = str(incident_id)
     return item
 
 
-def gather(waiting: Sequence[Item], news: Sequence[Item]) -> list[Item]:
+def merge_mail_items(waiting: Sequence[MailItem], news: Sequence[MailItem]) -> list[MailItem]:
     """Merge new items into an unsent e-mail, dropping problems that ended before being reported."""
     items = {item.get("topic", place): item for place, item in enumerate(waiting)}
     for place, item in enumerate(news, len(waiting)):
@@ -161,5 +164,5 @@ def gather(waiting: Sequence[Item], news: Sequence[Item]) -> list[Item]:
     return list(items.values())
 
 
-def _minute(moment: datetime) -> str:
+def _format_utc_minute(moment: datetime) -> str:
     return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M} UTC"

@@ -8,15 +8,15 @@ from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
 
-from fencepost.models import CERTIFICATE_WARNING
+from fencepost.models import CERTIFICATE_WARNING_PERIOD
 from fencepost.subscriptions.conventions import Conventions
 
-MAX_TOLD: Final = 20
+MAX_RECIPIENTS: Final = 20
 """The limit on a notice's recipients. Without it, n failing endpoints would cause n * n events."""
-CERTIFICATE_STAGES: Final = (CERTIFICATE_WARNING.days, 7, 0)
+CERTIFICATE_NOTICE_DAYS: Final = (CERTIFICATE_WARNING_PERIOD.days, 7, 0)
 """Days before a client certificate expires at which it is announced."""
 
-EVENTS: Final = {
+NOTICES_SENT_AS_EVENTS: Final = {
     ("certificate_expiring", "expiring"): "has a client certificate that expires soon",
     ("certificate_expiring", "expired"): "has a client certificate that has expired",
     ("failing", "failing"): "keeps failing",
@@ -33,7 +33,7 @@ class Notice:
     """A notification about an endpoint.
 
     Attributes:
-        kind: one in ``EVENTS``, or ``reminder``, ``recovered`` or ``resumed``.
+        kind: one in ``NOTICES_SENT_AS_EVENTS``, or ``reminder``, ``recovered`` or ``resumed``.
         url: the endpoint's URL, masked.
         recipients: the tenant's other endpoints.
         due_at: when a certificate expires, or from when a failure pauses the endpoint.
@@ -56,9 +56,9 @@ class Notice:
     missing: int = 0
 
     @property
-    def is_event(self) -> bool:
+    def is_published_as_event(self) -> bool:
         """Whether to publish the notice as an event. Operators' endpoints get alerts instead."""
-        is_known = (self.kind, self.reason) in EVENTS
+        is_known = (self.kind, self.reason) in NOTICES_SENT_AS_EVENTS
         return is_known and (self.tenant is not None or self.is_about_certificate)
 
     @property
@@ -79,13 +79,17 @@ class Notice:
             "id": str(self.id),
             "endpoint": {"id": str(self.subscription_id), "name": self.name, "url": self.url},
             "reason": self.reason,
-            "since": _utc(self.since),
-            "summary": f"Your endpoint {self.name} {EVENTS[self.kind, self.reason]}",
+            "since": _format_utc_time(self.since),
+            "summary": f"Your endpoint {self.name} "
+            + NOTICES_SENT_AS_EVENTS[self.kind, self.reason],
         }
         if self.incident_id:
             payload["incident_id"] = str(self.incident_id)
         if self.due_at:
-            payload["certificate"] = {"subject": self.subject, "expires_at": _utc(self.due_at)}
+            payload["certificate"] = {
+                "subject": self.subject,
+                "expires_at": _format_utc_time(self.due_at),
+            }
         return payload
 
     def for_customer(self, conventions: Conventions) -> dict[str, object]:
@@ -93,7 +97,7 @@ class Notice:
         return self.payload | {"type": conventions.for_customer(self.event_type)}
 
     @property
-    def for_operator(self) -> tuple[str, dict[str, object]]:
+    def as_operator_event(self) -> tuple[str, dict[str, object]]:
         """The type and payload of the event that the operator gets."""
         event_type = self.event_type
         if self.is_about_certificate:
@@ -101,5 +105,5 @@ class Notice:
         return event_type, self.payload | {"type": event_type, "tenant": self.tenant}
 
 
-def _utc(moment: datetime) -> str:
+def _format_utc_time(moment: datetime) -> str:
     return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -13,34 +13,34 @@ from uuid import UUID
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.deliveries.reasons import reason_of
+from fencepost.deliveries.reasons import reason_for_code
 from fencepost.deliveries.states import UNFINISHED, State
-from fencepost.health.diagnosis import full_name
-from fencepost.health.incidents import PAUSE_AFTER, Incident, PauseCause, Step, StepKind
+from fencepost.health.diagnosis import name_with_tenant
+from fencepost.health.incidents import AUTO_PAUSE_AFTER, HistoryStep, Incident, PauseCause, StepKind
 from fencepost.health.messages import MailStatus
-from fencepost.models import Action, Replay, Subscription
+from fencepost.models import AuditEntry, Replay, Subscription
 
-MAX_COUNTED: Final = 100_000
-"""The cap on each count in an ``Account``. ``MAX_COUNTED + 1`` means "more than this"."""
-EDITS_BEFORE: Final = timedelta(hours=25)
+MAX_DELIVERIES_COUNTED: Final = 100_000
+"""The cap on each count of affected deliveries. One above it means "more than this"."""
+EDIT_LOOKBACK: Final = timedelta(hours=25)
 """How far before an incident edits are shown: enough for a rotation whose overlap just ended."""
 
-_SAME_COMMIT: Final = timedelta(milliseconds=100)
-_LOGGED_WITHIN: Final = timedelta(seconds=5)
-_EDITS: Final = {
+_SAME_COMMIT_TOLERANCE: Final = timedelta(milliseconds=100)
+_AUDIT_TIME_TOLERANCE: Final = timedelta(seconds=5)
+_EDIT_DESCRIPTIONS: Final = {
     "subscription.add": "added the endpoint",
     "subscription.update": "changed",
     "subscription.rotate_secret": "rotated the signing secret",
     "subscription.revoke_secret": "revoked the old signing secrets",
 }
-_ACTORS: Final = {
+_ACTOR_TEMPLATES: Final = {
     "user": "User {}",
     "token": "Token {}",
     "worker": "Worker {}",
     "cli": "{}, on the command line,",
     "guest": "{}, in the portal,",
 }
-_MAIL: Final = {
+_MAIL_STATE_TEMPLATES: Final = {
     "sent": "An e-mail left for {to}",
     "waiting": "An e-mail is due to leave for {to}",
     "retrying": "An e-mail to {to} has not left yet, and is tried again",
@@ -48,7 +48,7 @@ _MAIL: Final = {
 }
 
 
-class Account(NamedTuple):
+class AffectedDeliveryCounts(NamedTuple):
     """The deliveries that an incident has affected, counted by their current state."""
 
     arrived: int
@@ -69,10 +69,10 @@ class Account(NamedTuple):
     @property
     def is_capped(self) -> bool:
         """Whether there are more than were counted."""
-        return max(self) > MAX_COUNTED
+        return max(self) > MAX_DELIVERIES_COUNTED
 
 
-def parts_of(incident_id: UUID) -> dict[str, DeliveryFilter]:
+def affected_delivery_filters(incident_id: UUID) -> dict[str, DeliveryFilter]:
     """Return the filter that selects each part of an incident's account."""
     return {
         "arrived": DeliveryFilter(incident=incident_id, state=(State.DELIVERED,)),
@@ -94,7 +94,7 @@ class Failure(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Story:
+class IncidentReport:
     """All that one caller may know of an incident.
 
     Attributes:
@@ -104,11 +104,11 @@ class Story:
 
     incident: Incident
     subscription: Subscription
-    account: Account
-    steps: Sequence[Step]
+    account: AffectedDeliveryCounts
+    steps: Sequence[HistoryStep]
     first_failure: Failure | None
     last_failure: Failure | None
-    actions: Sequence[Action]
+    actions: Sequence[AuditEntry]
     mail: Sequence[MailStatus]
     replays: Sequence[Replay]
     is_tenant_paused: bool
@@ -124,12 +124,12 @@ class Story:
         return any(replay.state == "RUNNING" for replay in self.replays)
 
     @property
-    def is_answering(self) -> bool:
+    def is_endpoint_answering(self) -> bool:
         """Whether the incident is open, but a request has succeeded since the last failure."""
         return self.incident.is_open and self.incident.has_succeeded
 
 
-class EntryKind(StrEnum):
+class TimelineEntryKind(StrEnum):
     """What a line of the timeline is about, besides each ``StepKind``."""
 
     EDITED = "edited"
@@ -141,7 +141,7 @@ class EntryKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class TimelineEntry:
     """A line of an incident's timeline.
 
     Attributes:
@@ -157,15 +157,15 @@ class Entry:
     is_bad: bool = False
 
 
-def headline(story: Story, *, for_customer: bool) -> str:
+def headline(story: IncidentReport, *, for_customer: bool) -> str:
     """Say in one line where the incident stands."""
     incident, account = story.incident, story.account
     name = story.subscription.name
     if not for_customer:
-        name = full_name(incident.tenant, name)
+        name = name_with_tenant(incident.tenant, name)
     if incident.is_open and story.is_paused:
         return f"{name} is paused"
-    if story.is_answering:
+    if story.is_endpoint_answering:
         return f"{name} is answering again" + (
             "" if account.missing else ", and nothing is missing"
         )
@@ -175,17 +175,17 @@ def headline(story: Story, *, for_customer: bool) -> str:
         return f"{name} was removed, turned off or handed over while it failed"
     if not account.missing:
         return "Nothing is missing"
-    return f"{name} works again, but has missed {count_missing(account)}"
+    return f"{name} works again, but has missed {format_missing_count(account)}"
 
 
-def count_missing(account: Account) -> str:
+def format_missing_count(account: AffectedDeliveryCounts) -> str:
     """Return the number of missing events with its noun."""
-    if max(account.waiting, account.dead) > MAX_COUNTED:
-        return f"over {MAX_COUNTED:,} events"
+    if max(account.waiting, account.dead) > MAX_DELIVERIES_COUNTED:
+        return f"over {MAX_DELIVERIES_COUNTED:,} events"
     return _plural(account.missing, "event")
 
 
-def timeline(story: Story, *, for_customer: bool) -> list[Entry]:
+def timeline(story: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
     """Return what has happened, oldest first."""
     teller = _TimelineBuilder(story, for_customer=for_customer)
     entries = [*teller.edits(), *teller.failures(), *teller.steps()]
@@ -196,14 +196,14 @@ def timeline(story: Story, *, for_customer: bool) -> list[Entry]:
 class _TimelineBuilder:
     """Builds an incident's timeline entries, worded for the operator or for the customer."""
 
-    def __init__(self, story: Story, *, for_customer: bool) -> None:
+    def __init__(self, story: IncidentReport, *, for_customer: bool) -> None:
         self._story = story
         self._incident = story.incident
         self._for_customer = for_customer
 
-    def edits(self) -> Iterator[Entry]:
+    def edits(self) -> Iterator[TimelineEntry]:
         for action in self._story.actions:
-            if (what := _EDITS.get(action.action)) is None:
+            if (what := _EDIT_DESCRIPTIONS.get(action.action)) is None:
                 continue
             if action.action == "subscription.add" and action.created_at > self._incident.began_at:
                 continue
@@ -211,54 +211,60 @@ class _TimelineBuilder:
                 if not action.params:
                     continue
                 what += " " + ", ".join(name.replace("_", " ") for name in sorted(action.params))
-            yield Entry(action.created_at, EntryKind.EDITED, f"{self._who(action.actor)} {what}")
+            yield TimelineEntry(
+                action.created_at,
+                TimelineEntryKind.EDITED,
+                f"{self._describe_actor(action.actor)} {what}",
+            )
 
-    def _who(self, actor: str) -> str:
+    def _describe_actor(self, actor: str) -> str:
         if self._for_customer:
             return "You"
         kind, _, name = actor.partition(" ")
-        return _ACTORS[kind].format(name) if name and kind in _ACTORS else actor
+        return _ACTOR_TEMPLATES[kind].format(name) if name and kind in _ACTOR_TEMPLATES else actor
 
-    def failures(self) -> Iterator[Entry]:
+    def failures(self) -> Iterator[TimelineEntry]:
         first, last = self._story.first_failure, self._story.last_failure
         if first is None:
-            yield Entry(self._incident.began_at, EntryKind.FIRST_FAILURE, "First failure")
+            yield TimelineEntry(
+                self._incident.began_at, TimelineEntryKind.FIRST_FAILURE, "First failure"
+            )
         else:
-            yield self._failure(first, EntryKind.FIRST_FAILURE, "First failure")
+            yield self._failure(first, TimelineEntryKind.FIRST_FAILURE, "First failure")
         if last and last != first:
             label = "Latest failure" if self._incident.is_open else "Last failure"
-            yield self._failure(last, EntryKind.LAST_FAILURE, label)
+            yield self._failure(last, TimelineEntryKind.LAST_FAILURE, label)
 
-    def _failure(self, failure: Failure, kind: EntryKind, label: str) -> Entry:
+    def _failure(self, failure: Failure, kind: TimelineEntryKind, label: str) -> TimelineEntry:
         if self._for_customer:
-            what = customer_wording.outcome(failure.status, failure.error)
+            what = customer_wording.describe_attempt_outcome(failure.status, failure.error)
             what = what[:1].lower() + what[1:]
         else:
-            what = failure.message or reason_of(failure.error or "failed").detail
-        return Entry(failure.at, kind, f"{label}: {what}", failure=failure)
+            what = failure.message or reason_for_code(failure.error or "failed").detail
+        return TimelineEntry(failure.at, kind, f"{label}: {what}", failure=failure)
 
-    def steps(self) -> Iterator[Entry]:
+    def steps(self) -> Iterator[TimelineEntry]:
         for step in self._story.steps:
             if step.kind == StepKind.TOLD:
                 yield from self._told(step)
             elif summary := self._describe(step):
-                yield Entry(self._time_of(step), step.kind, summary)
+                yield TimelineEntry(self._time_of_step(step), step.kind, summary)
 
-    def _time_of(self, step: Step) -> datetime:
+    def _time_of_step(self, step: HistoryStep) -> datetime:
         """Return a step's time, moving a pause by 410 after the failure that caused it."""
         if step.kind != StepKind.PAUSED or step.note != PauseCause.GONE:
             return step.at
         failures = [self._incident.began_at, self._incident.last_failure_at]
         failures += [each.at for each in self._story.steps if each.kind == StepKind.RELAPSED]
-        return max([step.at, *(at for at in failures if at - step.at < _SAME_COMMIT)])
+        return max([step.at, *(at for at in failures if at - step.at < _SAME_COMMIT_TOLERANCE)])
 
-    def _describe(self, step: Step) -> str | None:
+    def _describe(self, step: HistoryStep) -> str | None:
         """Return a step's summary, or None for a step that is redundant or of an unknown kind."""
         if step.kind == StepKind.PAUSED:
-            return self._paused(step)
+            return self._describe_pause(step)
         if step.kind == StepKind.RESUMED:
-            actor = self._actor_of(step, "subscription.resume")
-            return f"{self._who(actor)} resumed it" if actor else "It was resumed"
+            actor = self._find_actor_of_step(step, "subscription.resume")
+            return f"{self._describe_actor(actor)} resumed it" if actor else "It was resumed"
         summaries: dict[str, str] = {
             StepKind.OPENED: "The failures went on, and became an incident",
             StepKind.REMINDED: "The pause was a day away, so a reminder was due",
@@ -266,26 +272,29 @@ class _TimelineBuilder:
             StepKind.RELAPSED: "It failed again",
             StepKind.REMOVED: "The endpoint was removed, turned off or handed over",
         }
-        if step.kind == StepKind.OPENED and step.at - self._incident.began_at < _SAME_COMMIT:
+        if (
+            step.kind == StepKind.OPENED
+            and step.at - self._incident.began_at < _SAME_COMMIT_TOLERANCE
+        ):
             return None
         return summaries.get(step.kind)
 
-    def _paused(self, step: Step) -> str:
+    def _describe_pause(self, step: HistoryStep) -> str:
         if step.note == PauseCause.GONE:
             return "It was paused, because it answered 410 Gone"
         if step.note == PauseCause.FAILING:
-            return f"It was paused after {PAUSE_AFTER.days} days without a success"
-        if actor := self._actor_of(step, "subscription.pause"):
-            return f"{self._who(actor)} paused it"
+            return f"It was paused after {AUTO_PAUSE_AFTER.days} days without a success"
+        if actor := self._find_actor_of_step(step, "subscription.pause"):
+            return f"{self._describe_actor(actor)} paused it"
         return "We paused it" if self._for_customer else "It was paused by hand"
 
-    def _actor_of(self, step: Step, name: str) -> str | None:
+    def _find_actor_of_step(self, step: HistoryStep, name: str) -> str | None:
         for action in self._story.actions:
-            if action.action == name and abs(action.created_at - step.at) < _LOGGED_WITHIN:
+            if action.action == name and abs(action.created_at - step.at) < _AUDIT_TIME_TOLERANCE:
                 return action.actor
         return None
 
-    def _told(self, step: Step) -> Iterator[Entry]:
+    def _told(self, step: HistoryStep) -> Iterator[TimelineEntry]:
         """Yield the entry that says who was notified by event. E-mails have their own entries."""
         tenant = self._incident.tenant
         endpoints = int(step.note or 0)
@@ -293,65 +302,76 @@ class _TimelineBuilder:
         is_mailed = any(message.tenant for message in self._story.mail)
         if self._for_customer:
             if endpoints:
-                yield Entry(step.at, step.kind, f"We sent a notice to your {others}")
+                yield TimelineEntry(step.at, step.kind, f"We sent a notice to your {others}")
         elif tenant is None:
-            yield Entry(step.at, step.kind, "An alert was published")
+            yield TimelineEntry(step.at, step.kind, "An alert was published")
         elif endpoints:
-            yield Entry(step.at, step.kind, f"A notice went to {tenant}'s {others}")
+            yield TimelineEntry(step.at, step.kind, f"A notice went to {tenant}'s {others}")
         elif is_mailed or step.note is None:  # 0.4.0 kept no record of whom it told
-            yield Entry(step.at, step.kind, f"A notice for {tenant} was published")
+            yield TimelineEntry(step.at, step.kind, f"A notice for {tenant} was published")
         else:
             why = "No other endpoint got a notice, and e-mail needs contacts and a mail server."
-            yield Entry(step.at, step.kind, f"Nobody at {tenant} was told", why, is_bad=True)
+            yield TimelineEntry(
+                step.at, step.kind, f"Nobody at {tenant} was told", why, is_bad=True
+            )
 
-    def mail(self) -> Iterator[Entry]:
+    def mail(self) -> Iterator[TimelineEntry]:
         """Yield one entry for each group of e-mails with the same minute, content and status."""
         alike: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
         for message in self._story.mail:
             minute = message.created_at.replace(second=0, microsecond=0)
-            alike[minute, self._titles(message), message.state, message.last_error].append(message)
+            alike[
+                minute, self._quote_mail_titles(message), message.state, message.last_error
+            ].append(message)
         for messages in alike.values():
             first = messages[0]
-            summary = _MAIL[first.state].format(to=", ".join(one.recipient for one in messages))
-            yield Entry(
+            summary = _MAIL_STATE_TEMPLATES[first.state].format(
+                to=", ".join(one.recipient for one in messages)
+            )
+            yield TimelineEntry(
                 first.sent_at or first.created_at,
-                EntryKind.MAIL,
+                TimelineEntryKind.MAIL,
                 summary,
-                " ".join(filter(None, (self._titles(first), _sentence(first.last_error)))),
+                " ".join(
+                    filter(
+                        None,
+                        (self._quote_mail_titles(first), _format_as_sentence(first.last_error)),
+                    )
+                ),
                 is_bad=first.state in {"failed", "retrying"},
             )
 
-    def _titles(self, message: MailStatus) -> str:
+    def _quote_mail_titles(self, message: MailStatus) -> str:
         own = (item for item in message.items if item.get("incident_id") == str(self._incident.id))
         return " ".join(f"“{item['title']}.”" for item in own)
 
-    def replays(self) -> Iterator[Entry]:
+    def replays(self) -> Iterator[TimelineEntry]:
         for replay in self._story.replays:
-            who = self._who(replay.started_by or replay.created_by)
-            yield Entry(
+            who = self._describe_actor(replay.started_by or replay.created_by)
+            yield TimelineEntry(
                 replay.started_at or replay.created_at,
-                EntryKind.REPLAY,
+                TimelineEntryKind.REPLAY,
                 f"{who} started a replay of {_plural(replay.eligible, 'event')}",
-                _trouble_of(replay),
+                _describe_replay_problem(replay),
                 replay_id=replay.id,
-                is_bad=_trouble_of(replay) is not None,
+                is_bad=_describe_replay_problem(replay) is not None,
             )
 
-    def end(self) -> Iterator[Entry]:
+    def end(self) -> Iterator[TimelineEntry]:
         incident = self._incident
         if incident.settled_at and incident.recovered_at and not self._story.account.missing:
             lasted = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
             summary = f"Nothing was missing any more, {format_duration(lasted)} after it began"
-            yield Entry(incident.settled_at, EntryKind.SETTLED, summary)
+            yield TimelineEntry(incident.settled_at, TimelineEntryKind.SETTLED, summary)
 
 
-def _trouble_of(replay: Replay) -> str | None:
+def _describe_replay_problem(replay: Replay) -> str | None:
     if replay.paused_reason:
         return f"It paused itself: {replay.paused_reason}."
     return f"{replay.failed:,} failed again." if replay.failed else None
 
 
-def _sentence(text: str | None) -> str | None:
+def _format_as_sentence(text: str | None) -> str | None:
     return text and f"{text[0].upper()}{text[1:].removesuffix('.')}."
 
 

@@ -14,13 +14,13 @@ _GC_THRESHOLD: Final = 20_000
 default of 700 costs a busy worker 5% of its time."""
 
 
-def collect_rarely() -> None:
+def reduce_garbage_collection() -> None:
     """Collect rarely during the imports, and not at exit, to speed up short commands."""
     gc.set_threshold(_GC_THRESHOLD)
     atexit.register(gc.freeze)
 
 
-def tune() -> None:
+def tune_malloc_and_gc() -> None:
     """Tune a long-running process, after its imports and before its first thread starts."""
     gc.freeze()  # imported modules are never garbage
     gc.set_threshold(_GC_THRESHOLD)

@@ -13,26 +13,26 @@ from fencepost.errors import DatabaseUnavailableError
 
 T = TypeVar("T")
 
-HOST: Final = "127.0.0.1"
-_PORTS: Final = range(15432, 15932)  # below the ephemeral ports of outgoing connections
+LOOPBACK_HOST: Final = "127.0.0.1"
+_CANDIDATE_PORTS: Final = range(15432, 15932)  # below the ephemeral ports of outgoing connections
 
 
 @dataclass(frozen=True, slots=True)
-class Port:
+class PortFile:
     """The file that remembers a port."""
 
     path: Path
 
     def choose(self, *preferred: int) -> int:
         """Return the port of the last start or else a free one, and remember it."""
-        return self.bind(_probe, *preferred)
+        return self.bind(_check_port_is_free, *preferred)
 
     def bind(self, listen: Callable[[int], T], *preferred: int) -> T:
         """Like ``choose``, but try each port with ``listen``, and return its first success."""
         former: list[int] = []
         with suppress(OSError, ValueError):
             former.append(int(self.path.read_text("ascii")))
-        for port in filter(None, (*former, *preferred, *_PORTS)):
+        for port in filter(None, (*former, *preferred, *_CANDIDATE_PORTS)):
             try:
                 listening = listen(port)
             except (OSError, OverflowError):
@@ -40,11 +40,13 @@ class Port:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.path.write_text(f"{port}\n", "ascii")
             return listening
-        raise DatabaseUnavailableError(f"no port from {_PORTS[0]} to {_PORTS[-1]} is free")
+        raise DatabaseUnavailableError(
+            f"no port from {_CANDIDATE_PORTS[0]} to {_CANDIDATE_PORTS[-1]} is free"
+        )
 
 
-def _probe(port: int) -> int:
+def _check_port_is_free(port: int) -> int:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        probe.bind((HOST, port))
+        probe.bind((LOOPBACK_HOST, port))
     return port

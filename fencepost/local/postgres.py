@@ -33,22 +33,22 @@ from psycopg import sql
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres_watch as watch
-from fencepost.local.ports import HOST, Port
-from fencepost.local.postgres_watch import run_as
+from fencepost.local.ports import LOOPBACK_HOST, PortFile
+from fencepost.local.postgres_watch import run_as_user
 from fencepost.settings import Settings
-from fencepost.settings.secrets import DATA_FOLDER, read_or_create
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create
 
-DATABASE: Final = "fencepost"
-LOGIN: Final = "fencepost"
+DATABASE_NAME: Final = "fencepost"
+OWNER_ROLE_NAME: Final = "fencepost"
 """Owns the database. It has CREATEROLE for migrations and CREATEDB for tests, but not SUPERUSER."""
 SUPERUSER: Final = "postgres"
 
 _log = logging.getLogger("fencepost.embedded")
 
-_UNSAFE: Final = frozenset("\"'$`\\,\n")
+_UNSAFE_PATH_CHARACTERS: Final = frozenset("\"'$`\\,\n")
 """Path characters that are special to pg_ctl's shell, postgresql.conf or libpq."""
 
-_CGROUP_MEMORY_LIMIT: Final = Path("/sys/fs/cgroup/memory.max")
+_CGROUP_MEMORY_LIMIT_FILE: Final = Path("/sys/fs/cgroup/memory.max")
 _MIN_BUFFERS_MB: Final = 128
 _MAX_BUFFERS_MB: Final = 1024
 _CONFIG_FILE: Final = "fencepost.conf"
@@ -56,18 +56,22 @@ _HBA_FILE: Final = "fencepost_hba.conf"
 _HBA_RULES: Final = f"""\
 # Written at each start by Fencepost. The socket's folder is private, but the port is not.
 local all all trust
-host all {LOGIN} {HOST}/32 scram-sha-256
+host all {OWNER_ROLE_NAME} {LOOPBACK_HOST}/32 scram-sha-256
 """
 _PORT_TAKEN_LOG_TEXT: Final = "TCP/IP sockets"
-_START_SECONDS: Final = 300  # crash recovery after heavy load is slow and must not be cut short
-_ORPHAN_SECONDS: Final = 30  # how long a killed server's children may take to exit
+_START_STOP_WAIT_SECONDS: Final = (
+    300  # crash recovery after heavy load is slow and must not be cut short
+)
+_ORPHAN_EXIT_WAIT_SECONDS: Final = 30  # how long a killed server's children may take to exit
 _ORPHANS_LOG_TEXT: Final = "is still in use"
 _POLL_SECONDS: Final = 0.1
-_BUILTIN_LOCALES_SINCE: Final = 17
+_BUILTIN_LOCALE_MIN_VERSION: Final = 17
 _IMPOSSIBLE_PID: Final = 2**31 - 1
-_SOCKET: Final = ".s.PGSQL.5432"
-_MAX_FOLDER_LENGTH: Final = 100 - len(_SOCKET)  # the limit is 107 bytes, or 103 on macOS
-_ROOT_SUBSTITUTES: Final = ("postgres", "nobody")
+_SOCKET_FILE_NAME: Final = ".s.PGSQL.5432"
+_MAX_SOCKET_FOLDER_LENGTH: Final = 100 - len(
+    _SOCKET_FILE_NAME
+)  # the limit is 107 bytes, or 103 on macOS
+_USERS_INSTEAD_OF_ROOT: Final = ("postgres", "nobody")
 """PostgreSQL refuses to run as root, so root uses the first of these users that exists."""
 
 
@@ -77,11 +81,11 @@ def database(settings: Settings) -> Iterator[Settings]:
     if not settings.is_embedded:
         yield settings
         return
-    with Embedded(settings.home, listens=True) as server:
-        yield settings.connected_to(server.url())
+    with EmbeddedServer(settings.home, listens=True) as server:
+        yield settings.with_database_url(server.url())
 
 
-class Embedded:
+class EmbeddedServer:
     """One process's handle on the server in ``home``. The last process to leave stops it.
 
     ``bin_dir`` replaces the packaged binaries, and ``configuration`` overrides postgresql.conf.
@@ -120,11 +124,11 @@ class Embedded:
             DatabaseUnavailableError: PostgreSQL did not start. The message quotes its log.
         """
         try:
-            _make_private(self._home)
-            with watch.starting_or_stopping(self._home):
+            _make_private_folder(self._home)
+            with watch.hold_start_stop_lock(self._home):
                 cluster = self._get_cluster()
-                major = cluster.program_version()
-                self._hold()
+                major = cluster.binaries_major_version()
+                self._take_in_use_lock()
                 cluster.prepare(major)
                 self.was_running = cluster.start()
                 _make_database(self._url(SUPERUSER, SUPERUSER))
@@ -156,7 +160,7 @@ class Embedded:
                 say=_log.warning,
             ):
                 cluster.socket.remove()
-            done = watch.NOT_NEEDED
+            done = watch.CLEAN_STOP_MESSAGE
         except OSError as error:
             raise DatabaseUnavailableError(
                 f"the embedded PostgreSQL could not be stopped: {error.filename}: {error.strerror}"
@@ -168,12 +172,12 @@ class Embedded:
 
     def url(self) -> str:
         """Return the database URL for Fencepost's login."""
-        return self._url(LOGIN, DATABASE)
+        return self._url(OWNER_ROLE_NAME, DATABASE_NAME)
 
-    def url_for_drivers(self) -> str:
+    def tcp_url(self) -> str:
         """Return a URL with a port and a password, since not every driver can use a socket."""
         with (
-            watch.starting_or_stopping(self._home),
+            watch.hold_start_stop_lock(self._home),
             psycopg.connect(self._url(SUPERUSER, SUPERUSER), autocommit=True) as conn,
         ):
             query = "SELECT current_setting('listen_addresses'), current_setting('port')"
@@ -182,16 +186,16 @@ class Embedded:
                 return self.url()
             password = read_or_create(self._home / "database_password", lambda: token_hex(16))
             verifier = conn.pgconn.encrypt_password(
-                password.encode(), LOGIN.encode(), b"scram-sha-256"
+                password.encode(), OWNER_ROLE_NAME.encode(), b"scram-sha-256"
             )
             conn.execute(
                 sql.SQL("ALTER ROLE {} PASSWORD {}").format(
-                    sql.Identifier(LOGIN), verifier.decode()
+                    sql.Identifier(OWNER_ROLE_NAME), verifier.decode()
                 )
             )
-        return f"postgresql://{LOGIN}:{password}@{host}:{port}/{DATABASE}?sslmode=disable"
+        return f"postgresql://{OWNER_ROLE_NAME}:{password}@{host}:{port}/{DATABASE_NAME}?sslmode=disable"
 
-    def superuser_url(self, name: str = DATABASE) -> str:
+    def superuser_url(self, name: str = DATABASE_NAME) -> str:
         """Return the superuser's URL for a database, for tests and repairs."""
         return self._url(SUPERUSER, name)
 
@@ -202,7 +206,7 @@ class Embedded:
 
     def _get_cluster(self) -> Cluster:
         if self._cluster is None:
-            data = self._home / DATA_FOLDER
+            data = self._home / POSTGRES_DATA_FOLDER
             user = server_user(data)
             self._cluster = Cluster(
                 data=data,
@@ -210,15 +214,15 @@ class Embedded:
                 bin_dir=packaged_bin_dir() if self._bin_dir is None else self._bin_dir.absolute(),
                 user=user,
                 configuration=self._configuration,
-                port=Port(self._home / "database_port") if self._listens else None,
+                port=PortFile(self._home / "database_port") if self._listens else None,
             )
         return self._cluster
 
-    def _hold(self) -> None:
+    def _take_in_use_lock(self) -> None:
         """Take the shared in-use lock, and start a watcher in case this process is killed."""
         if self._in_use is not None or self._cluster is None:
             return
-        self._in_use = watch.open_lock(self._home / watch.IN_USE)
+        self._in_use = watch.open_lock(self._home / watch.IN_USE_LOCK_FILE)
         fcntl.flock(self._in_use, fcntl.LOCK_SH)
         user = self._cluster.user
         stop = self._cluster.stop_command
@@ -245,9 +249,9 @@ def packaged_bin_dir() -> Path:
         ) from None
 
 
-def _make_private(home: Path) -> None:
+def _make_private_folder(home: Path) -> None:
     """Create ``home`` with private permissions, and reject it if others can write to it."""
-    if _UNSAFE & set(str(home)):
+    if _UNSAFE_PATH_CHARACTERS & set(str(home)):
         raise SettingsError(
             f"FENCEPOST_HOME: {str(home)!r} contains a comma, a quote or another character that "
             "PostgreSQL cannot have in a path; choose another folder"
@@ -270,19 +274,21 @@ def _make_database(url: str) -> None:
     """Create the login and the database. An interrupted start may have created only one."""
     with psycopg.connect(url, autocommit=True, connect_timeout=30, client_encoding="utf8") as conn:
         query = "SELECT rolcreatedb FROM pg_roles WHERE rolname = %s"
-        known = conn.execute(query, [LOGIN]).fetchone()
+        known = conn.execute(query, [OWNER_ROLE_NAME]).fetchone()
         if known is None:
-            conn.execute(f"CREATE ROLE {LOGIN} LOGIN CREATEROLE CREATEDB NOSUPERUSER")
+            conn.execute(f"CREATE ROLE {OWNER_ROLE_NAME} LOGIN CREATEROLE CREATEDB NOSUPERUSER")
         elif known == (False,):  # made by an earlier release
-            conn.execute(f"ALTER ROLE {LOGIN} CREATEDB")
+            conn.execute(f"ALTER ROLE {OWNER_ROLE_NAME} CREATEDB")
         # A migration grants this to other roles: see fencepost/store/installation/rights.py.
-        conn.execute(f"GRANT pg_read_all_stats TO {LOGIN} WITH ADMIN OPTION")
-        known = conn.execute("SELECT 1 FROM pg_database WHERE datname = %s", [DATABASE]).fetchone()
+        conn.execute(f"GRANT pg_read_all_stats TO {OWNER_ROLE_NAME} WITH ADMIN OPTION")
+        known = conn.execute(
+            "SELECT 1 FROM pg_database WHERE datname = %s", [DATABASE_NAME]
+        ).fetchone()
         if known is None:
-            conn.execute(f"CREATE DATABASE {DATABASE} OWNER {LOGIN}")
+            conn.execute(f"CREATE DATABASE {DATABASE_NAME} OWNER {OWNER_ROLE_NAME}")
 
 
-def shared_buffers(group_limit: Path = _CGROUP_MEMORY_LIMIT) -> str:
+def shared_buffers(group_limit: Path = _CGROUP_MEMORY_LIMIT_FILE) -> str:
     """Return an eighth of the machine's or container's memory, in postgresql.conf syntax.
 
     Pages are allocated on demand, so a small database uses little of it. Claiming from a large
@@ -294,7 +300,7 @@ def shared_buffers(group_limit: Path = _CGROUP_MEMORY_LIMIT) -> str:
     return f"{max(_MIN_BUFFERS_MB, min(_MAX_BUFFERS_MB, memory // 8 // 2**20))}MB"
 
 
-_PARAMETERS: Final = {
+_SERVER_SETTINGS: Final = {
     "listen_addresses": "",
     "unix_socket_permissions": "0700",
     "shared_buffers": shared_buffers(),
@@ -319,19 +325,26 @@ class Cluster:
     bin_dir: Path
     user: ServerUser
     configuration: Mapping[str, str]
-    port: Port | None = None
+    port: PortFile | None = None
 
     @property
     def stop_command(self) -> list[str]:
         """The command for a fast shutdown, which rolls back open transactions and waits."""
-        return [*self._pg_ctl("stop"), "-m", "fast", "-w", "-t", str(_START_SECONDS)]
+        return [
+            *self._pg_ctl_command("stop"),
+            "-m",
+            "fast",
+            "-w",
+            "-t",
+            str(_START_STOP_WAIT_SECONDS),
+        ]
 
-    def program_version(self) -> int:
+    def binaries_major_version(self) -> int:
         """Return the major version of the binaries. Raise SettingsError if they cannot run."""
         program = self.bin_dir / "postgres"
         if not program.is_file():
             raise SettingsError(f"there is no PostgreSQL at {program}")
-        open_the_way(program, self.user)
+        make_parents_traversable(program, self.user)
         printed = self._run("run", [str(program), "--version"])
         match = re.search(r"PostgreSQL\) (\d+)", printed)
         if match is None:
@@ -340,7 +353,7 @@ class Cluster:
 
     def prepare(self, major: int) -> None:
         """Create the cluster and socket folder if needed, and check the data's major version."""
-        open_the_way(self.data, self.user)
+        make_parents_traversable(self.data, self.user)
         if not self.data.exists():
             self._initialise(major)
         version = (self.data / "PG_VERSION").read_text(encoding="ascii").strip()
@@ -359,7 +372,7 @@ class Cluster:
         if self._is_alive():
             self._wait_until_ready()
             return True
-        deadline = time.monotonic() + _ORPHAN_SECONDS
+        deadline = time.monotonic() + _ORPHAN_EXIT_WAIT_SECONDS
         while (failure := self._try_to_start()) is not None:
             is_passing = _ORPHANS_LOG_TEXT in failure or (
                 self.port and _PORT_TAKEN_LOG_TEXT in failure
@@ -378,24 +391,31 @@ class Cluster:
         self.socket.clear()
         # PostgreSQL names the socket after the port, but Fencepost's URLs use the default name.
         if port:
-            (self.socket.path / _SOCKET).symlink_to(f".s.PGSQL.{port}")
-        sizes = {path: path.stat().st_size for path in self._logs()}
-        command = [*self._pg_ctl("start"), "-w", "-t", str(_START_SECONDS), "-l", str(first)]
-        done = run_as(command, self.user.uid, self.user.gid)
+            (self.socket.path / _SOCKET_FILE_NAME).symlink_to(f".s.PGSQL.{port}")
+        sizes = {path: path.stat().st_size for path in self._log_files()}
+        command = [
+            *self._pg_ctl_command("start"),
+            "-w",
+            "-t",
+            str(_START_STOP_WAIT_SECONDS),
+            "-l",
+            str(first),
+        ]
+        done = run_as_user(command, self.user.uid, self.user.gid)
         if done.returncode == 0:
             return None
         texts = [
             path.read_bytes()[sizes.get(path, 0) :]
-            for path in (first, *self._logs())
+            for path in (first, *self._log_files())
             if path.exists()
         ]
         failure = _last_lines(b"\n".join(texts).decode("utf-8", "replace"))
         return failure or _last_lines(done.stdout)
 
-    def _logs(self) -> list[Path]:
+    def _log_files(self) -> list[Path]:
         return sorted((self.data / "log").glob("*.log"))
 
-    def _pg_ctl(self, action: str) -> list[str]:
+    def _pg_ctl_command(self, action: str) -> list[str]:
         return [str(self.bin_dir / "pg_ctl"), action, "-D", str(self.data)]
 
     def _initialise(self, major: int) -> None:
@@ -405,7 +425,7 @@ class Cluster:
         draft.mkdir(mode=0o700)
         os.chown(draft, self.user.uid, self.user.gid)
         locale = ["--locale=C"]  # the only locale that every system has
-        if major >= _BUILTIN_LOCALES_SINCE:
+        if major >= _BUILTIN_LOCALE_MIN_VERSION:
             locale += ["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]
         sync = ["--no-sync"] if self.configuration.get("fsync") == "off" else []
         program = [str(self.bin_dir / "initdb"), "-D", str(draft), "-U", "postgres", "--auth=trust"]
@@ -418,9 +438,9 @@ class Cluster:
         places = {"unix_socket_directories": str(self.socket.path)}
         if port:
             rules = self._write(_HBA_FILE, _HBA_RULES)
-            places |= {"listen_addresses": HOST, "port": str(port), "hba_file": str(rules)}
+            places |= {"listen_addresses": LOOPBACK_HOST, "port": str(port), "hba_file": str(rules)}
         lines = ["# Written at each start by Fencepost; edits are lost.\n"]
-        for name, text in {**_PARAMETERS, **places, **self.configuration}.items():
+        for name, text in {**_SERVER_SETTINGS, **places, **self.configuration}.items():
             quoted = text.replace("'", "''")
             lines.append(f"{name} = '{quoted}'\n")
         self._write(_CONFIG_FILE, "".join(lines))
@@ -433,7 +453,7 @@ class Cluster:
 
     def _is_ready(self) -> bool:
         command = [str(self.bin_dir / "pg_isready"), "-q", "-h", str(self.socket.path)]
-        return run_as(command, self.user.uid, self.user.gid).returncode == 0
+        return run_as_user(command, self.user.uid, self.user.gid).returncode == 0
 
     def _is_alive(self) -> bool:
         """Return whether this cluster's server is running, even if it is not ready.
@@ -460,7 +480,7 @@ class Cluster:
 
     def _wait_until_ready(self) -> None:
         pause = threading.Event()
-        deadline = time.monotonic() + _START_SECONDS
+        deadline = time.monotonic() + _START_STOP_WAIT_SECONDS
         while time.monotonic() < deadline:
             if self._is_ready():
                 return
@@ -472,7 +492,7 @@ class Cluster:
     def _run(self, what: str, command: list[str]) -> str:
         """Run a PostgreSQL program as the server's user and return its output."""
         try:
-            done = run_as(command, self.user.uid, self.user.gid)
+            done = run_as_user(command, self.user.uid, self.user.gid)
         except OSError as error:
             raise SettingsError(
                 f"PostgreSQL cannot be run as {self.user.name}: {command[0]}: {error.strerror}"
@@ -507,14 +527,14 @@ class SocketFolder:
             return False
         if self.place.is_symlink():
             self.place.unlink()
-        if len(os.fsencode(self.place)) <= _MAX_FOLDER_LENGTH:
+        if len(os.fsencode(self.place)) <= _MAX_SOCKET_FOLDER_LENGTH:
             self.place.mkdir(mode=0o700, exist_ok=True)
         else:
             self.place.symlink_to(tempfile.mkdtemp(prefix="fencepost-"))
             _log.info("the socket is in %s: the path of FENCEPOST_HOME is long", self.path)
         os.chown(self.path, self.user.uid, self.user.gid)
         self.path.chmod(0o700)
-        open_the_way(self.path, self.user)
+        make_parents_traversable(self.path, self.user)
         return True
 
     def clear(self) -> None:
@@ -545,7 +565,7 @@ class ServerUser:
 
 def server_user(data: Path) -> ServerUser:
     """Choose the user to run the server as: the current user, or a substitute for root."""
-    candidates = _candidates()
+    candidates = _candidate_server_users()
     try:
         owner = data.stat().st_uid
     except FileNotFoundError:
@@ -554,12 +574,12 @@ def server_user(data: Path) -> ServerUser:
         if candidate.uid == owner:
             return candidate
     raise SettingsError(
-        f"FENCEPOST_HOME: {data} belongs to the user {_name_of(owner)}; run as that user, "
+        f"FENCEPOST_HOME: {data} belongs to the user {_user_name_of_uid(owner)}; run as that user, "
         "or choose another folder"
     )
 
 
-def open_the_way(path: Path, user: ServerUser) -> None:
+def make_parents_traversable(path: Path, user: ServerUser) -> None:
     """Under root, allow the server's user to traverse, but not list, the parents of ``path``."""
     if user.uid == os.geteuid():
         return
@@ -570,23 +590,24 @@ def open_the_way(path: Path, user: ServerUser) -> None:
             _log.warning("chmod o+x %s, so that %s can reach %s", folder, user.name, path)
 
 
-def _candidates() -> list[ServerUser]:
+def _candidate_server_users() -> list[ServerUser]:
     if os.geteuid() != 0:
-        return [ServerUser(_name_of(os.geteuid()), os.geteuid(), os.getegid())]
+        return [ServerUser(_user_name_of_uid(os.geteuid()), os.geteuid(), os.getegid())]
     users = []
-    for name in _ROOT_SUBSTITUTES:
+    for name in _USERS_INSTEAD_OF_ROOT:
         with suppress(KeyError):
             entry = pwd.getpwnam(name)
             users.append(ServerUser(name, entry.pw_uid, entry.pw_gid))
     if not users:
         raise SettingsError(
             f"FENCEPOST_DATABASE_URL: PostgreSQL refuses to run as root, and there is no user "
-            f"named {' or '.join(_ROOT_SUBSTITUTES)} to run it as; run as another user or set a URL"
+            f"named {' or '.join(_USERS_INSTEAD_OF_ROOT)} to run it as; run as another user or set"
+            " a URL"
         )
     return users
 
 
-def _name_of(uid: int) -> str:
+def _user_name_of_uid(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

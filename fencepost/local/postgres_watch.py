@@ -18,19 +18,21 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-IN_USE = "in-use.lock"  # shared by all clients, so an exclusive lock means that none are left
-START = "start.lock"  # held exclusively during every start and stop
-NOT_NEEDED = b"stopped"  # sent by a client to its watcher after a clean stop
+IN_USE_LOCK_FILE = (
+    "in-use.lock"  # shared by all clients, so an exclusive lock means that none are left
+)
+START_LOCK_FILE = "start.lock"  # held exclusively during every start and stop
+CLEAN_STOP_MESSAGE = b"stopped"  # sent by a client to its watcher after a clean stop
 
-_TRIES = 20
+_MAX_STOP_TRIES = 20
 _POLL_SECONDS = 0.1
-_SIGNAL_SECONDS = 60
+_SHUTDOWN_WAIT_SECONDS = 60
 
 
 @contextmanager
-def starting_or_stopping(home: Path) -> Iterator[None]:
+def hold_start_stop_lock(home: Path) -> Iterator[None]:
     """Hold the lock that serializes starts and stops in ``home``."""
-    handle = open_lock(home / START)
+    handle = open_lock(home / START_LOCK_FILE)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX)
         yield
@@ -51,13 +53,13 @@ def stop_unless_used(
     If the command fails, report that to ``say`` and signal the server directly. Raise OSError if it
     does not stop or the folder is inaccessible.
     """
-    with starting_or_stopping(home):
-        handle = open_lock(home / IN_USE)
+    with hold_start_stop_lock(home):
+        handle = open_lock(home / IN_USE_LOCK_FILE)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            failure = _failure_of(command, uid, gid)
+            failure = _run_and_get_error(command, uid, gid)
             if failure is not None:
-                _signal_server(home / "postgres", failure, say)
+                _stop_server_by_signal(home / "postgres", failure, say)
         except BlockingIOError:
             return False
         finally:
@@ -65,22 +67,22 @@ def stop_unless_used(
     return True
 
 
-def _failure_of(command: Sequence[str], uid: int, gid: int) -> str | None:
+def _run_and_get_error(command: Sequence[str], uid: int, gid: int) -> str | None:
     try:
-        done = run_as(command, uid, gid)
+        done = run_as_user(command, uid, gid)
     except OSError as error:
         return f"{command[0]}: {error.strerror}"
     return (" / ".join(done.stdout.split("\n")).strip(" /") or "?") if done.returncode else None
 
 
-def _signal_server(data: Path, failure: str, say: Callable[[str], object]) -> None:
+def _stop_server_by_signal(data: Path, failure: str, say: Callable[[str], object]) -> None:
     """Request a fast shutdown and wait for the server to exit."""
     pid = server_pid(data)
     if pid is None:
         return  # the command failed because the server had already exited
     say(f"PostgreSQL was not stopped by pg_ctl ({failure}); sending SIGINT")
     os.kill(pid, signal.SIGINT)
-    deadline = time.monotonic() + _SIGNAL_SECONDS
+    deadline = time.monotonic() + _SHUTDOWN_WAIT_SECONDS
     pause = threading.Event()
     while server_pid(data) == pid:
         if time.monotonic() > deadline:
@@ -98,7 +100,7 @@ def server_pid(data: Path) -> int | None:
     return None
 
 
-def run_as(command: Sequence[str], uid: int, gid: int) -> subprocess.CompletedProcess[str]:
+def run_as_user(command: Sequence[str], uid: int, gid: int) -> subprocess.CompletedProcess[str]:
     """Run a program as the server's user, without our terminal, locale or ``PG*`` variables."""
     environ = {name: text for name, text in os.environ.items() if not name.startswith("PG")}
     foreign = uid != os.geteuid()
@@ -126,10 +128,10 @@ def main() -> None:
     client that holds the lock has its own watcher.
     """
     home, uid, gid, *command = sys.argv[1:]
-    if sys.stdin.buffer.read() == NOT_NEEDED:
+    if sys.stdin.buffer.read() == CLEAN_STOP_MESSAGE:
         return
     pause = threading.Event()
-    for _ in range(_TRIES):
+    for _ in range(_MAX_STOP_TRIES):
         # There is no client left to report to.
         if stop_unless_used(Path(home), command, int(uid), int(gid), say=lambda _: None):
             return

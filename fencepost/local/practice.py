@@ -12,27 +12,27 @@ from pathlib import Path
 from typing import Any, Final
 
 from fencepost.errors import SettingsError
-from fencepost.local.ports import HOST, Port
+from fencepost.local.ports import LOOPBACK_HOST, PortFile
 
-TYPE_PREFIX: Final = "practice."
-STATUSES: Final = {200: "delivered", 503: "retried", 400: "dead letter"}
+EVENT_TYPE_PREFIX: Final = "practice."
+OUTCOME_BY_HTTP_STATUS: Final = {200: "delivered", 503: "retried", 400: "dead letter"}
 """The statuses that the receiver can return, and what each does to a delivery."""
 
-_PORTS: Final = range(18080, 18180)
-_CONTROL: Final = "/status"
-_TIMEOUT: Final = 2.0  # seconds
-_CHUNK: Final = 65_536
+_CANDIDATE_PORTS: Final = range(18080, 18180)
+_STATUS_CONTROL_PATH: Final = "/status"
+_CONTROL_TIMEOUT_SECONDS: Final = 2.0  # seconds
+_READ_CHUNK_BYTES: Final = 65_536
 
 
-def url_of(port: int) -> str:
+def receiver_url(port: int) -> str:
     """Return the URL to subscribe."""
-    return f"http://{HOST}:{port}/practice"
+    return f"http://{LOOPBACK_HOST}:{port}/practice"
 
 
 @contextmanager
-def running(home: Path, port: int = 0) -> Iterator[int]:
+def run_receiver(home: Path, port: int = 0) -> Iterator[int]:
     """Run the receiver during the block, and yield its port. A chosen port is kept in ``home``."""
-    with _listen(home, port) as server:
+    with _bind_receiver(home, port) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="practice")
         thread.start()
         try:
@@ -42,27 +42,27 @@ def running(home: Path, port: int = 0) -> Iterator[int]:
             thread.join()
 
 
-def _listen(home: Path, port: int) -> _Receiver:
+def _bind_receiver(home: Path, port: int) -> _Receiver:
     if not port:
-        return Port(home / "practice_port").bind(_Receiver, *_PORTS)
+        return PortFile(home / "practice_port").bind(_Receiver, *_CANDIDATE_PORTS)
     try:
         return _Receiver(port)
     except OSError as error:
         raise SettingsError(f"FENCEPOST_PRACTICE_PORT: port {port}: {error.strerror}") from None
 
 
-def read_status(port: int) -> int | None:
+def read_response_status(port: int) -> int | None:
     """Return the status that the receiver responds with, or None if it is not running."""
-    return _ask(port, "GET", _CONTROL)
+    return _send_control_request(port, "GET", _STATUS_CONTROL_PATH)
 
 
-def set_status(port: int, status: int) -> None:
+def set_response_status(port: int, status: int) -> None:
     """Set the status that the receiver responds with, if it is running."""
-    _ask(port, "PUT", f"{_CONTROL}/{status}")
+    _send_control_request(port, "PUT", f"{_STATUS_CONTROL_PATH}/{status}")
 
 
-def _ask(port: int, method: str, path: str) -> int | None:
-    connection = http.client.HTTPConnection(HOST, port, timeout=_TIMEOUT)
+def _send_control_request(port: int, method: str, path: str) -> int | None:
+    connection = http.client.HTTPConnection(LOOPBACK_HOST, port, timeout=_CONTROL_TIMEOUT_SECONDS)
     with closing(connection), suppress(OSError, ValueError, http.client.HTTPException):
         connection.request(method, path)
         return int(connection.getresponse().read(8))
@@ -74,11 +74,11 @@ class _Receiver(ThreadingHTTPServer):
     request_queue_size = 128
 
     def __init__(self, port: int) -> None:
-        super().__init__((HOST, port), _Handler)
+        super().__init__((LOOPBACK_HOST, port), _RequestHandler)
         self.status = int(HTTPStatus.OK)
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _RequestHandler(BaseHTTPRequestHandler):
     server: _Receiver
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True  # headers and body are separate writes, which Nagle would delay
@@ -95,14 +95,14 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         self._skip_body()
-        wanted = {f"{_CONTROL}/{status}": status for status in STATUSES}
+        wanted = {f"{_STATUS_CONTROL_PATH}/{status}": status for status in OUTCOME_BY_HTTP_STATUS}
         self.server.status = wanted.get(self.path, self.server.status)
         self.do_GET()
 
     def _skip_body(self) -> None:
         length = self.headers.get("Content-Length", "")
         left = int(length) if length.isdecimal() else 0
-        while left and (chunk := self.rfile.read(min(left, _CHUNK))):
+        while left and (chunk := self.rfile.read(min(left, _READ_CHUNK_BYTES))):
             left -= len(chunk)
 
     def _send(self, status: int, text: str) -> None:

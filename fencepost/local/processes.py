@@ -18,9 +18,9 @@ from typing import Final, Self
 from fencepost.local import tether
 from fencepost.local.signals import on_hang_up
 
-MAX_PAUSE: Final = 30.0  # seconds between restarts of a program that keeps crashing
-_STABLE_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
-_URGENT_SECONDS: Final = 5.0  # grace period after a second stop signal
+MAX_RESTART_DELAY_SECONDS: Final = 30.0  # seconds between restarts of a program that keeps crashing
+_STABLE_UPTIME_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
+_URGENT_STOP_SECONDS: Final = 5.0  # grace period after a second stop signal
 
 
 def module_argv(module: str, *arguments: str) -> list[str]:
@@ -28,7 +28,7 @@ def module_argv(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
-def bound_to_parent(argv: Sequence[str]) -> list[str]:
+def argv_exiting_with_parent(argv: Sequence[str]) -> list[str]:
     """Wrap a command so that it exits with the thread that starts it. Needs an absolute path."""
     return [sys.executable, "-I", tether.__file__, str(os.getpid()), *argv]
 
@@ -86,7 +86,7 @@ class StopSignal:
 
 
 @dataclass(slots=True)
-class _Running:
+class _SupervisedProcess:
     program: Program
     process: subprocess.Popen[bytes] | None = None
     started_at: float = 0.0
@@ -122,7 +122,7 @@ class Supervisor:
 
     def __init__(self, programs: Sequence[Program], *, say: Callable[[str], None]) -> None:
         self._say = say
-        self._running = [_Running(program) for program in programs]
+        self._running = [_SupervisedProcess(program) for program in programs]
 
     def start(self) -> None:
         """Start every program that is not running."""
@@ -132,7 +132,7 @@ class Supervisor:
 
     def add(self, program: Program) -> None:
         """Start one more program."""
-        self._running.append(running := _Running(program))
+        self._running.append(running := _SupervisedProcess(program))
         self._launch(running)
 
     def pid(self, name: str) -> int:
@@ -154,9 +154,9 @@ class Supervisor:
         for running in self._running:
             status = running.exit_status()
             if status is not None:
-                steady = now - running.started_at >= _STABLE_SECONDS
+                steady = now - running.started_at >= _STABLE_UPTIME_SECONDS
                 running.crashes = 1 if steady else running.crashes + 1
-                pause = min(MAX_PAUSE, 2.0 ** (running.crashes - 1))
+                pause = min(MAX_RESTART_DELAY_SECONDS, 2.0 ** (running.crashes - 1))
                 running.process = None
                 running.due_at = now + pause
                 how = describe_exit(status)
@@ -178,7 +178,7 @@ class Supervisor:
         while live := [running for running in live if running.exit_status() is None]:
             if is_urgent() and not escalated:
                 escalated = True
-                deadline = min(deadline, time.monotonic() + _URGENT_SECONDS)
+                deadline = min(deadline, time.monotonic() + _URGENT_STOP_SECONDS)
                 for running in live:
                     running.terminate()
             if time.monotonic() >= deadline:
@@ -188,12 +188,12 @@ class Supervisor:
             self._say(f"{running.program.name} does not stop; killing it")
             running.kill()
 
-    def _launch(self, running: _Running) -> None:
+    def _launch(self, running: _SupervisedProcess) -> None:
         program = running.program
         with ExitStack() as stack:
             log = stack.enter_context(program.log.open("ab")) if program.log else None
             running.process = subprocess.Popen(  # noqa: S603 - our own programs
-                bound_to_parent(program.argv),
+                argv_exiting_with_parent(program.argv),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

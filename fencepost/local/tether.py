@@ -16,7 +16,7 @@ _PR_SET_PDEATHSIG = 1
 _POLL_SECONDS = 0.2
 
 
-def _fork_watcher(parent: int) -> None:
+def _fork_parent_watcher(parent: int) -> None:
     """Emulate Linux's PR_SET_PDEATHSIG with a child process that polls the parent."""
     program = os.getpid()
     if os.fork():
@@ -37,7 +37,7 @@ def main(parent: int, argv: list[str]) -> NoReturn:
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     else:
-        _fork_watcher(parent)
+        _fork_parent_watcher(parent)
     if os.getppid() != parent:  # the parent died before prctl
         sys.exit(1)
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell

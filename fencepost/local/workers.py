@@ -9,16 +9,16 @@ import sys
 
 from fencepost import logs
 from fencepost.local.processes import Program, StopSignal, Supervisor
-from fencepost.systemd import Service
+from fencepost.systemd import ServiceNotifier
 
 
 def main(
     *, argv: list[str], overrides: list[dict[str, str]], patience: float, log_format: str
 ) -> None:
     """Keep one worker running for each set of variables in ``overrides``, until signalled."""
-    logs.install(logging.WARNING)
+    logs.install_stderr_logging(logging.WARNING)
     logs.set_format(log_format)
-    service = Service()
+    service = ServiceNotifier()
     os.environ.pop("NOTIFY_SOCKET", None)  # systemd listens only to this process
     programs = [
         Program(f"worker {number}", argv, os.environ | own)

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.deliveries.filters import ActionFilter, Page, Position
+from fencepost.deliveries.filters import AuditLogFilter, KeysetPosition, Page
 from fencepost.errors import InvalidInputError
-from fencepost.models import Action
+from fencepost.models import AuditEntry
 from fencepost.operations.context import Context
 from fencepost.store.fleet import Node
 from fencepost.store.history.audit import list_actions
@@ -25,21 +25,21 @@ _MAX_ID: Final = 2**63 - 1  # a node that is missing from the cursor is read fro
 
 
 @dataclass(frozen=True, slots=True)
-class Logged:
+class NodeAuditEntry:
     """An audit entry. ``node`` is None on a single database and for a tenant-bound caller."""
 
-    row: Action
+    row: AuditEntry
     node: str | None = None
 
 
-def list_logged(
+def list_audit_entries(
     ctx: Context,
-    scope: ActionFilter,
+    scope: AuditLogFilter,
     *,
     limit: int = 50,
-    after: Position | None = None,
-    before: Position | None = None,
-) -> Page[Logged]:
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
+) -> Page[NodeAuditEntry]:
     """Return a page of entries, newest first. Raises InvalidInputError."""
     nodes = ctx.fleet.nodes  # even for one tenant, because its edits are logged on the owner node
     cursor = before or after
@@ -48,36 +48,38 @@ def list_logged(
         raise InvalidInputError(field, f"nodes have joined or left since; leave {field} out")
     if not nodes:
         page = list_actions(ctx.conn, scope, limit=limit, after=after, before=before)
-        return Page([_show(ctx, row) for row in page.rows], page.next, page.prev)
+        return Page([_entry_for_caller(ctx, row) for row in page.rows], page.next, page.prev)
     cuts = _parse_cursor(cursor)
 
-    def read(conn: Connection[Any]) -> tuple[Node, Page[Action]]:
+    def read(conn: Connection[Any]) -> tuple[Node, Page[AuditEntry]]:
         node = ctx.node or nodes[0]
-        cut = cuts.get(_tag(node), _MAX_ID)
-        side = {"before": Position(cut - 1)} if before else {"after": Position(cut)}
+        cut = cuts.get(_short_node_id(node), _MAX_ID)
+        side = {"before": KeysetPosition(cut - 1)} if before else {"after": KeysetPosition(cut)}
         return node, list_actions(conn, scope, limit=limit, **side)
 
-    return _merge(ctx, dict(ctx.each(read, nodes)), cursor, limit=limit, is_backwards=bool(before))
+    return _merge_node_pages(
+        ctx, dict(ctx.each(read, nodes)), cursor, limit=limit, is_backwards=bool(before)
+    )
 
 
-def _show(ctx: Context, row: Action, node: str | None = None) -> Logged:
+def _entry_for_caller(ctx: Context, row: AuditEntry, node: str | None = None) -> NodeAuditEntry:
     """Wrap an audit entry for the caller.
 
     A tenant gets the time in microseconds as the id, since real ids reveal other tenants' activity.
     """
     if ctx.caller.tenant is None:
-        return Logged(row, node)
-    return Logged(replace(row, id=round(row.created_at.timestamp() * 1e6)))
+        return NodeAuditEntry(row, node)
+    return NodeAuditEntry(replace(row, id=round(row.created_at.timestamp() * 1e6)))
 
 
-def _merge(
+def _merge_node_pages(
     ctx: Context,
-    pages: Mapping[Node, Page[Action]],
-    cursor: Position | None,
+    pages: Mapping[Node, Page[AuditEntry]],
+    cursor: KeysetPosition | None,
     *,
     limit: int,
     is_backwards: bool,
-) -> Page[Logged]:
+) -> Page[NodeAuditEntry]:
     """Merge the nodes' pages by time, and advance each node's cursor id past the entries used."""
     step = -1 if is_backwards else 1
     streams = [[(row, node) for row in page.rows[::step]] for node, page in pages.items()]
@@ -87,21 +89,26 @@ def _merge(
     taken = list(islice(merged, limit))
     cuts = _parse_cursor(cursor)
     if cursor is None:  # entries logged from now on sort before the first page
-        cuts = {_tag(node): page.rows[0].id + 1 if page.rows else 0 for node, page in pages.items()}
-    cuts |= {_tag(node): row.id + is_backwards for row, node in taken}
+        cuts = {
+            _short_node_id(node): page.rows[0].id + 1 if page.rows else 0
+            for node, page in pages.items()
+        }
+    cuts |= {_short_node_id(node): row.id + is_backwards for row, node in taken}
     has_more = sum(map(len, streams)) > limit or any(
         page.prev if is_backwards else page.next for page in pages.values()
     )
-    onwards = Position(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items())) if has_more else None
-    rows = [_show(ctx, row, node.name) for row, node in taken]
+    onwards = (
+        KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items())) if has_more else None
+    )
+    rows = [_entry_for_caller(ctx, row, node.name) for row, node in taken]
     return Page(rows[::step], *(onwards, cursor if taken else None)[::step])
 
 
-def _parse_cursor(cursor: Position | None) -> dict[str, int]:
+def _parse_cursor(cursor: KeysetPosition | None) -> dict[str, int]:
     """Parse a fleet's cursor into the lowest id on its newer side, for each node."""
     pairs = (each.split(":") for each in str(cursor.id).split()) if cursor else ()
     return {tag: int(cut) for tag, cut in pairs}
 
 
-def _tag(node: Node) -> str:
+def _short_node_id(node: Node) -> str:
     return node.id.hex[-6:]  # not the node's name, because customers can decode a cursor

@@ -8,31 +8,31 @@ from functools import partial
 from typing import Final
 
 from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidInputError
-from fencepost.ndjson import Address, Entry, LineError
+from fencepost.ndjson import EventEnvelope, EventLine, LineError
 from fencepost.operations.context import Context
-from fencepost.operations.publishing import Homes, at_homes
+from fencepost.operations.publishing import Homes, publish_on_tenant_nodes
 from fencepost.publish import NewEvent, Published, publish_sealed_many
 from fencepost.store.fleet import Node
 
-TIMEOUT: Final = "15s"
+STATEMENT_TIMEOUT: Final = "15s"
 """Statement timeout. A batch may wait for earlier ones that use the same idempotency keys."""
 
-_EVENT_PREFIX: Final = re.compile(r"event (\d+): ")
+_EVENT_NUMBER_PATTERN: Final = re.compile(r"event (\d+): ")
 """The prefix with which ``publish_sealed_many`` identifies an invalid event in a batch."""
 
 
 class RefusedLineError(FencepostError):
     """One line's event was refused with ``error``, and so nothing was published."""
 
-    def __init__(self, entries: Sequence[Entry], error: Exception) -> None:
-        prefix = _EVENT_PREFIX.match(str(error))
+    def __init__(self, entries: Sequence[EventLine], error: Exception) -> None:
+        prefix = _EVENT_NUMBER_PATTERN.match(str(error))
         self.line = entries[int(prefix[1]) - 1 if prefix else 0].line
         self.error = error
-        super().__init__(self.at_line(str(error)))
+        super().__init__(self.message_with_line_number(str(error)))
 
-    def at_line(self, message: str) -> str:
+    def message_with_line_number(self, message: str) -> str:
         """Replace a message's "event N" prefix with the line number, which counts blank lines."""
-        prefix = _EVENT_PREFIX.match(message)
+        prefix = _EVENT_NUMBER_PATTERN.match(message)
         return f"Line {self.line}: {message[prefix.end() if prefix else 0 :]}"
 
 
@@ -57,23 +57,26 @@ class PartlyPublishedError(FencepostError):
 
 
 def publish_batch(
-    ctx: Context, entries: Sequence[Entry], address: Address, traceparent: str | None = None
+    ctx: Context,
+    entries: Sequence[EventLine],
+    address: EventEnvelope,
+    traceparent: str | None = None,
 ) -> list[Published]:
     """Publish all entries or none. ``address`` applies to every line."""
-    events = [_event_of(ctx, entry, address) for entry in entries]
-    publish = partial(_publish_all, ctx, entries, events, traceparent)
-    return at_homes(ctx, {each.tenant for each in events}, publish)
+    events = [_event_from_line(ctx, entry, address) for entry in entries]
+    publish = partial(_publish_across_nodes, ctx, entries, events, traceparent)
+    return publish_on_tenant_nodes(ctx, {each.tenant for each in events}, publish)
 
 
-def _event_of(ctx: Context, entry: Entry, batch: Address) -> NewEvent:
+def _event_from_line(ctx: Context, entry: EventLine, batch: EventEnvelope) -> NewEvent:
     line = entry.address
-    tenant = ctx.caller.own_tenant(line.tenant or batch.tenant)
+    tenant = ctx.caller.resolve_tenant(line.tenant or batch.tenant)
     subscription = line.subscription or batch.subscription
     if batch.tenant not in {None, tenant}:
         raise LineError(entry.line, "tenant", "this is not the tenant of the batch.")
     if batch.subscription not in {None, subscription}:
         raise LineError(entry.line, "subscription", "this is not the subscription of the batch.")
-    address = Address(tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription)
+    address = EventEnvelope(tenant, {**(batch.refs or {}), **(line.refs or {})}, subscription)
     try:
         return NewEvent(
             entry.event_type, entry.payload, entry.content_type, entry.idempotency_key, *address
@@ -82,9 +85,9 @@ def _event_of(ctx: Context, entry: Entry, batch: Address) -> NewEvent:
         raise LineError(entry.line, error.field, str(error)) from None
 
 
-def _publish_all(
+def _publish_across_nodes(
     ctx: Context,
-    entries: Sequence[Entry],
+    entries: Sequence[EventLine],
     events: Sequence[NewEvent],
     traceparent: str | None,
     homes: Homes,
@@ -95,7 +98,7 @@ def _publish_all(
     def write(nodes: Sequence[Node | None]) -> None:
         places = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
         try:
-            with ctx.on(nodes[0]), ctx.transaction(timeout=TIMEOUT) as conn:
+            with ctx.on(nodes[0]), ctx.transaction(timeout=STATEMENT_TIMEOUT) as conn:
                 part = [events[at] for at in places]
                 producer = ctx.producer()
                 done = publish_sealed_many(conn, part, traceparent=traceparent, producer=producer)

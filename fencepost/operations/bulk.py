@@ -18,17 +18,21 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.bulk_portions import fractions, merge_parts, merge_portions
-from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.deliveries.bulk_portions import (
+    merge_portions,
+    merge_subscription_parts,
+    node_subscription_shares,
+)
+from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.merging import merge_pages
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, DatabaseUnavailableError, ForbiddenError, NotFoundError
-from fencepost.models import BulkAction, Discard, Replay, ReplayPart
+from fencepost.models import BulkAction, Discard, Replay, SubscriptionReplayProgress
 from fencepost.operations.context import Context
 from fencepost.publish import uuid7
 from fencepost.store.fleet import Node
 from fencepost.store.installation.checks import is_worker_alive
-from fencepost.store.lists import pin, read_clock
+from fencepost.store.lists import read_database_time, resolve_relative_times
 from fencepost.store.sending import bulk
 
 B = TypeVar("B", bound=BulkAction)
@@ -36,7 +40,12 @@ T = TypeVar("T")
 DRAFT_TIMEOUT: Final = "5 s"
 # For drafts that count everything since a given time; below the dialog's 15 s timeout.
 COUNT_TIMEOUT: Final = "12 s"
-_DONE: Final = {"start": "started", "pause": "paused", "resume": "resumed", "cancel": "cancelled"}
+_PAST_TENSE_BY_VERB: Final = {
+    "start": "started",
+    "pause": "paused",
+    "resume": "resumed",
+    "cancel": "cancelled",
+}
 
 
 class PartlyChangedError(DatabaseUnavailableError):
@@ -50,14 +59,14 @@ class _NoMatchError(Exception):
 # Reading
 
 
-def find(ctx: Context, kind: type[B], id_: UUID) -> B:
+def find_action(ctx: Context, kind: type[B], id_: UUID) -> B:
     """Return a bulk action, merged from its portions on all nodes.
 
     Raises NotFoundError, or NodeAwayError if an unreachable node may have it or part of its draft.
     """
     if not ctx.nodes():
-        return bulk.get(ctx.conn, kind, id_)
-    for action in _gather(ctx, kind, [id_]):
+        return bulk.get_action(ctx.conn, kind, id_)
+    for action in _read_merged_actions(ctx, kind, [id_]):
         if action.started_at is None and action.state == "UNKNOWN":
             raise ctx.node_away(*action.unread)
         return action
@@ -66,43 +75,47 @@ def find(ctx: Context, kind: type[B], id_: UUID) -> B:
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
 
 
-def list_started(
+def list_started_actions(
     ctx: Context,
     kind: type[B],
     *,
     limit: int = 50,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
 ) -> Page[B]:
     """List the bulk actions of a kind, the newest first, without drafts."""
     pages = ctx.each(
         lambda conn: bulk.list_started(conn, kind, limit=limit, after=after, before=before)
     )
     page = merge_pages(
-        pages, lambda row: Position(row.id), limit=limit, is_backwards=before is not None
+        pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=before is not None
     )
     return replace(page, rows=_merge_with_other_portions(ctx, kind, page.rows))
 
 
-def list_running(ctx: Context, kind: type[B], maximum: int) -> Sequence[B]:
+def list_running_actions(ctx: Context, kind: type[B], maximum: int) -> Sequence[B]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
     found = ctx.each(lambda conn: bulk.list_running(conn, kind, maximum))
     unique = {row.id: row for rows in found for row in rows}
     return _merge_with_other_portions(ctx, kind, [unique[id_] for id_ in sorted(unique)[:maximum]])
 
 
-def list_parts(
-    ctx: Context, replay: Replay, *, limit: int = bulk.MAX_PARTS
-) -> Sequence[ReplayPart]:
+def list_replay_parts(
+    ctx: Context, replay: Replay, *, limit: int = bulk.MAX_REPLAY_PARTS_LISTED
+) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts, largest first."""
-    found = on_portions(ctx, replay, lambda conn: bulk.list_parts(conn, replay.id, limit=limit))
-    return merge_parts(found, limit)
+    found = run_on_action_nodes(
+        ctx, replay, lambda conn: bulk.list_replay_parts(conn, replay.id, limit=limit)
+    )
+    return merge_subscription_parts(found, limit)
 
 
-def measure_parts(ctx: Context, replay: Replay) -> bulk.Parts:
+def measure_replay_parts(ctx: Context, replay: Replay) -> bulk.ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
-    found = on_portions(ctx, replay, lambda conn: bulk.measure_parts(conn, replay.id))
-    return bulk.Parts(
+    found = run_on_action_nodes(
+        ctx, replay, lambda conn: bulk.summarize_replay_parts(conn, replay.id)
+    )
+    return bulk.ReplayPartsSummary(
         sum(each.count for each in found),
         max(each.largest for each in found),
         max(each.longest for each in found),
@@ -113,44 +126,50 @@ def awaits_worker(ctx: Context, replay: Replay) -> bool:
     """Return whether every unfinished portion of a replay is waiting for a worker to start it."""
 
     def is_served(conn: Connection[Any]) -> bool | None:
-        portion = bulk.get(conn, Replay, replay.id)
+        portion = bulk.get_action(conn, Replay, replay.id)
         if portion.state not in {"RUNNING", "PAUSED"}:
             return None
         return bool(portion.requeued) or is_worker_alive(conn)
 
-    return set(on_portions(ctx, replay, is_served)) - {None} == {False}
+    return set(run_on_action_nodes(ctx, replay, is_served)) - {None} == {False}
 
 
-def on_portions(ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]) -> list[T]:
+def run_on_action_nodes(
+    ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]
+) -> list[T]:
     """Run ``work`` on each reachable node that has a portion of the action; return the results."""
-    return ctx.each(work, _named(ctx, action.portions))
+    return ctx.each(work, _nodes_named(ctx, action.portions))
 
 
 def _merge_with_other_portions(ctx: Context, kind: type[B], rows: Sequence[B]) -> Sequence[B]:
-    return _gather(ctx, kind, [row.id for row in rows]) if rows and ctx.nodes() else rows
+    return (
+        _read_merged_actions(ctx, kind, [row.id for row in rows]) if rows and ctx.nodes() else rows
+    )
 
 
-def _gather(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> list[B]:
+def _read_merged_actions(ctx: Context, kind: type[B], ids: Sequence[UUID]) -> list[B]:
     found: dict[UUID, dict[str, B]] = {id_: {} for id_ in ids}
-    for name, portions in _by_node(ctx, lambda conn: bulk.get_many(conn, kind, ids)).items():
+    for name, portions in _collect_by_node(
+        ctx, lambda conn: bulk.get_actions(conn, kind, ids)
+    ).items():
         for portion in portions:
             found[portion.id][name] = portion
     names = {node.name for node in ctx.fleet}
     return [merge_portions(portions, names) for portions in found.values() if portions]
 
 
-def _by_node(
+def _collect_by_node(
     ctx: Context, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
 ) -> dict[str, T]:
     found = ctx.each(lambda conn: (ctx.node, work(conn)), among)
     return {node.name: result for node, result in found if node}
 
 
-def _named(ctx: Context, names: Collection[str]) -> list[Node]:
+def _nodes_named(ctx: Context, names: Collection[str]) -> list[Node]:
     return [node for node in ctx.fleet if node.name in names]
 
 
-def _on(ctx: Context, name: str) -> AbstractContextManager[None]:
+def _switch_to_node(ctx: Context, name: str) -> AbstractContextManager[None]:
     return ctx.on(ctx.fleet.named(name))
 
 
@@ -164,7 +183,7 @@ def draft_replay(
     may_leave_out: bool = False,
     **terms: Any,  # noqa: ANN401 - passed to the store's draft_replay
 ) -> Replay:
-    """Count the deliveries that a replay would send. See ``_draft``."""
+    """Count the deliveries that a replay would send. See ``_draft_action``."""
     is_failed = not scope.discarded and set(scope.state) <= {State.DLQ, State.RETRIED}
     if ctx.caller.is_customer and not is_failed:
         raise ForbiddenError(
@@ -173,16 +192,16 @@ def draft_replay(
     timeout = COUNT_TIMEOUT if "failed_since" in terms else DRAFT_TIMEOUT
     with ctx.acting("replay.draft"):
         make = partial(bulk.draft_replay, **terms)
-        return _draft(ctx, make, scope, timeout=timeout, may_leave_out=may_leave_out)
+        return _draft_action(ctx, make, scope, timeout=timeout, may_leave_out=may_leave_out)
 
 
 def draft_discard(
     ctx: Context, scope: DeliveryFilter, *, reason: str | None = None, may_leave_out: bool = False
 ) -> Discard:
-    """Count the dead letters that a discard would give up on. See ``_draft``."""
+    """Count the dead letters that a discard would give up on. See ``_draft_action``."""
     with ctx.acting("discard.draft"):
         make = partial(bulk.draft_discard, reason=reason)
-        return _draft(ctx, make, scope, timeout=DRAFT_TIMEOUT, may_leave_out=may_leave_out)
+        return _draft_action(ctx, make, scope, timeout=DRAFT_TIMEOUT, may_leave_out=may_leave_out)
 
 
 def draft_backfill(
@@ -194,9 +213,9 @@ def draft_backfill(
     may_leave_out: bool = False,
     **terms: Any,  # noqa: ANN401 - passed to the store's draft_backfill
 ) -> Replay:
-    """Count the events that a subscription missed. See ``_draft``."""
+    """Count the events that a subscription missed. See ``_draft_action``."""
     with ctx.acting("replay.draft"):
-        return _draft(
+        return _draft_action(
             ctx,
             lambda conn, _, **more: bulk.draft_backfill(
                 conn, subscription_id, since, until, **terms, **more
@@ -207,7 +226,7 @@ def draft_backfill(
         )
 
 
-def _draft(
+def _draft_action(
     ctx: Context,
     make: Callable[..., B],
     scope: DeliveryFilter,
@@ -220,46 +239,50 @@ def _draft(
     Raises NodeAwayError if a node that may have matches is unreachable, unless ``may_leave_out`` is
     set. A tenant-bound caller always gets the error, since it cannot be told which node is missing.
     """
-    scope = pin(ctx.conn, scope)
+    scope = resolve_relative_times(ctx.conn, scope)
     if not ctx.nodes():
         with ctx.transaction(timeout=timeout) as conn:
             return make(conn, scope, actor=ctx.caller.name)
     count = partial(
-        _count,
+        _draft_on_this_node,
         ctx,
         lambda conn, **more: make(conn, scope, **more),
         _new_id(ctx),
         timeout=timeout,
     )
-    counted = _by_node(ctx, count)
+    counted = _collect_by_node(ctx, count)
     absent = [node.name for node in ctx.nodes() if node.name not in counted]
     matched = sum(portion.matched for portion, _ in filter(None, counted.values()))
     is_complete = not absent or 0 < len(set(scope.id)) == matched
-    left_out = [] if is_complete else sorted(_may_match(ctx, scope).intersection(absent))
+    left_out = [] if is_complete else sorted(_node_names_for_scope(ctx, scope).intersection(absent))
     if left_out and (ctx.caller.tenant is not None or not may_leave_out):
         raise ctx.node_away(*left_out)
-    return _join(ctx, counted, count, left_out)
+    return _link_node_drafts(ctx, counted, count, left_out)
 
 
-def redraft(
+def draft_rest_of_replay(
     ctx: Context, id_: UUID, *, without_delivered: bool = False, may_leave_out: bool = False
 ) -> Replay:
-    """Draft what a stopped or unstarted replay has not reached. See ``bulk.redraft``."""
+    """Draft what a stopped or unstarted replay has not reached. See ``bulk.redraft_replay``."""
     with ctx.acting("replay.draft", id_):
-        return _redraft(ctx, id_, without_delivered=without_delivered, may_leave_out=may_leave_out)
+        return _draft_rest_on_nodes(
+            ctx, id_, without_delivered=without_delivered, may_leave_out=may_leave_out
+        )
 
 
-def _redraft(ctx: Context, id_: UUID, *, without_delivered: bool, may_leave_out: bool) -> Replay:
-    make = partial(bulk.redraft, replay_id=id_, without_delivered=without_delivered)
+def _draft_rest_on_nodes(
+    ctx: Context, id_: UUID, *, without_delivered: bool, may_leave_out: bool
+) -> Replay:
+    make = partial(bulk.redraft_replay, replay_id=id_, without_delivered=without_delivered)
     if not ctx.nodes():
         with ctx.transaction(timeout=COUNT_TIMEOUT) as conn:
             return make(conn, actor=ctx.caller.name)
-    was = find(ctx, Replay, id_)
+    was = find_action(ctx, Replay, id_)
     if was.unread:
         raise ctx.node_away(*was.unread)
-    bulk.check_stopped(was)
-    if bulk.MISSED_SINCE in was.filter:
-        return _draft(
+    bulk.check_can_redraft(was)
+    if bulk.MISSED_SINCE_KEY in was.filter:
+        return _draft_action(
             ctx,
             lambda conn, _, **more: bulk.redraft_backfill(conn, was, **more),
             DeliveryFilter(sub=(UUID(was.filter["sub"][0]),)),
@@ -270,23 +293,23 @@ def _redraft(ctx: Context, id_: UUID, *, without_delivered: bool, may_leave_out:
         name for name, portion in was.portions.items() if portion and portion.state != "DONE"
     ]
     count = partial(
-        _count,
+        _draft_on_this_node,
         ctx,
         make,
         _new_id(ctx),
         timeout=COUNT_TIMEOUT,
     )
-    counted = _by_node(ctx, count, _named(ctx, unfinished))
+    counted = _collect_by_node(ctx, count, _nodes_named(ctx, unfinished))
     if absent := [name for name in unfinished if name not in counted]:
         raise ctx.node_away(*absent)
-    return _join(ctx, counted, count, was.left_out)
+    return _link_node_drafts(ctx, counted, count, was.left_out)
 
 
 def _new_id(ctx: Context) -> UUID:
-    return uuid7(int(read_clock(ctx.conn).timestamp() * 1000), secrets.token_bytes(10))
+    return uuid7(int(read_database_time(ctx.conn).timestamp() * 1000), secrets.token_bytes(10))
 
 
-def _count(
+def _draft_on_this_node(
     ctx: Context,
     make: Callable[..., B],
     id_: UUID,
@@ -300,17 +323,19 @@ def _count(
         portion = make(conn, actor=ctx.caller.name, portion_of=id_)
         if not (portion.matched or keeps_empty):
             raise _NoMatchError
-        return portion, bulk.count_parts(conn, id_)
+        return portion, bulk.count_by_subscription(conn, id_)
     return None
 
 
-def _may_match(ctx: Context, scope: DeliveryFilter) -> set[str]:
+def _node_names_for_scope(ctx: Context, scope: DeliveryFilter) -> set[str]:
     """Return the names of the nodes that may have deliveries in a scope."""
-    tenants = scope.tenant or (bulk.sole_tenants(ctx.conn, scope.sub) if scope.sub else [None])
+    tenants = scope.tenant or (
+        bulk.distinct_tenants_of(ctx.conn, scope.sub) if scope.sub else [None]
+    )
     return {node.name for tenant in tenants for node in ctx.nodes(tenant)}
 
 
-def _join(
+def _link_node_drafts(
     ctx: Context,
     counted: Mapping[str, tuple[B, Mapping[UUID, int]] | None],
     count: Callable[..., Any],
@@ -322,17 +347,19 @@ def _join(
     """
     kept = {name: result for name, result in counted.items() if result}
     if not kept:
-        kept = _by_node(ctx, partial(count, keeps_empty=True), _named(ctx, counted)[:1])
+        kept = _collect_by_node(
+            ctx, partial(count, keeps_empty=True), _nodes_named(ctx, counted)[:1]
+        )
     nodes = dict.fromkeys(left_out) | {
         name: portion.eligible for name, (portion, _) in kept.items()
     }
     joined: dict[str, B] = {}
     for name, (portion, parts) in kept.items():
-        with _on(ctx, name), ctx.transaction() as conn:
-            shared = fractions(parts, (each for _, each in kept.values()))
-            joined[name] = bulk.join_portion(conn, portion, nodes, shared)
+        with _switch_to_node(ctx, name), ctx.transaction() as conn:
+            shared = node_subscription_shares(parts, (each for _, each in kept.values()))
+            joined[name] = bulk.record_node_counts(conn, portion, nodes, shared)
             if len(joined) == len(kept):
-                bulk.log(
+                bulk.audit_action(
                     conn, merge_portions(joined, nodes), "draft", actor=ctx.caller.name, affected=0
                 )
     return merge_portions(joined, nodes)
@@ -359,22 +386,27 @@ def start(
     if not ctx.nodes():
         with act() as (conn, actor):
             return begin(conn, actor=actor)
-    action = find(ctx, kind, id_)
+    action = find_action(ctx, kind, id_)
     if action.unread:
         raise ctx.node_away(*action.unread)
     first, *others = action.portions
-    with _on(ctx, first), act() as (conn, actor):
+    with _switch_to_node(ctx, first), act() as (conn, actor):
         _check_not_cancelled(action)
         started = begin(conn, actor=actor, whole=action)
-    waiting = [name for name in others if name in _in_states(action, ["DRAFT"])]
+    waiting = [name for name in others if name in _nodes_with_action_state(action, ["DRAFT"])]
     # If the action was already started, this request only starts its remaining portions.
     logged_as = None if action.started_at is None else "resume"
-    return _change_portions(
-        ctx, action, "start", waiting, partial(bulk.follow, started=started), logged_as=logged_as
+    return _change_action_on_nodes(
+        ctx,
+        action,
+        "start",
+        waiting,
+        partial(bulk.start_on_this_node, started=started),
+        logged_as=logged_as,
     )
 
 
-def move(
+def change_action_state(
     ctx: Context,
     kind: type[B],
     id_: UUID,
@@ -386,25 +418,28 @@ def move(
     act = partial(ctx.acting, f"{kind.thing}.{verb}", id_, asked=asked)
     if not ctx.nodes():
         with act() as (conn, actor):
-            return bulk.move(conn, kind, id_, verb, actor=actor)
-    action = find(ctx, kind, id_)
+            return bulk.pause_resume_or_cancel(conn, kind, id_, verb, actor=actor)
+    action = find_action(ctx, kind, id_)
     from_states, values = bulk.TRANSITIONS[verb]
     is_restart = verb == "resume" and action.started_at is not None
-    names = _in_states(action, [*from_states, "DRAFT"] if is_restart else from_states)
-    with _on(ctx, next(name for name, portion in action.portions.items() if portion)), act():
+    names = _nodes_with_action_state(action, [*from_states, "DRAFT"] if is_restart else from_states)
+    with (
+        _switch_to_node(ctx, next(name for name, portion in action.portions.items() if portion)),
+        act(),
+    ):
         if verb == "resume":
             _check_not_cancelled(action)
         if not (names or action.unread or action.state == values["state"]):
-            raise bulk.not_available(action)
+            raise bulk.wrong_state_error(action)
 
     def change(conn: Connection[Any]) -> bool:
-        is_started = is_restart and bulk.follow(conn, action)
-        return is_started or bulk.move_portion(conn, kind, id_, verb)
+        is_started = is_restart and bulk.start_on_this_node(conn, action)
+        return is_started or bulk.change_state_on_node(conn, kind, id_, verb)
 
-    return _change_portions(ctx, action, verb, names, change, logged_as=verb)
+    return _change_action_on_nodes(ctx, action, verb, names, change, logged_as=verb)
 
 
-def _in_states(action: BulkAction, states: Collection[str]) -> list[str]:
+def _nodes_with_action_state(action: BulkAction, states: Collection[str]) -> list[str]:
     return [
         name for name, portion in action.portions.items() if portion and portion.state in states
     ]
@@ -418,7 +453,7 @@ def _check_not_cancelled(action: BulkAction) -> None:
         raise ConflictError(f"This {action.thing} was cancelled; {rest}.")
 
 
-def _change_portions(
+def _change_action_on_nodes(
     ctx: Context,
     action: B,
     verb: str,
@@ -432,38 +467,42 @@ def _change_portions(
     actor = ctx.caller.name
     for place, name in enumerate(names):
         try:
-            with _on(ctx, name), ctx.transaction() as conn:
+            with _switch_to_node(ctx, name), ctx.transaction() as conn:
                 is_changed = change(conn)
                 if is_changed and logged_as:
                     rest = names[place:]
                     affected = sum(
                         each.remaining for each in map(action.portions.get, rest) if each
                     )
-                    bulk.log(conn, action, logged_as, actor=actor, affected=affected, nodes=rest)
+                    bulk.audit_action(
+                        conn, action, logged_as, actor=actor, affected=affected, nodes=rest
+                    )
             logged_as = None if is_changed else logged_as
         except DatabaseUnavailableError:
             missed.append(name)
     if not missed:
-        return find(ctx, type(action), action.id)
-    message = f"Part of this {action.thing} could not be {_DONE[verb]}. Try again in a moment."
+        return find_action(ctx, type(action), action.id)
+    done = _PAST_TENSE_BY_VERB[verb]
+    message = f"Part of this {action.thing} could not be {done}. Try again in a moment."
     if ctx.caller.tenant is None:
         message = (
-            f"This {action.thing} was not {_DONE[verb]} on node {' and '.join(sorted(missed))},"
+            f"This {action.thing} was not {_PAST_TENSE_BY_VERB[verb]} on node"
+            f" {' and '.join(sorted(missed))},"
             f" which did not answer. To finish, {verb} it again when the node is back."
         )
     for name in [name for name in action.portions if name not in missed][:1]:
-        with suppress(DatabaseUnavailableError), _on(ctx, name):
+        with suppress(DatabaseUnavailableError), _switch_to_node(ctx, name):
             ctx.log_refusal(f"{action.thing}.{verb}", action.id, message)
     raise PartlyChangedError(message)
 
 
-def advance_discard(ctx: Context, discard: Discard) -> Discard:
+def run_discard_batch(ctx: Context, discard: Discard) -> Discard:
     """Run one batch of a discard on each of its nodes, and return the updated discard."""
 
     def run(_: Connection[Any]) -> None:
         with ctx.transaction() as conn:
-            if (portion := bulk.lock(conn, Discard, discard.id)).state == "RUNNING":
+            if (portion := bulk.lock_action(conn, Discard, discard.id)).state == "RUNNING":
                 bulk.discard_batch(conn, portion)
 
-    on_portions(ctx, discard, run)
-    return find(ctx, Discard, discard.id)
+    run_on_action_nodes(ctx, discard, run)
+    return find_action(ctx, Discard, discard.id)

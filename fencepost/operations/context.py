@@ -26,14 +26,20 @@ from fencepost.errors import (
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.publish import Producer
 from fencepost.settings import Settings
-from fencepost.store.fleet import COPY_SECONDS, Fleet, Node, edits, mark_copies
-from fencepost.store.history.audit import log_action, read_replay_wait
+from fencepost.store.fleet import (
+    REPLICATION_WAIT_SECONDS,
+    Fleet,
+    Node,
+    edits,
+    write_replication_mark,
+)
+from fencepost.store.history.audit import log_action, read_replay_limit_wait
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-NOT_YOUR_TENANT: Final = "Your access is limited to one tenant, and does not include this."
+WRONG_TENANT_MESSAGE: Final = "Your access is limited to one tenant, and does not include this."
 
 _EDIT_ACTION_PREFIXES: Final = (
     "subscription.", "tenant.", "event_type.", "user.", "token.", "configuration.",
@@ -59,12 +65,12 @@ class Caller:
     is_customer: bool = False
     scopes: Sequence[str] | None = None
 
-    def own_tenant(self, asked: str | None) -> str | None:
+    def resolve_tenant(self, asked: str | None) -> str | None:
         """Return the tenant to act for. A tenant-bound caller may only ask for its own tenant."""
         if self.tenant is not None and asked not in (None, self.tenant):
             if asked != EVERY_TENANT:
                 check_tenant(asked)
-            raise ForbiddenError(NOT_YOUR_TENANT)
+            raise ForbiddenError(WRONG_TENANT_MESSAGE)
         return self.tenant or asked
 
 
@@ -173,7 +179,7 @@ class Context(ABC):
         """Return the error that says that these nodes are needed but unreachable."""
 
     @abstractmethod
-    def report_lag(self, outcome: edits.Outcome) -> None:
+    def report_lag(self, outcome: edits.PropagationResult) -> None:
         """Tell the caller which nodes have not yet received its configuration change."""
 
     def use_owner(self) -> None:
@@ -229,7 +235,7 @@ class Context(ABC):
         other nodes.
         """
         caller = self.caller
-        is_copied = is_edit(action) and bool(self.fleet)
+        is_copied = is_configuration_change(action) and bool(self.fleet)
         if is_copied:
             self.use_owner()
         try:
@@ -240,8 +246,10 @@ class Context(ABC):
                 except ObjectInUse as in_use:  # by rows that a bound caller cannot see
                     raise ConflictError(str(in_use.diag.message_primary)) from in_use
                 if caller.tenant is not None and action in {"delivery.replay", "replay.start"}:
-                    _limit_replays(conn, caller.tenant, self.settings.tenant_replays_per_hour)
-                subjects = edits.list_own(conn) if is_copied else []
+                    _check_hourly_replay_limit(
+                        conn, caller.tenant, self.settings.tenant_replays_per_hour
+                    )
+                subjects = edits.list_edited_subjects(conn) if is_copied else []
         except WrongNodeError:
             raise  # the caller retries on the right node
         except ConflictError as error:
@@ -270,35 +278,37 @@ class Context(ABC):
                 outcome="refused",
             )
 
-    def put_in_force(self, subjects: Sequence[str] = ()) -> edits.Outcome:
+    def put_in_force(self, subjects: Sequence[str] = ()) -> edits.PropagationResult:
         """Propagate all committed configuration edits to the other nodes. This never raises.
 
         The outcome reports on the edits of ``subjects`` or, if there are none, on all edits.
         """
         fleet = self.fleet
         if not (others := [node.name for node in fleet.nodes[1:]]):
-            return edits.Outcome()
+            return edits.PropagationResult()
         lend = self.lender()
         try:
             with lend(fleet.owner) as owner:
-                mark = mark_copies(owner) or 0
+                mark = write_replication_mark(owner) or 0
                 owner.commit()
         except Exception as error:  # noqa: BLE001 - the edit is committed, so do not fail now
             log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
-            return edits.Outcome(others, others)
-        return edits.put_in_force(fleet, lend, mark=mark, subjects=subjects, seconds=COPY_SECONDS)
+            return edits.PropagationResult(others, others)
+        return edits.enforce_edits_on_nodes(
+            fleet, lend, mark=mark, subjects=subjects, seconds=REPLICATION_WAIT_SECONDS
+        )
 
 
-def is_edit(action: str) -> bool:
+def is_configuration_change(action: str) -> bool:
     """Return whether an action changes the configuration, which the nodes of a fleet copy."""
     return action.startswith(_EDIT_ACTION_PREFIXES) and action not in _NON_EDIT_ACTIONS
 
 
-def _limit_replays(conn: Connection[Any], tenant: str, maximum: int) -> None:
+def _check_hourly_replay_limit(conn: Connection[Any], tenant: str, maximum: int) -> None:
     """Raise if the replay that this transaction has logged exceeds the tenant's hourly limit."""
     if not maximum:
         raise ForbiddenError("Replays are turned off.")
-    if (wait := read_replay_wait(conn, tenant, maximum)) is not None:
+    if (wait := read_replay_limit_wait(conn, tenant, maximum)) is not None:
         seconds = max(1, math.ceil(wait.total_seconds()))
         raise RateLimitedError(
             f"You have reached the limit on replays ({maximum:,} per hour)."

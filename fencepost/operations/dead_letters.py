@@ -10,38 +10,44 @@ from psycopg import Connection
 from fencepost.deliveries.causes import Causes, merge_causes
 from fencepost.deliveries.dead_letters import DeadGroups, merge_counts, merge_groups
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.models import COUNT_CAP
+from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.operations.context import Context
-from fencepost.operations.deliveries import nodes_for
-from fencepost.store.each_node import add_capped
+from fencepost.operations.deliveries import nodes_for_list_filter
+from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.history.deliveries import count_capped
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.backlog import MAX_GROUPS, MAX_TALLIES
+from fencepost.store.statistics.backlog import MAX_DLQ_GROUPS, MAX_DLQ_GROUPS_MERGED
 
 
 def count(ctx: Context, scope: DeliveryFilter) -> int:
-    """Count the deliveries in ``scope``. ``COUNT_CAP + 1`` means more than the cap."""
-    counts = ctx.each(lambda conn: count_capped(conn, scope, COUNT_CAP), nodes_for(ctx, scope))
-    return add_capped(counts)
+    """Count the deliveries in ``scope``. ``MAX_ROWS_COUNTED + 1`` means more than the cap."""
+    counts = ctx.each(
+        lambda conn: count_capped(conn, scope, MAX_ROWS_COUNTED), nodes_for_list_filter(ctx, scope)
+    )
+    return sum_capped_counts(counts)
 
 
-def count_dead(ctx: Context) -> tuple[int, datetime | None]:
+def count_dead_letters(ctx: Context) -> tuple[int, datetime | None]:
     """Return the size of the DLQ, and when it was counted (None if the count is current)."""
-    return merge_counts(ctx.each(backlog.count_dead))
+    return merge_counts(ctx.each(backlog.count_dead_letters))
 
 
 def read_groups(
-    ctx: Context, scope: DeliveryFilter, *, maximum: int = MAX_GROUPS, timeout: str | None = None
+    ctx: Context,
+    scope: DeliveryFilter,
+    *,
+    maximum: int = MAX_DLQ_GROUPS,
+    timeout: str | None = None,
 ) -> DeadGroups:
     """Return up to ``maximum`` groups of the matching dead letters."""
-    among = nodes_for(ctx, scope)
-    tallies = MAX_TALLIES if len(among) > 1 else 0
+    among = nodes_for_list_filter(ctx, scope)
+    tallies = MAX_DLQ_GROUPS_MERGED if len(among) > 1 else 0
 
     def read(conn: Connection[Any]) -> DeadGroups:
         if timeout is None:
-            return backlog.read_groups(conn, scope, maximum=maximum, tallies=tallies)
+            return backlog.read_dead_letter_groups(conn, scope, maximum=maximum, tallies=tallies)
         with ctx.transaction(timeout=timeout):
-            return backlog.read_groups(conn, scope, maximum=maximum, tallies=tallies)
+            return backlog.read_dead_letter_groups(conn, scope, maximum=maximum, tallies=tallies)
 
     return merge_groups(ctx.each(read, among), maximum)
 
@@ -50,8 +56,8 @@ def read_groups_and_causes(ctx: Context, scope: DeliveryFilter) -> tuple[DeadGro
     """Return the matching dead letters by subscription, and all matching failures by cause."""
 
     def read(conn: Connection[Any]) -> tuple[DeadGroups, Causes]:
-        grouped = backlog.read_groups(conn, scope, tallies=MAX_TALLIES)
-        return grouped, backlog.read_causes(conn, scope, grouped)
+        grouped = backlog.read_dead_letter_groups(conn, scope, tallies=MAX_DLQ_GROUPS_MERGED)
+        return grouped, backlog.read_failure_causes(conn, scope, grouped)
 
-    groups, causes = zip(*ctx.each(read, nodes_for(ctx, scope)), strict=True)
-    return merge_groups(groups, MAX_GROUPS), merge_causes(causes, MAX_GROUPS)
+    groups, causes = zip(*ctx.each(read, nodes_for_list_filter(ctx, scope)), strict=True)
+    return merge_groups(groups, MAX_DLQ_GROUPS), merge_causes(causes, MAX_DLQ_GROUPS)

@@ -12,26 +12,31 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.filters import MAX_TEXT_LENGTH, DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import MAX_TEXT_LENGTH, DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.merging import merge_pages
 from fencepost.errors import ConflictError, NotFoundError, SettingsError
 from fencepost.events import check_tenant
 from fencepost.models import Delivery
 from fencepost.operations.context import Context
-from fencepost.operations.sources import explain_missing
+from fencepost.operations.sources import explain_missing_event
 from fencepost.store.fleet import Node
 from fencepost.store.history import deliveries
-from fencepost.store.history.events import Label, get_event, hash_ref, read_labels
+from fencepost.store.history.events import (
+    ProducerIdentifiers,
+    get_event,
+    hash_ref,
+    read_producer_identifiers,
+)
 from fencepost.text import check_line
 
 
-def locate(ctx: Context, id_: UUID) -> UUID:
+def switch_to_delivery_node(ctx: Context, id_: UUID) -> UUID:
     """Make a delivery's node the current one, and return its id. Raises NodeAwayError."""
     ctx.use(ctx.locate(lambda conn: deliveries.get_delivery(conn, id_)))
     return id_
 
 
-def locate_event(ctx: Context, id_: UUID) -> UUID:
+def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
     """Make an event's node the current one, and return its id.
 
     Raises NodeAwayError or NotFoundError. If a source's row with this id was refused, the message
@@ -41,14 +46,16 @@ def locate_event(ctx: Context, id_: UUID) -> UUID:
     try:
         get_event(ctx.conn, id_)
     except NotFoundError as error:
-        why = explain_missing(ctx, str(id_))
+        why = explain_missing_event(ctx, str(id_))
         raise NotFoundError(f"{error} {why}" if why else str(error)) from None
     return id_
 
 
 def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Send a waiting delivery now, or a finished one again with a new set of attempts."""
-    with ctx.acting("delivery.replay", locate(ctx, id_), asked={"reason": reason}) as (conn, actor):
+    with ctx.acting(
+        "delivery.replay", switch_to_delivery_node(ctx, id_), asked={"reason": reason}
+    ) as (conn, actor):
         if ctx.caller.is_customer and deliveries.get_delivery(conn, id_).discarded_at:
             raise ConflictError(f"Delivery {id_} was discarded, so it cannot be sent again.")
         return deliveries.replay_delivery(conn, id_, actor=actor, reason=reason)
@@ -57,16 +64,19 @@ def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
 def discard(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Stop trying to send a delivery. Bulk replays skip it from then on."""
     asked = {"reason": reason}
-    with ctx.acting("delivery.discard", locate(ctx, id_), asked=asked) as (conn, actor):
+    with ctx.acting("delivery.discard", switch_to_delivery_node(ctx, id_), asked=asked) as (
+        conn,
+        actor,
+    ):
         return deliveries.discard_delivery(conn, id_, actor=actor, reason=reason)
 
 
-def nodes_for(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]:
+def nodes_for_list_filter(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]:
     """Return the nodes that may have deliveries that match."""
     return ctx.nodes(scope.tenant[0] if len(scope.tenant) == 1 else None)
 
 
-def for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
+def list_filter_for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
     """Set the filter's internal fields: ``is_bound``, ``as_sent`` and each node's ``ref_hash``."""
     as_sent = ctx.settings.conventions.has_own_name and any(
         glob.startswith("webhook") for glob in scope.type
@@ -74,7 +84,9 @@ def for_caller(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
     scope = replace(scope, is_bound=ctx.caller.tenant is not None, as_sent=as_sent)
     if (text := scope.q) is None:
         return scope
-    hashes = ctx.each(lambda conn: hash_ref(conn, ctx.keyring, text), nodes_for(ctx, scope))
+    hashes = ctx.each(
+        lambda conn: hash_ref(conn, ctx.keyring, text), nodes_for_list_filter(ctx, scope)
+    )
     return replace(scope, ref_hash=tuple(sorted(set().union(*hashes))))
 
 
@@ -83,8 +95,8 @@ def list_page(
     scope: DeliveryFilter,
     *,
     limit: int,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
     is_from_end: bool = False,
     is_oldest_first: bool = False,
     replica: Callable[[], Connection[Any]] | None = None,
@@ -100,37 +112,40 @@ def list_page(
             is_from_end=is_from_end,
             is_oldest_first=is_oldest_first,
         ),
-        nodes_for(ctx, scope),
+        nodes_for_list_filter(ctx, scope),
     )
     return merge_pages(
         pages,
-        scope.position_of,
+        scope.sort_key_of,
         limit=limit,
         is_backwards=before is not None or is_from_end,
         is_oldest_first=is_oldest_first,
     )
 
 
-def refresh(
+def reload_deliveries(
     ctx: Context, scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
     """Reload deliveries from all nodes, in order, each with whether it still matches."""
     found = ctx.each(
-        lambda conn: deliveries.refresh_deliveries(conn, scope, ids), nodes_for(ctx, scope)
+        lambda conn: deliveries.refresh_deliveries(conn, scope, ids),
+        nodes_for_list_filter(ctx, scope),
     )
     latest = {pair[0].id: pair for pair in sorted(chain(*found), key=lambda pair: pair[0].seq)}
     return [latest[id_] for id_ in ids if id_ in latest]
 
 
-def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.Results:
+def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.SearchResults:
     """Search all nodes by reference, or by id, idempotency key, tenant or name, or a prefix."""
     text = check_line(text, field="q", longest=MAX_TEXT_LENGTH)
     tenant = None if tenant is None else check_tenant(tenant)
     results = ctx.each(
-        lambda conn: deliveries.find(conn, text, keyring=ctx.keyring, tenant=tenant),
+        lambda conn: deliveries.search_exact_or_prefix(
+            conn, text, keyring=ctx.keyring, tenant=tenant
+        ),
         ctx.nodes(tenant),
     )
-    return deliveries.merge_results(results)
+    return deliveries.merge_search_results(results)
 
 
 def read_references(
@@ -138,9 +153,9 @@ def read_references(
 ) -> list[tuple[str, ...]]:
     """Return the event references of each delivery. They are empty if no keyring is configured."""
     ids = {row.event_id for row in rows}
-    labels = dict[UUID, Label]()
+    labels = dict[UUID, ProducerIdentifiers]()
     with suppress(SettingsError):
-        read = partial(read_labels, keyring=ctx.keyring, event_ids=ids)
-        for found in ctx.each(read, nodes_for(ctx, scope)):
+        read = partial(read_producer_identifiers, keyring=ctx.keyring, event_ids=ids)
+        for found in ctx.each(read, nodes_for_list_filter(ctx, scope)):
             labels |= found
-    return [labels.get(row.event_id, Label()).refs for row in rows]
+    return [labels.get(row.event_id, ProducerIdentifiers()).refs for row in rows]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from fencepost.deliveries.filters import Page, Position
+from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.deliveries.merging import merge_pages
 from fencepost.errors import ForbiddenError
 from fencepost.operations.context import Context
@@ -16,13 +16,13 @@ def list_page(
     scope: EventFilter,
     *,
     limit: int,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
 ) -> Page[LoggedEvent]:
     """Return a page of the event log, newest first. A tenant-bound caller sees only its events."""
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To list events, the token needs the scope deliveries too.")
-    scope = replace(scope, tenant=ctx.caller.own_tenant(scope.tenant))
+    scope = replace(scope, tenant=ctx.caller.resolve_tenant(scope.tenant))
     keyring = ctx.keyring
     pages = ctx.each(
         lambda conn: list_events(conn, keyring, scope, limit=limit, after=after, before=before),

@@ -10,28 +10,28 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries import explanation
-from fencepost.deliveries.filters import ActionFilter, DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.merging import merge_pages
 from fencepost.errors import ConflictError, ForbiddenError
 from fencepost.health.incidents import Incident
-from fencepost.health.story import EDITS_BEFORE, Story
-from fencepost.models import Action, Replay
+from fencepost.health.story import EDIT_LOOKBACK, IncidentReport
+from fencepost.models import AuditEntry, Replay
 from fencepost.operations import bulk
-from fencepost.operations.audit import list_logged
+from fencepost.operations.audit import list_audit_entries
 from fencepost.operations.context import Context
 from fencepost.store.configuration.subscriptions import get_subscription, resume_subscription
 from fencepost.store.configuration.tenants import get_tenant
 from fencepost.store.health import incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.sending.bulk import get_many, start_replay
+from fencepost.store.sending.bulk import get_actions, start_replay
 
-_ACTIONS_BEFORE: Final = 10
-_ACTIONS_SINCE: Final = 50
-_UNSENDABLE: Final = ("erased", "removed")
+_MAX_AUDIT_ENTRIES_BEFORE: Final = 10
+_MAX_AUDIT_ENTRIES_DURING: Final = 50
+_UNSENDABLE_REASONS: Final = ("erased", "removed")
 
 
-class Sent(NamedTuple):
-    """The result of ``send_missing``. ``replay`` is None if nothing needed replaying."""
+class SendMissingResult(NamedTuple):
+    """The result of ``send_missing_events``. ``replay`` is None if nothing needed replaying."""
 
     replay: Replay | None
     was_resumed: bool
@@ -42,30 +42,32 @@ def list_page(
     scope: IncidentFilter,
     *,
     limit: int,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
 ) -> Page[Incident]:
     """Return a page of incidents, newest first. A tenant-bound caller sees only its incidents."""
-    scope = replace(scope, tenant=ctx.caller.own_tenant(scope.tenant))
+    scope = replace(scope, tenant=ctx.caller.resolve_tenant(scope.tenant))
     pages = ctx.each(
         lambda conn: incidents.list_incidents(conn, scope, limit=limit, after=after, before=before),
         ctx.nodes(scope.tenant),
     )
-    return merge_pages(pages, lambda row: Position(row.id), limit=limit, is_backwards=bool(before))
+    return merge_pages(
+        pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=bool(before)
+    )
 
 
-def read_story(ctx: Context, id_: UUID) -> Story:
+def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
     """Read an incident, and make its node the current one. Raises NotFoundError."""
     ctx.use(ctx.locate(lambda conn: incidents.get_incident(conn, id_)))
     incident = incidents.get_incident(ctx.conn, id_)
-    actions = _read_actions(ctx, incident)
+    actions = _read_audit_entries(ctx, incident)
     conn = ctx.conn
     tenant = incident.tenant
-    return Story(
+    return IncidentReport(
         incident=incident,
         subscription=get_subscription(conn, incident.subscription_id, with_removed=True),
-        account=incidents.read_account(conn, id_),
-        steps=incidents.read_steps(conn, id_),
+        account=incidents.count_by_outcome(conn, id_),
+        steps=incidents.read_history(conn, id_),
         first_failure=incidents.read_failure(
             conn, incident.first_failure_id, incident.first_failure_seq
         ),
@@ -73,25 +75,25 @@ def read_story(ctx: Context, id_: UUID) -> Story:
             conn, incident.last_failure_id, incident.last_failure_seq
         ),
         actions=actions,
-        mail=mail.list_about(conn, id_, tenant, incident.began_at),
-        replays=get_many(conn, Replay, incidents.list_replays(conn, incident)),
+        mail=mail.list_about_incident(conn, id_, tenant, incident.began_at),
+        replays=get_actions(conn, Replay, incidents.list_replays(conn, incident)),
         is_tenant_paused=tenant is not None and bool(get_tenant(conn, tenant).paused_reason),
     )
 
 
-def _read_actions(ctx: Context, incident: Incident) -> Sequence[Action]:
+def _read_audit_entries(ctx: Context, incident: Incident) -> Sequence[AuditEntry]:
     """Return the subscription's latest audit entries from before and during the incident."""
-    done = ActionFilter(target=str(incident.subscription_id), outcome="done")
-    before = replace(done, since=incident.began_at - EDITS_BEFORE, until=incident.began_at)
+    done = AuditLogFilter(target=str(incident.subscription_id), outcome="done")
+    before = replace(done, since=incident.began_at - EDIT_LOOKBACK, until=incident.began_at)
     since = replace(done, since=incident.began_at, until=incident.recovered_at)
     found = [
-        *list_logged(ctx, before, limit=_ACTIONS_BEFORE).rows,
-        *list_logged(ctx, since, limit=_ACTIONS_SINCE).rows,
+        *list_audit_entries(ctx, before, limit=_MAX_AUDIT_ENTRIES_BEFORE).rows,
+        *list_audit_entries(ctx, since, limit=_MAX_AUDIT_ENTRIES_DURING).rows,
     ]
     return [each.row for each in found]
 
 
-def send_missing(ctx: Context, id_: UUID) -> Sent:
+def send_missing_events(ctx: Context, id_: UUID) -> SendMissingResult:
     """Resume the subscription, and replay the incident's dead letters and waiting retries.
 
     Calling it again while that replay runs changes nothing.
@@ -99,32 +101,32 @@ def send_missing(ctx: Context, id_: UUID) -> Sent:
     Raises:
         ConflictError: the subscription was removed, or none of what is missing can be sent.
     """
-    story = read_story(ctx, id_)
-    _check_scopes(ctx, ["replays", "subscriptions"] if story.is_paused else ["replays"])
+    story = read_incident_report(ctx, id_)
+    _check_token_scopes(ctx, ["replays", "subscriptions"] if story.is_paused else ["replays"])
     sub = story.subscription
     if sub.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
     if story.is_paused:
         with ctx.acting("subscription.resume", sub.id) as (conn, actor):
             resume_subscription(conn, sub.id, actor=actor)
-    replay = _replay(ctx, story) if story.account.missing else None
-    return Sent(replay, was_resumed=story.is_paused)
+    replay = _replay_missing_events(ctx, story) if story.account.missing else None
+    return SendMissingResult(replay, was_resumed=story.is_paused)
 
 
-def _check_scopes(ctx: Context, needed: Sequence[str]) -> None:
+def _check_token_scopes(ctx: Context, needed: Sequence[str]) -> None:
     scopes = ctx.caller.scopes
     if scopes is not None and (lacking := [name for name in needed if name not in scopes]):
         raise ForbiddenError(f"For this, the token needs the scope {' and '.join(lacking)} too.")
 
 
-def _replay(ctx: Context, story: Story) -> Replay | None:
+def _replay_missing_events(ctx: Context, story: IncidentReport) -> Replay | None:
     incident = story.incident
     reason = f"missing from incident {incident.id}"
     for earlier in story.replays:
         if earlier.reason == reason and earlier.state == "RUNNING":
-            return bulk.find(ctx, Replay, earlier.id)
+            return bulk.find_action(ctx, Replay, earlier.id)
         if earlier.reason == reason and earlier.state == "PAUSED":
-            bulk.move(ctx, Replay, earlier.id, "cancel")
+            bulk.change_action_state(ctx, Replay, earlier.id, "cancel")
     # Select by time range, because 0.4.0 workers do not know the list filter `incident`.
     until = incident.recovered_at and incident.recovered_at + timedelta(microseconds=1)
     scope = DeliveryFilter(sub=(incident.subscription_id,), until=until)
@@ -132,7 +134,11 @@ def _replay(ctx: Context, story: Story) -> Replay | None:
     if draft.eligible:
         begin = partial(start_replay, replay_id=draft.id)
         return bulk.start(ctx, Replay, draft.id, begin, asked={"reason": reason})
-    unsendable = {why: count for why, count in draft.not_eligible.items() if why in _UNSENDABLE}
+    unsendable = {
+        why: count for why, count in draft.not_eligible.items() if why in _UNSENDABLE_REASONS
+    }
     if unsendable and not story.account.waiting:
-        raise ConflictError(f"Nothing can be sent again: {explanation.in_words(unsendable)}.")
+        raise ConflictError(
+            f"Nothing can be sent again: {explanation.summarize_skip_reasons(unsendable)}."
+        )
     return None

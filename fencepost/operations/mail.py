@@ -7,27 +7,27 @@ from uuid import UUID
 from fencepost.errors import InvalidInputError
 from fencepost.health.messages import MailStatus
 from fencepost.operations.context import Context
-from fencepost.settings.values import mail_address
+from fencepost.settings.values import parse_mail_address
 from fencepost.store.health import mail
 from fencepost.store.history.audit import log_change
 
 
-def send_test(ctx: Context, recipient: str) -> MailStatus:
+def queue_test_mail(ctx: Context, recipient: str) -> MailStatus:
     """Queue a test message. Raises InvalidInputError."""
     try:
-        address = mail_address(recipient.strip())
+        address = parse_mail_address(recipient.strip())
     except ValueError:
         address = ""
     if not address:
         raise InvalidInputError("recipient", "Enter one e-mail address, such as ops@example.com.")
     ctx.use_owner()
     with ctx.acting("mail.test") as (conn, actor):
-        id_ = mail.add_test(conn, address)
+        id_ = mail.queue_test_message(conn, address)
         log_change(conn, actor, "mail.test", id_, {"recipient": address})
-        return mail.read_test(conn, id_)
+        return mail.read_test_status(conn, id_)
 
 
-def read_test(ctx: Context, id_: UUID) -> MailStatus:
+def read_test_mail_status(ctx: Context, id_: UUID) -> MailStatus:
     """Return the status of a test e-mail, or raise NotFoundError."""
     ctx.use_owner()
-    return mail.read_test(ctx.conn, id_)
+    return mail.read_test_status(ctx.conn, id_)

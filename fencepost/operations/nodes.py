@@ -10,9 +10,16 @@ from psycopg import Connection
 from fencepost.errors import NodeAwayError
 from fencepost.operations.context import Context
 from fencepost.store.fleet import Node
-from fencepost.store.fleet.nodes import NodeHealth, Problem, Slot, Status, read_slots, read_status
+from fencepost.store.fleet.nodes import (
+    NodeHealth,
+    Problem,
+    ReplicationSlot,
+    Status,
+    read_replication_slots,
+    read_status,
+)
 
-ADVICE: Final = {
+ADVICE_BY_PROBLEM: Final = {
     Problem.AWAY: (
         "The dashboard can neither read its data nor publish for its tenants. Check its server,"
         " and that the dashboard's login can reach its address."
@@ -38,13 +45,13 @@ def read_health(ctx: Context) -> list[NodeHealth]:
     """Return each node's state, with the owner first. A single database has no nodes."""
     known = ctx.fleet
     statuses: dict[Node | None, Status] = {}
-    slots: dict[str, Slot] = {}
+    slots: dict[str, ReplicationSlot] = {}
 
     def read(conn: Connection[Any]) -> None:
         node = ctx.node
         statuses[node] = read_status(conn)
         if node == known.owner:
-            slots.update(read_slots(conn, known))
+            slots.update(read_replication_slots(conn, known))
 
     if known:
         with suppress(NodeAwayError):

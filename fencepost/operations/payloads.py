@@ -11,16 +11,16 @@ from fencepost.errors import (
     NotFoundError,
     UndecryptableError,
 )
-from fencepost.expressions.sandbox import Body
+from fencepost.expressions.sandbox import TransformedBody
 from fencepost.operations.context import Context
 from fencepost.store.history.audit import log_action
 from fencepost.store.history.deliveries import get_delivery
 from fencepost.store.history.events import read_payload
-from fencepost.store.history.timelines import Revealed, reveal_payload
+from fencepost.store.history.timelines import RevealedPayload, reveal_payload
 from fencepost.store.sending import bodies
 
 
-def reveal(ctx: Context, delivery_id: UUID) -> Revealed:
+def reveal_delivery_payload(ctx: Context, delivery_id: UUID) -> RevealedPayload:
     """Decrypt a delivery's payload. The access is audited even if decryption fails.
 
     Raises NotFoundError if the delivery or payload is gone, ConflictError if decryption fails.
@@ -30,11 +30,11 @@ def reveal(ctx: Context, delivery_id: UUID) -> Revealed:
             return reveal_payload(conn, ctx.keyring, delivery_id, actor=actor)
         except (KeyUnavailableError, UndecryptableError) as error:
             raise ConflictError(
-                f"The payload cannot be decrypted: {why_sealed(ctx, error)}."
+                f"The payload cannot be decrypted: {explain_decryption_failure(ctx, error)}."
             ) from error
 
 
-def reveal_event(ctx: Context, event_id: UUID) -> bytes:
+def reveal_event_payload(ctx: Context, event_id: UUID) -> bytes:
     """Decrypt an event's payload. It needs the same rights as ``reveal``, and is audited alike."""
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To reveal a payload, the token needs the scope deliveries too.")
@@ -43,22 +43,22 @@ def reveal_event(ctx: Context, event_id: UUID) -> bytes:
             payload = read_payload(conn, ctx.keyring, event_id)
         except (KeyUnavailableError, UndecryptableError) as error:
             raise ConflictError(
-                f"The payload cannot be decrypted: {why_sealed(ctx, error)}."
+                f"The payload cannot be decrypted: {explain_decryption_failure(ctx, error)}."
             ) from error
         params = {"event_id": str(event_id), "bytes": len(payload)}
         log_action(conn, actor=actor, action="payload.reveal", target=str(event_id), params=params)
     return payload
 
 
-def reveal_body(ctx: Context, delivery_id: UUID) -> Body:
+def reveal_transformed_body(ctx: Context, delivery_id: UUID) -> TransformedBody:
     """Decrypt a delivery's transformed body. It is audited and raises like ``reveal``."""
     with ctx.acting("body.reveal", delivery_id) as (conn, actor):
         delivery = get_delivery(conn, delivery_id)
         try:
-            body = bodies.read_body(conn, ctx.keyring, delivery_id)
+            body = bodies.read_transformed_body(conn, ctx.keyring, delivery_id)
         except (KeyUnavailableError, UndecryptableError) as error:
             raise ConflictError(
-                f"The body cannot be decrypted: {why_sealed(ctx, error)}."
+                f"The body cannot be decrypted: {explain_decryption_failure(ctx, error)}."
             ) from error
         if body is None:
             raise NotFoundError(f"Delivery {delivery_id} has no transformed body.")
@@ -67,6 +67,6 @@ def reveal_body(ctx: Context, delivery_id: UUID) -> Body:
     return body
 
 
-def why_sealed(ctx: Context, error: Exception) -> str:
+def explain_decryption_failure(ctx: Context, error: Exception) -> str:
     """Return why decryption failed. Tenants get a generic reason, which names no key."""
     return str(error) if ctx.caller.tenant is None else "there is a problem on our side"

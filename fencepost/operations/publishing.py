@@ -9,17 +9,23 @@ from typing import Final, TypeVar
 from uuid import UUID
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
-from fencepost.events import JSON
+from fencepost.events import JSON_CONTENT_TYPE
 from fencepost.operations.context import Context
 from fencepost.publish import new_event, publish_sealed_many
-from fencepost.store.fleet import STALE_COPY, Node, edits, is_from_stale_copy, read_homes
+from fencepost.store.fleet import (
+    STALE_COPY_MESSAGE,
+    Node,
+    edits,
+    is_stale_copy_error,
+    read_tenant_home_nodes,
+)
 from fencepost.store.history.audit import log_change
 
 T = TypeVar("T")
 Homes = Mapping[str | None, Node | None]
 """Each tenant's node, or None on a single database. Events without a tenant go to the owner."""
 
-MOVE_SECONDS: Final = 5.0
+TENANT_MOVE_WAIT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.05
 
 
@@ -31,10 +37,12 @@ class NodeBehindError(DatabaseUnavailableError):
     """The tenant, or the subscription that a request names, has not replicated to its node yet."""
 
 
-def at_homes(ctx: Context, tenants: Collection[str | None], publish: Callable[[Homes], T]) -> T:
+def publish_on_tenant_nodes(
+    ctx: Context, tenants: Collection[str | None], publish: Callable[[Homes], T]
+) -> T:
     """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
-    until = time.monotonic() + MOVE_SECONDS
-    homes = _find_homes(ctx, tenants)
+    until = time.monotonic() + TENANT_MOVE_WAIT_SECONDS
+    homes = _find_tenant_nodes(ctx, tenants)
     while True:
         try:
             result = publish(homes)
@@ -48,11 +56,13 @@ def at_homes(ctx: Context, tenants: Collection[str | None], publish: Callable[[H
             # The error names the right node but not the tenant, so with several tenants look their
             # nodes up again.
             homes = (
-                dict.fromkeys(tenants, named) if len(tenants) == 1 else _find_homes(ctx, tenants)
+                dict.fromkeys(tenants, named)
+                if len(tenants) == 1
+                else _find_tenant_nodes(ctx, tenants)
             )
         except Exception as error:
             if isinstance(error, NotFoundError) or getattr(error, "field", None) == "subscription":
-                _require_subscriptions(ctx, homes)
+                _check_nodes_up_to_date(ctx, homes)
             raise
         else:
             ctx.note_homes(homes)
@@ -61,7 +71,9 @@ def at_homes(ctx: Context, tenants: Collection[str | None], publish: Callable[[H
 
 def publish_by_hand(ctx: Context, event_type: str, payload: bytes, tenant: str | None) -> UUID:
     """Publish a JSON event for a person, and record that in the audit log."""
-    event = new_event(event_type, payload, JSON, None, ctx.caller.own_tenant(tenant), None, None)
+    event = new_event(
+        event_type, payload, JSON_CONTENT_TYPE, None, ctx.caller.resolve_tenant(tenant), None, None
+    )
 
     def publish(homes: Homes) -> UUID:
         with ctx.on(homes[event.tenant]), ctx.acting("event.publish") as (conn, actor):
@@ -69,17 +81,17 @@ def publish_by_hand(ctx: Context, event_type: str, payload: bytes, tenant: str |
             log_change(conn, actor, "event.publish", published.id, {"type": event.event_type})
         return published.id
 
-    return at_homes(ctx, [event.tenant], publish)
+    return publish_on_tenant_nodes(ctx, [event.tenant], publish)
 
 
 def _unavailable_error(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
     message = "Events cannot be accepted right now. Try again shortly."
-    if is_from_stale_copy(refusal):
-        return NodeBehindError(STALE_COPY if ctx.sees_nodes else message)
+    if is_stale_copy_error(refusal):
+        return NodeBehindError(STALE_COPY_MESSAGE if ctx.sees_nodes else message)
     return TenantMovingError(str(refusal) if ctx.sees_nodes else message)
 
 
-def _require_subscriptions(ctx: Context, homes: Homes) -> None:
+def _check_nodes_up_to_date(ctx: Context, homes: Homes) -> None:
     """Raise NodeBehindError if a tenant's node is still waiting for a subscription change."""
     ctx.release()
     for tenant, node in homes.items():
@@ -89,14 +101,16 @@ def _require_subscriptions(ctx: Context, homes: Homes) -> None:
                     raise NodeBehindError("A recent change is still on its way. Try again shortly.")
 
 
-def _find_homes(ctx: Context, tenants: Collection[str | None]) -> Homes:
+def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> Homes:
     if not ctx.fleet:
         return dict.fromkeys(tenants)
     if ctx.caller.tenant is not None:  # a tenant-bound connection cannot read tenants' nodes
         return dict.fromkeys(tenants, ctx.nodes()[0])
     homes: dict[str | None, Node | None] = dict.fromkeys(tenants, ctx.fleet.owner)
     if named := list(filter(None, tenants)):
-        for tenant, name in ctx.read_copied(lambda conn: read_homes(conn, named)).items():
+        for tenant, name in ctx.read_copied(
+            lambda conn: read_tenant_home_nodes(conn, named)
+        ).items():
             homes[tenant] = _find_node(ctx, name)
             if homes[tenant] is None:
                 raise ctx.node_away(name)

@@ -9,34 +9,34 @@ from dataclasses import replace
 from typing import Any, Literal
 from uuid import UUID
 
-from fencepost.deliveries.filters import Page, Position
+from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import InvalidInputError, NodeAwayError
 from fencepost.operations.context import Context
 from fencepost.relay.rows import Refusal, Row
-from fencepost.relay.sources import Source, SourceSpec, check_keep, check_name
+from fencepost.relay.sources import Source, SourceSpec, check_name, check_row_retention
 from fencepost.settings import values
 from fencepost.store.relay import outbox, refusals, sources
-from fencepost.store.relay.refusals import Choice
+from fencepost.store.relay.refusals import RowSelection
 
 
-def read_spec(fields: Mapping[str, Any]) -> SourceSpec:
+def parse_source_spec(fields: Mapping[str, Any]) -> SourceSpec:
     """Validate a source's settings, using defaults for None. Raises InvalidInputError."""
     return SourceSpec(
         name=check_name(fields.get("name")),
-        url=_check("url", values.database_url, fields.get("url") or ""),
-        schema=_check("schema", values.schema, fields.get("schema") or "public"),
-        keep_seconds=check_keep(fields.get("keep_seconds") or 0),
+        url=_parse_setting("url", values.parse_database_url, fields.get("url") or ""),
+        schema=_parse_setting("schema", values.parse_schema_name, fields.get("schema") or "public"),
+        keep_seconds=check_row_retention(fields.get("keep_seconds") or 0),
     )
 
 
-def _check(name: str, read: Callable[[str], str], text: str) -> str:
+def _parse_setting(name: str, read: Callable[[str], str], text: str) -> str:
     try:
         return read(text)
     except ValueError as error:
         raise InvalidInputError(name, f"{name} {error}") from None
 
 
-def try_source(spec: SourceSpec) -> None:
+def check_source_connection(spec: SourceSpec) -> None:
     """Connect to a source from this process, and raise SourceError if it cannot be relayed."""
     outbox.check_source(spec.url, spec.schema, clock=time.monotonic)
 
@@ -60,7 +60,7 @@ def add(ctx: Context, spec: SourceSpec) -> Source:
         return sources.add_source(conn, ctx.endpoint_keyring, spec, actor=actor)
 
 
-def edited(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSpec:
+def spec_with_changes(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSpec:
     """Return a source's settings with ``changes`` applied.
 
     The stored URL is decrypted only if it is kept, so it can be replaced without its key.
@@ -68,9 +68,9 @@ def edited(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSpec:
     source = get(ctx, name)
     stored = SourceSpec(name=name, url="", schema=source.schema, keep_seconds=source.keep_seconds)
     if "url" not in changes:
-        stored = sources.read_spec(ctx.conn, ctx.endpoint_keyring, source)
+        stored = sources.read_source_settings(ctx.conn, ctx.endpoint_keyring, source)
     spec = replace(stored, **changes)
-    return read_spec({field: getattr(spec, field) for field in spec.__slots__})
+    return parse_source_spec({field: getattr(spec, field) for field in spec.__slots__})
 
 
 def update(ctx: Context, spec: SourceSpec) -> Source:
@@ -94,14 +94,14 @@ def remove(ctx: Context, name: str) -> Source:
         return sources.remove_source(conn, name, actor=actor)
 
 
-def list_refused(
+def list_refused_rows(
     ctx: Context,
     name: str,
     *,
     limit: int,
     code: str | None = None,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
 ) -> Page[Refusal]:
     """Return a page of a source's refused rows, newest first."""
     source = get(ctx, name)
@@ -110,33 +110,35 @@ def list_refused(
     )
 
 
-def explain_missing(ctx: Context, text: str) -> str | None:
+def explain_missing_event(ctx: Context, text: str) -> str | None:
     """Return why the source's row with this event id was refused. Tenants always get None."""
     if ctx.caller.tenant is None:
         with suppress(ValueError, NodeAwayError):
             id_ = UUID(text)
             ctx.use_owner()
-            return refusals.explain(ctx.conn, id_)
+            return refusals.explain_missing_event(ctx.conn, id_)
     return None
 
 
-def choose(ids: Sequence[UUID], code: str | None, *, is_all: bool) -> Choice:
+def select_refused_rows(ids: Sequence[UUID], code: str | None, *, is_all: bool) -> RowSelection:
     """Select refused rows by exactly one of ids, code or all, so an omission never selects all."""
     if bool(ids) + bool(code) + is_all != 1:
         raise InvalidInputError("ids", "Choose the rows by either their ids, or a code, or all.")
-    return Choice(ids=list(ids) or None, code=code)
+    return RowSelection(ids=list(ids) or None, code=code)
 
 
-def decide(ctx: Context, name: str, verb: Literal["retry", "discard"], choice: Choice) -> int:
+def retry_or_discard_rows(
+    ctx: Context, name: str, verb: Literal["retry", "discard"], choice: RowSelection
+) -> int:
     """Retry or discard refused rows, and return their number."""
     source = get(ctx, name)
-    act = refusals.retry if verb == "retry" else refusals.discard
+    act = refusals.retry if verb == "retry" else refusals.discard_rows
     with ctx.acting(f"source.{verb}", name) as (conn, actor):
         return act(conn, source, choice, actor=actor)
 
 
-def reveal(ctx: Context, name: str, id_: UUID) -> Row:
+def reveal_refused_row(ctx: Context, name: str, id_: UUID) -> Row:
     """Return a refused row as it was written, and log the access."""
     source = get(ctx, name)
     with ctx.acting("source.reveal", name) as (conn, actor):
-        return refusals.reveal(conn, ctx.keyring, source, id_, actor=actor)
+        return refusals.reveal_refused_row(conn, ctx.keyring, source, id_, actor=actor)

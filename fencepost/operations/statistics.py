@@ -16,15 +16,21 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 from psycopg import Connection
 
 from fencepost.health.alerts import Alert
-from fencepost.models import Keyless, Slowdown, TenantActivity
+from fencepost.models import DeliveriesMissingKey, EndpointSlowdown, TenantActivity
 from fencepost.operations.context import Context
 from fencepost.stats.figures import Figures, TimeSeries
-from fencepost.stats.trends import Trend
+from fencepost.stats.trends import BacklogTrend
 from fencepost.store.configuration import event_types, tenants
-from fencepost.store.each_node import Each, add_capped, earliest, latest, merge_by_key
+from fencepost.store.each_node import (
+    EachNodeReader,
+    earliest,
+    latest,
+    merge_by_key,
+    sum_capped_counts,
+)
 from fencepost.store.health import alerts, diagnoses
-from fencepost.store.sending.refused_rows import Refused, read_refused
-from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.sending.refused_rows import RefusedGroup, read_refused_groups
+from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog, figures, trends
 
@@ -32,7 +38,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def on_nodes(ctx: Context, tenant: str | None = None, *, timeout: str | None = None) -> Each:
+def make_node_query_runner(
+    ctx: Context, tenant: str | None = None, *, timeout: str | None = None
+) -> EachNodeReader:
     """Return a function that runs a query on a tenant's nodes, or on all nodes.
 
     ``timeout`` is the statement timeout.
@@ -50,11 +58,11 @@ def on_nodes(ctx: Context, tenant: str | None = None, *, timeout: str | None = N
     return each
 
 
-class Reads:
+class QueryBatch:
     """A batch of queries that run together on each node when the first result is needed."""
 
     def __init__(self, ctx: Context, tenant: str | None = None) -> None:
-        self._each = on_nodes(ctx, tenant)
+        self._each = make_node_query_runner(ctx, tenant)
         self._queries: list[Callable[[Connection[Any]], object]] = []
         self._answers: list[Sequence[object]] = []  # for each query, by node
 
@@ -63,7 +71,7 @@ class Reads:
     ) -> Callable[[], T]:
         """Return a function that returns the merged result of one of the store's reads."""
         place = len(self._queries)
-        merge = _MERGES[query]
+        merge = _MERGE_FUNCTION_BY_QUERY[query]
         self._queries.append(lambda conn: query(conn, *args, **more))
 
         def result() -> T:
@@ -76,42 +84,44 @@ class Reads:
         return result
 
 
-def read(
+def run_merged_query(
     ctx: Context,
     query: Callable[Concatenate[Connection[Any], P], T],
     *args: P.args,
     **more: P.kwargs,
 ) -> T:
     """Return the merged result of one of the store's reads."""
-    return Reads(ctx).add(query, *args, **more)()
+    return QueryBatch(ctx).add(query, *args, **more)()
 
 
 # Merge functions for result types without a merge method. Each gets two or more nodes' results.
 
 
-def _merge_activity(parts: Sequence[TenantActivity]) -> TenantActivity:
+def _merge_tenant_activity(parts: Sequence[TenantActivity]) -> TenantActivity:
     to_erase = [part.events_to_erase for part in parts if part.events_to_erase is not None]
     return TenantActivity(
         parts[0].endpoints,
-        add_capped(part.backlog for part in parts),
-        add_capped(part.dead_letters for part in parts),
+        sum_capped_counts(part.backlog for part in parts),
+        sum_capped_counts(part.dead_letters for part in parts),
         earliest(part.failing_since for part in parts),
         latest(part.last_success_at for part in parts),
-        add_capped(to_erase) if to_erase else None,
+        sum_capped_counts(to_erase) if to_erase else None,
     )
 
 
-def _merge_slowdown(same: Sequence[Slowdown]) -> Slowdown:
+def _merge_slowdown(same: Sequence[EndpointSlowdown]) -> EndpointSlowdown:
     first = min(same, key=attrgetter("since"))
     return replace(first, share=min(each.share for each in same))
 
 
-def _merge_reasons(
-    key: Callable[[Any], Any], parts: Sequence[Sequence[Keyless | Refused]]
-) -> Sequence[Keyless | Refused]:
+def _sum_rows_by_reason(
+    key: Callable[[Any], Any], parts: Sequence[Sequence[DeliveriesMissingKey | RefusedGroup]]
+) -> Sequence[DeliveriesMissingKey | RefusedGroup]:
     """Add up the rows that have the same reason, most frequent first."""
 
-    def add(same: Sequence[Keyless | Refused]) -> Keyless | Refused:
+    def add(
+        same: Sequence[DeliveriesMissingKey | RefusedGroup],
+    ) -> DeliveriesMissingKey | RefusedGroup:
         first = min(same, key=attrgetter("since"))
         return replace(first, count=sum(each.count for each in same))
 
@@ -126,33 +136,33 @@ def _merge_listed_alerts(parts: Sequence[Sequence[Alert]]) -> Sequence[Alert]:
     return sorted(chain(*parts), key=place, reverse=True)
 
 
-_MERGES: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {
+_MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]]] = {
     alerts.list_alerts: _merge_listed_alerts,
-    alerts.read_open: lambda parts: sorted(chain(*parts), key=attrgetter("opened_at")),
-    backlog.count_fenced: backlog.Fenced.merged,
-    backlog.count_waiting: backlog.Waiting.merged,
+    alerts.read_open_alerts: lambda parts: sorted(chain(*parts), key=attrgetter("opened_at")),
+    backlog.count_fenced_writes: backlog.FencedWriteCount.merged,
+    backlog.count_due_by_subscription: backlog.DueDeliveryCount.merged,
     backlog.has_workers: any,
     backlog.read_backlog: backlog.Backlog.merged,
-    backlog.read_backlogs: partial(merge_by_key, backlog.StandingOfOne.merged),
-    backlog.read_health: partial(merge_by_key, backlog.LastKnown.merged),
+    backlog.read_subscription_backlogs: partial(merge_by_key, backlog.SubscriptionBacklog.merged),
+    backlog.read_subscription_health: partial(merge_by_key, backlog.SubscriptionHealth.merged),
     backlog.read_last_failures: partial(merge_by_key, partial(max, key=attrgetter("at"))),
-    backlog.read_streaks: partial(merge_by_key, backlog.Streak.merged),
+    backlog.read_failure_streaks: partial(merge_by_key, backlog.FailureStreak.merged),
     diagnoses.read_diagnoses: diagnoses.merge_diagnoses,
-    diagnoses.read_of_tenants: diagnoses.merge_diagnoses,
-    diagnoses.read_survey: diagnoses.merge_surveys,
+    diagnoses.read_diagnoses_of_tenants: diagnoses.merge_diagnoses,
+    diagnoses.survey_subscription_health: diagnoses.merge_surveys,
     event_types.list_entries: event_types.merge_entries,
     figures.read_figures: Figures.added_up,
-    figures.read_figures_of_each: partial(merge_by_key, Figures.added_up),
-    figures.read_pulse: sum,
-    figures.read_series: TimeSeries.added_up,
-    figures.read_steps_of_each: partial(merge_by_key, Figures.added_up),
-    read_keyless: partial(_merge_reasons, attrgetter("why")),
-    read_refused: partial(_merge_reasons, attrgetter("step", "error")),
+    figures.read_subscription_figures: partial(merge_by_key, Figures.added_up),
+    figures.read_change_checksum: sum,
+    figures.read_time_series: TimeSeries.added_up,
+    figures.read_subscription_series: partial(merge_by_key, Figures.added_up),
+    read_missing_keys: partial(_sum_rows_by_reason, attrgetter("why")),
+    read_refused_groups: partial(_sum_rows_by_reason, attrgetter("step", "error")),
     read_slowdowns: partial(merge_by_key, _merge_slowdown),
-    tenants.read_activity: _merge_activity,
+    tenants.read_activity: _merge_tenant_activity,
     trends.list_overdue: trends.merge_overdue,
-    trends.read_outbox_head: lambda heads: min(
+    trends.read_oldest_outbox_event: lambda heads: min(
         filter(None, heads), key=attrgetter("created_at"), default=None
     ),
-    trends.read_trend: Trend.added_up,
+    trends.read_backlog_trend: BacklogTrend.added_up,
 }

@@ -18,16 +18,16 @@ from fencepost.errors import (
 from fencepost.events import check_globs
 from fencepost.models import Subscription
 from fencepost.operations.context import Context
-from fencepost.operations.publishing import Homes, at_homes
+from fencepost.operations.publishing import Homes, publish_on_tenant_nodes
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.audit import log_action
-from fencepost.store.publishing.publish import publish_test
+from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending import bodies
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.options import MAX_EVENT_TYPES, OPTIONS, Terms
+from fencepost.subscriptions.options import MAX_EVENT_TYPES, OPTIONS, SubscriptionOptions
 from fencepost.subscriptions.spec import (
-    FIELDS,
+    WRITABLE_FIELDS,
     SubscriptionChange,
     SubscriptionSpec,
     check_expressions,
@@ -37,14 +37,16 @@ from fencepost.subscriptions.spec import (
     read_tenant,
 )
 
-TESTS_PER_MINUTE: Final = 30
-MAX_CUSTOMER_OVERLAP: Final = timedelta(days=1)
-MIN_CUSTOMER_SECRET: Final = 16
-CUSTOMER_FIELDS: Final = frozenset(
-    name for name in (*FIELDS, "secret") if name not in OPTIONS or OPTIONS[name].by_customers
+MAX_TEST_EVENTS_PER_MINUTE: Final = 30
+MAX_CUSTOMER_SECRET_OVERLAP: Final = timedelta(days=1)
+MIN_CUSTOMER_SECRET_LENGTH: Final = 16
+CUSTOMER_EDITABLE_FIELDS: Final = frozenset(
+    name
+    for name in (*WRITABLE_FIELDS, "secret")
+    if name not in OPTIONS or OPTIONS[name].by_customers
 )
 
-Review = Callable[[Terms, Subscription | None], object]
+Review = Callable[[SubscriptionOptions, Subscription | None], object]
 """A hook called with the new terms and the old subscription before saving. It may raise."""
 
 
@@ -56,7 +58,7 @@ class DuplicateError(ConflictError):
         self.existing = existing
 
 
-class Added(NamedTuple):
+class AddedSubscription(NamedTuple):
     """A subscription with its secret or public key. ``secret`` is None if nothing was added."""
 
     subscription: Subscription
@@ -69,25 +71,27 @@ def add(
     *,
     if_exists: Literal["add", "keep", "refuse"] = "refuse",
     review: Review | None = None,
-) -> Added:
+) -> AddedSubscription:
     """Validate and add a subscription.
 
     ``if_exists`` applies when the tenant already has a subscription with this name and URL.
     Customers can never add a duplicate.
     """
-    _check_customer(ctx, {name: value for name, value in fields.items() if value is not None})
+    _check_customer_fields(
+        ctx, {name: value for name, value in fields.items() if value is not None}
+    )
     _check_customer_scheme(ctx, fields)
-    tenant = ctx.caller.own_tenant(fields.get("tenant"))
+    tenant = ctx.caller.resolve_tenant(fields.get("tenant"))
     spec = read_spec({**fields, "tenant": tenant}, endpoint_rules(ctx), ctx.settings.conventions)
     with ctx.acting("subscription.add") as (conn, _):
         is_checked = if_exists != "add" or ctx.caller.is_customer
         if is_checked and (found := subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)):
             if if_exists == "keep":
-                return Added(found, None)
+                return AddedSubscription(found, None)
             raise DuplicateError(found)
         if review:
             review(spec.terms, None)
-        return insert(ctx, spec)
+        return insert_validated(ctx, spec)
 
 
 def update(
@@ -99,7 +103,7 @@ def update(
     review: Review | None = None,
 ) -> Subscription:
     """Validate and save the given fields. ``merge`` completes them from the locked subscription."""
-    _check_customer(ctx, fields)
+    _check_customer_fields(ctx, fields)
     ctx.release()  # checking an expression can take seconds
     checked = check_expressions(fields)
     with ctx.acting("subscription.update", id_) as (conn, _):
@@ -109,25 +113,25 @@ def update(
         change = read_change(given, old, endpoint_rules(ctx), ctx.settings.conventions)
         if review:
             review(change.terms, old)
-        return save(ctx, old, change)
+        return save_change(ctx, old, change)
 
 
-def insert(ctx: Context, spec: SubscriptionSpec) -> Added:
+def insert_validated(ctx: Context, spec: SubscriptionSpec) -> AddedSubscription:
     """Add a validated subscription, inside ``acting``."""
     if ctx.caller.tenant is not None:
-        subscriptions.lock_allowance(ctx.conn, ctx.caller.tenant)
-    if why := why_full(ctx):
+        subscriptions.lock_tenant_quota(ctx.conn, ctx.caller.tenant)
+    if why := endpoint_limit_message(ctx):
         raise ConflictError(why)
     added, secret = subscriptions.add_subscription(
         ctx.conn, ctx.endpoint_keyring, spec, actor=ctx.caller.name
     )
-    return Added(added, secret)
+    return AddedSubscription(added, secret)
 
 
-def save(ctx: Context, old: Subscription, change: SubscriptionChange) -> Subscription:
+def save_change(ctx: Context, old: Subscription, change: SubscriptionChange) -> Subscription:
     """Apply a validated change, inside ``acting``."""
     if ctx.caller.tenant is not None and change.endpoint is not None:
-        _refuse_redirect(ctx, old.id)
+        _check_url_may_change(ctx, old.id)
     return subscriptions.update_subscription(
         ctx.conn, ctx.endpoint_keyring, old.id, change, actor=ctx.caller.name
     )
@@ -145,7 +149,7 @@ def endpoint_rules(ctx: Context) -> EndpointRules:
     return ctx.settings.endpoint_rules.for_actor(ctx.caller.tenant)
 
 
-def why_full(ctx: Context) -> str | None:
+def endpoint_limit_message(ctx: Context) -> str | None:
     """Return an error message if the caller's tenant has reached its endpoint limit."""
     maximum = ctx.settings.tenant_max_endpoints
     tenant = ctx.caller.tenant
@@ -167,34 +171,34 @@ def default_name(ctx: Context, url: str, *, of: UUID | None = None) -> str:
     name = host_of(url)
     numbers = itertools.count(2)
     while True:
-        others = set(subscriptions.list_named(ctx.conn, name, ctx.caller.tenant)) - {of}
-        urls = subscriptions.open_urls(ctx.conn, ctx.endpoint_keyring, others).values()
+        others = set(subscriptions.list_ids_by_name(ctx.conn, name, ctx.caller.tenant)) - {of}
+        urls = subscriptions.unseal_urls(ctx.conn, ctx.endpoint_keyring, others).values()
         # The same name and URL is later refused as a duplicate.
         if not others or (of is None and url in urls):
             return name
         name = f"{host_of(url)} ({next(numbers)})"
 
 
-def _check_customer(ctx: Context, fields: Mapping[str, Any]) -> None:
+def _check_customer_fields(ctx: Context, fields: Mapping[str, Any]) -> None:
     if not ctx.caller.is_customer:
         return
     for name in fields:
-        if name not in CUSTOMER_FIELDS:
+        if name not in CUSTOMER_EDITABLE_FIELDS:
             raise ForbiddenError(
                 f"Customers cannot set {name!r}; leave it out, or contact support."
             )
-    if isinstance(secret := fields.get("secret"), str) and len(secret) < MIN_CUSTOMER_SECRET:
-        why = f"secret must have at least {MIN_CUSTOMER_SECRET} characters"
+    if isinstance(secret := fields.get("secret"), str) and len(secret) < MIN_CUSTOMER_SECRET_LENGTH:
+        why = f"secret must have at least {MIN_CUSTOMER_SECRET_LENGTH} characters"
         raise InvalidInputError("secret", why)
 
 
-def customer_schemes(ctx: Context, current: Subscription | None = None) -> list[str]:
+def customer_signature_schemes(ctx: Context, current: Subscription | None = None) -> list[str]:
     """Return the signature schemes open to a customer, including the endpoint's past ones."""
     conventions = ctx.settings.conventions
     chosen = {*signing.STANDARD_SCHEMES, conventions.scheme}
     if current:
         chosen |= {current.signature_scheme, *(current.former_signatures or ())}
-    if templates.use_secret((current or conventions).header_templates):
+    if templates.needs_secret((current or conventions).header_templates):
         chosen.discard("ed25519")
     return [each for each in signing.SCHEMES if each in chosen]
 
@@ -202,29 +206,33 @@ def customer_schemes(ctx: Context, current: Subscription | None = None) -> list[
 def _check_customer_scheme(
     ctx: Context, fields: Mapping[str, Any], current: Subscription | None = None
 ) -> None:
-    schemes = customer_schemes(ctx, current)
+    schemes = customer_signature_schemes(ctx, current)
     if ctx.caller.is_customer and fields.get("signature_scheme") not in (None, *schemes):
         raise ForbiddenError(f"Customers sign with {' or '.join(schemes)}.")
 
 
-def _refuse_redirect(ctx: Context, id_: UUID) -> None:
+def _check_url_may_change(ctx: Context, id_: UUID) -> None:
     """Refuse a URL change while deliveries from before the subscription had a tenant are pending.
 
     On a single database a trigger does this check. Raises ConflictError or NodeAwayError.
     """
     for node in ctx.fleet:
         with ctx.on(node), ctx.lender()(node) as conn:
-            if not subscriptions.check_redirect(conn, id_):
+            if not subscriptions.check_url_change_allowed(conn, id_):
                 return
 
 
 def rotate_secret(
-    ctx: Context, id_: UUID, overlap: timedelta = signing.OVERLAP, *, secret: str | None = None
+    ctx: Context,
+    id_: UUID,
+    overlap: timedelta = signing.DEFAULT_ROTATION_OVERLAP,
+    *,
+    secret: str | None = None,
 ) -> tuple[Subscription, str]:
     """Replace the signing secret, by default with a new one. The old one stays for ``overlap``."""
-    _check_customer(ctx, {"secret": secret})
-    if ctx.caller.is_customer and overlap > MAX_CUSTOMER_OVERLAP:
-        longest = MAX_CUSTOMER_OVERLAP.total_seconds()
+    _check_customer_fields(ctx, {"secret": secret})
+    if ctx.caller.is_customer and overlap > MAX_CUSTOMER_SECRET_OVERLAP:
+        longest = MAX_CUSTOMER_SECRET_OVERLAP.total_seconds()
         raise ForbiddenError(f"An old secret can stay valid for {longest:.0f} s at most.")
     with ctx.acting("subscription.rotate_secret", id_) as (conn, actor):
         return subscriptions.rotate_secret(
@@ -232,17 +240,21 @@ def rotate_secret(
         )
 
 
-def send_test(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
+def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
     """Publish a test event, and return its id. Tenants are rate limited, on their home node."""
 
     def send(homes: Homes) -> UUID:
         with ctx.on(homes[tenant]), ctx.acting("subscription.test", id_) as (conn, actor):
             if ctx.caller.tenant is not None:
-                subscriptions.lock_allowance(conn, ctx.caller.tenant)
-                if subscriptions.count_tests(conn, ctx.caller.tenant) >= TESTS_PER_MINUTE:
-                    why = f"You can send {TESTS_PER_MINUTE} tests a minute. Wait, then try again."
+                subscriptions.lock_tenant_quota(conn, ctx.caller.tenant)
+                if (
+                    subscriptions.count_recent_test_events(conn, ctx.caller.tenant)
+                    >= MAX_TEST_EVENTS_PER_MINUTE
+                ):
+                    limit = MAX_TEST_EVENTS_PER_MINUTE
+                    why = f"You can send {limit} tests a minute. Wait, then try again."
                     raise RateLimitedError(why, retry_after=60)
-            return publish_test(
+            return publish_test_event(
                 conn,
                 id_,
                 producer=ctx.producer(),
@@ -252,10 +264,10 @@ def send_test(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
             )
 
     tenant = subscriptions.get_subscription(ctx.conn, id_).tenant if ctx.fleet else None
-    return at_homes(ctx, [tenant], send)
+    return publish_on_tenant_nodes(ctx, [tenant], send)
 
 
-def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Trial]:
+def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.ExpressionTrial]:
     """Validate the fields of a ``shapes.TrialRequest`` and try them on past events. It is audited.
 
     The audit log omits the expressions, which may quote a payload or hold a receiver's key.
@@ -264,11 +276,11 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Tria
         raise ForbiddenError(
             "A trial reveals payloads, so the token needs the scope deliveries too."
         )
-    tenant = ctx.caller.own_tenant(read_tenant(fields.get("tenant")))
+    tenant = ctx.caller.resolve_tenant(read_tenant(fields.get("tenant")))
     types = fields.get("event_types") or ["*"]
     event_types = check_globs(types, field="event_types", maximum=MAX_EVENT_TYPES)
     ctx.release()  # expressions can take seconds
-    terms = Terms(
+    terms = SubscriptionOptions(
         name="",
         tenant=tenant,
         event_types=event_types,
@@ -276,7 +288,9 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Tria
         transform=read_expression("transform", fields.get("transform")),
         transform_content_type=OPTIONS[named := "transform_content_type"].read(fields.get(named)),
     )
-    trials = run_trials(ctx, terms, min(fields.get("limit", bodies.TRIED), bodies.MAX_TRIED))
+    trials = try_on_recent_events(
+        ctx, terms, min(fields.get("limit", bodies.DEFAULT_TRIAL_EVENTS), bodies.MAX_TRIAL_EVENTS)
+    )
     with ctx.acting("subscription.try") as (conn, actor):
         log_action(
             conn,
@@ -289,19 +303,21 @@ def try_expressions(ctx: Context, fields: Mapping[str, Any]) -> list[bodies.Tria
     return trials
 
 
-def run_trials(ctx: Context, terms: Terms, limit: int = bodies.TRIED) -> list[bodies.Trial]:
+def try_on_recent_events(
+    ctx: Context, terms: SubscriptionOptions, limit: int = bodies.DEFAULT_TRIAL_EVENTS
+) -> list[bodies.ExpressionTrial]:
     """Try expressions on the newest events that they would get. The results reveal payloads."""
     found = ctx.each(
-        lambda conn: bodies.read_samples(
+        lambda conn: bodies.read_sample_events(
             conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
         ),
         ctx.nodes(terms.tenant),
     )
     ctx.release()
     by_id = {
-        one.event_id if isinstance(one, bodies.Trial) else one.id: one
+        one.event_id if isinstance(one, bodies.ExpressionTrial) else one.id: one
         for samples in found
         for one in samples
     }
     newest = [by_id[id_] for id_ in sorted(by_id, reverse=True)[:limit]]
-    return bodies.try_samples(newest, terms, owner=terms.tenant or "")
+    return bodies.try_expressions_on_samples(newest, terms, owner=terms.tenant or "")

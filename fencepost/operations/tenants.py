@@ -13,10 +13,10 @@ from fencepost.errors import NodeAwayError, NotFoundError
 from fencepost.events import EVERY_TENANT
 from fencepost.models import Tenant, TenantActivity
 from fencepost.operations.context import Context
-from fencepost.operations.statistics import Reads
+from fencepost.operations.statistics import QueryBatch
 from fencepost.store.configuration import tenants
 from fencepost.store.each_node import latest
-from fencepost.store.fleet import read_homes
+from fencepost.store.fleet import read_tenant_home_nodes
 
 
 def create(
@@ -34,7 +34,7 @@ def create(
             if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
                 for each in ctx.nodes(id_):
                     with ctx.on(each):
-                        tenants.check_scanned(ctx.conn, id_)
+                        tenants.require_erasure_scan_done(ctx.conn, id_)
         return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
 
 
@@ -56,11 +56,11 @@ def remove(ctx: Context, id_: str, *, batches: int = 1) -> Tenant:
 
 
 def read(ctx: Context, id_: str) -> Tenant:
-    """Return a tenant. See ``with_erasure``."""
-    return with_erasure(ctx, tenants.get_tenant(ctx.conn, id_))
+    """Return a tenant. See ``with_erasure_status``."""
+    return with_erasure_status(ctx, tenants.get_tenant(ctx.conn, id_))
 
 
-def with_erasure(ctx: Context, tenant: Tenant) -> Tenant:
+def with_erasure_status(ctx: Context, tenant: Tenant) -> Tenant:
     """Return the tenant, with ``erased_at`` set only if all of its nodes have erased its data."""
     if not (tenant.erased_at and ctx.fleet):
         return tenant
@@ -80,13 +80,13 @@ def with_erasure(ctx: Context, tenant: Tenant) -> Tenant:
 
 def read_activity(ctx: Context, tenant: Tenant) -> TenantActivity:
     """Return a tenant's endpoint statistics and, if it was removed, the progress of erasure."""
-    return Reads(ctx, tenant.id).add(tenants.read_activity, tenant)()
+    return QueryBatch(ctx, tenant.id).add(tenants.read_activity, tenant)()
 
 
-def find_away(ctx: Context, ids: Collection[str | None]) -> Mapping[str | None, str]:
+def find_unreachable_tenants(ctx: Context, ids: Collection[str | None]) -> Mapping[str | None, str]:
     """Map each of these tenants whose home node is unreachable to that node's name."""
     if not ctx.missing or not ctx.sees_nodes:
         return {}
     named = [id_ for id_ in ids if id_ and id_ != EVERY_TENANT]
-    homes = dict.fromkeys(named, ctx.fleet.owner.name) | read_homes(ctx.conn, named)
+    homes = dict.fromkeys(named, ctx.fleet.owner.name) | read_tenant_home_nodes(ctx.conn, named)
     return {id_: name for id_, name in homes.items() if name in ctx.missing}

@@ -11,12 +11,12 @@ from psycopg import Connection
 
 from fencepost.models import FencedWrite, Worker
 from fencepost.operations.context import Context
-from fencepost.store.sending.workers import health_of, list_fenced, list_workers
+from fencepost.store.sending.workers import health_of, list_fenced_writes, list_workers
 
-_MAX_FENCED: Final = 50
+_MAX_FENCED_WRITES: Final = 50
 
 
-class Seen(NamedTuple):
+class WorkerWithHealth(NamedTuple):
     """A worker with its health and the node that it serves (None on a single database)."""
 
     row: Worker
@@ -25,40 +25,40 @@ class Seen(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Workers:
+class WorkersOverview:
     """Workers by their latest heartbeat, stopped ones last, and the newest fenced writes."""
 
-    rows: Sequence[Seen]
+    rows: Sequence[WorkerWithHealth]
     fenced: Sequence[FencedWrite]
     unserved: Sequence[str | None]  # the nodes without a running worker
 
 
-def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> Workers:
+def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> WorkersOverview:
     """Load the workers of all reachable nodes."""
 
-    def read(conn: Connection[Any]) -> Workers:
+    def read(conn: Connection[Any]) -> WorkersOverview:
         name = ctx.node.name if ctx.node else None
-        rows = [Seen(row, health_of(row, now), name) for row in list_workers(conn)]
+        rows = [WorkerWithHealth(row, health_of(row, now), name) for row in list_workers(conn)]
         is_served = any(each.health in {"alive", "late"} for each in rows)
-        fenced = list_fenced(conn, limit=_MAX_FENCED) if with_fenced else []
-        return Workers(rows, fenced, [] if is_served else [name])
+        fenced = list_fenced_writes(conn, limit=_MAX_FENCED_WRITES) if with_fenced else []
+        return WorkersOverview(rows, fenced, [] if is_served else [name])
 
-    return _merge(ctx.each(read))
+    return _merge_node_results(ctx.each(read))
 
 
-def _merge(parts: Sequence[Workers]) -> Workers:
+def _merge_node_results(parts: Sequence[WorkersOverview]) -> WorkersOverview:
     if len(parts) == 1:
         return parts[0]
     rows = [each for part in parts for each in part.rows]
     fenced = [each for part in parts for each in part.fenced]
-    return Workers(
-        sorted(rows, key=_place),
-        sorted(fenced, key=lambda each: each.noted_at, reverse=True)[:_MAX_FENCED],
+    return WorkersOverview(
+        sorted(rows, key=_worker_sort_key),
+        sorted(fenced, key=lambda each: each.noted_at, reverse=True)[:_MAX_FENCED_WRITES],
         [name for part in parts for name in part.unserved],
     )
 
 
-def _place(seen: Seen) -> tuple[bool, float, str]:
+def _worker_sort_key(seen: WorkerWithHealth) -> tuple[bool, float, str]:
     row = seen.row
     beat = row.beat_at.timestamp() if row.beat_at else float("inf")
     return row.state == "stopped", -beat, row.worker_id

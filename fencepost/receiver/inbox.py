@@ -7,9 +7,9 @@ from typing import ClassVar, Final, LiteralString
 
 from fencepost import connections
 from fencepost.receiver.signatures import Headers, message_id_of
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("inbox.sql")
+_SQL: Final = load_sql_file("inbox.sql")
 
 
 class Inbox:

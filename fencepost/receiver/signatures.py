@@ -19,13 +19,13 @@ Scheme: TypeAlias = Literal[
     "standard", "stripe", "prefixed", "ed25519", "github", "shopify", "svix"
 ]
 
-_PREFIX: Final = "whsec_"
-_PUBLIC_PREFIX: Final = "whpk_"
+_WHSEC_PREFIX: Final = "whsec_"
+_PUBLIC_KEY_PREFIX: Final = "whpk_"
 _PUBLIC_KEY_BYTES: Final = 32
 _MAX_SIGNATURES: Final = 20  # each v1a signature costs a pass over the body
-_SIGNED_CONTENT: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
-_MESSAGE_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
-_SECONDS: Final = re.compile(r"[0-9]{1,12}")
+_SIGNED_CONTENT_PATTERN: Final = re.compile(r"body|(.*)timestamp(_ms)?(.*)body", re.DOTALL)
+_MESSAGE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,255}")
+_UNIX_SECONDS_PATTERN: Final = re.compile(r"[0-9]{1,12}")
 
 _Text: TypeAlias = str | bytes
 _Pairs: TypeAlias = Iterable[tuple[_Text, _Text | Iterable[_Text]]]
@@ -55,7 +55,7 @@ class Custom(NamedTuple):
     timestamp_header: str | None = None
 
 
-_SINGLE: Final = {
+_SINGLE_SIGNATURE_SCHEMES: Final = {
     "github": Custom("X-Hub-Signature-256", prefix="sha256="),
     "shopify": Custom("X-Shopify-Hmac-Sha256", encoding="base64"),
 }
@@ -129,20 +129,20 @@ def verify(
     """
     given = _read_secrets(secrets)
     body = _read_body(body)
-    single = scheme if isinstance(scheme, Custom) else _SINGLE.get(scheme)
+    single = scheme if isinstance(scheme, Custom) else _SINGLE_SIGNATURE_SCHEMES.get(scheme)
     if single:
-        signed_at = _verify_single(
+        signed_at = _verify_single_signature(
             body, headers, given, single._replace(header=header or single.header)
         )
     elif scheme in ("standard", "ed25519", "svix"):
-        signed_at = _verify_standard(
+        signed_at = _verify_standard_webhook(
             body, headers, given, "svix" if scheme == "svix" else "webhook"
         )
     elif scheme in ("stripe", "prefixed"):
-        keys = list(map(_text_key, given))
-        timestamp, candidates = _read_timestamped(headers, header or "Fencepost-Signature")
+        keys = list(map(_key_from_text_secret, given))
+        timestamp, candidates = _parse_timestamped_header(headers, header or "Fencepost-Signature")
         signed = f"{timestamp}." if scheme == "stripe" else f"t={timestamp}."
-        _require(_matches(candidates, keys, signed.encode() + body, "hex"))
+        _require_signature_match(_any_hmac_matches(candidates, keys, signed.encode() + body, "hex"))
         signed_at = int(timestamp)
     else:
         raise ValueError(f"there is no signature scheme {scheme!r}; for custom, pass a Custom")
@@ -156,12 +156,16 @@ def verify(
         raise TooNewError(f"signed {-age:.0f} seconds in the future")
 
 
-def _verify_standard(body: bytes, headers: Headers, secrets: list[str], family: str) -> int:
+def _verify_standard_webhook(body: bytes, headers: Headers, secrets: list[str], family: str) -> int:
     """Verify the headers of Standard Webhooks, whose names begin with ``family``."""
-    public_keys = [_public_key(one) for one in secrets if one.startswith(_PUBLIC_PREFIX)]
-    keys = [_base64_key(one) for one in secrets if not one.startswith(_PUBLIC_PREFIX)]
+    public_keys = [_decode_public_key(one) for one in secrets if one.startswith(_PUBLIC_KEY_PREFIX)]
+    keys = [
+        _key_from_base64_secret(one) for one in secrets if not one.startswith(_PUBLIC_KEY_PREFIX)
+    ]
     message_id = message_id_of(headers, f"{family}-id")
-    timestamp = _seconds(header_of(headers, f"{family}-timestamp"), f"{family}-timestamp")
+    timestamp = _check_unix_seconds(
+        header_of(headers, f"{family}-timestamp"), f"{family}-timestamp"
+    )
     entries = header_of(headers, f"{family}-signature").split(" ")
     shared = [one.removeprefix("v1,") for one in entries if one.startswith("v1,")]
     asymmetric = [one.removeprefix("v1a,") for one in entries if one.startswith("v1a,")]
@@ -169,17 +173,19 @@ def _verify_standard(body: bytes, headers: Headers, secrets: list[str], family: 
         mark = "v1a" if public_keys else "v1"
         raise MalformedHeaderError(f"the header {family}-signature has no signature {mark},…")
     signed = f"{message_id}.{timestamp}.".encode() + body
-    _require(
-        _matches(shared, keys, signed, "base64")
+    _require_signature_match(
+        _any_hmac_matches(shared, keys, signed, "base64")
         or (public_keys and _matches_ed25519(asymmetric, public_keys, signed))
     )
     return int(timestamp)
 
 
-def _verify_single(body: bytes, headers: Headers, secrets: list[str], how: Custom) -> float | None:
+def _verify_single_signature(
+    body: bytes, headers: Headers, secrets: list[str], how: Custom
+) -> float | None:
     """Verify a header with one signature. Return the signed timestamp, if there is one."""
-    keys = list(map(_text_key, secrets))
-    content = _SIGNED_CONTENT.fullmatch(how.content)
+    keys = list(map(_key_from_text_secret, secrets))
+    content = _SIGNED_CONTENT_PATTERN.fullmatch(how.content)
     if content is None or how.encoding not in ("hex", "base64"):
         raise ValueError("content is body or like timestamp.body, and encoding is hex or base64")
     signed_at = None
@@ -194,11 +200,13 @@ def _verify_single(body: bytes, headers: Headers, secrets: list[str], how: Custo
     value = header_of(headers, how.header)
     if not value.startswith(how.prefix):
         raise MalformedHeaderError(f"the header {how.header} does not begin with {how.prefix}")
-    _require(_matches([value.removeprefix(how.prefix)], keys, body, how.encoding, how.algorithm))
+    _require_signature_match(
+        _any_hmac_matches([value.removeprefix(how.prefix)], keys, body, how.encoding, how.algorithm)
+    )
     return signed_at
 
 
-def _require(is_match: object) -> None:
+def _require_signature_match(is_match: object) -> None:
     if not is_match:
         raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
 
@@ -225,9 +233,9 @@ def header_of(headers: Headers, name: str) -> str:
     """Return a required header. Reject a repeated one, which two parsers could read differently."""
     pairs = headers.items() if hasattr(headers, "items") else headers
     values = [
-        _text(value)
+        _decode_if_bytes(value)
         for key, entry in pairs
-        if _text(key).lower() == name.lower()
+        if _decode_if_bytes(key).lower() == name.lower()
         for value in ([entry] if isinstance(entry, _Text) else entry)
     ]
     if not values:
@@ -237,7 +245,7 @@ def header_of(headers: Headers, name: str) -> str:
     return values[0]
 
 
-def _text(value: _Text) -> str:
+def _decode_if_bytes(value: _Text) -> str:
     return value if isinstance(value, str) else value.decode("latin-1")
 
 
@@ -248,18 +256,18 @@ def message_id_of(headers: Headers, name: str = "webhook-id") -> str:
     body could pass as a timestamp, and one signature would be valid for two ids.
     """
     message_id = header_of(headers, name)
-    if not _MESSAGE_ID.fullmatch(message_id):
+    if not _MESSAGE_ID_PATTERN.fullmatch(message_id):
         raise MalformedHeaderError(f"the header {name} may only contain letters, digits, _ and -")
     return message_id
 
 
-def _read_timestamped(headers: Headers, name: str) -> tuple[str, list[str]]:
+def _parse_timestamped_header(headers: Headers, name: str) -> tuple[str, list[str]]:
     """Read ``t=…,v1=…,v1=…``."""
     entries = header_of(headers, name).split(",")
     times = [entry.removeprefix("t=") for entry in entries if entry.startswith("t=")]
     if len(times) != 1:
         raise MalformedHeaderError(f"the header {name} must have one t=, not {len(times)}")
-    return _seconds(times[0], name), _v1_signatures(entries, name)
+    return _check_unix_seconds(times[0], name), _v1_signatures(entries, name)
 
 
 def _v1_signatures(entries: list[str], name: str) -> list[str]:
@@ -271,13 +279,13 @@ def _v1_signatures(entries: list[str], name: str) -> list[str]:
     return signatures
 
 
-def _seconds(text: str, name: str) -> str:
-    if not _SECONDS.fullmatch(text):
+def _check_unix_seconds(text: str, name: str) -> str:
+    if not _UNIX_SECONDS_PATTERN.fullmatch(text):
         raise MalformedHeaderError(f"the header {name} has no time in seconds since 1970")
     return text
 
 
-def _matches(
+def _any_hmac_matches(
     candidates: list[str],
     keys: list[bytes],
     signed: bytes,
@@ -307,24 +315,26 @@ def _matches_ed25519(signatures: list[str], public_keys: list[bytes], signed: by
     return False
 
 
-def _public_key(text: str) -> bytes:
+def _decode_public_key(text: str) -> bytes:
     with suppress(ValueError):
-        key = base64.b64decode(text.removeprefix(_PUBLIC_PREFIX), validate=True)
+        key = base64.b64decode(text.removeprefix(_PUBLIC_KEY_PREFIX), validate=True)
         if len(key) == _PUBLIC_KEY_BYTES:
             return key
-    raise ValueError(f"a public key is {_PUBLIC_PREFIX} and base64 of {_PUBLIC_KEY_BYTES} bytes")
+    raise ValueError(
+        f"a public key is {_PUBLIC_KEY_PREFIX} and base64 of {_PUBLIC_KEY_BYTES} bytes"
+    )
 
 
-def _base64_key(secret: str) -> bytes:
+def _key_from_base64_secret(secret: str) -> bytes:
     """Decode a Standard Webhooks secret into its HMAC key. Errors never include the secret."""
-    text = secret.removeprefix(_PREFIX).rstrip("=")
+    text = secret.removeprefix(_WHSEC_PREFIX).rstrip("=")
     with suppress(ValueError):
         if key := base64.b64decode(text + "=" * (-len(text) % 4), validate=True):
             return key
-    raise ValueError(f"a secret of the scheme 'standard' or 'svix' is {_PREFIX} and base64")
+    raise ValueError(f"a secret of the scheme 'standard' or 'svix' is {_WHSEC_PREFIX} and base64")
 
 
-def _text_key(secret: str) -> bytes:
+def _key_from_text_secret(secret: str) -> bytes:
     if not secret:
         raise ValueError("there is no secret to verify with; is its variable empty?")
     return secret.encode()

@@ -16,15 +16,15 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Final
 
-BEGINNING: Final = -(2**62)
+BEFORE_FIRST_ID: Final = -(2**62)
 
-TRAIL_SECONDS: Final = 1.0
+LOOKBACK_SECONDS: Final = 1.0
 """How far the floor lags behind the newest id.
 
 This covers the gap between an INSERT taking its id and its transaction showing up in snapshots.
 """
 
-SWEEP_SECONDS: Final = 5.0
+SWEEP_INTERVAL_SECONDS: Final = 5.0
 _MAX_SWEEP_TIME_FRACTION: Final = 0.02  # the largest fraction of time spent on sweeps
 
 
@@ -40,10 +40,10 @@ class Cursor:
     def __init__(self) -> None:
         self.floors: dict[int, int] = {}
         self.sweep_seconds = 0.0
-        self._floor = self._next_floor = self._newest = BEGINNING
+        self._floor = self._next_floor = self._newest = BEFORE_FIRST_ID
         self._raised_at = -math.inf
         # The id after which to continue, if the last read returned a full batch.
-        self._resume: int | None = BEGINNING
+        self._resume: int | None = BEFORE_FIRST_ID
         self._is_sweeping = True
         self._swept_at = -math.inf
 
@@ -54,7 +54,7 @@ class Cursor:
 
     def sweep(self) -> None:
         """Start the next read at the beginning."""
-        self._resume = BEGINNING
+        self._resume = BEFORE_FIRST_ID
         self._is_sweeping = True
 
     def advance(
@@ -67,7 +67,7 @@ class Cursor:
         ended: float,
     ) -> None:
         """Record a read's sorted ids and its times. ``is_full`` means that more rows may wait."""
-        if self._resume == BEGINNING:
+        if self._resume == BEFORE_FIRST_ID:
             self.sweep_seconds = ended - began
             self._swept_at = ended
         self.floors = {xid: self.floors.get(xid, self._floor) for xid in open_transactions}
@@ -77,17 +77,17 @@ class Cursor:
             self._newest = max(self._newest, ids[-1])
         if self._is_sweeping and not is_full:
             self._end_sweep(last)
-        if began - self._raised_at >= TRAIL_SECONDS:
+        if began - self._raised_at >= LOOKBACK_SECONDS:
             self._floor = self._next_floor
             self._next_floor = self._newest
             self._raised_at = ended
         if ended - self._swept_at >= max(
-            SWEEP_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION
+            SWEEP_INTERVAL_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION
         ):
             self.sweep()
 
     def _end_sweep(self, last: int | None) -> None:
         """End a sweep. Lower the floor if all ids were below it: the sequence has restarted."""
         self._is_sweeping = False
-        if last is not None and BEGINNING < last <= self._floor:
+        if last is not None and BEFORE_FIRST_ID < last <= self._floor:
             self._floor = self._next_floor = self._newest = last

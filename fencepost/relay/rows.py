@@ -15,12 +15,19 @@ from fencepost.catalogue import json_schemas
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
 
-_LENGTH_BYTES: Final = 4
-_TEXTS: Final = ("event_type", "tenant", "content_type", "idempotency_key", "refs", "traceparent")
-_BODIES: Final = ("payload", "binary_payload", "encrypted")
+_LENGTH_PREFIX_BYTES: Final = 4
+_TEXT_COLUMNS: Final = (
+    "event_type",
+    "tenant",
+    "content_type",
+    "idempotency_key",
+    "refs",
+    "traceparent",
+)
+_PAYLOAD_COLUMNS: Final = ("payload", "binary_payload", "encrypted")
 
 
-class Code(StrEnum):
+class RefusalCode(StrEnum):
     """Why a row was refused."""
 
     INVALID = "invalid"
@@ -37,7 +44,7 @@ class Code(StrEnum):
 class RefusedError(Exception):
     """A row cannot become an event. The message never quotes its content."""
 
-    def __init__(self, code: Code, reason: str) -> None:
+    def __init__(self, code: RefusalCode, reason: str) -> None:
         super().__init__(reason)
         self.code = code
 
@@ -94,7 +101,7 @@ class Refusal:
     refused_at: datetime
 
 
-class Rules(NamedTuple):
+class ValidationRules(NamedTuple):
     """The installation's limits and requirements for events.
 
     ``schemas`` has the JSON Schema of each event type that enforces one. ``codec`` is the Python
@@ -107,7 +114,7 @@ class Rules(NamedTuple):
     codec: str
 
 
-class Content(NamedTuple):
+class ValidatedRow(NamedTuple):
     """The validated fields of a row, with defaults filled in."""
 
     payload: bytes
@@ -117,40 +124,43 @@ class Content(NamedTuple):
     traceparent: str | None
 
 
-def check(row: Row, rules: Rules) -> Content:
+def validate_row(row: Row, rules: ValidationRules) -> ValidatedRow:
     """Validate a decrypted row as ``publish`` would, or raise RefusedError."""
     if row.is_left:
         raise RefusedError(
-            Code.TOO_LARGE,
+            RefusalCode.TOO_LARGE,
             f"the row has {row.size} bytes, the limit is {rules.max_payload_bytes}; it is too"
             f" large to copy, so it stays in the outbox, with the id {row.id}",
         )
     if rules.require_sealed and not row.was_encrypted:
         raise RefusedError(
-            Code.NOT_ENCRYPTED, "only encrypted payloads are accepted (FENCEPOST_REQUIRE_SEALED)"
+            RefusalCode.NOT_ENCRYPTED,
+            "only encrypted payloads are accepted (FENCEPOST_REQUIRE_SEALED)",
         )
     try:
-        content = _read_content(row, rules)
+        content = _validate_fields(row, rules)
     except events.PayloadTooLargeError as error:
-        raise RefusedError(Code.TOO_LARGE, str(error)) from None
+        raise RefusedError(RefusalCode.TOO_LARGE, str(error)) from None
     except events.InvalidJsonError as error:
-        raise RefusedError(Code.INVALID_JSON, str(error)) from None
+        raise RefusedError(RefusalCode.INVALID_JSON, str(error)) from None
     except InvalidInputError as error:
-        raise RefusedError(Code.INVALID, str(error)) from None
+        raise RefusedError(RefusalCode.INVALID, str(error)) from None
     schema = rules.schemas.get(row.event_type)
     if schema and (
-        found := json_schemas.find_mismatch(json_schemas.compile_text(schema), content.payload)
+        found := json_schemas.find_mismatch(
+            json_schemas.compile_stored_schema(schema), content.payload
+        )
     ):
         reason = f"the payload does not match the schema of {row.event_type}: {found}"
-        raise RefusedError(Code.SCHEMA_MISMATCH, reason)
+        raise RefusedError(RefusalCode.SCHEMA_MISMATCH, reason)
     return content
 
 
-def _read_content(row: Row, rules: Rules) -> Content:
+def _validate_fields(row: Row, rules: ValidationRules) -> ValidatedRow:
     events.check_event_type(row.event_type)
     if row.tenant is not None:
         _check_tenant(row.tenant, rules.codec)
-    content_type = events.JSON if row.content_type is None else row.content_type
+    content_type = events.JSON_CONTENT_TYPE if row.content_type is None else row.content_type
     events.check_content_type(content_type)
     # The event id is the default idempotency key. A move copies a tenant's idempotency keys before
     # its events, so the new node also recognises a row that was already relayed.
@@ -160,7 +170,7 @@ def _read_content(row: Row, rules: Rules) -> Content:
         raise InvalidInputError("payload", "a row must have either payload or binary_payload")
     events.check_payload(row.body, content_type, max_bytes=rules.max_payload_bytes)
     trace = events.read_traceparent(row.traceparent)
-    return Content(row.body, content_type, key, _read_refs(row.refs), trace)
+    return ValidatedRow(row.body, content_type, key, _read_refs(row.refs), trace)
 
 
 def _check_tenant(tenant: str, codec: str) -> None:
@@ -179,7 +189,7 @@ def _read_refs(text: str | None) -> Mapping[str, str] | None:
     return None if refs is None else events.check_refs(refs)
 
 
-def valid_tenant(row: Row, codec: str) -> str | None:
+def tenant_if_valid(row: Row, codec: str) -> str | None:
     """Return a row's tenant if it is valid, and so safe to store unencrypted."""
     try:
         _check_tenant(row.tenant or "", codec)
@@ -188,7 +198,7 @@ def valid_tenant(row: Row, codec: str) -> str | None:
     return row.tenant
 
 
-def valid_type(row: Row) -> str | None:
+def event_type_if_valid(row: Row) -> str | None:
     """Return a row's event type if it is valid. An invalid one may hold payload data by mistake."""
     try:
         events.check_event_type(row.event_type)
@@ -202,7 +212,10 @@ def valid_type(row: Row) -> str | None:
 
 def encrypt(row: Row, keyring: Keyring) -> bytes:
     """Encrypt a row's payload and references, bound to its id, types and tenant."""
-    return keyring.seal(_pack((row.refs or "").encode(), row.body or b""), context=_context(row))
+    return keyring.seal(
+        _pack_length_prefixed((row.refs or "").encode(), row.body or b""),
+        context=_encryption_context(row),
+    )
 
 
 def decrypt(row: Row, keyring: Keyring) -> Row:
@@ -215,13 +228,15 @@ def decrypt(row: Row, keyring: Keyring) -> Row:
     if row.encrypted is None:
         return row
     try:
-        refs, body = _unpack(keyring.open(row.encrypted, context=_context(row)))
+        refs, body = _unpack_length_prefixed(
+            keyring.open(row.encrypted, context=_encryption_context(row))
+        )
     except UndecryptableError as error:
-        raise RefusedError(Code.UNDECRYPTABLE, str(error)) from None
+        raise RefusedError(RefusalCode.UNDECRYPTABLE, str(error)) from None
     except KeyUnavailableError as error:
         if not keyring.can_seal:
             raise
-        raise RefusedError(Code.KEY_MISSING, str(error)) from None
+        raise RefusedError(RefusalCode.KEY_MISSING, str(error)) from None
     return replace(
         row,
         refs=refs.decode() or None,
@@ -232,7 +247,7 @@ def decrypt(row: Row, keyring: Keyring) -> Row:
     )
 
 
-def _context(row: Row) -> tuple[str, ...]:
+def _encryption_context(row: Row) -> tuple[str, ...]:
     texts = (row.event_type, row.content_type or "", row.tenant or "")
     return "outbox", str(row.event_id), json.dumps(texts)
 
@@ -240,21 +255,25 @@ def _context(row: Row) -> tuple[str, ...]:
 # Refused rows, which are stored encrypted in Fencepost's database
 
 
-def seal_refused(row: Row, keyring: Keyring) -> bytes:
+def seal_refused_row(row: Row, keyring: Keyring) -> bytes:
     """Encrypt all that is needed to try a row again."""
-    bodies = {name: body for name in _BODIES if (body := getattr(row, name)) is not None}
-    head = {name: getattr(row, name) for name in _TEXTS} | {
+    bodies = {name: body for name in _PAYLOAD_COLUMNS if (body := getattr(row, name)) is not None}
+    head = {name: getattr(row, name) for name in _TEXT_COLUMNS} | {
         "subscription": row.subscription and str(row.subscription),
         "was_encrypted": row.was_encrypted,
         "sizes": {name: len(body) for name, body in bodies.items()},
     }
-    data = _pack(json.dumps(head).encode(), b"".join(bodies.values()))
-    return keyring.seal(data, context=refusal_context(row.event_id))
+    data = _pack_length_prefixed(json.dumps(head).encode(), b"".join(bodies.values()))
+    return keyring.seal(data, context=refused_row_seal_context(row.event_id))
 
 
-def open_refused(blob: bytes, keyring: Keyring, *, event_id: UUID, published: float = 0) -> Row:
-    """Reverse ``seal_refused``. Raises like ``Keyring.open``."""
-    head, rest = _unpack(keyring.open(blob, context=refusal_context(event_id)))
+def unseal_refused_row(
+    blob: bytes, keyring: Keyring, *, event_id: UUID, published: float = 0
+) -> Row:
+    """Reverse ``seal_refused_row``. Raises like ``Keyring.open``."""
+    head, rest = _unpack_length_prefixed(
+        keyring.open(blob, context=refused_row_seal_context(event_id))
+    )
     fields = json.loads(head)
     for name, size in fields.pop("sizes").items():
         fields[name] = rest[:size]
@@ -263,15 +282,15 @@ def open_refused(blob: bytes, keyring: Keyring, *, event_id: UUID, published: fl
     return Row(event_id=event_id, published=published, **fields)
 
 
-def refusal_context(event_id: object) -> tuple[str, ...]:
+def refused_row_seal_context(event_id: object) -> tuple[str, ...]:
     """Return the encryption context of a refused row."""
     return "refused-row", str(event_id)
 
 
-def _pack(head: bytes, rest: bytes) -> bytes:
-    return len(head).to_bytes(_LENGTH_BYTES) + head + rest
+def _pack_length_prefixed(head: bytes, rest: bytes) -> bytes:
+    return len(head).to_bytes(_LENGTH_PREFIX_BYTES) + head + rest
 
 
-def _unpack(data: bytes) -> tuple[bytes, bytes]:
-    end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
-    return data[_LENGTH_BYTES:end], data[end:]
+def _unpack_length_prefixed(data: bytes) -> tuple[bytes, bytes]:
+    end = _LENGTH_PREFIX_BYTES + int.from_bytes(data[:_LENGTH_PREFIX_BYTES])
+    return data[_LENGTH_PREFIX_BYTES:end], data[end:]

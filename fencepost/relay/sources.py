@@ -12,22 +12,24 @@ from uuid import UUID
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import InvalidInputError
 
-MAX_KEEP_SECONDS: Final = 86_400
+MAX_ROW_RETENTION_SECONDS: Final = 86_400
 """The longest that a source may keep relayed rows, which equals the shortest event retention.
 
 A kept row is recognised as relayed by its event, so the event must still exist.
 """
 
-BEHIND_SECONDS: Final = 60
-PAUSED_SECONDS: Final = 3600
+LAG_WARNING_SECONDS: Final = 60
+PAUSED_LAG_WARNING_SECONDS: Final = 3600
 """The lag at which a running source, and a paused one, need attention."""
 
-EXACT_BACKLOG: Final = 10_000
+MAX_EXACT_BACKLOG_COUNT: Final = 10_000
 """A backlog is counted exactly up to this many rows, and estimated above."""
 
-_STALE_SECONDS: Final = 5  # age at which a report is outdated; workers report every 2 seconds
+_REPORT_STALE_SECONDS: Final = (
+    5  # age at which a report is outdated; workers report every 2 seconds
+)
 
-_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
+_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 
 
 class SourceState(StrEnum):
@@ -88,22 +90,26 @@ class Source:
             return SourceState.FAILING
         if self.worker_id is None or self.read_at is None:
             return SourceState.UNREAD
-        return SourceState.BEHIND if self.reported_lag >= BEHIND_SECONDS else SourceState.RELAYING
+        return (
+            SourceState.BEHIND if self.reported_lag >= LAG_WARNING_SECONDS else SourceState.RELAYING
+        )
 
     @property
-    def is_read(self) -> bool:
+    def is_being_read(self) -> bool:
         """Whether a worker is reading the source successfully."""
         return self.state in {SourceState.RELAYING, SourceState.BEHIND}
 
     @property
     def lag_seconds(self) -> float:
         """The longest that a row may have waited. This grows while no worker reads the source."""
-        return self.reported_lag if self.is_read else self.reported_lag + self.unread_seconds
+        return self.reported_lag if self.is_being_read else self.reported_lag + self.unread_seconds
 
     @property
     def is_late(self) -> bool:
         """Whether the source's lag needs attention."""
-        return self.lag_seconds >= (PAUSED_SECONDS if self.paused_at else BEHIND_SECONDS)
+        return self.lag_seconds >= (
+            PAUSED_LAG_WARNING_SECONDS if self.paused_at else LAG_WARNING_SECONDS
+        )
 
     @property
     def summary(self) -> str:
@@ -124,19 +130,23 @@ class Source:
     @property
     def advice(self) -> str | None:
         """What the operator should do about the status, formatted like ``summary``."""
-        return _ADVICE.get(self.state, "").format(name=self.name) or None
+        return _ADVICE_BY_STATE.get(self.state, "").format(name=self.name) or None
 
     @property
     def backlog_in_words(self) -> str:
         """The number of waiting rows, marked if it is an estimate or from an earlier read."""
         if self.backlog is None:
             return "unknown"
-        if not self.is_read and self.unread_seconds >= _STALE_SECONDS:
+        if not self.is_being_read and self.unread_seconds >= _REPORT_STALE_SECONDS:
             return f"at least {self.backlog:,}" if self.backlog else "unknown"
-        return f"about {self.backlog:,}" if self.backlog > EXACT_BACKLOG else f"{self.backlog:,}"
+        return (
+            f"about {self.backlog:,}"
+            if self.backlog > MAX_EXACT_BACKLOG_COUNT
+            else f"{self.backlog:,}"
+        )
 
 
-_ADVICE: Final = {
+_ADVICE_BY_STATE: Final = {
     SourceState.PAUSED: "run `fencepost source resume {name}`",
     SourceState.FAILING: "workers keep trying, and go on by themselves once that is mended",
     SourceState.UNREAD: "start a worker of version 0.5 or later; in a fleet, on the owner",
@@ -146,17 +156,18 @@ _ADVICE: Final = {
 
 def check_name(name: object) -> str:
     """Return a valid name, or raise InvalidInputError."""
-    if not isinstance(name, str) or not _NAME.fullmatch(name):
+    if not isinstance(name, str) or not _NAME_PATTERN.fullmatch(name):
         raise InvalidInputError(
             "name", "name must be a lowercase letter and up to 39 more, digits, _ or -"
         )
     return name
 
 
-def check_keep(seconds: object) -> int:
+def check_row_retention(seconds: object) -> int:
     """Return a valid time to keep relayed rows, or raise InvalidInputError."""
-    if type(seconds) is not int or not 0 <= seconds <= MAX_KEEP_SECONDS:
+    if type(seconds) is not int or not 0 <= seconds <= MAX_ROW_RETENTION_SECONDS:
         raise InvalidInputError(
-            "keep_seconds", f"keep_seconds must be a whole number from 0 to {MAX_KEEP_SECONDS}"
+            "keep_seconds",
+            f"keep_seconds must be a whole number from 0 to {MAX_ROW_RETENTION_SECONDS}",
         )
     return seconds

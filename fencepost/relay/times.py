@@ -8,17 +8,19 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-_MAX_AGE_SECONDS: Final = 10 * 365 * 86_400
+_MAX_ROW_AGE_SECONDS: Final = 10 * 365 * 86_400
 
 
-class Moment(NamedTuple):
+class ClockReadings(NamedTuple):
     """One moment on our monotonic clock, and on the source's clock."""
 
     ours: float
     theirs: float
 
 
-def published(stamp: float, *, read: Moment, caught_up: Moment | None) -> float:
+def estimate_publish_time(
+    stamp: float, *, read: ClockReadings, caught_up: ClockReadings | None
+) -> float:
     """Return when a row was published, on our monotonic clock.
 
     Args:
@@ -27,7 +29,7 @@ def published(stamp: float, *, read: Moment, caught_up: Moment | None) -> float:
         caught_up: the time of the last read that emptied the backlog.
     """
     # This estimate is right unless the source's clock was adjusted after the row was written.
-    estimate = read.ours - min(read.theirs - stamp, _MAX_AGE_SECONDS)
+    estimate = read.ours - min(read.theirs - stamp, _MAX_ROW_AGE_SECONDS)
     if caught_up is not None:
         set_since = caught_up.ours + (stamp - caught_up.theirs)
         # set_since is right unless the clock was adjusted between caught_up and the row's insert.

@@ -15,27 +15,37 @@ from secrets import token_urlsafe
 from typing import Any, Final, Literal
 from urllib.parse import urlsplit
 
-from fencepost.encryption.keyring import Entries, Keyring
+from fencepost.encryption.keyring import Keyring, ParsedKeySetting
 from fencepost.encryption.kms import KeyStore
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.settings import database_files
 from fencepost.settings import values as read
-from fencepost.settings.secrets import has_database, not_set, read_or_create
-from fencepost.settings.table import PREFIX, gather, setting, settings_of
+from fencepost.settings.secrets import has_embedded_database, missing_secret_advice, read_or_create
+from fencepost.settings.table import (
+    ENV_PREFIX,
+    declare_setting,
+    gather_settings,
+    list_declared_settings,
+)
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.conventions import PRESETS, USUAL, USUAL_PREFIX, Conventions
+from fencepost.subscriptions.conventions import (
+    DEFAULT_CONVENTIONS,
+    DEFAULT_HEADER_PREFIX,
+    RETRY_PRESET_NAMES,
+    Conventions,
+)
 from fencepost.subscriptions.egress import EndpointRules, Network
 from fencepost.subscriptions.options import HTTP_METHODS
 
-_GENERATED: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
+_GENERATED_DEFAULT_HELP: Final = "generated into `FENCEPOST_HOME`, only with the embedded database"
 
-_ORDERED_PAIRS: Final = (
+_LOWER_UPPER_SETTING_PAIRS: Final = (
     ("connect_seconds", "deadline_seconds"),
     ("max_payload_bytes", "max_batch_bytes"),
 )
 """Pairs of settings in which the first must not exceed the second."""
 
-_CONCURRENCY: Final = {"native": 1000, "requests": 64}
+_CONCURRENCY_BY_TRANSPORT: Final = {"native": 1000, "requests": 64}
 """Default concurrency by transport: requests needs a thread per request, native only one in all."""
 
 Program = Literal["dashboard", "worker", "migrate", "command"]
@@ -51,304 +61,355 @@ _SECRETS_BY_PROGRAM: Final[Mapping[Program, Collection[str]]] = {
 }  # fmt: skip
 """The secrets that each program reads. Its user may have no access to the others."""
 
-_THIS_MACHINE: Final = frozenset({"127.0.0.1", "::1", "localhost", "0.0.0.0", "::"})  # noqa: S104  # compared, not bound
+_LOCAL_HOSTS: Final = frozenset({"127.0.0.1", "::1", "localhost", "0.0.0.0", "::"})  # noqa: S104  # compared, not bound
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """Parsed settings, built by ``load``. Each field is the variable ``FENCEPOST_<FIELD>``."""
 
-    database_url: str | None = setting(
-        read.database_url,
+    database_url: str | None = declare_setting(
+        read.parse_database_url,
         "the PostgreSQL database (15 or later) that your application publishes from",
         shown="embedded PostgreSQL in `FENCEPOST_HOME`",
         secret=True,
     )
-    replica_url: str | None = setting(
-        read.database_url,
+    replica_url: str | None = declare_setting(
+        read.parse_database_url,
         "standby for exports and API statistics; the primary covers replication lag",
         shown="none",
         secret=True,
     )
-    schema: str = setting(read.schema, "schema for Fencepost's tables", default="public")
-    outbox: bool = setting(
-        read.flag,
+    schema: str = declare_setting(
+        read.parse_schema_name, "schema for Fencepost's tables", default="public"
+    )
+    outbox: bool = declare_setting(
+        read.parse_bool,
         "`1` makes `publish()` write to the table `fencepost_outbox`, for the"
         " [relay](../guides/relay.md)",
         default="0",
     )
-    home: Path = setting(
-        read.folder, "folder for the embedded database and generated keys", default="./.fencepost"
+    home: Path = declare_setting(
+        read.parse_folder,
+        "folder for the embedded database and generated keys",
+        default="./.fencepost",
     )
-    keys: str | None = setting(
-        read.keys("FENCEPOST_KEYS"),
+    keys: str | None = declare_setting(
+        read.encryption_keys_parser("FENCEPOST_KEYS"),
         "payload keys, comma-separated `id:base64key` or `aws-kms:<key id>`; the first encrypts",
-        shown=_GENERATED,
+        shown=_GENERATED_DEFAULT_HELP,
         secret=True,
     )
-    endpoint_keys: str | None = setting(
-        read.keys("FENCEPOST_ENDPOINT_KEYS"),
+    endpoint_keys: str | None = declare_setting(
+        read.encryption_keys_parser("FENCEPOST_ENDPOINT_KEYS"),
         "keys for secrets, headers, URLs and responses; same format; never share with producers",
-        shown=_GENERATED,
+        shown=_GENERATED_DEFAULT_HELP,
         secret=True,
     )
-    secret_key: str | None = setting(
-        read.secret_key, "signs cookies and cursors", shown=_GENERATED, secret=True
+    secret_key: str | None = declare_setting(
+        read.parse_secret_key,
+        "signs cookies and cursors",
+        shown=_GENERATED_DEFAULT_HELP,
+        secret=True,
     )
-    require_sealed: bool = setting(
-        read.flag, "`1` rejects unencrypted payloads from the SQL functions", default="0"
+    require_sealed: bool = declare_setting(
+        read.parse_bool, "`1` rejects unencrypted payloads from the SQL functions", default="0"
     )
-    bind: read.Address = setting(read.address, "dashboard address", default="127.0.0.1:8080")
-    dashboard_processes: int = setting(
-        read.whole(1, 64), "dashboard processes; each uses about one core at most", default="1"
+    bind: read.ListenAddress = declare_setting(
+        read.parse_address, "dashboard address", default="127.0.0.1:8080"
     )
-    keepalive_seconds: int = setting(
-        read.whole(1, 7200),
+    dashboard_processes: int = declare_setting(
+        read.integer_parser(1, 64),
+        "dashboard processes; each uses about one core at most",
+        default="1",
+    )
+    keepalive_seconds: int = declare_setting(
+        read.integer_parser(1, 7200),
         "how long the dashboard keeps an idle connection; must exceed your load balancer's timeout",
         default="75",
         unit="seconds",
     )
-    worker_bind: read.Address | None = setting(
-        read.optional_address, "where a worker serves `/metrics` and `/healthz`", default="off"
+    worker_bind: read.ListenAddress | None = declare_setting(
+        read.parse_optional_address,
+        "where a worker serves `/metrics` and `/healthz`",
+        default="off",
     )
-    trusted_hosts: tuple[str, ...] = setting(
-        read.hosts, "dashboard host names, comma-separated", shown="the host of `FENCEPOST_BIND`"
+    trusted_hosts: tuple[str, ...] = declare_setting(
+        read.parse_hosts,
+        "dashboard host names, comma-separated",
+        shown="the host of `FENCEPOST_BIND`",
     )
-    proxy_hops: int = setting(
-        read.whole(0, 10), "number of proxies whose `X-Forwarded-*` headers to trust", default="0"
+    proxy_hops: int = declare_setting(
+        read.integer_parser(0, 10),
+        "number of proxies whose `X-Forwarded-*` headers to trust",
+        default="0",
     )
-    node_name: str = setting(read.node_name, "name in trails and worker ids", shown="the host name")
-    environment: str = setting(
-        read.label,
+    node_name: str = declare_setting(
+        read.parse_node_name, "name in trails and worker ids", shown="the host name"
+    )
+    environment: str = declare_setting(
+        read.parse_label,
         "a name such as `production`, shown on every page; workers send nothing from a"
         " [database that has another](../guides/copies.md)",
         default="",
     )
-    notice: read.Notice = setting(
-        read.notice,
+    notice: read.TextWithLink = declare_setting(
+        read.parse_text_with_link,
         "a line above every page, but not in the portal; it may end in `[label](URL)`",
         default="",
     )
-    log_format: str = setting(read.choice("logfmt", "json"), "`logfmt` or `json`", default="logfmt")
-    transport: str = setting(
-        read.choice("native", "requests", "curl"),
+    log_format: str = declare_setting(
+        read.choice_parser("logfmt", "json"), "`logfmt` or `json`", default="logfmt"
+    )
+    transport: str = declare_setting(
+        read.choice_parser("native", "requests", "curl"),
         "HTTP client: `native` (also called `curl`), or `requests`",
         shown="`native`",
     )
-    deadline_seconds: float = setting(
-        read.seconds(0.1, 300), "total timeout per attempt, with DNS", default="15", unit="seconds"
+    deadline_seconds: float = declare_setting(
+        read.seconds_parser(0.1, 300),
+        "total timeout per attempt, with DNS",
+        default="15",
+        unit="seconds",
     )
-    connect_seconds: float = setting(
-        read.seconds(0.1, 300), "connect timeout, within the deadline", default="5", unit="seconds"
+    connect_seconds: float = declare_setting(
+        read.seconds_parser(0.1, 300),
+        "connect timeout, within the deadline",
+        default="5",
+        unit="seconds",
     )
-    lease_seconds: float = setting(
-        read.seconds(1, 3600),
+    lease_seconds: float = declare_setting(
+        read.seconds_parser(1, 3600),
         "lease length; renewed every third of it, and at least every 10 s",
         default="30",
         unit="seconds",
     )
-    concurrency: int = setting(
-        read.whole(1, 10_000),
+    concurrency: int = declare_setting(
+        read.integer_parser(1, 10_000),
         "requests in flight per worker process",
         shown="`64` with `requests`, `1000` with `native`",
     )
-    max_in_flight_per_subscription: int | None = setting(
-        read.whole(1, 1000),
+    max_in_flight_per_subscription: int | None = declare_setting(
+        read.integer_parser(1, 1000),
         "requests in flight per worker and subscription",
         shown="`32`, and up to `400` while the receiver answers as fast",
     )
-    allow_networks: tuple[Network, ...] = setting(
+    allow_networks: tuple[Network, ...] = declare_setting(
         read.networks,
         "private CIDRs that endpoints may use; Fencepost itself, its database and cloud metadata "
         "services need an exact `/32`",
         default="",
     )
-    tenant_allow_networks: tuple[Network, ...] = setting(
+    tenant_allow_networks: tuple[Network, ...] = declare_setting(
         read.networks, "private CIDRs that tenants' endpoints may use", default=""
     )
-    practice_port: int = setting(
-        read.whole(0, 65535),
+    practice_port: int = declare_setting(
+        read.integer_parser(0, 65535),
         "the one port of 127.0.0.1 that is open, for the practice receiver; `fencepost up` chooses"
         " one unless this is set, and runs none if it is `0`",
         default="0",
         shown="none",
     )
-    outgoing_proxy: str | None = setting(
-        read.proxy_url,
+    outgoing_proxy: str | None = declare_setting(
+        read.parse_proxy_url,
         "HTTP proxy that tunnels all requests (`CONNECT`), as `http://user:password@host:3128`",
         shown="none",
         secret=True,
     )
-    outgoing_proxy_resolves: bool = setting(
-        read.flag, "`1` leaves DNS, and so the address guard, to the proxy", default="0"
+    outgoing_proxy_resolves: bool = declare_setting(
+        read.parse_bool, "`1` leaves DNS, and so the address guard, to the proxy", default="0"
     )
-    outgoing_proxy_bypass: tuple[str, ...] = setting(
-        read.hosts,
+    outgoing_proxy_bypass: tuple[str, ...] = declare_setting(
+        read.parse_hosts,
         "hosts reached without the proxy, comma-separated; `.corp` includes subdomains",
         shown="none",
     )
-    allow_http: bool = setting(
-        read.flag, "`1` allows plain HTTP URLs", shown="`1` with the embedded database, else `0`"
+    allow_http: bool = declare_setting(
+        read.parse_bool,
+        "`1` allows plain HTTP URLs",
+        shown="`1` with the embedded database, else `0`",
     )
-    legacy_ciphers: bool = setting(
-        read.flag, "`1` also reaches endpoints whose TLS has only RSA key exchange", default="0"
+    legacy_ciphers: bool = declare_setting(
+        read.parse_bool,
+        "`1` also reaches endpoints whose TLS has only RSA key exchange",
+        default="0",
     )
-    max_payload_bytes: int = setting(
-        read.whole(1, 67_108_864), "maximum payload size", default="262144", unit="bytes"
+    max_payload_bytes: int = declare_setting(
+        read.integer_parser(1, 67_108_864), "maximum payload size", default="262144", unit="bytes"
     )
-    max_bytes_in_flight: int = setting(
-        read.whole(1, 2**40),
+    max_bytes_in_flight: int = declare_setting(
+        read.integer_parser(1, 2**40),
         "memory per worker process for payloads over 16 KiB; further ones wait",
         default="25165824",
         unit="bytes",
     )
-    max_batch_bytes: int = setting(
-        read.whole(1, 1_073_741_824), "NDJSON batch size limit", default="16777216", unit="bytes"
+    max_batch_bytes: int = declare_setting(
+        read.integer_parser(1, 1_073_741_824),
+        "NDJSON batch size limit",
+        default="16777216",
+        unit="bytes",
     )
-    doorbell: bool = setting(
-        read.flag,
+    doorbell: bool = declare_setting(
+        read.parse_bool,
         "`0` polls 8 times a second instead of using `NOTIFY`",
         default="1",
     )
-    keep_responses: str = setting(
-        read.choice("none", "failures", "all"),
+    keep_responses: str = declare_setting(
+        read.choice_parser("none", "failures", "all"),
         "response bodies to store, encrypted: `none`, `failures` or `all`",
         default="failures",
     )
-    retention_days: int = setting(
-        read.whole(1, 3650),
+    retention_days: int = declare_setting(
+        read.integer_parser(1, 3650),
         "how long finished deliveries are kept; DLQ entries stay until resolved",
         default="30",
         unit="days",
     )
-    header_prefix: str = setting(
-        read.header_prefix,
+    header_prefix: str = declare_setting(
+        read.parse_header_prefix,
         "begins the names of our headers; with another, such as `X-Acme-`, tests and notices are"
         " of the types `webhook.…`",
-        default=USUAL_PREFIX,
+        default=DEFAULT_HEADER_PREFIX,
     )
-    event_type_header: str | None = setting(
+    event_type_header: str | None = declare_setting(
         str, "the header with the event's type", shown="the prefix and `Event-Type`"
     )
-    user_agent: str | None = setting(
-        read.header_value,
+    user_agent: str | None = declare_setting(
+        read.parse_header_value,
         "the `User-Agent` of requests",
         shown="`Fencepost/VERSION`, or `Webhooks` with another prefix",
     )
-    signature_scheme: str = setting(
-        read.choice(*signing.SCHEMES), "the scheme of new subscriptions", default="standard"
+    signature_scheme: str = declare_setting(
+        read.choice_parser(*signing.SCHEMES), "the scheme of new subscriptions", default="standard"
     )
-    signature_header: str | None = setting(str, "their `signature_header`", shown="the scheme's")
-    signature_algorithm: str | None = setting(
-        read.choice(*signing.ALGORITHMS), "their `signature_algorithm`", shown="`sha256`"
+    signature_header: str | None = declare_setting(
+        str, "their `signature_header`", shown="the scheme's"
     )
-    signature_encoding: str | None = setting(
-        read.choice(*signing.ENCODINGS), "their `signature_encoding`", shown="`hex`"
+    signature_algorithm: str | None = declare_setting(
+        read.choice_parser(*signing.ALGORITHMS), "their `signature_algorithm`", shown="`sha256`"
     )
-    signature_prefix: str | None = setting(
-        read.signature_prefix,
+    signature_encoding: str | None = declare_setting(
+        read.choice_parser(*signing.ENCODINGS), "their `signature_encoding`", shown="`hex`"
+    )
+    signature_prefix: str | None = declare_setting(
+        read.parse_signature_prefix,
         r"their `signature_prefix`; write a final space as `\s`",
         shown="none",
     )
-    signature_content: str | None = setting(
-        read.signature_content, "their `signature_content`", shown="`body`"
+    signature_content: str | None = declare_setting(
+        read.parse_signature_content, "their `signature_content`", shown="`body`"
     )
-    signature_timestamp_header: str | None = setting(
+    signature_timestamp_header: str | None = declare_setting(
         str, "their `signature_timestamp_header`", shown="none"
     )
-    standard_signature: bool = setting(
-        read.flag, "`1` gives them the signature of Standard Webhooks too", default="0"
+    standard_signature: bool = declare_setting(
+        read.parse_bool, "`1` gives them the signature of Standard Webhooks too", default="0"
     )
-    header_templates: tuple[str, ...] = setting(
-        read.header_templates,
+    header_templates: tuple[str, ...] = declare_setting(
+        read.parse_header_templates,
         "their [header templates](signatures.md#header-templates), on lines or between `;`",
         default="",
         shown="none",
     )
-    http_method: str = setting(
-        read.choice(*HTTP_METHODS), "their method: `POST`, `PUT` or `PATCH`", default="POST"
+    http_method: str = declare_setting(
+        read.choice_parser(*HTTP_METHODS), "their method: `POST`, `PUT` or `PATCH`", default="POST"
     )
-    off_when_gone: bool = setting(
-        read.flag, "`1` lets a 410 turn them off, instead of pausing them", default="0"
+    off_when_gone: bool = declare_setting(
+        read.parse_bool, "`1` lets a 410 turn them off, instead of pausing them", default="0"
     )
-    retry_preset: str = setting(
-        read.choice(*PRESETS),
+    retry_preset: str = declare_setting(
+        read.choice_parser(*RETRY_PRESET_NAMES),
         "their retries: `three-days`, or `standard-webhooks`, which also retries 4xx",
-        default=USUAL.retry_preset,
+        default=DEFAULT_CONVENTIONS.retry_preset,
     )
-    endpoint_notices: bool = setting(
-        read.flag, "`0` sends tenants' endpoints no notices about their others", default="1"
+    endpoint_notices: bool = declare_setting(
+        read.parse_bool, "`0` sends tenants' endpoints no notices about their others", default="1"
     )
-    public_url: str = setting(
-        read.base_url,
+    public_url: str = declare_setting(
+        read.parse_base_url,
         "where customers reach this server, without `/portal`; its host is trusted",
         default="",
         shown="the request's address, or `FENCEPOST_BIND`",
     )
-    portal_name: str = setting(read.label, "your company's name in the portal", default="")
-    portal_logo: str = setting(
-        read.image, "its logo: an SVG, PNG, JPEG or WebP file, or an HTTPS URL", default=""
+    portal_name: str = declare_setting(
+        read.parse_label, "your company's name in the portal", default=""
     )
-    portal_accent: str = setting(read.colour, "its colour, such as `#635bff`", default="")
-    portal_origins: tuple[str, ...] = setting(
-        read.origins,
+    portal_logo: str = declare_setting(
+        read.parse_image_location,
+        "its logo: an SVG, PNG, JPEG or WebP file, or an HTTPS URL",
+        default="",
+    )
+    portal_accent: str = declare_setting(
+        read.parse_colour, "its colour, such as `#635bff`", default=""
+    )
+    portal_origins: tuple[str, ...] = declare_setting(
+        read.parse_origins,
         "origins that may frame the portal or be returned to, comma-separated",
         default="",
     )
-    portal_page: str = setting(
-        read.page_url,
+    portal_page: str = declare_setting(
+        read.parse_page_url,
         "your page that shows the portal, for links in e-mail; `{tenant}` stands for the id",
         default="",
     )
-    smtp_url: str | None = setting(
-        read.smtp_url,
+    smtp_url: str | None = declare_setting(
+        read.parse_smtp_url,
         "mail server, as `smtp://user:password@host:587` (STARTTLS) or `smtps://…:465`",
         shown="none: no e-mail is sent",
         secret=True,
     )
-    mail_from: str = setting(read.mail_address, "the sender's address in e-mail", default="")
-    alert_emails: tuple[str, ...] = setting(
-        read.mail_addresses, "operators who get alerts by e-mail, comma-separated", default=""
+    mail_from: str = declare_setting(
+        read.parse_mail_address, "the sender's address in e-mail", default=""
     )
-    public_docs: bool = setting(
-        read.flag, "`1` shows the event types' documentation without a login", default="0"
+    alert_emails: tuple[str, ...] = declare_setting(
+        read.parse_mail_addresses, "operators who get alerts by e-mail, comma-separated", default=""
     )
-    tenant_max_endpoints: int = setting(
-        read.whole(0, 100_000), "endpoints up to which a tenant can add its own", default="20"
+    public_docs: bool = declare_setting(
+        read.parse_bool, "`1` shows the event types' documentation without a login", default="0"
     )
-    tenant_replays_per_hour: int = setting(
-        read.whole(0, 1_000_000), "replays that a tenant can start per hour", default="100"
+    tenant_max_endpoints: int = declare_setting(
+        read.integer_parser(0, 100_000),
+        "endpoints up to which a tenant can add its own",
+        default="20",
     )
-    oidc_issuer: str = setting(
-        read.issuer, "URL of the OpenID provider for single sign-on", default="", shown="off"
+    tenant_replays_per_hour: int = declare_setting(
+        read.integer_parser(0, 1_000_000), "replays that a tenant can start per hour", default="100"
     )
-    oidc_client_id: str = setting(read.printable, "the dashboard's client id there", default="")
-    oidc_client_secret: str | None = setting(
-        read.printable, "its secret", shown="none, for a public client", secret=True
+    oidc_issuer: str = declare_setting(
+        read.parse_oidc_issuer,
+        "URL of the OpenID provider for single sign-on",
+        default="",
+        shown="off",
     )
-    oidc_auth_method: str | None = setting(
-        read.choice("client_secret_basic", "client_secret_post"),
+    oidc_client_id: str = declare_setting(
+        read.parse_printable_line, "the dashboard's client id there", default=""
+    )
+    oidc_client_secret: str | None = declare_setting(
+        read.parse_printable_line, "its secret", shown="none, for a public client", secret=True
+    )
+    oidc_auth_method: str | None = declare_setting(
+        read.choice_parser("client_secret_basic", "client_secret_post"),
         "how the secret is sent: `client_secret_basic` or `client_secret_post`",
         shown="the first of these that the provider offers",
     )
-    oidc_scopes: tuple[str, ...] = setting(
-        read.scopes, "scopes to request", default="openid profile email"
+    oidc_scopes: tuple[str, ...] = declare_setting(
+        read.parse_oauth_scopes, "scopes to request", default="openid profile email"
     )
-    oidc_role_claim: str = setting(
-        read.printable,
+    oidc_role_claim: str = declare_setting(
+        read.parse_printable_line,
         "claim that decides the role, such as `roles` or `realm_access.roles`",
         default="groups",
     )
-    oidc_roles: tuple[tuple[str, str], ...] = setting(
-        read.role_mapping,
+    oidc_roles: tuple[tuple[str, str], ...] = declare_setting(
+        read.parse_role_mapping,
         "its values and their roles, as `sre=admin,support=viewer`; the highest wins",
         default="",
     )
-    oidc_default_role: str | None = setting(
+    oidc_default_role: str | None = declare_setting(
         read.role, "role of anyone whom no value matches", shown="none: they are refused"
     )
-    oidc_name: str = setting(
-        read.label, "the provider's name on the login button", default="single sign-on"
+    oidc_name: str = declare_setting(
+        read.parse_label, "the provider's name on the login button", default="single sign-on"
     )
     is_embedded: bool = False
     """True if no database URL was set, so the embedded PostgreSQL in ``home`` is used."""
@@ -373,28 +434,30 @@ class Settings:
         """
         # Only the dashboard reads from the replica. Other programs only bar endpoints from it.
         uses_replica = program in {None, "dashboard"}
-        gathered = gather(
+        gathered = gather_settings(
             os.environ if environ is None else environ,
-            names=[entry.name for entry in SETTINGS],
-            secrets=[entry.name for entry in SETTINGS if entry.is_secret],
+            names=[entry.name for entry in SETTING_DEFINITIONS],
+            secrets=[entry.name for entry in SETTING_DEFINITIONS if entry.is_secret],
             unused=_unused_secrets(program, require),
-            optional=() if uses_replica else (PREFIX + "REPLICA_URL",),
+            optional=() if uses_replica else (ENV_PREFIX + "REPLICA_URL",),
         )
         texts, errors = gathered.texts, gathered.errors
         values: dict[str, Any] = {"warnings": tuple(gathered.warnings)}
-        for entry in SETTINGS:
+        for entry in SETTING_DEFINITIONS:
             values[entry.field] = entry.read(texts.get(entry.name, entry.default), errors)
-        values["is_embedded"] = PREFIX + "DATABASE_URL" not in texts
+        values["is_embedded"] = ENV_PREFIX + "DATABASE_URL" not in texts
         if not values["is_embedded"]:
-            unset = (name for name in sorted(require) if PREFIX + name.upper() not in texts)
-            errors += [not_set(name, values["home"], is_embedded=False) for name in unset]
+            unset = (name for name in sorted(require) if ENV_PREFIX + name.upper() not in texts)
+            errors += [
+                missing_secret_advice(name, values["home"], is_embedded=False) for name in unset
+            ]
         are_all_readable = not errors
-        errors += _conflicts(values)
+        errors += _conflict_errors(values)
         if are_all_readable:
-            errors += _convention_errors(values)
+            errors += _header_convention_errors(values)
         _check_database_files(values, errors, uses_replica=uses_replica)
         if "secret_key" in require:  # the dashboard; only it needs the logo and OIDC settings
-            errors += _missing_logo(values["portal_logo"]) + _missing_for_oidc(texts)
+            errors += _logo_file_errors(values["portal_logo"]) + _missing_oidc_errors(texts)
         if errors:
             raise SettingsError("\n".join(errors))
         _fill_defaults(values)
@@ -428,9 +491,11 @@ class Settings:
         )
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "conventions", _conventions(lambda name: getattr(self, name)))
+        object.__setattr__(
+            self, "conventions", _build_header_conventions(lambda name: getattr(self, name))
+        )
 
-    def connected_to(self, url: str) -> Settings:
+    def with_database_url(self, url: str) -> Settings:
         """Return a copy of the settings with another database URL."""
         return replace(self, database_url=url)
 
@@ -455,34 +520,36 @@ class Settings:
         text: str | None = getattr(self, name)
         if text is not None:
             return text
-        if not self.is_embedded or not has_database(self.home):
-            raise SettingsError(not_set(name, self.home, is_embedded=self.is_embedded))
+        if not self.is_embedded or not has_embedded_database(self.home):
+            raise SettingsError(
+                missing_secret_advice(name, self.home, is_embedded=self.is_embedded)
+            )
         return read_or_create(self.home / name, make)
 
 
-SETTINGS: Final = settings_of(Settings)
+SETTING_DEFINITIONS: Final = list_declared_settings(Settings)
 
 
 def as_markdown() -> str:
     """Render the settings table for the docs."""
     lines = ["| variable | default | |", "|---|---|---|"]
-    for entry in SETTINGS:
+    for entry in SETTING_DEFINITIONS:
         unit = f" ({entry.unit})" if entry.unit else ""
         lines.append(f"| `{entry.name}` | {entry.shown}{unit} | {entry.help} |")
     return "\n".join(lines)
 
 
-def _missing_logo(logo: str | None) -> list[str]:
+def _logo_file_errors(logo: str | None) -> list[str]:
     if not logo or "://" in logo:
         return []
     if not (os.access(logo, os.R_OK) and Path(logo).is_file()):
-        return [f"{PREFIX}PORTAL_LOGO: cannot read {logo!r}"]
+        return [f"{ENV_PREFIX}PORTAL_LOGO: cannot read {logo!r}"]
     is_large = Path(logo).stat().st_size > 16 * 2**20
-    return [f"{PREFIX}PORTAL_LOGO: {logo!r} is larger than 16 MiB"] if is_large else []
+    return [f"{ENV_PREFIX}PORTAL_LOGO: {logo!r} is larger than 16 MiB"] if is_large else []
 
 
-def _missing_for_oidc(texts: Collection[str]) -> list[str]:
-    oidc = f"{PREFIX}OIDC_"
+def _missing_oidc_errors(texts: Collection[str]) -> list[str]:
+    oidc = f"{ENV_PREFIX}OIDC_"
     given = {name.removeprefix(oidc) for name in texts if name.startswith(oidc)}
     if not given & {"ISSUER", "CLIENT_ID"}:
         return []
@@ -503,49 +570,54 @@ def _unused_secrets(program: Program | None, require: Collection[str]) -> list[s
     if program is None:
         return []
     used = {*_SECRETS_BY_PROGRAM[program], *require}
-    return [entry.name for entry in SETTINGS if entry.is_secret and entry.field not in used]
+    return [
+        entry.name for entry in SETTING_DEFINITIONS if entry.is_secret and entry.field not in used
+    ]
 
 
 def _check_database_files(values: dict[str, Any], errors: list[str], *, uses_replica: bool) -> None:
     """Add what is wrong with the files that the database URLs name, as errors or warnings."""
     names = ("database_url", "replica_url") if uses_replica else ("database_url",)
     for name in filter(values.get, names):
-        for fault in database_files.faults(values[name]):
-            message = f"{PREFIX}{name.upper()}: {fault.message}"
+        for fault in database_files.find_file_faults(values[name]):
+            message = f"{ENV_PREFIX}{name.upper()}: {fault.message}"
             if fault.is_fatal and name == "database_url":  # the replica is optional
                 errors.append(message)
             else:
                 values["warnings"] += (message,)
 
 
-def _conflicts(values: Mapping[str, Any]) -> list[str]:
+def _conflict_errors(values: Mapping[str, Any]) -> list[str]:
     """Find settings that conflict with each other. Values that failed to parse are None."""
     errors = []
-    for smaller, larger in _ORDERED_PAIRS:
+    for smaller, larger in _LOWER_UPPER_SETTING_PAIRS:
         low, high = values[smaller], values[larger]
         if low is not None and high is not None and low > high:
-            name = PREFIX + smaller.upper()
-            limit = PREFIX + larger.upper()
+            name = ENV_PREFIX + smaller.upper()
+            limit = ENV_PREFIX + larger.upper()
             errors.append(f"{name}: {low:g} is more than {limit}, which is {high:g}")
-    if _local_keys(values["keys"]) & _local_keys(values["endpoint_keys"]):
+    if _non_kms_keys(values["keys"]) & _non_kms_keys(values["endpoint_keys"]):
         errors.append(
-            f"{PREFIX}ENDPOINT_KEYS: holds a key of {PREFIX}KEYS, which producers have; "
+            f"{ENV_PREFIX}ENDPOINT_KEYS: holds a key of {ENV_PREFIX}KEYS, which producers have; "
             "they must not be able to decrypt endpoint secrets: use a different key"
         )
     if values["smtp_url"] and values["mail_from"] == "":
-        errors.append(f"{PREFIX}MAIL_FROM: is not set; {PREFIX}SMTP_URL needs a sender's address")
+        errors.append(
+            f"{ENV_PREFIX}MAIL_FROM: is not set; {ENV_PREFIX}SMTP_URL needs a sender's address"
+        )
     return errors
 
 
-def _conventions(get: Callable[[str], Any]) -> Conventions:
+def _build_header_conventions(get: Callable[[str], Any]) -> Conventions:
     prefix = get("header_prefix")
-    signature = {name: get(name) for name in signing.FIELDS if get(name)}
+    signature = {name: get(name) for name in signing.SIGNATURE_FIELDS if get(name)}
     if get("signature_scheme") in signing.STANDARD_SCHEMES:
         signature.pop("standard_signature", None)  # these schemes already include it
     return Conventions(
         prefix,
         get("event_type_header"),
-        get("user_agent") or (USUAL.user_agent if prefix == USUAL_PREFIX else "Webhooks"),
+        get("user_agent")
+        or (DEFAULT_CONVENTIONS.user_agent if prefix == DEFAULT_HEADER_PREFIX else "Webhooks"),
         signature,
         get("retry_preset"),
         get("endpoint_notices"),
@@ -555,11 +627,11 @@ def _conventions(get: Callable[[str], Any]) -> Conventions:
     )
 
 
-def _convention_errors(values: Mapping[str, Any]) -> list[str]:
+def _header_convention_errors(values: Mapping[str, Any]) -> list[str]:
     try:
-        _conventions(values.__getitem__).check()
+        _build_header_conventions(values.__getitem__).check()
     except InvalidInputError as error:
-        return [PREFIX + str(error).replace(error.field, error.field.upper(), 1)]
+        return [ENV_PREFIX + str(error).replace(error.field, error.field.upper(), 1)]
     return []
 
 
@@ -575,19 +647,19 @@ def _fill_defaults(values: dict[str, Any]) -> None:
     if values["transport"] in {None, "curl"}:
         values["transport"] = "native"
     if values["concurrency"] is None:
-        values["concurrency"] = _CONCURRENCY[values["transport"]]
+        values["concurrency"] = _CONCURRENCY_BY_TRANSPORT[values["transport"]]
     if values["allow_http"] is None:
         values["allow_http"] = values["is_embedded"]
 
 
-def _local_keys(text: str | None) -> set[bytes]:
+def _non_kms_keys(text: str | None) -> set[bytes]:
     """Return the local keys. Both settings may share a KMS key, which only wraps other keys."""
-    return set() if text is None else {key for _, key in Entries.parse(text, name="").keys}
+    return set() if text is None else {key for _, key in ParsedKeySetting.parse(text, name="").keys}
 
 
 def _browser_host_names(host: str) -> tuple[str, ...]:
     """Return the names that a browser can use to reach ``host``."""
-    if host in _THIS_MACHINE:
+    if host in _LOCAL_HOSTS:
         return ("localhost", "127.0.0.1", "[::1]")
     return (f"[{host}]" if ":" in host else host,)
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from psycopg.conninfo import conninfo_to_dict
 
-_VARIABLES: Final = {
+_ENV_VAR_BY_LIBPQ_OPTION: Final = {
     "host": "PGHOST",
     "hostaddr": "PGHOSTADDR",
     "password": "PGPASSWORD",
@@ -25,10 +25,10 @@ _VARIABLES: Final = {
     "sslcrl": "PGSSLCRL",
 }
 """libpq's fallback variables. ``PGPASSFILE`` is left out: it may be meant for another program."""
-_FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile")
-_NO_FILE: Final = re.compile(r"sslrootcert=system|passfile=/dev/null|sslkey=\w+:.*")
+_LIBPQ_FILE_OPTIONS: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile")
+_NON_FILE_OPTION_PATTERN: Final = re.compile(r"sslrootcert=system|passfile=/dev/null|sslkey=\w+:.*")
 """Values that name no file to check: the system's CAs, /dev/null, or a key in an OpenSSL engine."""
-_OPEN_TO_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_GROUP_OR_OTHER_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 class Fault(NamedTuple):
@@ -38,19 +38,25 @@ class Fault(NamedTuple):
     is_fatal: bool
 
 
-def faults(url: str, environ: Mapping[str, str] = os.environ) -> Iterator[Fault]:
+def find_file_faults(url: str, environ: Mapping[str, str] = os.environ) -> Iterator[Fault]:
     """Yield what is wrong with the files of a valid URL, for this process's user."""
-    options = {name: environ[key] for name, key in _VARIABLES.items() if environ.get(key)}
+    options = {
+        name: environ[key] for name, key in _ENV_VAR_BY_LIBPQ_OPTION.items() if environ.get(key)
+    }
     options |= {name: str(value) for name, value in conninfo_to_dict(url).items() if value}
-    for name in _FILES:
+    for name in _LIBPQ_FILE_OPTIONS:
         path = options.get(name)
-        if path is None or _NO_FILE.fullmatch(f"{name}={path}") or not _is_opened(name, options):
+        if (
+            path is None
+            or _NON_FILE_OPTION_PATTERN.fullmatch(f"{name}={path}")
+            or not _will_libpq_open(name, options)
+        ):
             continue
-        if problem := _problem(name, Path(path)):
-            yield Fault(f"{name}={path} {problem}", _is_needed(name, options))
+        if problem := _describe_file_problem(name, Path(path)):
+            yield Fault(f"{name}={path} {problem}", _is_needed_to_connect(name, options))
 
 
-def _is_opened(name: str, options: Mapping[str, str]) -> bool:
+def _will_libpq_open(name: str, options: Mapping[str, str]) -> bool:
     if name == "passfile":
         return "password" not in options
     hosts = (options.get("hostaddr") or options.get("host", "")).split(",")
@@ -58,7 +64,7 @@ def _is_opened(name: str, options: Mapping[str, str]) -> bool:
     return is_tcp and options.get("sslmode") != "disable"
 
 
-def _is_needed(name: str, options: Mapping[str, str]) -> bool:
+def _is_needed_to_connect(name: str, options: Mapping[str, str]) -> bool:
     if name == "passfile":
         return not _is_missing(options[name])  # a missing passfile may be written later
     mode = "verify-full" if options.get("sslrootcert") == "system" else options.get("sslmode")
@@ -77,7 +83,7 @@ def _is_missing(path: str) -> bool:
     return False
 
 
-def _problem(name: str, path: Path) -> str | None:
+def _describe_file_problem(name: str, path: Path) -> str | None:
     try:
         status = path.stat()
         if not stat.S_ISREG(status.st_mode):
@@ -92,6 +98,6 @@ def _problem(name: str, path: Path) -> str | None:
     except OSError as error:
         return f"cannot be read: {error.strerror}"
     allowed = stat.S_IRGRP if name == "sslkey" and status.st_uid == 0 else 0
-    if name in {"sslkey", "passfile"} and status.st_mode & _OPEN_TO_OTHERS & ~allowed:
+    if name in {"sslkey", "passfile"} and status.st_mode & _GROUP_OR_OTHER_BITS & ~allowed:
         return f"is open to others, so libpq refuses it: chmod {'640' if allowed else '600'} it"
     return None

@@ -13,35 +13,44 @@ from dataclasses import replace
 from typing import Final
 
 from fencepost.errors import SettingsError
-from fencepost.settings import SETTINGS, Settings
-from fencepost.settings.table import CONFIG, PREFIX, gather
+from fencepost.settings import SETTING_DEFINITIONS, Settings
+from fencepost.settings.table import CONFIG_FILE_ENV_VAR, ENV_PREFIX, gather_settings
 
-USED: Final = frozenset(
-    PREFIX + name for name in ("KEYS", "SCHEMA", "OUTBOX", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
+USED_SETTING_NAMES: Final = frozenset(
+    ENV_PREFIX + name
+    for name in ("KEYS", "SCHEMA", "OUTBOX", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
 )
 
-_URL: Final = PREFIX + "DATABASE_URL"  # a producer only checks whether it is set
-_NAME: Final = re.compile(rf"{PREFIX}\w+")
-_HARMLESS: Final = {
-    PREFIX + "MAX_BATCH_BYTES": str(2**30),  # allows any payload limit
+_DATABASE_URL_ENV_VAR: Final = (
+    ENV_PREFIX + "DATABASE_URL"
+)  # a producer only checks whether it is set
+_SETTING_NAME_PATTERN: Final = re.compile(rf"{ENV_PREFIX}\w+")
+_PERMISSIVE_OVERRIDES: Final = {
+    ENV_PREFIX + "MAX_BATCH_BYTES": str(2**30),  # allows any payload limit
 }
 
 
 def load_for_producer(environ: Mapping[str, str] = os.environ) -> Settings:
-    """Return the ``USED`` settings, and defaults for the others. Raises SettingsError."""
-    names = {entry.name for entry in SETTINGS}
-    gathered = gather(
+    """Return the settings that a producer uses, and defaults for the rest. Raises SettingsError."""
+    names = {entry.name for entry in SETTING_DEFINITIONS}
+    gathered = gather_settings(
         environ,
         names=names,
-        secrets=[entry.name for entry in SETTINGS if entry.is_secret],
-        unused=names - USED - {_URL},
+        secrets=[entry.name for entry in SETTING_DEFINITIONS if entry.is_secret],
+        unused=names - USED_SETTING_NAMES - {_DATABASE_URL_ENV_VAR},
     )
-    if errors := [error for error in gathered.errors if _concerns_producer(error)]:
+    if errors := [error for error in gathered.errors if _error_concerns_producer(error)]:
         raise SettingsError("\n".join(errors))
-    texts = {name: text for name, text in gathered.texts.items() if name in USED}
-    return replace(Settings.load(texts | _HARMLESS), is_embedded=_URL not in gathered.texts)
+    texts = {name: text for name, text in gathered.texts.items() if name in USED_SETTING_NAMES}
+    return replace(
+        Settings.load(texts | _PERMISSIVE_OVERRIDES),
+        is_embedded=_DATABASE_URL_ENV_VAR not in gathered.texts,
+    )
 
 
-def _concerns_producer(error: str) -> bool:
-    named = _NAME.search(error)
-    return named is None or named[0].removesuffix("_FILE") in {*USED, CONFIG}
+def _error_concerns_producer(error: str) -> bool:
+    named = _SETTING_NAME_PATTERN.search(error)
+    return named is None or named[0].removesuffix("_FILE") in {
+        *USED_SETTING_NAMES,
+        CONFIG_FILE_ENV_VAR,
+    }

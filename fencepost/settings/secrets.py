@@ -12,18 +12,18 @@ from typing import Final
 
 from fencepost.errors import SettingsError
 
-DATA_FOLDER: Final = "postgres"
+POSTGRES_DATA_FOLDER: Final = "postgres"
 """The embedded database's cluster, inside ``FENCEPOST_HOME``."""
 
 _GROUP_OR_OTHER_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
-def has_database(home: Path) -> bool:
+def has_embedded_database(home: Path) -> bool:
     """Return whether ``home`` contains an embedded database."""
-    return (home / DATA_FOLDER).is_dir()
+    return (home / POSTGRES_DATA_FOLDER).is_dir()
 
 
-def point_to_home(home: Path) -> str:
+def wrong_home_advice(home: Path) -> str:
     """Return advice for a program that does not find the embedded database in ``home``."""
     nearby = (folder / ".fencepost" for folder in home.absolute().parents)
     if found := next(filter(_has_readable_database, nearby), None):
@@ -31,13 +31,13 @@ def point_to_home(home: Path) -> str:
     return "if `fencepost up` runs in another DIRECTORY: export FENCEPOST_HOME=DIRECTORY/.fencepost"
 
 
-def not_set(name: str, home: Path | None, *, is_embedded: bool) -> str:
+def missing_secret_advice(name: str, home: Path | None, *, is_embedded: bool) -> str:
     """Return advice on a missing secret. A new key is no use if workers already have theirs."""
     setting = f"FENCEPOST_{name.upper()}"
     if home is not None and is_embedded:
         return (
             f"{setting}: is not set, and there is no embedded database in {home};"
-            f" {point_to_home(home)}; with your own database, export FENCEPOST_CONFIG=FILE"
+            f" {wrong_home_advice(home)}; with your own database, export FENCEPOST_CONFIG=FILE"
             " if its settings are in a file, or copy the setting from the workers"
         )
     if name == "secret_key":
@@ -57,20 +57,20 @@ def read_or_create(path: Path, make: Callable[[], str]) -> str:
     """
     try:
         if not path.exists():
-            _create(path, make())
-        return _read(path)
+            _create_secret_file(path, make())
+        return _read_secret_file(path)
     except OSError as error:
         raise SettingsError(f"{path}: {error.strerror}") from error
 
 
 def _has_readable_database(home: Path) -> bool:
     try:
-        return has_database(home)
+        return has_embedded_database(home)
     except PermissionError:  # the folder belongs to another user
         return False
 
 
-def _create(path: Path, text: str) -> None:
+def _create_secret_file(path: Path, text: str) -> None:
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
@@ -82,12 +82,12 @@ def _create(path: Path, text: str) -> None:
             os.link(draft, path)
         except FileExistsError:
             return
-        _sync_folder(path.parent)
+        _fsync_folder(path.parent)
     finally:
         draft.unlink()
 
 
-def _read(path: Path) -> str:
+def _read_secret_file(path: Path) -> str:
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as file:
         status = os.fstat(file.fileno())
         if status.st_mode & _GROUP_OR_OTHER_BITS or status.st_uid != os.geteuid():
@@ -98,7 +98,7 @@ def _read(path: Path) -> str:
         return file.read().decode("utf-8", "replace").strip()
 
 
-def _sync_folder(folder: Path) -> None:
+def _fsync_folder(folder: Path) -> None:
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(handle)

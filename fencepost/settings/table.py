@@ -15,20 +15,24 @@ from typing import Any, Final, NamedTuple
 
 from fencepost.errors import SettingsError
 
-PREFIX: Final = "FENCEPOST_"
-CONFIG: Final = "FENCEPOST_CONFIG"
-UNREADABLE: Final = "\0"
+ENV_PREFIX: Final = "FENCEPOST_"
+CONFIG_FILE_ENV_VAR: Final = "FENCEPOST_CONFIG"
+UNREADABLE_FILE_MARKER: Final = "\0"
 """Placeholder for an unreadable file: the setting counts as set, and the error is reported once."""
-_FILE: Final = "_FILE"
-_CLIENT_ONLY: Final = frozenset({"FENCEPOST_URL", "FENCEPOST_TOKEN"})  # read by `fencepost listen`
-_UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-_LINE: Final = re.compile(
+_FILE_VARIABLE_SUFFIX: Final = "_FILE"
+_CLIENT_ONLY_VARIABLES: Final = frozenset(
+    {"FENCEPOST_URL", "FENCEPOST_TOKEN"}
+)  # read by `fencepost listen`
+_UTF_16_BOMS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_CONFIG_LINE_PATTERN: Final = re.compile(
     r"""(?:export\s+)?(?P<name>\w+)\s*=
         (?: \s*(?P<quote>["'])(?P<quoted>.*?)(?P=quote) | (?P<bare>.*?) )
         (?:\s+\#.*)?""",
     re.VERBOSE,
 )
-_COLOUR: Final = re.compile(r"(?<=_ACCENT)\s*=\s+(?=#([0-9a-f]{3}){1,2}\b)", re.IGNORECASE)
+_GAP_BEFORE_COLOUR_PATTERN: Final = re.compile(
+    r"(?<=_ACCENT)\s*=\s+(?=#([0-9a-f]{3}){1,2}\b)", re.IGNORECASE
+)
 _MAX_FILE_BYTES: Final = 1 << 20  # bytes
 
 
@@ -50,11 +54,11 @@ class Setting:
     @property
     def field(self) -> str:
         """The name of the corresponding ``Settings`` field."""
-        return self.name.removeprefix(PREFIX).lower()
+        return self.name.removeprefix(ENV_PREFIX).lower()
 
     def read(self, text: str | None, errors: list[str]) -> Any:  # noqa: ANN401  # depends on the field
         """Parse a value. Return None if it is unset or invalid, adding any error to ``errors``."""
-        if text is None or text == UNREADABLE:
+        if text is None or text == UNREADABLE_FILE_MARKER:
             return None
         try:
             return self.parse(text)
@@ -65,7 +69,7 @@ class Setting:
         return None
 
 
-def setting(
+def declare_setting(
     parse: Callable[[str], Any],
     help_text: str,
     *,
@@ -88,17 +92,17 @@ def setting(
     return field(repr=not secret, metadata=metadata)
 
 
-def settings_of(table: type) -> tuple[Setting, ...]:
+def list_declared_settings(table: type) -> tuple[Setting, ...]:
     """Return the settings that a dataclass declares, in order."""
     return tuple(
-        Setting(name=PREFIX + each.name.upper(), **each.metadata)
+        Setting(name=ENV_PREFIX + each.name.upper(), **each.metadata)
         for each in fields(table)
         if each.metadata
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class GatheredSettings:
     """The non-empty text of each setting by name, with one-line errors and warnings."""
 
     texts: dict[str, str] = field(default_factory=dict)
@@ -114,14 +118,14 @@ class _RawSetting(NamedTuple):
     where: str
 
 
-def gather(
+def gather_settings(
     environ: Mapping[str, str],
     *,
     names: Collection[str],
     secrets: Collection[str],
     unused: Collection[str] = (),
     optional: Collection[str] = (),
-) -> Gathered:
+) -> GatheredSettings:
     """Collect the text of all settings. The environment overrides the ``FENCEPOST_CONFIG`` file.
 
     Empty values count as unset. Unknown names are errors in the file but only warnings in the
@@ -130,16 +134,18 @@ def gather(
     Programs share settings but may run as users with different file permissions. So ``unused``
     settings are never read, and ``optional`` ones are skipped if their file is unreadable.
     """
-    gathered = Gathered()
-    known = {*names, *(name + _FILE for name in secrets)}
-    skipped = {*unused, *(name + _FILE for name in unused)}
-    ours = _our_variables(environ)
+    gathered = GatheredSettings()
+    known = {*names, *(name + _FILE_VARIABLE_SUFFIX for name in secrets)}
+    skipped = {*unused, *(name + _FILE_VARIABLE_SUFFIX for name in unused)}
+    ours = _fencepost_env_vars(environ)
     sources = [(ours, gathered.warnings, "")]
-    if config := ours.pop(CONFIG, None):
+    if config := ours.pop(CONFIG_FILE_ENV_VAR, None):
         values = _read_config(config, gathered.errors)
         if any(name in values for name in secrets):
-            _check_mode(
-                config, f"{CONFIG}: {config} holds secrets and others can read it", gathered
+            _check_file_permissions(
+                config,
+                f"{CONFIG_FILE_ENV_VAR}: {config} holds secrets and others can read it",
+                gathered,
             )
         sources.insert(0, (values, gathered.errors, f"{config}: "))
     given: dict[str, _RawSetting] = {}
@@ -150,17 +156,19 @@ def gather(
         if not is_file:
             gathered.texts[name] = text
             continue
-        path = _handed_over(text, environ.get("CREDENTIALS_DIRECTORY"))
+        path = _prefer_systemd_credential(text, environ.get("CREDENTIALS_DIRECTORY"))
         if name not in optional or os.access(path, os.R_OK, effective_ids=True):
-            gathered.texts[name] = _read_secret(path, f"{where}{name}{_FILE}", gathered, environ)
+            gathered.texts[name] = _read_secret(
+                path, f"{where}{name}{_FILE_VARIABLE_SUFFIX}", gathered, environ
+            )
     return gathered
 
 
-def _our_variables(environ: Mapping[str, str]) -> dict[str, str]:
+def _fencepost_env_vars(environ: Mapping[str, str]) -> dict[str, str]:
     return {
         name: text.strip()
         for name, text in environ.items()
-        if name.startswith(PREFIX) and text.strip() and name not in _CLIENT_ONLY
+        if name.startswith(ENV_PREFIX) and text.strip() and name not in _CLIENT_ONLY_VARIABLES
     }
 
 
@@ -175,7 +183,7 @@ def _settings_from_source(
     """Return the settings of one source, with ``NAME_FILE`` under ``NAME``."""
     given = {}
     for name, text in sorted(values.items()):
-        target = name.removesuffix(_FILE)
+        target = name.removesuffix(_FILE_VARIABLE_SUFFIX)
         if name not in known:
             close = difflib.get_close_matches(name, sorted(known), n=1)
             hint = f"; did you mean {close[0]}?" if close else ""
@@ -196,17 +204,19 @@ def _read_config(path: str, errors: list[str]) -> dict[str, str]:
     try:
         lines = _read_small_file(path).split("\n")
     except (OSError, ValueError) as error:
-        raise SettingsError(f"{CONFIG}: cannot read {path!r}: {_reason(error)}") from None
+        raise SettingsError(
+            f"{CONFIG_FILE_ENV_VAR}: cannot read {path!r}: {_describe_read_error(error)}"
+        ) from None
     values: dict[str, str] = {}
     for number, raw in enumerate(lines, start=1):
         line = raw.strip()
         if not line or line[0] in "#;":
             continue
         # Remove the space in ``= #635bff``, so that a colour is not taken for a comment.
-        found = _LINE.fullmatch(_COLOUR.sub("=", line))
-        if not found or not found["name"].startswith(PREFIX) or line.endswith("\\"):
+        found = _CONFIG_LINE_PATTERN.fullmatch(_GAP_BEFORE_COLOUR_PATTERN.sub("=", line))
+        if not found or not found["name"].startswith(ENV_PREFIX) or line.endswith("\\"):
             errors.append(f"{path}:{number}: expected FENCEPOST_NAME=value, all of it on one line")
-        elif (name := found["name"]) == CONFIG:
+        elif (name := found["name"]) == CONFIG_FILE_ENV_VAR:
             errors.append(f"{path}:{number}: one settings file cannot name another")
         elif name in values:
             errors.append(f"{path}:{number}: {name} is set twice; separate values with commas")
@@ -215,7 +225,7 @@ def _read_config(path: str, errors: list[str]) -> dict[str, str]:
     return values
 
 
-def _handed_over(path: str, credentials: str | None) -> str:
+def _prefer_systemd_credential(path: str, credentials: str | None) -> str:
     """Return systemd's copy of a file that only root can read, or else the file itself.
 
     The units set a blank credential for each optional file, so that they start without it.
@@ -228,20 +238,22 @@ def _handed_over(path: str, credentials: str | None) -> str:
     return path
 
 
-def _read_secret(path: str, name: str, gathered: Gathered, environ: Mapping[str, str]) -> str:
+def _read_secret(
+    path: str, name: str, gathered: GatheredSettings, environ: Mapping[str, str]
+) -> str:
     """Read a secret from a file. Messages never include its content."""
     try:
         text = _read_small_file(path).strip()
-        _check_mode(path, f"{name}: others can read {path}", gathered)
+        _check_file_permissions(path, f"{name}: others can read {path}", gathered)
     except (OSError, ValueError) as error:
-        reason = _reason(error)
+        reason = _describe_read_error(error)
         if isinstance(error, PermissionError) and "CREDENTIALS_DIRECTORY" in environ:
             reason += f", or the unit needs LoadCredential={Path(path).name}:{path}"
         gathered.errors.append(f"{name}: cannot read {path!r}: {reason}")
-        return UNREADABLE
+        return UNREADABLE_FILE_MARKER
     if not text:
         gathered.errors.append(f"{name}: {path} is empty")
-    return text or UNREADABLE
+    return text or UNREADABLE_FILE_MARKER
 
 
 def _read_small_file(path: str) -> str:
@@ -249,29 +261,29 @@ def _read_small_file(path: str) -> str:
         data = file.read(_MAX_FILE_BYTES + 1)
     if len(data) > _MAX_FILE_BYTES:
         raise ValueError("it is larger than 1 MiB, so it is not the file that was meant")
-    return decode(data)
+    return decode_text_file(data)
 
 
-def _check_mode(path: str, message: str, gathered: Gathered) -> None:
+def _check_file_permissions(path: str, message: str, gathered: GatheredSettings) -> None:
     """Reject a world-accessible secrets file, or only warn if we cannot change its mode."""
     if not Path(path).stat().st_mode & stat.S_IRWXO:
         return
-    if _can_change_mode(Path(path)):
+    if _can_make_file_private(Path(path)):
         gathered.errors.append(f"{message}: chmod 600 it")
     else:
         gathered.warnings.append(f"{message}: mount it for this program's user or group only")
 
 
-def _reason(error: OSError | ValueError) -> str:
+def _describe_read_error(error: OSError | ValueError) -> str:
     if isinstance(error, PermissionError):
         return "permission denied: this process's user needs access to the file and its folder"
     return str(getattr(error, "strerror", None) or error)
 
 
-def decode(data: bytes) -> str:
+def decode_text_file(data: bytes) -> str:
     """Decode UTF-8, or UTF-16 with a byte order mark, and normalize newlines."""
     try:
-        text = data.decode("utf-16" if data.startswith(_UTF_16) else "utf-8-sig")
+        text = data.decode("utf-16" if data.startswith(_UTF_16_BOMS) else "utf-8-sig")
     except UnicodeDecodeError:
         text = "\0"
     if "\0" in text:
@@ -279,7 +291,7 @@ def decode(data: bytes) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _can_change_mode(path: Path) -> bool:
+def _can_make_file_private(path: Path) -> bool:
     """Return whether this process could make a file private and still read it.
 
     Docker and Kubernetes mount secrets world-readable, either read-only or owned by root or a host

@@ -15,30 +15,30 @@ from urllib.parse import urlsplit
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
-from fencepost.encryption.keyring import Entries
+from fencepost.encryption.keyring import ParsedKeySetting
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import Network
-from fencepost.text import check_address
+from fencepost.text import check_email_address
 
-_HOST: Final = re.compile(r"\.?[A-Za-z0-9]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9])?")
-_NODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
-_SCHEMA: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
+_HOST_PATTERN: Final = re.compile(r"\.?[A-Za-z0-9]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9])?")
+_NODE_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
+_SCHEMA_NAME_PATTERN: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _POSTGRESQL_PORT: Final = 5432
-_PORTS: Final = re.compile(r"[0-9,]*")
-_WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
-_DECIMAL: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
-_AUTHORITY: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5})?"
-_LOOPBACK: Final = r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9]{1,5})?"
-_YES: Final = frozenset({"1", "true", "t", "yes", "y", "on"})
-_NO: Final = frozenset({"0", "false", "f", "no", "n", "off"})
+_PORT_LIST_PATTERN: Final = re.compile(r"[0-9,]*")
+_WHOLE_NUMBER_PATTERN: Final = re.compile(r"[0-9]{1,18}")
+_DECIMAL_PATTERN: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
+_URL_AUTHORITY_PATTERN: Final = r"([a-z0-9-]+(\.[a-z0-9-]+)*|\[::1\])(:[0-9]{1,5})?"
+_LOOPBACK_HOST_PATTERN: Final = r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9]{1,5})?"
+_TRUE_WORDS: Final = frozenset({"1", "true", "t", "yes", "y", "on"})
+_FALSE_WORDS: Final = frozenset({"0", "false", "f", "no", "n", "off"})
 _ROLES: Final = (
     "viewer",
     "operator",
     "admin",
 )  # duplicated from fencepost.access.accounts, which producers cannot import
 
-IMAGE_TYPES: Final = {
+IMAGE_MIME_TYPES: Final = {
     ".svg": "image/svg+xml",
     ".png": "image/png",
     ".jpg": "image/jpeg",
@@ -49,7 +49,7 @@ MIN_SECRET_LENGTH: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class ListenAddress:
     """A host and port to listen on."""
 
     host: str
@@ -60,36 +60,36 @@ class Address:
         return f"{host}:{self.port}"
 
 
-def flag(text: str) -> bool:
+def parse_bool(text: str) -> bool:
     """Parse ``1``, ``true``, ``yes`` or ``on``, or their opposites, in any case."""
-    if text.lower() not in _YES | _NO:
+    if text.lower() not in _TRUE_WORDS | _FALSE_WORDS:
         raise ValueError(f"must be 0 or 1 (or true, false, yes, no, on, off), not {text!r}")
-    return text.lower() in _YES
+    return text.lower() in _TRUE_WORDS
 
 
-def whole(low: int, high: int) -> Callable[[str], int]:
+def integer_parser(low: int, high: int) -> Callable[[str], int]:
     """Return a parser for an integer from ``low`` to ``high``."""
 
     def parse(text: str) -> int:
-        if _WHOLE_NUMBER.fullmatch(text) is None or not low <= int(text) <= high:
+        if _WHOLE_NUMBER_PATTERN.fullmatch(text) is None or not low <= int(text) <= high:
             raise ValueError(f"must be a whole number from {low} to {high}, not {text!r}")
         return int(text)
 
     return parse
 
 
-def seconds(low: float, high: float) -> Callable[[str], float]:
+def seconds_parser(low: float, high: float) -> Callable[[str], float]:
     """Return a parser for a plain decimal number from ``low`` to ``high``."""
 
     def parse(text: str) -> float:
-        if _DECIMAL.fullmatch(text) is None or not low <= float(text) <= high:
+        if _DECIMAL_PATTERN.fullmatch(text) is None or not low <= float(text) <= high:
             raise ValueError(f"must be a number of seconds from {low:g} to {high:g}, not {text!r}")
         return float(text)
 
     return parse
 
 
-def choice(*allowed: str) -> Callable[[str], str]:
+def choice_parser(*allowed: str) -> Callable[[str], str]:
     """Return a parser that accepts only the given words, in any case."""
     words = {word.lower(): word for word in allowed}
 
@@ -101,7 +101,7 @@ def choice(*allowed: str) -> Callable[[str], str]:
     return parse
 
 
-def database_url(text: str) -> str:
+def parse_database_url(text: str) -> str:
     """Validate a database URL. libpq's errors are hidden because they can quote the password."""
     scheme, separator, rest = text.partition("://")
     if scheme not in {"postgresql", "postgres"} or not separator or not rest:
@@ -113,7 +113,9 @@ def database_url(text: str) -> str:
     except ProgrammingError:
         parts = {"host": "@"}
     # With an unescaped password, libpq may parse its tail as the host or port.
-    if "@" in str(parts.get("host")) or not _PORTS.fullmatch(str(parts.get("port", ""))):
+    if "@" in str(parts.get("host")) or not _PORT_LIST_PATTERN.fullmatch(
+        str(parts.get("port", ""))
+    ):
         raise ValueError(
             "cannot be read: in a password write % as %25, / as %2F and @ as %40; the query may"
             " only contain libpq parameters"
@@ -133,7 +135,7 @@ def database_addresses(url: str) -> set[tuple[str, int]]:
     }
 
 
-def proxy_url(text: str) -> str:
+def parse_proxy_url(text: str) -> str:
     """Validate the URL of an HTTP proxy, which may contain a password."""
     with suppress(ValueError):  # its message can quote the password
         parts = urlsplit(text)
@@ -147,9 +149,9 @@ def proxy_url(text: str) -> str:
     )
 
 
-def schema(text: str) -> str:
+def parse_schema_name(text: str) -> str:
     """Check a schema name that needs no quoting and is not PostgreSQL's own."""
-    if _SCHEMA.fullmatch(text) is None or text.startswith("pg_"):
+    if _SCHEMA_NAME_PATTERN.fullmatch(text) is None or text.startswith("pg_"):
         raise ValueError(
             "must be lower-case letters, digits and underscores, at most 63, not beginning "
             f"with a digit or pg_, not {text!r}"
@@ -157,34 +159,34 @@ def schema(text: str) -> str:
     return text
 
 
-def folder(text: str) -> Path:
+def parse_folder(text: str) -> Path:
     """Parse a path, relative to the current directory."""
     if not text.isprintable():
         raise ValueError("contains a control character, or bytes that are not UTF-8")
     return Path(text).absolute()
 
 
-def secret_key(text: str) -> str:
+def parse_secret_key(text: str) -> str:
     """Parse a secret that is long enough to sign with."""
     if len(text) < MIN_SECRET_LENGTH or not text.isascii() or not text.isprintable():
         raise ValueError(f"must be at least {MIN_SECRET_LENGTH} visible ASCII characters")
     return text
 
 
-def address(text: str) -> Address:
+def parse_address(text: str) -> ListenAddress:
     """Parse ``host:port``, with IPv6 addresses in brackets."""
     host, separator, port = text.rpartition(":")
     if not separator or not _is_host(host):
         raise ValueError(f"must be host:port, such as 127.0.0.1:8080 or [::1]:8080, not {text!r}")
-    return Address(host.removeprefix("[").removesuffix("]"), whole(0, 65535)(port))
+    return ListenAddress(host.removeprefix("[").removesuffix("]"), integer_parser(0, 65535)(port))
 
 
-def optional_address(text: str) -> Address | None:
+def parse_optional_address(text: str) -> ListenAddress | None:
     """Parse ``host:port``, or ``off``."""
-    return None if text.lower() in _NO else address(text)
+    return None if text.lower() in _FALSE_WORDS else parse_address(text)
 
 
-def hosts(text: str) -> tuple[str, ...]:
+def parse_hosts(text: str) -> tuple[str, ...]:
     """Parse comma-separated host names. A leading dot matches all subdomains."""
     names = tuple(name.strip() for name in text.split(",")) if text else ()
     for name in names:
@@ -195,19 +197,19 @@ def hosts(text: str) -> tuple[str, ...]:
 
 def networks(text: str) -> tuple[Network, ...]:
     """Parse comma-separated CIDR networks."""
-    return tuple(_network(part.strip()) for part in text.split(",")) if text else ()
+    return tuple(_parse_ip_network(part.strip()) for part in text.split(",")) if text else ()
 
 
-def node_name(text: str) -> str:
+def parse_node_name(text: str) -> str:
     """Validate a name for use in worker ids and log lines."""
-    if _NODE.fullmatch(text) is None:
+    if _NODE_NAME_PATTERN.fullmatch(text) is None:
         raise ValueError(
             f"must be at most 100 letters, digits, dots, dashes and underscores, not {text!r}"
         )
     return text
 
 
-def label(text: str) -> str:
+def parse_label(text: str) -> str:
     """Validate a short label for display."""
     limit = 40
     if len(text) > limit or not text.isprintable():
@@ -215,7 +217,7 @@ def label(text: str) -> str:
     return text
 
 
-class Notice(NamedTuple):
+class TextWithLink(NamedTuple):
     """A line of text, and the link at its end if it has one."""
 
     text: str
@@ -223,87 +225,89 @@ class Notice(NamedTuple):
     url: str = ""
 
 
-def notice(text: str) -> Notice:
+def parse_text_with_link(text: str) -> TextWithLink:
     """Parse a line of text that may end in a link, written ``[label](https://...)``."""
     limit = 300
     if len(text) > limit or not text.isprintable():
         raise ValueError(f"must be at most {limit} printable characters")
     found = re.fullmatch(r"(.*?) *\[([^][]+)\]\((https?://\S+)\)", text)
-    return Notice(*found.groups()) if found else Notice(text)
+    return TextWithLink(*found.groups()) if found else TextWithLink(text)
 
 
-def base_url(text: str) -> str:
+def parse_base_url(text: str) -> str:
     """Validate a URL to which paths are appended."""
-    if text and not _matches(rf"https?://{_AUTHORITY}(/[\w.~:@+=/-]*)?", text):
+    if text and not _matches_pattern(rf"https?://{_URL_AUTHORITY_PATTERN}(/[\w.~:@+=/-]*)?", text):
         raise ValueError("must be a URL such as https://webhooks.example.com, without a query")
     return text.rstrip("/")
 
 
-def is_protected_url(text: str) -> bool:
+def is_https_or_loopback(text: str) -> bool:
     """Return whether a URL uses HTTPS or stays on this machine."""
-    return _matches(rf"(https://{_AUTHORITY}|http://{_LOOPBACK})([/?][!-~]*)?", text)
+    return _matches_pattern(
+        rf"(https://{_URL_AUTHORITY_PATTERN}|http://{_LOOPBACK_HOST_PATTERN})([/?][!-~]*)?", text
+    )
 
 
-def issuer(text: str) -> str:
+def parse_oidc_issuer(text: str) -> str:
     """Validate an OpenID provider's URL. Its discovery document's URL works too."""
-    if text and (not is_protected_url(text) or {"?", "#"} & set(text)):
+    if text and (not is_https_or_loopback(text) or {"?", "#"} & set(text)):
         raise ValueError("must be an HTTPS URL such as https://example.okta.com, without a query")
     return text.removesuffix("/.well-known/openid-configuration")
 
 
-def printable(text: str) -> str:
+def parse_printable_line(text: str) -> str:
     """Validate one line of text, which may be a secret."""
     if not text.isprintable():
         raise ValueError("must be one line, without control characters")
     return text
 
 
-def header_prefix(text: str) -> str:
+def parse_header_prefix(text: str) -> str:
     """Parse the beginning of header names. The final dash is optional."""
-    if not _matches(r"[A-Za-z][A-Za-z0-9_-]{0,39}", text):
+    if not _matches_pattern(r"[A-Za-z][A-Za-z0-9_-]{0,39}", text):
         raise ValueError("expected up to 40 letters, digits and dashes, such as X-Acme-")
     return text.rstrip("-") + "-"
 
 
-def header_value(text: str) -> str:
+def parse_header_value(text: str) -> str:
     """Validate the value of a header."""
-    if not _matches(r"[ -~]{1,200}", text):
+    if not _matches_pattern(r"[ -~]{1,200}", text):
         raise ValueError("expected up to 200 printable ASCII characters")
     return text
 
 
-def signature_prefix(text: str) -> str:
+def parse_signature_prefix(text: str) -> str:
     """Parse a signature prefix. Settings are stripped, so a trailing space must be escaped."""
-    if not re.fullmatch(signing.PREFIX, text := re.sub(r"\\s$", " ", text)):
+    if not re.fullmatch(signing.SIGNATURE_PREFIX_PATTERN, text := re.sub(r"\\s$", " ", text)):
         raise ValueError("expected up to 32 ASCII characters, such as sha256=")
     return text
 
 
-def signature_content(text: str) -> str:
+def parse_signature_content(text: str) -> str:
     """Parse what a custom signature covers."""
-    if not re.fullmatch(signing.CONTENT, text):
+    if not re.fullmatch(signing.SIGNED_CONTENT_PATTERN, text):
         raise ValueError("expected body, or timestamp, a separator and body, as in timestamp.body")
     return text
 
 
-def header_templates(text: str) -> tuple[str, ...]:
+def parse_header_templates(text: str) -> tuple[str, ...]:
     """Parse header templates, separated by newlines or by a semicolon before a header name."""
     lines = re.split(r"\n|;(?= *[\w-]+ *:)|; *$", text)
     try:
-        return templates.check([line for line in lines if line.strip()])
+        return templates.check_templates([line for line in lines if line.strip()])
     except InvalidInputError as error:
         raise ValueError(str(error).removeprefix(f"{error.field}: ")) from None
 
 
-def scopes(text: str) -> tuple[str, ...]:
+def parse_oauth_scopes(text: str) -> tuple[str, ...]:
     """Parse OAuth scopes, separated by spaces or commas, and add ``openid``."""
-    return tuple(dict.fromkeys(["openid", *printable(text).replace(",", " ").split()]))
+    return tuple(dict.fromkeys(["openid", *parse_printable_line(text).replace(",", " ").split()]))
 
 
-role: Final = choice(*_ROLES)
+role: Final = choice_parser(*_ROLES)
 
 
-def role_mapping(text: str) -> tuple[tuple[str, str], ...]:
+def parse_role_mapping(text: str) -> tuple[tuple[str, str], ...]:
     """Parse comma-separated ``value=role`` pairs, or a JSON object for values with commas."""
     if text.startswith("{"):
         try:
@@ -323,19 +327,21 @@ def role_mapping(text: str) -> tuple[tuple[str, str], ...]:
     return tuple((value, name.lower()) for value, name in pairs)
 
 
-def origins(text: str) -> tuple[str, ...]:
+def parse_origins(text: str) -> tuple[str, ...]:
     """Parse origins for a content security policy. ``*.`` matches all subdomains."""
     names = tuple(name.removesuffix("/") for name in text.replace(",", " ").split())
     for name in names:
-        if not _matches(rf"https?://(\*\.)?{_AUTHORITY}", name):
+        if not _matches_pattern(rf"https?://(\*\.)?{_URL_AUTHORITY_PATTERN}", name):
             raise ValueError(f"{name!r} is not an origin such as https://app.example.com")
     return names
 
 
-def is_on(url: str, listed: Collection[str]) -> bool:
+def is_url_in_origins(url: str, listed: Collection[str]) -> bool:
     """Return whether a URL is on one of these ``origins``."""
     found = re.fullmatch(
-        rf"(https?://{_AUTHORITY})([/?#][!-~]{{0,2000}})?", url, re.IGNORECASE | re.ASCII
+        rf"(https?://{_URL_AUTHORITY_PATTERN})([/?#][!-~]{{0,2000}})?",
+        url,
+        re.IGNORECASE | re.ASCII,
     )
 
     def plain(origin: str) -> str:
@@ -346,18 +352,18 @@ def is_on(url: str, listed: Collection[str]) -> bool:
     return found is not None and any(re.fullmatch(each, plain(found[1])) for each in patterns)
 
 
-def page_url(text: str) -> str:
+def parse_page_url(text: str) -> str:
     """Validate the URL of a page, in which ``{tenant}`` stands for a tenant's id."""
-    if text and not _matches(rf"https?://{_AUTHORITY}([/?#][!-~]*)?", text):
+    if text and not _matches_pattern(rf"https?://{_URL_AUTHORITY_PATTERN}([/?#][!-~]*)?", text):
         raise ValueError("must be a URL such as https://app.example.com/{tenant}/webhooks")
     return text
 
 
-def smtp_url(text: str) -> str:
+def parse_smtp_url(text: str) -> str:
     """Validate the URL of a mail server, which may contain a password."""
     with suppress(ValueError):  # its message can quote the password
         parts = urlsplit(text)
-        is_local = _matches(_LOOPBACK, parts.netloc) and parts.scheme == "smtp"
+        is_local = _matches_pattern(_LOOPBACK_HOST_PATTERN, parts.netloc) and parts.scheme == "smtp"
         if parts.query == "tls=off" and not is_local:
             raise SettingsError(
                 "FENCEPOST_SMTP_URL: tls=off is only for smtp:// on this machine, without a login"
@@ -372,40 +378,44 @@ def smtp_url(text: str) -> str:
     )
 
 
-def mail_addresses(text: str) -> tuple[str, ...]:
+def parse_mail_addresses(text: str) -> tuple[str, ...]:
     """Parse e-mail addresses, separated by commas."""
-    return tuple(mail_address(each) for each in text.replace(",", " ").split())
+    return tuple(parse_mail_address(each) for each in text.replace(",", " ").split())
 
 
-def mail_address(text: str) -> str:
+def parse_mail_address(text: str) -> str:
     """Validate an e-mail address without a name."""
     try:
-        return text and check_address(text, field="address")
+        return text and check_email_address(text, field="address")
     except InvalidInputError:
         raise ValueError(f"{text!r} is not a bare address such as ops@example.com") from None
 
 
-def colour(text: str) -> str:
+def parse_colour(text: str) -> str:
     """Parse a hex colour into ``#rrggbb``."""
-    if text and not _matches(r"#?([0-9a-f]{3}){1,2}", text):
+    if text and not _matches_pattern(r"#?([0-9a-f]{3}){1,2}", text):
         raise ValueError(f"must be a colour such as #635bff, not {text!r}")
     digits = re.sub(r"^(.)(.)(.)$", r"\1\1\2\2\3\3", text.removeprefix("#"))
     return digits and f"#{digits.lower()}"
 
 
-def image(text: str) -> str:
+def parse_image_location(text: str) -> str:
     """Validate an image's URL or path. Only the dashboard needs the file to exist."""
-    is_file = "://" not in text and Path(text).suffix.lower() in IMAGE_TYPES
-    if text and not is_file and not _matches(rf"https://{_AUTHORITY}/[!-~]*", text):
-        raise ValueError(f"must be an HTTPS URL or a file ending in {', '.join(IMAGE_TYPES)}")
+    is_file = "://" not in text and Path(text).suffix.lower() in IMAGE_MIME_TYPES
+    if (
+        text
+        and not is_file
+        and not _matches_pattern(rf"https://{_URL_AUTHORITY_PATTERN}/[!-~]*", text)
+    ):
+        raise ValueError(f"must be an HTTPS URL or a file ending in {', '.join(IMAGE_MIME_TYPES)}")
     return text
 
 
-def _matches(pattern: str, text: str) -> bool:
+def _matches_pattern(pattern: str, text: str) -> bool:
     return re.fullmatch(pattern, text, re.ASCII | re.IGNORECASE) is not None
 
 
-def _network(text: str) -> Network:
+def _parse_ip_network(text: str) -> Network:
     with suppress(ValueError):
         return ipaddress.ip_network(text)
     try:
@@ -417,7 +427,7 @@ def _network(text: str) -> Network:
 
 def _is_host(text: str) -> bool:
     if not (text.startswith("[") and text.endswith("]")):
-        return _HOST.fullmatch(text) is not None
+        return _HOST_PATTERN.fullmatch(text) is not None
     try:
         ipaddress.IPv6Address(text[1:-1])
     except ValueError:
@@ -425,11 +435,11 @@ def _is_host(text: str) -> bool:
     return True
 
 
-def keys(name: str) -> Callable[[str], str]:
+def encryption_keys_parser(name: str) -> Callable[[str], str]:
     """Return a parser that validates the key setting ``name`` and keeps its text."""
 
     def parse(text: str) -> str:
-        Entries.parse(text, name=name)
+        ParsedKeySetting.parse(text, name=name)
         return text
 
     return parse

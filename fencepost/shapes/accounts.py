@@ -14,8 +14,8 @@ from fencepost.access.accounts import (
     MAX_NAME_LENGTH,
     MAX_TOKEN_DAYS,
     ROLES,
-    SCOPES,
     TOKEN_ROLES,
+    TOKEN_SCOPES,
 )
 from fencepost.shapes.common import LINE, Id, Moment, TenantId
 from fencepost.shapes.queries import OfTenant
@@ -31,7 +31,7 @@ TokenRole: TypeAlias = Annotated[
     ),
 ]
 Scopes: TypeAlias = Annotated[
-    list[Annotated[str, Meta(extra_json_schema={"enum": [*SCOPES]})]],
+    list[Annotated[str, Meta(extra_json_schema={"enum": [*TOKEN_SCOPES]})]],
     Meta(
         description="allowed resources, by first path segment, or `portal-links`; null means all",
         min_length=1,

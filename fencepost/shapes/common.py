@@ -55,11 +55,15 @@ ReasonText: TypeAlias = Annotated[
 ]
 EventType: TypeAlias = Annotated[
     str,
-    Meta(max_length=events.MAX_EVENT_TYPE, pattern=events.EVENT_TYPE, examples=["invoice.paid"]),
+    Meta(
+        max_length=events.MAX_EVENT_TYPE_LENGTH,
+        pattern=events.EVENT_TYPE_PATTERN,
+        examples=["invoice.paid"],
+    ),
 ]
 _TENANT: Final = Meta(
     min_length=1,
-    max_length=events.MAX_TENANT,
+    max_length=events.MAX_TENANT_LENGTH,
     examples=["acme"],
     extra_json_schema={"format": "tenant"},
 )
@@ -68,13 +72,16 @@ TenantId: TypeAlias = Annotated[str, _TENANT, Meta(description="your id for a cu
 TenantOrAll: TypeAlias = Annotated[str, _TENANT, Meta(description="a tenant's id, or `*`")]
 Reference: TypeAlias = Annotated[
     str,
-    Meta(pattern=f"{events.REF_NAME[:-1]}:.{{1,{events.MAX_REF_VALUE}}}$", examples=["order:4711"]),
+    Meta(
+        pattern=f"{events.REF_NAME_PATTERN[:-1]}:.{{1,{events.MAX_REF_VALUE_LENGTH}}}$",
+        examples=["order:4711"],
+    ),
 ]
 IdempotencyKey: TypeAlias = Annotated[
     str,
     Meta(
         description="makes retries safe for as long as the event is retained",
-        pattern=events.KEY,
+        pattern=events.IDEMPOTENCY_KEY_PATTERN,
         examples=["invoice-1-paid"],
     ),
 ]

@@ -20,32 +20,32 @@ from fencepost.catalogue.entries import Entry
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.timeline import Timeline
-from fencepost.expressions.sandbox import Body
+from fencepost.expressions.sandbox import TransformedBody
 from fencepost.health.alerts import Alert
 from fencepost.health.diagnosis import Diagnosis
 from fencepost.health.incidents import Incident
-from fencepost.health.story import Story, headline
+from fencepost.health.story import IncidentReport, headline
 from fencepost.health.story import timeline as tell
 from fencepost.relay.rows import Refusal
 from fencepost.relay.sources import Source
-from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, Window
+from fencepost.stats.figures import Figures, Percentiles, Stats, TimeSeries, TimeWindow
 from fencepost.subscriptions.credentials import MASK
 
 Shape = TypeVar("Shape")
 
 
 @overload
-def moment(at: datetime) -> str: ...
+def format_rfc3339(at: datetime) -> str: ...
 @overload
-def moment(at: datetime | None) -> str | None: ...
-def moment(at: datetime | None) -> str | None:
+def format_rfc3339(at: datetime | None) -> str | None: ...
+def format_rfc3339(at: datetime | None) -> str | None:
     """Format a time as RFC 3339 in UTC, always with microseconds (msgspec omits them if 0)."""
     if at is None:
         return None
     return at.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-_ADDED_LATER: Final = frozenset({"warnings", "waiting"})
+_FIELDS_ADDED_BY_CALLER: Final = frozenset({"warnings", "waiting"})
 """What only the answer about a single subscription or tenant has. The caller adds it."""
 
 
@@ -55,14 +55,14 @@ def to_shape(shape: type[Shape], source: object, /, **overrides: object) -> Shap
         name: _json_value(overrides[name] if name in overrides else getattr(source, name))
         for name in shape.__annotations__
         if name != "fleet_node"
-        and (name in overrides or name not in _ADDED_LATER or hasattr(source, name))
+        and (name in overrides or name not in _FIELDS_ADDED_BY_CALLER or hasattr(source, name))
     }
     return cast("Shape", fields)
 
 
 def _json_value(value: object) -> object:
     if isinstance(value, datetime):
-        return moment(value)
+        return format_rfc3339(value)
     if isinstance(value, Mapping):
         return dict(value)
     return msgspec.to_builtins(list(value) if isinstance(value, tuple) else value)
@@ -73,7 +73,7 @@ def delivery_json(delivery: models.Delivery) -> shapes.Delivery:
     return to_shape(shapes.Delivery, delivery, state=delivery.current_state)
 
 
-def entry_json(entry: Entry) -> shapes.DetailedCatalogueEntry:
+def catalogue_entry_json(entry: Entry) -> shapes.DetailedCatalogueEntry:
     """Convert an event type with its example, schema and findings."""
     findings = [to_shape(shapes.Finding, each) for each in entry.findings]
     return to_shape(shapes.DetailedCatalogueEntry, entry, findings=findings)
@@ -103,7 +103,7 @@ def event_json(
     )
 
 
-class _Logged(Protocol):
+class _LoggedEventLike(Protocol):
     """The store's ``LoggedEvent``."""
 
     @property
@@ -115,10 +115,10 @@ class _Logged(Protocol):
     @property
     def filtered(self) -> Iterable[object]: ...
     @property
-    def routing(self) -> models.Routing: ...
+    def routing(self) -> models.EventRoutingStatus: ...
 
 
-def logged_event_json(logged: _Logged) -> shapes.LoggedEvent:
+def logged_event_json(logged: _LoggedEventLike) -> shapes.LoggedEvent:
     """Convert an entry of the event log."""
     return to_shape(
         shapes.LoggedEvent,
@@ -132,32 +132,32 @@ def logged_event_json(logged: _Logged) -> shapes.LoggedEvent:
     )
 
 
-class _Trial(Protocol):
-    """What ``trial_json`` reads of the store's ``Trial``, besides the fields that it copies."""
+class _ExpressionTrialLike(Protocol):
+    """What ``expression_trial_json`` reads of a trial, besides the fields that it copies."""
 
     @property
     def created_at(self) -> datetime: ...
     @property
-    def body(self) -> Body | None: ...
+    def body(self) -> TransformedBody | None: ...
 
 
-def trial_json(trial: _Trial) -> shapes.Trial:
+def expression_trial_json(trial: _ExpressionTrialLike) -> shapes.Trial:
     """Convert the result of trying expressions on one event."""
-    body = trial.body and body_json(trial.body)
+    body = trial.body and request_body_json(trial.body)
     return to_shape(shapes.Trial, trial, published_at=trial.created_at, body=body)
 
 
-def body_json(body: Body) -> shapes.Body:
+def request_body_json(body: TransformedBody) -> shapes.Body:
     """Convert the body of a request."""
     return {"content_type": body.content_type, "body_base64": base64.b64encode(body.data).decode()}
 
 
-def row_json(row: models.TrailRow) -> shapes.Row:
+def trail_row_json(row: models.TrailRow) -> shapes.Row:
     """Convert a trail row."""
     return to_shape(shapes.Row, row, at=row.created_at)
 
 
-def fenced_json(write: models.FencedWrite) -> shapes.FencedWrite:
+def fenced_write_json(write: models.FencedWrite) -> shapes.FencedWrite:
     """Convert a fenced write."""
     return to_shape(shapes.FencedWrite, write, at=write.noted_at)
 
@@ -165,9 +165,9 @@ def fenced_json(write: models.FencedWrite) -> shapes.FencedWrite:
 def trail_json(timeline: Timeline) -> shapes.Trail:
     """Convert a timeline's rows, segments and fenced writes."""
     return {
-        "rows": [row_json(row) for row in timeline.rows],
+        "rows": [trail_row_json(row) for row in timeline.rows],
         "segments": [to_shape(shapes.Segment, segment) for segment in timeline.segments],
-        "fenced": [fenced_json(write) for write in timeline.fenced],
+        "fenced": [fenced_write_json(write) for write in timeline.fenced],
     }
 
 
@@ -176,7 +176,7 @@ def timeline_json(timeline: Timeline, explanation: Explanation) -> shapes.Timeli
     return {**trail_json(timeline), "explanation": to_shape(shapes.Explanation, explanation)}
 
 
-def dead_groups_json(groups: DeadGroups) -> shapes.DeadGroups:
+def dead_letter_groups_json(groups: DeadGroups) -> shapes.DeadGroups:
     """Convert dead letters grouped by cause."""
     data = [
         to_shape(shapes.DeadGroup, group, error=group.error or None, status=group.status or None)
@@ -191,7 +191,7 @@ def replay_json(replay: models.Replay) -> shapes.Replay:
 
 
 def detailed_replay_json(
-    replay: models.Replay, parts: Iterable[models.ReplayPart]
+    replay: models.Replay, parts: Iterable[models.SubscriptionReplayProgress]
 ) -> shapes.DetailedReplay:
     """Convert a bulk replay with its counts per subscription."""
     subscriptions = [to_shape(shapes.ReplayPart, part) for part in parts]
@@ -209,7 +209,7 @@ def subscription_json(
     """Convert a subscription. Pass ``url`` if the reader may see it unmasked."""
     certificate = sub.certificate_expires_at and {
         "subject": sub.certificate_subject,
-        "expires_at": moment(sub.certificate_expires_at),
+        "expires_at": format_rfc3339(sub.certificate_expires_at),
     }
     return to_shape(
         shapes.Subscription,
@@ -218,11 +218,11 @@ def subscription_json(
         headers=dict.fromkeys(sub.header_names, MASK),
         client_certificate=certificate,
         state=sub.shown_state,
-        **_health(diagnosis),
+        **_health_fields(diagnosis),
     )
 
 
-def _health(diagnosis: Diagnosis | None) -> dict[str, object]:
+def _health_fields(diagnosis: Diagnosis | None) -> dict[str, object]:
     problems = [
         to_shape(shapes.HealthProblem, each.reason, detail=each.detail, since=each.since)
         for each in (diagnosis.problems if diagnosis else ())
@@ -233,12 +233,14 @@ def _health(diagnosis: Diagnosis | None) -> dict[str, object]:
 def public_keys_json(keys: Sequence[tuple[str, datetime | None]]) -> shapes.PublicKeys:
     """Convert ``whpk_`` keys, each with its expiry."""
     return {
-        "data": [{"key": key, "expires_at": moment(expires_at)} for key, expires_at in keys],
-        "keys": [_jwk(key) for key, _ in keys],
+        "data": [
+            {"key": key, "expires_at": format_rfc3339(expires_at)} for key, expires_at in keys
+        ],
+        "keys": [_public_key_to_jwk(key) for key, _ in keys],
     }
 
 
-def _jwk(key: str) -> shapes.Jwk:
+def _public_key_to_jwk(key: str) -> shapes.Jwk:
     x = _base64url(base64.b64decode(key.partition("_")[2]))
     members = msgspec.json.encode({"crv": "Ed25519", "kty": "OKP", "x": x})
     kid = _base64url(hashlib.sha256(members).digest())
@@ -262,18 +264,20 @@ def new_secret_json(
 
 def tenant_json(tenant: models.Tenant, diagnosis: Diagnosis | None = None) -> shapes.Tenant:
     """Convert a tenant."""
-    return _with_node_last(to_shape(shapes.Tenant, tenant, tenant=tenant.id, **_health(diagnosis)))
+    return _move_node_field_last(
+        to_shape(shapes.Tenant, tenant, tenant=tenant.id, **_health_fields(diagnosis))
+    )
 
 
 def detailed_tenant_json(
     tenant: models.Tenant, activity: models.TenantActivity, diagnosis: Diagnosis | None = None
 ) -> shapes.DetailedTenant:
     """Convert a tenant with its activity."""
-    fields = to_shape(shapes.Tenant, tenant, tenant=tenant.id, **_health(diagnosis))
-    return _with_node_last(to_shape(shapes.DetailedTenant, activity, **fields))
+    fields = to_shape(shapes.Tenant, tenant, tenant=tenant.id, **_health_fields(diagnosis))
+    return _move_node_field_last(to_shape(shapes.DetailedTenant, activity, **fields))
 
 
-def _with_node_last(fields: Shape) -> Shape:
+def _move_node_field_last(fields: Shape) -> Shape:
     """Move ``node`` to the end, or leave it out if there is none."""
     others = dict(cast("Mapping[str, object]", fields))
     node = others.pop("node")
@@ -315,7 +319,7 @@ def incident_json(incident: Incident) -> shapes.Incident:
     return to_shape(shapes.Incident, incident)
 
 
-def story_json(story: Story, *, for_customer: bool) -> shapes.DetailedIncident:
+def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shapes.DetailedIncident:
     """Convert an incident with its account and timeline."""
     entries = [
         to_shape(
@@ -331,13 +335,15 @@ def story_json(story: Story, *, for_customer: bool) -> shapes.DetailedIncident:
     }
 
 
-def sent_json(replay: models.Replay | None, *, was_resumed: bool) -> shapes.SentMissing:
+def sent_missing_events_json(
+    replay: models.Replay | None, *, was_resumed: bool
+) -> shapes.SentMissing:
     """Convert what was done to send an incident's missing events."""
     return {"resumed": was_resumed, "replay": replay_json(replay) if replay else None}
 
 
-def action_json(
-    action: models.Action, *, with_address: bool = False, node: str | None = None
+def audit_entry_json(
+    action: models.AuditEntry, *, with_address: bool = False, node: str | None = None
 ) -> shapes.Action:
     """Convert an audit log entry. Only admins may see the client's address."""
     address = action.address if with_address else None
@@ -355,20 +361,20 @@ def worker_json(worker: models.Worker, *, health: str, node: str | None = None) 
 def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:
     """Convert the statistics of a time window."""
     return {
-        "from": moment(stats.window.since),
-        "to": moment(stats.window.until),
-        "as_of": moment(stats.as_of),
+        "from": format_rfc3339(stats.window.since),
+        "to": format_rfc3339(stats.window.until),
+        "as_of": format_rfc3339(stats.as_of),
         "subscription_id": None if stats.sub is None else str(stats.sub),
         "tenant": tenant,
         "received": stats.received,
         "states": {state.value: count for state, count in stats.states.items()},
-        **_figures(stats.figures),
+        **_figures_json(stats.figures),
     }
 
 
 def series_json(
     series: TimeSeries,
-    window: Window,
+    window: TimeWindow,
     *,
     step: timedelta,
     sub: UUID | None,
@@ -376,31 +382,31 @@ def series_json(
 ) -> shapes.TimeSeries:
     """Convert a time series."""
     return {
-        "from": moment(window.since),
-        "to": moment(window.until),
+        "from": format_rfc3339(window.since),
+        "to": format_rfc3339(window.until),
         "subscription_id": None if sub is None else str(sub),
         "tenant": tenant,
         "step_seconds": step.total_seconds(),
         "data": [
-            {"at": moment(at), "received": figures.received, **_figures(figures)}
+            {"at": format_rfc3339(at), "received": figures.received, **_figures_json(figures)}
             for at, figures in series.steps
         ],
     }
 
 
-def _figures(figures: Figures) -> shapes.Figures:
+def _figures_json(figures: Figures) -> shapes.Figures:
     return to_shape(
         shapes.Figures,
         figures,
-        segments={each.kind: _percentiles(each) for each in figures.percentiles()},
-        waits={each.kind: _percentiles(each) for each in figures.waits()},
+        segments={each.kind: _percentiles_json(each) for each in figures.percentiles()},
+        waits={each.kind: _percentiles_json(each) for each in figures.waits()},
         dead_lettered=figures.dead,
-        dead_letter_reasons=figures.dead_by_reason,
+        dead_letter_reasons=figures.dead_letters_by_reason,
         fenced_writes=figures.fenced,
     )
 
 
-def _percentiles(percentiles: Percentiles) -> shapes.Percentiles:
+def _percentiles_json(percentiles: Percentiles) -> shapes.Percentiles:
     names = ("p50_ms", "p95_ms", "p99_ms", "max_ms")
     rounded = {name: round(getattr(percentiles, name), 3) for name in names}
     return to_shape(shapes.Percentiles, percentiles, **rounded)
@@ -416,6 +422,6 @@ def refused_row_json(row: Refusal) -> shapes.RefusedRow:
     return to_shape(shapes.RefusedRow, row)
 
 
-def waiting_json(count: int, oldest_at: datetime | None) -> shapes.WaitingDeliveries:
+def waiting_deliveries_json(count: int, oldest_at: datetime | None) -> shapes.WaitingDeliveries:
     """Return what a resume would send."""
-    return {"count": count, "oldest_at": None if oldest_at is None else moment(oldest_at)}
+    return {"count": count, "oldest_at": None if oldest_at is None else format_rfc3339(oldest_at)}

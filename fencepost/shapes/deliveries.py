@@ -12,7 +12,7 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.deliveries.states import Fact, State
-from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.shapes.common import SEARCH_KINDS, Count, Detail, Id, Moment, StateName
 
@@ -144,7 +144,7 @@ class Segment(TypedDict):
     fencing_token: Count | None
     attempt: Count | None
     outcome: Annotated[str | None, Meta(description="the state of the row that ended it")]
-    waited_for: Annotated[str, Meta(extra_json_schema={"enum": [*WaitedFor]})] | None
+    waited_for: Annotated[str, Meta(extra_json_schema={"enum": [*WaitReason]})] | None
     is_open: bool
     seq: Annotated[int | None, Meta(description="the row that started it")]
 

@@ -11,12 +11,12 @@ from typing import Final
 
 from fencepost.subscriptions.options import OPTIONS
 
-_OF_OPTIONS: Final = {
+_OPTION_DESCRIPTIONS: Final = {
     name: option.help[0].lower() + option.help[1:].removesuffix(".")
     for name, option in OPTIONS.items()
 }
 
-FIELDS: Final[Mapping[str, str]] = _OF_OPTIONS | {
+FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _OPTION_DESCRIPTIONS | {
     "action": "what was done, such as delivery.replay",
     "actor": "who did it: a user, a token or the command line",
     "added": "the types that are new",
@@ -215,7 +215,11 @@ FIELDS: Final[Mapping[str, str]] = _OF_OPTIONS | {
 }
 
 
-def describe(shapes: list[str], name: str) -> str:
+def describe_field(shapes: list[str], name: str) -> str:
     """Return what a field means in the first of these shapes, which extends the others."""
-    exceptions = (FIELDS[key] for each in shapes if (key := f"{each}.{name}") in FIELDS)
-    return next(exceptions, None) or FIELDS[name]
+    exceptions = (
+        FIELD_DESCRIPTIONS[key]
+        for each in shapes
+        if (key := f"{each}.{name}") in FIELD_DESCRIPTIONS
+    )
+    return next(exceptions, None) or FIELD_DESCRIPTIONS[name]

@@ -19,7 +19,9 @@ from fencepost.subscriptions import headers
 Validation: TypeAlias = Annotated[
     entries.Validation, Meta(description="what happens to a payload that breaks the schema")
 ]
-Feature: TypeAlias = Annotated[str, Meta(pattern=entries.FEATURE, examples=["beta-exports"])]
+Feature: TypeAlias = Annotated[
+    str, Meta(pattern=entries.FEATURE_NAME_PATTERN, examples=["beta-exports"])
+]
 CatalogueFile: TypeAlias = Annotated[
     Any, Meta(description="OpenAPI with `webhooks`, AsyncAPI 2 or 3, or a list of `event_types`")
 ]
@@ -29,7 +31,7 @@ TypeLabel: TypeAlias = Annotated[
     str,
     Meta(
         max_length=entries.MAX_GROUP_LENGTH,
-        pattern=headers.VALUE,
+        pattern=headers.VALUE_PATTERN,
         description="what a header template's `{event.label}` says for it; empty for its name",
     ),
 ]

@@ -11,7 +11,7 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.health.incidents import Stage, StepKind
-from fencepost.health.story import EntryKind
+from fencepost.health.story import TimelineEntryKind
 from fencepost.shapes.bulk import Replay
 from fencepost.shapes.common import Count, Id, Moment
 from fencepost.shapes.tenants import Address
@@ -58,7 +58,10 @@ class IncidentEntry(TypedDict):
     at: Moment
     kind: Annotated[
         str,
-        Meta(description="what it is about", extra_json_schema={"enum": [*EntryKind, *StepKind]}),
+        Meta(
+            description="what it is about",
+            extra_json_schema={"enum": [*TimelineEntryKind, *StepKind]},
+        ),
     ]
     summary: Annotated[str, Meta(description="what happened, for people")]
     detail: Annotated[str | None, Meta(description="more about it, for people")]

@@ -13,7 +13,7 @@ from typing import (
 
 from msgspec import Meta
 
-from fencepost.deliveries.filters import OUTCOMES
+from fencepost.deliveries.filters import AUDIT_OUTCOMES
 from fencepost.health.alerts import AlertKind
 from fencepost.shapes.common import Count, FromNode, Id, Moment
 from fencepost.shapes.deliveries import FencedWrite
@@ -178,7 +178,7 @@ class Action(FromNode):
     target: str
     params: dict[str, Any] | None
     affected: int | None
-    outcome: Annotated[str, Meta(extra_json_schema={"enum": [*OUTCOMES]})]
+    outcome: Annotated[str, Meta(extra_json_schema={"enum": [*AUDIT_OUTCOMES]})]
     request_id: str | None
     address: Annotated[str | None, Meta(description="the client's address; admins only")]
     at: Moment

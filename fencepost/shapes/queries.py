@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from fencepost import events
 from fencepost.deliveries import filters
-from fencepost.deliveries.filters import OUTCOMES
+from fencepost.deliveries.filters import AUDIT_OUTCOMES
 from fencepost.deliveries.states import Phase, State
 from fencepost.models import ErrorClass
 from fencepost.shapes.common import (
@@ -28,7 +28,9 @@ from fencepost.shapes.common import (
     TenantOrAll,
 )
 
-Many: TypeAlias = Item | Annotated[list[Item], Meta(min_length=1, max_length=filters.MAX_VALUES)]
+Many: TypeAlias = (
+    Item | Annotated[list[Item], Meta(min_length=1, max_length=filters.MAX_VALUES_PER_FILTER)]
+)
 """One value, or a list of alternatives. In a query string, repeat the parameter."""
 
 Text: TypeAlias = Annotated[
@@ -38,7 +40,10 @@ Flag: TypeAlias = Literal["0", "1"]
 Attempts: TypeAlias = Annotated[int, Meta(ge=0, le=filters.MAX_ATTEMPTS)]
 Cursor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)]
 Glob: TypeAlias = Annotated[
-    str, Meta(max_length=events.MAX_GLOB_LENGTH, pattern=events.GLOB, examples=["invoice.*"])
+    str,
+    Meta(
+        max_length=events.MAX_GLOB_LENGTH, pattern=events.TYPE_GLOB_PATTERN, examples=["invoice.*"]
+    ),
 ]
 Bound: TypeAlias = Annotated[
     str,
@@ -69,7 +74,7 @@ class DeadTraits(TypedDict, total=False):
     tenant: Annotated[Many[TenantId], Meta(description="tenant ids")]
     type: Annotated[Many[Glob], Meta(description="event type patterns")]
     code: Annotated[
-        Many[Annotated[str, Meta(pattern=filters.CODE, examples=["5xx"])]],
+        Many[Annotated[str, Meta(pattern=filters.STATUS_CODE_PATTERN, examples=["5xx"])]],
         Meta(description="last response status: 503, 5xx, 400-499, or none"),
     ]
     err: Annotated[
@@ -101,7 +106,7 @@ class DeliveryTraits(DeadTraits, total=False):
         str,
         Meta(
             description="counted in this figure between `from` and `to`",
-            extra_json_schema={"enum": [*filters.FIGURES]},
+            extra_json_schema={"enum": [*filters.LISTABLE_STATISTICS]},
         ),
     ]
 
@@ -186,7 +191,7 @@ class ActionTraits(TypedDict, total=False):
     actor: Annotated[Text, Meta(examples=["token ci"])]
     action: Annotated[Text, Meta(description="an action (delivery.replay) or group (delivery)")]
     target: Annotated[Text, Meta(description="id of the affected object")]
-    outcome: Annotated[str, Meta(extra_json_schema={"enum": [*OUTCOMES]})]
+    outcome: Annotated[str, Meta(extra_json_schema={"enum": [*AUDIT_OUTCOMES]})]
 
 
 class ActionQuery(ActionTraits, Range, Window, total=False):

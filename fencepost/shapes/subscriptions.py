@@ -46,14 +46,14 @@ Scheme: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.SCH
 Algorithm: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.ALGORITHMS]})]
 Encoding: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.ENCODINGS]})]
 HeaderName: TypeAlias = Annotated[
-    str, Meta(max_length=headers.MAX_NAME_CHARACTERS, pattern=headers.NAME)
+    str, Meta(max_length=headers.MAX_NAME_CHARACTERS, pattern=headers.NAME_PATTERN)
 ]
 CustomHeaders: TypeAlias = Annotated[
-    dict[HeaderName, Annotated[str, Meta(pattern=headers.VALUE)]],
+    dict[HeaderName, Annotated[str, Meta(pattern=headers.VALUE_PATTERN)]],
     Meta(max_length=headers.MAX_HEADERS),
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
-Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_WAIT)]
+Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_WAIT_SECONDS)]
 Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.PRESETS]})]
 Statuses: TypeAlias = Annotated[
     list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=options.MAX_STATUSES)
@@ -63,13 +63,13 @@ Successes: TypeAlias = Annotated[
 ]
 Phrase: TypeAlias = Annotated[str, Meta(max_length=options.MAX_TEXT_LENGTH, extra_json_schema=LINE)]
 Credential: TypeAlias = Annotated[
-    str, Meta(max_length=credentials.MAX_VALUE_LENGTH, extra_json_schema=LINE)
+    str, Meta(max_length=credentials.MAX_OAUTH2_VALUE_LENGTH, extra_json_schema=LINE)
 ]
 ClientAuth: TypeAlias = Annotated[
     str,
     Meta(
         description="where the id and secret go",
-        extra_json_schema={"enum": [*credentials.CLIENT_AUTHS]},
+        extra_json_schema={"enum": [*credentials.OAUTH2_CLIENT_AUTH_METHODS]},
     ),
 ]
 TrialOutcome: TypeAlias = Literal[
@@ -152,12 +152,13 @@ class Limits(TypedDict, total=False):
 
     max_in_flight: Annotated[int, Meta(ge=1, le=options.MAX_IN_FLIGHT)] | None
     rate_limit_per_second: (
-        Annotated[float, Meta(ge=options.LOWEST_RATE, le=options.HIGHEST_RATE)] | None
+        Annotated[float, Meta(ge=options.MIN_RATE_PER_SECOND, le=options.MAX_RATE_PER_SECOND)]
+        | None
     )
 
 
 HeaderTemplate: TypeAlias = Annotated[
-    str, Meta(max_length=templates.MAX_LENGTH, examples=["X-Event: {event.type}"])
+    str, Meta(max_length=templates.MAX_TEMPLATE_LENGTH, examples=["X-Event: {event.type}"])
 ]
 HttpMethod: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*options.HTTP_METHODS]})]
 
@@ -177,8 +178,8 @@ class Terms(Limits, Expressions, total=False):
     ]
     signature_algorithm: Algorithm | None
     signature_encoding: Encoding | None
-    signature_prefix: Annotated[str, Meta(pattern=signing.PREFIX)] | None
-    signature_content: Annotated[str, Meta(pattern=signing.CONTENT)] | None
+    signature_prefix: Annotated[str, Meta(pattern=signing.SIGNATURE_PREFIX_PATTERN)] | None
+    signature_content: Annotated[str, Meta(pattern=signing.SIGNED_CONTENT_PATTERN)] | None
     signature_timestamp_header: HeaderName | None
     standard_signature: bool | None
     headers: Annotated[
@@ -199,11 +200,16 @@ class Terms(Limits, Expressions, total=False):
     no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]
     ordered: Annotated[bool | None, Meta(description="deliver one at a time, in publishing order")]
     deadline_seconds: Annotated[
-        Annotated[float, Meta(ge=options.MIN_DEADLINE, le=options.MAX_DEADLINE)] | None,
-        Meta(description=f"for one request; bound tokens may set {spec.MAX_CUSTOMER_DEADLINE}"),
+        Annotated[float, Meta(ge=options.MIN_DEADLINE_SECONDS, le=options.MAX_DEADLINE_SECONDS)]
+        | None,
+        Meta(
+            description="for one request; bound tokens may set"
+            f" {spec.MAX_CUSTOMER_DEADLINE_SECONDS}"
+        ),
     ]
     user_agent: (
-        Annotated[str, Meta(max_length=options.MAX_TEXT_LENGTH, pattern=headers.VALUE)] | None
+        Annotated[str, Meta(max_length=options.MAX_TEXT_LENGTH, pattern=headers.VALUE_PATTERN)]
+        | None
     )
     success_statuses: Annotated[Successes | None, Meta(description="empty means every 2xx")]
     success_text: Annotated[Phrase | None, Meta(description="a response's body must contain it")]
@@ -249,8 +255,8 @@ class Rotation(TypedDict, total=False):
         Meta(
             description="how long the old secret stays valid",
             ge=0,
-            le=signing.MAX_OVERLAP.total_seconds(),
-            extra_json_schema={"default": signing.OVERLAP.total_seconds()},
+            le=signing.MAX_ROTATION_OVERLAP.total_seconds(),
+            extra_json_schema={"default": signing.DEFAULT_ROTATION_OVERLAP.total_seconds()},
         ),
     ]
     secret: Annotated[str, Meta(description="the new secret; generated if omitted")]

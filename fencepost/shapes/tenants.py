@@ -17,7 +17,7 @@ from fencepost.access.accounts import (
     MAX_LINK_SECONDS,
     SESSION_SECONDS,
 )
-from fencepost.models import MAX_CONTACTS, MAX_FEATURES
+from fencepost.models import MAX_CONTACTS, MAX_TENANT_FEATURES
 from fencepost.shapes.common import LINE, Count, Moment, TenantId
 from fencepost.shapes.event_types import Feature
 from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWord, Limits
@@ -42,7 +42,7 @@ class TenantChange(Limits, total=False):
         Meta(description="who is told by e-mail when an endpoint fails; replaces the list"),
     ]
     features: Annotated[
-        Annotated[list[Feature], Meta(max_length=MAX_FEATURES)] | None,
+        Annotated[list[Feature], Meta(max_length=MAX_TENANT_FEATURES)] | None,
         Meta(description="open the event types that name one of them; replaces the list"),
     ]
 

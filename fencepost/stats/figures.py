@@ -13,18 +13,21 @@ from typing import Final, NamedTuple, Self
 from uuid import UUID
 
 from fencepost.deliveries.states import State
-from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.models import ErrorClass
-from fencepost.stats.histograms import LAST, Histogram
+from fencepost.stats.histograms import OVERFLOW_BUCKET, Histogram
 
 # A rollup's cells count durations by measure and bucket, and dead letters by reason. Cell numbers
 # are stored, so never change their meaning; add new ones at the end.
 
-WIDTH: Final = LAST + 1
-"""A duration is counted in cell ``measure * WIDTH + bucket``. Cells below ``WIDTH`` are reasons."""
+CELLS_PER_MEASURE: Final = OVERFLOW_BUCKET + 1
+"""A duration is counted in cell ``measure * CELLS_PER_MEASURE + bucket``.
+
+The cells below the first measure count reasons.
+"""
 
 
-class Measure(IntEnum):
+class DurationKind(IntEnum):
     """The kind of duration that a cell counts."""
 
     INGEST = 1
@@ -41,23 +44,23 @@ class Measure(IntEnum):
     TOTAL = 12  # from being received to DELIVERED or DLQ, of deliveries that no operator touched
 
 
-BY_KIND: Final[Mapping[SegmentKind, Measure]] = MappingProxyType(
-    {kind: Measure[kind.name] for kind in SegmentKind if kind is not SegmentKind.FENCED}
+MEASURE_BY_SEGMENT_KIND: Final[Mapping[SegmentKind, DurationKind]] = MappingProxyType(
+    {kind: DurationKind[kind.name] for kind in SegmentKind if kind is not SegmentKind.FENCED}
 )
 """``fenced`` is omitted because it measures a worker's time, not the delivery's."""
 
-BY_WAIT: Final = MappingProxyType(
+MEASURE_BY_WAIT_REASON: Final = MappingProxyType(
     {
-        WaitedFor.WORKER: Measure.WAITING_WORKER,
-        WaitedFor.SLOT: Measure.WAITING_SLOT,
-        WaitedFor.RATE: Measure.WAITING_RATE,
-        WaitedFor.ORDER: Measure.WAITING_ORDER,
-        WaitedFor.PAUSED: Measure.HELD,
+        WaitReason.WORKER: DurationKind.WAITING_WORKER,
+        WaitReason.SLOT: DurationKind.WAITING_SLOT,
+        WaitReason.RATE: DurationKind.WAITING_RATE,
+        WaitReason.ORDER: DurationKind.WAITING_ORDER,
+        WaitReason.PAUSED: DurationKind.HELD,
     }
 )
 
-OTHER_REASON: Final = 0
-REASONS: Final = MappingProxyType(
+OTHER_DLQ_REASON_CELL: Final = 0
+CELL_BY_DLQ_REASON: Final = MappingProxyType(
     {
         ErrorClass.DNS: 1,
         ErrorClass.CONNECT: 2,
@@ -85,7 +88,7 @@ REASONS: Final = MappingProxyType(
 )
 """Cell numbers of the errors that send a delivery to the DLQ."""
 
-OURS: Final = 1000 * WIDTH
+FIRST_INTERNAL_EVENT_CELL: Final = 1000 * CELLS_PER_MEASURE
 """The first of four cells that count attempts for Fencepost's own alerts and notices.
 
 The offset from it is 1 for a retry, plus 2 for a success. Only 0.2.0 workers write these cells;
@@ -93,33 +96,33 @@ later workers leave such events out of the rollups.
 """
 
 
-TOTAL: Final = "total"
+END_TO_END_KIND: Final = "total"
 """The end-to-end duration, listed with the segment kinds."""
 
-MEASURES: Final[Mapping[str, tuple[Measure, ...]]] = {
-    SegmentKind.INGEST: (Measure.INGEST,),
+MEASURES_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
+    SegmentKind.INGEST: (DurationKind.INGEST,),
     SegmentKind.WAITING: (
-        Measure.WAITING,
-        Measure.WAITING_WORKER,
-        Measure.WAITING_SLOT,
-        Measure.WAITING_RATE,
-        Measure.WAITING_ORDER,
+        DurationKind.WAITING,
+        DurationKind.WAITING_WORKER,
+        DurationKind.WAITING_SLOT,
+        DurationKind.WAITING_RATE,
+        DurationKind.WAITING_ORDER,
     ),
-    SegmentKind.SLEEPING: (Measure.SLEEPING,),
-    SegmentKind.HELD: (Measure.HELD,),
-    SegmentKind.PREPARING: (Measure.PREPARING,),
-    SegmentKind.IN_FLIGHT: (Measure.IN_FLIGHT,),
-    SegmentKind.PARKED: (Measure.PARKED,),
-    TOTAL: (Measure.TOTAL,),
+    SegmentKind.SLEEPING: (DurationKind.SLEEPING,),
+    SegmentKind.HELD: (DurationKind.HELD,),
+    SegmentKind.PREPARING: (DurationKind.PREPARING,),
+    SegmentKind.IN_FLIGHT: (DurationKind.IN_FLIGHT,),
+    SegmentKind.PARKED: (DurationKind.PARKED,),
+    END_TO_END_KIND: (DurationKind.TOTAL,),
 }
 """The measures that make up each segment, in display order."""
 
 
-_DEATHS_WITHOUT_FAILURE: Final = (ErrorClass.CRASH_LOOP, ErrorClass.LEASE_EXPIRED)
+_NON_FAILURE_DLQ_REASONS: Final = (ErrorClass.CRASH_LOOP, ErrorClass.LEASE_EXPIRED)
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class TimeWindow:
     """The half-open interval ``[since, until)``, in timezone-aware datetimes."""
 
     since: datetime
@@ -174,75 +177,83 @@ class Figures:
         cells = Counter[int]()
         for part in parts:
             cells.update(part.cells)
-            counters.update({name: getattr(part, name) for name in _COUNTERS})
+            counters.update({name: getattr(part, name) for name in _COUNTER_FIELDS})
         return cls(cells=cells, **counters)
 
     @property
-    def set_back(self) -> int:
+    def retried_failures(self) -> int:
         """The number of failures that led to a retry."""
-        expired = sum(self.cells.get(REASONS[each], 0) for each in _DEATHS_WITHOUT_FAILURE)
+        expired = sum(
+            self.cells.get(CELL_BY_DLQ_REASON[each], 0) for each in _NON_FAILURE_DLQ_REASONS
+        )
         return max(0, self.failed - self.dead + expired)
 
     @property
     def growth(self) -> int:
-        """The change in the number of unfinished deliveries. Needs ``Measure.PARKED``.
+        """The change in the number of unfinished deliveries. Needs ``DurationKind.PARKED``.
 
         A parked segment ends when a finished delivery is replayed, which adds one, or when a dead
         letter is discarded, which cancels out that discard. Replaying a retry changes nothing.
         """
-        added = self.received + self.histogram(Measure.PARKED).total
+        added = self.received + self.histogram(DurationKind.PARKED).total
         return added - self.delivered - self.dead - self.discarded
 
     @property
     def retry_rate(self) -> float | None:
         """The fraction of ended attempts that were retries. It is 0 if there were only replays."""
-        return _share(self.retries, self.ended or self.delivered + self.failed)
+        return _ratio_or_none(self.retries, self.ended or self.delivered + self.failed)
 
     @property
     def first_try_rate(self) -> float | None:
         """The fraction of ended first attempts that succeeded."""
-        return _share(self.first_delivered, self.ended - self.retries)
+        return _ratio_or_none(self.first_delivered, self.ended - self.retries)
 
     @property
     def tries_per_delivery(self) -> float | None:
         """Requests per delivered or dead-lettered delivery."""
-        return _share(self.attempts, self.delivered + self.dead)
+        return _ratio_or_none(self.attempts, self.delivered + self.dead)
 
     @property
-    def dead_by_reason(self) -> Mapping[str, int]:
+    def dead_letters_by_reason(self) -> Mapping[str, int]:
         """DLQ entries by error class, most frequent first."""
-        names = {number: str(reason) for reason, number in REASONS.items()}
+        names = {number: str(reason) for reason, number in CELL_BY_DLQ_REASON.items()}
         counts = {
-            names.get(cell, "other"): count for cell, count in self.cells.items() if cell < WIDTH
+            names.get(cell, "other"): count
+            for cell, count in self.cells.items()
+            if cell < CELLS_PER_MEASURE
         }
         return dict(sorted(counts.items(), key=lambda item: (-item[1], item[0])))
 
-    def histogram(self, *measures: Measure) -> Histogram:
+    def histogram(self, *measures: DurationKind) -> Histogram:
         """Return the combined histogram of these measures."""
         cells = sorted(self.cells)
         counts: dict[int, int] = {}
         for measure in measures:
-            start = measure * WIDTH
-            for cell in cells[bisect_left(cells, start) : bisect_left(cells, start + WIDTH)]:
+            start = measure * CELLS_PER_MEASURE
+            for cell in cells[
+                bisect_left(cells, start) : bisect_left(cells, start + CELLS_PER_MEASURE)
+            ]:
                 counts[cell - start] = counts.get(cell - start, 0) + self.cells[cell]
         return Histogram(counts)
 
     def percentiles(self) -> tuple[Percentiles, ...]:
-        """Return percentiles for each entry of ``MEASURES`` that has data.
+        """Return percentiles for each entry of ``MEASURES_IN_SEGMENT`` that has data.
 
         Every occurrence counts: a delivery with three attempts was in flight three times.
         """
-        merged = ((kind, self.histogram(*measures)) for kind, measures in MEASURES.items())
+        merged = (
+            (kind, self.histogram(*measures)) for kind, measures in MEASURES_IN_SEGMENT.items()
+        )
         return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
 
     def percentiles_of(self, kind: str) -> Percentiles | None:
         """Return the percentiles of one segment kind or ``total``, or None without data."""
-        histogram = self.histogram(*MEASURES[kind])
+        histogram = self.histogram(*MEASURES_IN_SEGMENT[kind])
         return _percentiles(kind, histogram) if histogram.total else None
 
     def waits(self) -> tuple[Percentiles, ...]:
         """Return percentiles of waiting time, including held time, by cause."""
-        merged = ((reason, self.histogram(BY_WAIT[reason])) for reason in WaitedFor)
+        merged = ((reason, self.histogram(MEASURE_BY_WAIT_REASON[reason])) for reason in WaitReason)
         return tuple(_percentiles(kind, histogram) for kind, histogram in merged if histogram.total)
 
 
@@ -250,11 +261,11 @@ def _percentiles(kind: str, histogram: Histogram) -> Percentiles:
     return Percentiles(str(kind), histogram.total, *histogram.percentiles(0.5, 0.95, 0.99, 1))
 
 
-def _share(part: int, whole: int) -> float | None:
+def _ratio_or_none(part: int, whole: int) -> float | None:
     return part / whole if whole else None
 
 
-_COUNTERS: Final = tuple(each.name for each in fields(Figures) if each.name != "cells")
+_COUNTER_FIELDS: Final = tuple(each.name for each in fields(Figures) if each.name != "cells")
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,7 +298,7 @@ class Stats:
         figures: activity in the window, from the start of its first minute (hour, for old data).
     """
 
-    window: Window
+    window: TimeWindow
     sub: UUID | None
     as_of: datetime
     states: Mapping[State, int]
@@ -307,14 +318,14 @@ HOUR: Final = timedelta(hours=1)
 DAY: Final = timedelta(days=1)
 WEEK: Final = timedelta(weeks=1)
 
-LENGTHS: Final = (HOUR, DAY, WEEK, 4 * WEEK)
+ROLLUP_PERIOD_LENGTHS: Final = (HOUR, DAY, WEEK, 4 * WEEK)
 """Rollup period lengths. Each divides the next, so a year is the sum of a few dozen rows."""
 
-ORIGIN: Final = datetime(1970, 1, 5, tzinfo=UTC)
+PERIOD_ALIGNMENT_EPOCH: Final = datetime(1970, 1, 5, tzinfo=UTC)
 """Midnight on a Monday. Periods of every length are aligned to it."""
 
 
-class Run(NamedTuple):
+class PeriodRange(NamedTuple):
     """Consecutive periods of one length that cover ``[since, until)``."""
 
     length: timedelta
@@ -324,17 +335,17 @@ class Run(NamedTuple):
 
 def floor(at: datetime, length: timedelta) -> datetime:
     """Round down to the start of a period."""
-    return at - (at - ORIGIN) % length
+    return at - (at - PERIOD_ALIGNMENT_EPOCH) % length
 
 
-def ceil(at: datetime, length: timedelta) -> datetime:
+def round_up_to_period(at: datetime, length: timedelta) -> datetime:
     """Round up to the start of a period."""
-    return at + (ORIGIN - at) % length
+    return at + (PERIOD_ALIGNMENT_EPOCH - at) % length
 
 
-def cover(
-    since: datetime, until: datetime, lengths: Sequence[timedelta] = LENGTHS
-) -> Iterator[Run]:
+def split_into_periods(
+    since: datetime, until: datetime, lengths: Sequence[timedelta] = ROLLUP_PERIOD_LENGTHS
+) -> Iterator[PeriodRange]:
     """Cover an interval with as few periods as possible.
 
     Each length must be a multiple of the previous one, and both bounds aligned to the first.
@@ -342,10 +353,10 @@ def cover(
     if not lengths:
         return
     *shorter, longest = lengths
-    first, last = ceil(since, longest), floor(until, longest)
+    first, last = round_up_to_period(since, longest), floor(until, longest)
     if first >= last:
-        yield from cover(since, until, shorter)
+        yield from split_into_periods(since, until, shorter)
         return
-    yield from cover(since, first, shorter)
-    yield Run(longest, first, last)
-    yield from cover(last, until, shorter)
+    yield from split_into_periods(since, first, shorter)
+    yield PeriodRange(longest, first, last)
+    yield from split_into_periods(last, until, shorter)

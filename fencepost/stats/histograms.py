@@ -13,27 +13,27 @@ from typing import Final, Self
 RELATIVE_ERROR: Final = 0.02
 """The maximum error of a percentile, relative to the exact nearest-rank value."""
 
-MIN_MS: Final = 0.01
+ZERO_THRESHOLD_MS: Final = 0.01
 """Durations up to this count as zero."""
 
-LAST: Final = 999
+OVERFLOW_BUCKET: Final = 999
 """The overflow bucket, for durations of thousands of years."""
 
-LOG_GAMMA: Final = math.log((1 + RELATIVE_ERROR) / (1 - RELATIVE_ERROR))
+LOG_BUCKET_RATIO: Final = math.log((1 + RELATIVE_ERROR) / (1 - RELATIVE_ERROR))
 """Gamma is the ratio between the upper bounds of adjacent buckets."""
 
 
 def bucket_of(ms: float) -> int:
     """Return the bucket of a duration. ``rollups.sql`` uses the same formula.
 
-    Bucket ``n`` has the inclusive upper bound ``MIN_MS * gamma ** n``.
+    Bucket ``n`` has the inclusive upper bound ``ZERO_THRESHOLD_MS * gamma ** n``.
     """
-    if ms <= MIN_MS:
+    if ms <= ZERO_THRESHOLD_MS:
         return 0
-    return min(LAST, math.ceil(math.log(ms / MIN_MS) / LOG_GAMMA))
+    return min(OVERFLOW_BUCKET, math.ceil(math.log(ms / ZERO_THRESHOLD_MS) / LOG_BUCKET_RATIO))
 
 
-def value_of(bucket: int) -> float:
+def bucket_duration_ms(bucket: int) -> float:
     """Return the duration that represents a bucket, in milliseconds.
 
     With gamma = (1 + e) / (1 - e), its relative error is at most e for every value in the bucket.
@@ -41,7 +41,7 @@ def value_of(bucket: int) -> float:
     """
     if bucket == 0:
         return 0.0
-    return MIN_MS * math.exp(LOG_GAMMA * bucket) * (1 - RELATIVE_ERROR)
+    return ZERO_THRESHOLD_MS * math.exp(LOG_BUCKET_RATIO * bucket) * (1 - RELATIVE_ERROR)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,5 +77,6 @@ class Histogram:
         if not (ranks and ranks[-1]):
             return []
         return [
-            value_of(buckets[bisect_left(ranks, math.ceil(each * ranks[-1]))]) for each in shares
+            bucket_duration_ms(buckets[bisect_left(ranks, math.ceil(each * ranks[-1]))])
+            for each in shares
         ]

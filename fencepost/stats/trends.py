@@ -11,15 +11,15 @@ from typing import Final, Literal
 from fencepost.stats.figures import DAY, HOUR, MINUTE, Figures
 
 TREND_WINDOW: Final = timedelta(minutes=5)
-MAX_COUNTED: Final = 100_000
+MAX_BACKLOG_COUNTED: Final = 100_000
 
-_MIN_CHANGE: Final = 3
-_NOISE: Final = 0.005
+_MIN_BACKLOG_CHANGE: Final = 3
+_NOISE_FRACTION: Final = 0.005
 """A change below this fraction of new deliveries is just noise from deliveries in flight."""
 
 
 @dataclass(frozen=True, slots=True)
-class Trend:
+class BacklogTrend:
     """The number of unfinished deliveries, and its change per minute in ``TREND_WINDOW``.
 
     ``is_known`` is False while the rollups are too far behind to tell.
@@ -30,26 +30,28 @@ class Trend:
     is_known: bool = True
 
     @classmethod
-    def of(cls, size: int, recent: Figures, covered: timedelta) -> Trend:
+    def of(cls, size: int, recent: Figures, covered: timedelta) -> BacklogTrend:
         """Build a trend from recent figures and the time that they cover."""
-        if not size or abs(recent.growth) < max(_MIN_CHANGE, _NOISE * recent.received):
+        if not size or abs(recent.growth) < max(
+            _MIN_BACKLOG_CHANGE, _NOISE_FRACTION * recent.received
+        ):
             return cls(size, is_known=covered > timedelta())
         per_minute = recent.growth / max(1.0, covered / MINUTE)
-        return cls(size, _rounded(per_minute))
+        return cls(size, _round_to_two_digits(per_minute))
 
     @classmethod
-    def added_up(cls, parts: Sequence[Trend]) -> Trend:
+    def added_up(cls, parts: Sequence[BacklogTrend]) -> BacklogTrend:
         """Return the combined trend of several nodes, whose rollups may lag differently."""
         return cls(
-            min(sum(part.size for part in parts), MAX_COUNTED + 1),
-            _rounded(sum(part.per_minute for part in parts)),
+            min(sum(part.size for part in parts), MAX_BACKLOG_COUNTED + 1),
+            _round_to_two_digits(sum(part.per_minute for part in parts)),
             all(part.is_known for part in parts),
         )
 
     @property
     def is_capped(self) -> bool:
         """Whether counting stopped, so that ``size`` is a lower bound."""
-        return self.size > MAX_COUNTED
+        return self.size > MAX_BACKLOG_COUNTED
 
     @property
     def direction(self) -> Literal["growing", "shrinking", "steady"]:
@@ -59,7 +61,7 @@ class Trend:
         return "growing" if self.per_minute > 0 else "shrinking"
 
     @property
-    def clears_in(self) -> timedelta | None:
+    def time_until_empty(self) -> timedelta | None:
         """The time until the backlog is empty at this rate, or None if it is not shrinking."""
         return MINUTE * (self.size / -self.per_minute) if self.per_minute < 0 else None
 
@@ -69,7 +71,7 @@ class Trend:
         if not self.per_minute:
             return "steady" if self.is_known else "trend unknown"
         text = f"{self.direction} by {abs(self.per_minute):,.9g} a minute"
-        if (left := self.clears_in) is None:
+        if (left := self.time_until_empty) is None:
             return text
         fitting = (each for each in ((DAY, "d"), (HOUR, "h")) if left > 2 * each[0])
         unit, name = next(fitting, (MINUTE, "min"))
@@ -77,18 +79,18 @@ class Trend:
         return f"{text}, empty in {how} {max(1, round(left / unit)):,} {name}"
 
     @property
-    def in_sentences(self) -> str:
+    def describe_backlog(self) -> str:
         """Sentences to append about the size and the trend, if there is a backlog."""
         size = f"{self.size - 1:,}+" if self.is_capped else f"{self.size:,}"
         when = f" over the last {TREND_WINDOW // MINUTE} minutes" * (self.direction == "growing")
         return f" Backlog: {size}, {self.in_words}{when}." if self.size else ""
 
 
-def _rounded(rate: float) -> float:
+def _round_to_two_digits(rate: float) -> float:
     return float(f"{rate:.2g}")
 
 
-def sizes_before(size: int, changes: Sequence[int], *, is_capped: bool) -> list[int]:
+def past_backlog_sizes(size: int, changes: Sequence[int], *, is_capped: bool) -> list[int]:
     """Return the size after each of the changes that led to ``size``.
 
     A capped ``size`` is only a lower bound, so all sizes are then raised until none is negative.

@@ -18,21 +18,21 @@ from psycopg.types.numeric import Int8Dumper
 
 from fencepost.connections import wrong_node
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
-from fencepost.store.encodings import replace_unstorable, unstorable
+from fencepost.store.encodings import replace_unstorable_chars, unstorable_text_error
 from fencepost.store.queries import to_json
 
 Role = Literal["owner", "worker", "dashboard", "producer"]
 
-STATEMENT_LIMIT: Final = timedelta(seconds=15)
+STATEMENT_TIMEOUT: Final = timedelta(seconds=15)
 
-_LIMITS: Final[Mapping[str, str]] = {
+_SESSION_TIMEOUTS: Final[Mapping[str, str]] = {
     "lock_timeout": "5s",
     "idle_in_transaction_session_timeout": "15s",
     "client_connection_check_interval": "5s",
 }
 """Timeouts for every session. A login behind a pooler may change them, but not disable them."""
 
-GIVE_WAY: Final = "set_config('lock_timeout', '500ms', true)"
+SHORT_LOCK_TIMEOUT_SQL: Final = "set_config('lock_timeout', '500ms', true)"
 """A short lock timeout, for a transaction that reads a table and then writes to it.
 
 Such a transaction can deadlock with ``REINDEX``. It then times out before PostgreSQL's deadlock
@@ -61,7 +61,9 @@ _POSTGRES_DEFAULTS: Final[Mapping[str, str]] = {
 """PostgreSQL's defaults, restored on direct connections. Logins behind a pooler may differ."""
 
 # If a TLS file cannot be read, libpq's message ends in uninitialized memory. Replace that part.
-_TLS_FILE_ERROR: Final = re.compile(r'(could not (?:read|load) [a-z ]+ file "[^"]*"):.*', re.DOTALL)
+_TLS_FILE_ERROR_PATTERN: Final = re.compile(
+    r'(could not (?:read|load) [a-z ]+ file "[^"]*"):.*', re.DOTALL
+)
 _TLS_FILE_HINT: Final = r"\1; check that this process's user can read it, and that it is valid PEM"
 
 # Keepalives detect a dead network within seconds. The URL may set other limits: a database that
@@ -81,7 +83,7 @@ def connect(
     role: Role,
     schema: str = "public",
     name: str = "fencepost",
-    statement_limit: timedelta = STATEMENT_LIMIT,
+    statement_limit: timedelta = STATEMENT_TIMEOUT,
 ) -> Connection[Any]:
     """Open an autocommit connection as ``fencepost_<role>``, configured by ``prepare``.
 
@@ -92,10 +94,10 @@ def connect(
         SchemaError: the database has not been migrated.
         SettingsError: the login may not take the role, or lacks a required setting.
     """
-    with errors_as_ours():
-        conn = _open(url, name)
+    with translate_database_errors():
+        conn = _open_connection(url, name)
     try:
-        with errors_as_ours():
+        with translate_database_errors():
             prepare(conn, role=role, schema=schema, statement_limit=statement_limit)
     except BaseException:
         conn.close()
@@ -105,25 +107,29 @@ def connect(
 
 def connect_to_source(url: str) -> Connection[Any]:
     """Open an autocommit connection to an application's database, and set nothing on it."""
-    conn = _open(url, "fencepost relay")
+    conn = _open_connection(url, "fencepost relay")
     conn.prepare_threshold = None
     return conn
 
 
-def _open(url: str, name: str) -> Connection[Any]:
+def _open_connection(url: str, name: str) -> Connection[Any]:
     limits = {key: _TCP_OPTIONS[key] for key in _TCP_OPTIONS.keys() - conninfo_to_dict(url).keys()}
     return psycopg.connect(  # our binary arrays are always encoded as UTF-8
         url, autocommit=True, application_name=name, client_encoding="utf8", **limits
     )
 
 
-def connect_as_login(url: str, *, timeout: int | None = None) -> Connection[Any]:
+def connect_without_role(url: str, *, timeout: int | None = None) -> Connection[Any]:
     """Open an autocommit connection for administration, without taking one of our roles."""
     return psycopg.connect(url, autocommit=True, client_encoding="utf8", connect_timeout=timeout)
 
 
 def prepare(
-    conn: Connection[Any], *, role: Role, schema: str, statement_limit: timedelta = STATEMENT_LIMIT
+    conn: Connection[Any],
+    *,
+    role: Role,
+    schema: str,
+    statement_limit: timedelta = STATEMENT_TIMEOUT,
 ) -> None:
     """Set the role, schema, timeouts and adapters of a new autocommit connection.
 
@@ -138,19 +144,19 @@ def prepare(
     conn.adapters.register_dumper(int, Int8Dumper)
     set_json_dumps(to_json, conn)
     if role == "worker":
-        replace_unstorable(conn)
+        replace_unstorable_chars(conn)
     settings = {
         "search_path": f'"{schema}", pg_temp',
         **_REQUIRED_SETTINGS,
-        "statement_timeout": in_words(statement_limit),
-        **_LIMITS,
+        "statement_timeout": format_postgres_duration(statement_limit),
+        **_SESSION_TIMEOUTS,
     }
     is_pooled = is_through_pooler(conn)
     if role == "worker" or not is_pooled:  # other roles rely on the webhook_durable triggers
         settings |= _durable_commit_setting(conn)
     if is_pooled:
         conn.prepare_threshold = None  # the next transaction may get another server connection
-        _require(conn, {"role": f"fencepost_{role}", **settings})
+        _require_session_settings(conn, {"role": f"fencepost_{role}", **settings})
         return
     try:
         conn.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(f"fencepost_{role}")))
@@ -165,7 +171,7 @@ def prepare(
         raise SettingsError(
             f"The login {conn.info.user!r} may not act as fencepost_{role}; {advice}"
         ) from error
-    _set(conn, {**_POSTGRES_DEFAULTS, **settings})
+    _set_session_settings(conn, {**_POSTGRES_DEFAULTS, **settings})
 
 
 def prefer_indexes(conn: Connection[Any]) -> None:
@@ -198,10 +204,10 @@ def prepare_for_migration(conn: Connection[Any]) -> None:
     }
     if conn.info.server_version >= 170000:  # noqa: PLR2004 - the setting is new in 17
         settings["transaction_timeout"] = "0"
-    _set(conn, settings)
+    _set_session_settings(conn, settings)
 
 
-def _set(conn: Connection[Any], settings: Mapping[str, str]) -> None:
+def _set_session_settings(conn: Connection[Any], settings: Mapping[str, str]) -> None:
     conn.execute(
         "SELECT set_config(name, setting, false)"
         " FROM unnest(%s::text[], %s::text[]) AS s(name, setting)",
@@ -221,7 +227,7 @@ def views_of(schema: str) -> str:
     return (name if name == name[:63] else b"fencepost_%x" % zlib.crc32(name)).decode()
 
 
-def confine(conn: Connection[Any], tenant: str, *, schema: str = "public") -> None:
+def confine_to_tenant(conn: Connection[Any], tenant: str, *, schema: str = "public") -> None:
     """Restrict the current transaction to one tenant's rows.
 
     Table names then resolve to the tenant's views, and the role has no rights on the tables. The
@@ -236,17 +242,19 @@ def confine(conn: Connection[Any], tenant: str, *, schema: str = "public") -> No
     )
 
 
-def limit_statements(conn: Connection[Any], limit: timedelta) -> None:
+def set_statement_timeout(conn: Connection[Any], limit: timedelta) -> None:
     """Set the statement timeout for the current transaction."""
-    conn.execute("SELECT set_config('statement_timeout', %s, true)", (in_words(limit),))
+    conn.execute(
+        "SELECT set_config('statement_timeout', %s, true)", (format_postgres_duration(limit),)
+    )
 
 
-def give_way(conn: Connection[Any]) -> None:
-    """Set the short lock timeout ``GIVE_WAY`` for the current transaction."""
-    conn.execute(f"SELECT {GIVE_WAY}")
+def set_short_lock_timeout(conn: Connection[Any]) -> None:
+    """Set the short lock timeout ``SHORT_LOCK_TIMEOUT_SQL`` for the current transaction."""
+    conn.execute(f"SELECT {SHORT_LOCK_TIMEOUT_SQL}")
 
 
-def begin_batch(conn: Connection[Any], limit: timedelta) -> None:
+def set_timeout_and_async_commit(conn: Connection[Any], limit: timedelta) -> None:
     """Set the statement timeout for the current transaction, and make its commit asynchronous.
 
     Use this only for work that can be redone: a crash may undo the batch along with its recorded
@@ -256,11 +264,11 @@ def begin_batch(conn: Connection[Any], limit: timedelta) -> None:
     conn.execute(
         "SELECT set_config('statement_timeout', %s, true),"
         " set_config('synchronous_commit', 'off', true)",
-        (in_words(limit),),
+        (format_postgres_duration(limit),),
     )
 
 
-def in_words(limit: timedelta) -> str:
+def format_postgres_duration(limit: timedelta) -> str:
     """Format a duration as a PostgreSQL setting."""
     return f"{limit // timedelta(milliseconds=1)}ms"
 
@@ -271,14 +279,16 @@ def _durable_commit_setting(conn: Connection[Any]) -> dict[str, str]:
     return {"synchronous_commit": "on"} if row is not None and row[0] else {}
 
 
-def _require(conn: Connection[Any], wanted: Mapping[str, str]) -> None:
+def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) -> None:
     """Raise SettingsError, with the SQL that fixes it, if the login lacks a wanted setting."""
     with conn.cursor(row_factory=tuple_row) as cur:
         current = cur.execute(
             "SELECT name, current_setting(name) FROM unnest(%s::text[]) AS s(name)", (list(wanted),)
         ).fetchall()
         who = cur.execute("SELECT session_user::text, current_database()::text").fetchall()
-    lacking = [name for name, setting in current if not _is_acceptable(name, setting, wanted[name])]
+    lacking = [
+        name for name, setting in current if not _is_setting_acceptable(name, setting, wanted[name])
+    ]
     if not lacking:
         return
     login, database = map(sql.Identifier, who[0])
@@ -302,22 +312,24 @@ def _require(conn: Connection[Any], wanted: Mapping[str, str]) -> None:
     )
 
 
-def _is_acceptable(name: str, setting: str, wanted: str) -> bool:
-    if name in _LIMITS or name == "statement_timeout":
+def _is_setting_acceptable(name: str, setting: str, wanted: str) -> bool:
+    if name in _SESSION_TIMEOUTS or name == "statement_timeout":
         return setting != "0"
     return setting.replace('"', "") == wanted.replace('"', "")
 
 
 @contextmanager
-def errors_as_ours() -> Iterator[None]:
+def translate_database_errors() -> Iterator[None]:
     """Translate outages, pool timeouts, and wrong-node and encoding errors into our exceptions."""
     try:
         yield
     except psycopg.Error as error:
-        if ours := wrong_node(error) or unstorable(error):
+        if ours := wrong_node(error) or unstorable_text_error(error):
             raise ours from error
         if is_outage(error):
-            message = " ".join(_TLS_FILE_ERROR.sub(_TLS_FILE_HINT, str(error)).split())[:300]
+            message = " ".join(_TLS_FILE_ERROR_PATTERN.sub(_TLS_FILE_HINT, str(error)).split())[
+                :300
+            ]
             raise DatabaseUnavailableError(f"The database cannot be reached: {message}") from error
         raise
 

@@ -9,21 +9,21 @@ from typing import Any, Protocol, TypeVar
 
 from psycopg import Connection
 
-from fencepost.models import COUNT_CAP
+from fencepost.models import MAX_ROWS_COUNTED
 
 K = TypeVar("K")
 T = TypeVar("T")
 
 
-class Each(Protocol):
+class EachNodeReader(Protocol):
     """Runs a read on every database, for callers whose next query depends on all the results."""
 
     def __call__(self, read: Callable[[Connection[Any]], T], /) -> Sequence[T]:
         """Return what ``read`` returns on each database, of which there is at least one."""
 
 
-def each_of(*conns: Connection[Any]) -> Each:
-    """Return an ``Each`` that reads from these connections one after the other."""
+def sequential_node_reader(*conns: Connection[Any]) -> EachNodeReader:
+    """Return an ``EachNodeReader`` that reads from these connections one after the other."""
     return lambda read: [read(conn) for conn in conns]
 
 
@@ -36,7 +36,7 @@ def merge_by_key(merge: Callable[[Sequence[T]], T], parts: Iterable[Mapping[K, T
     return {key: merge(values) if values[1:] else values[0] for key, values in found.items()}
 
 
-def add_capped(counts: Iterable[int], cap: int = COUNT_CAP) -> int:
+def sum_capped_counts(counts: Iterable[int], cap: int = MAX_ROWS_COUNTED) -> int:
     """Add up capped counts. In them and in the result, ``cap + 1`` means more than ``cap``."""
     return min(sum(counts), cap + 1)
 

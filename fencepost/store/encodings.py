@@ -16,13 +16,13 @@ from psycopg.errors import UntranslatableCharacter
 from psycopg.pq import Format
 
 from fencepost.errors import InvalidInputError
-from fencepost.store.queries import jsonbs, texts
+from fencepost.store.queries import jsonb_array, text_array
 
-_SINGLE_BYTE: Final = re.compile(r"LATIN\d+|WIN\d+|ISO_8859_\d")
-_HEAD_BYTES: Final = 20  # the header of a binary array; see queries.py
+_SINGLE_BYTE_NAME_PATTERN: Final = re.compile(r"LATIN\d+|WIN\d+|ISO_8859_\d")
+_ARRAY_HEADER_BYTES: Final = 20  # the header of a binary array; see queries.py
 
 
-def unstorable(error: object) -> InvalidInputError | None:
+def unstorable_text_error(error: object) -> InvalidInputError | None:
     """Return our error if the database refused text because its encoding lacks a character."""
     if not isinstance(error, UntranslatableCharacter):
         return None
@@ -41,27 +41,27 @@ def codec_of(encoding: str) -> str:
         return "ascii"
 
 
-def replace_unstorable(conn: Connection[Any]) -> None:
-    """Make a connection send ``?`` for unstorable characters in ``texts`` and ``jsonbs`` arrays."""
+def replace_unstorable_chars(conn: Connection[Any]) -> None:
+    """Make a connection send ``?`` for unstorable characters in arrays of text or JSON."""
     encoding = conn.info.parameter_status("server_encoding") or ""
-    if not _SINGLE_BYTE.fullmatch(encoding):
+    if not _SINGLE_BYTE_NAME_PATTERN.fullmatch(encoding):
         return
     codec = codec_of(encoding)
-    for name, kind in (("text", type(texts([]))), ("jsonb", type(jsonbs([])))):
+    for name, kind in (("text", type(text_array([]))), ("jsonb", type(jsonb_array([])))):
 
         class Replacing(Dumper):
             format = Format.BINARY
             oid = adapters.types[name].array_oid
 
             def dump(self, obj: bytes) -> bytes:
-                return _replace_in_array(obj, codec)
+                return _replace_unstorable_in_array(obj, codec)
 
         conn.adapters.register_dumper(kind, Replacing)
 
 
-def _replace_in_array(array: bytes, codec: str) -> bytes:
-    parts = [array[:_HEAD_BYTES]]
-    at = _HEAD_BYTES
+def _replace_unstorable_in_array(array: bytes, codec: str) -> bytes:
+    parts = [array[:_ARRAY_HEADER_BYTES]]
+    at = _ARRAY_HEADER_BYTES
     while at < len(array):
         size = int.from_bytes(array[at : at + 4], signed=True)  # -1 for NULL
         end = at + 4 + max(size, 0)

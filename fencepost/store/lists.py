@@ -12,35 +12,37 @@ from psycopg import Connection, sql
 from psycopg.rows import RowFactory, class_row, scalar_row
 
 from fencepost.deliveries.filters import (
-    COUNTS,
-    DURATIONS,
-    NO_RESPONSE,
-    Codes,
+    COUNT_STATISTICS,
+    DURATION_STATISTICS,
+    NO_RESPONSE_RANGE,
     DeliveryFilter,
+    KeysetPosition,
     Page,
-    Position,
+    StatusCodeRange,
 )
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
-from fencepost.deliveries.timeline import RULES, SegmentKind
-from fencepost.events import to_like
-from fencepost.store.queries import load
-from fencepost.subscriptions.conventions import NEUTRAL_NAME, RENAMED
+from fencepost.deliveries.timeline import SEGMENT_RULES, SegmentKind
+from fencepost.events import glob_to_sql_like
+from fencepost.store.queries import load_sql_file
+from fencepost.subscriptions.conventions import OWN_TYPE_PREFIX_PATTERN, UNBRANDED_TYPE_PREFIX
 
-_SQL = load("lists.sql")
+_SQL = load_sql_file("lists.sql")
 Row = TypeVar("Row")
 _Query: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
 _Params: TypeAlias = Mapping[str, Any] | None
 _Part: TypeAlias = tuple[sql.Composable, dict[str, Any]]
-_ID_PREFIX = re.compile(r"[0-9a-f]{8,32}")
-_TYPE_AS_SENT = sql.SQL(_SQL.type_as_sent).format(renamed=RENAMED.pattern, name=NEUTRAL_NAME)
+_ID_PREFIX_PATTERN = re.compile(r"[0-9a-f]{8,32}")
+_SENT_TYPE_CONDITION = sql.SQL(_SQL.type_as_sent).format(
+    renamed=OWN_TYPE_PREFIX_PATTERN.pattern, name=UNBRANDED_TYPE_PREFIX
+)
 _STATE_PREDICATES = ((WAITING, _SQL.waiting), (HELD, _SQL.held), ({State.DLQ}, _SQL.dead))
 """The indexed condition that is equivalent to each group of states.
 
 The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equivalence.
 """
-LAST_SUCCESS = 299
+MAX_SUCCESS_STATUS = 299
 """The highest 2xx status. Higher ones are failures, which have a partial index."""
-_PHASES = {
+_PHASE_PREDICATES = {
     Phase.WAITING: _SQL.phase_waiting,
     Phase.SLEEPING: _SQL.phase_sleeping,
     Phase.INFLIGHT: _SQL.held,
@@ -75,30 +77,35 @@ def fetch_value(conn: Connection[Any], query: _Query, params: _Params = None) ->
     return next(iter(fetch_column(conn, query, params)), None)
 
 
-def pin(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
+def resolve_relative_times(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
     """Resolve a filter's relative time bounds against the database's clock."""
-    return scope.pinned(read_clock(conn)) if scope.is_relative else scope
+    return scope.pinned(read_database_time(conn)) if scope.has_relative_time else scope
 
 
-def read_clock(conn: Connection[Any]) -> datetime:
+def read_database_time(conn: Connection[Any]) -> datetime:
     """Return the database's current time."""
     return cast("datetime", fetch_value(conn, _SQL.read_clock))
 
 
-def where(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
+def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     """Return a pinned filter's conditions on ``webhook_deliveries d``, and their ``f_*`` params."""
-    parts = [*_identity_and_state(scope), *_time_range(scope), *_outcome(scope), *_history(scope)]
+    parts = [
+        *_id_and_state_conditions(scope),
+        *_time_range_conditions(scope),
+        *_outcome_conditions(scope),
+        *_history_conditions(scope),
+    ]
     conditions = [condition for condition, _ in parts] or [sql.SQL(_SQL.everything)]
     params = {name: value for _, given in parts for name, value in given.items()}
     return sql.SQL("\n AND ").join(conditions), params
 
 
-def have_one_index(states: Collection[State]) -> bool:
+def one_index_covers_states(states: Collection[State]) -> bool:
     """Return whether one partial index covers all of these states."""
     return any(group.issuperset(states) for group, _ in _STATE_PREDICATES)
 
 
-def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
+def _id_and_state_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.id:
         yield sql.SQL(_SQL.id), {"f_id": list(scope.id)}
     if len(scope.tenant) == 1:
@@ -110,15 +117,15 @@ def _identity_and_state(scope: DeliveryFilter) -> Iterator[_Part]:
     elif scope.sub:
         yield sql.SQL(_SQL.sub_many), {"f_sub": list(scope.sub)}
     if scope.state:
-        yield from _states(scope.state)
+        yield from _state_conditions(scope.state)
     if scope.phase is not None:
-        yield sql.SQL(_PHASES[scope.phase]), {}
+        yield sql.SQL(_PHASE_PREDICATES[scope.phase]), {}
     if scope.type:
-        condition = _TYPE_AS_SENT if scope.as_sent else sql.SQL(_SQL.type)
-        yield condition, {"f_type": [to_like(glob) for glob in scope.type]}
+        condition = _SENT_TYPE_CONDITION if scope.as_sent else sql.SQL(_SQL.type)
+        yield condition, {"f_type": [glob_to_sql_like(glob) for glob in scope.type]}
 
 
-def _states(states: Sequence[State]) -> Iterator[_Part]:
+def _state_conditions(states: Sequence[State]) -> Iterator[_Part]:
     """Yield the predicates of the partial indexes that cover the states, and IN if still needed."""
     for group, clause in _STATE_PREDICATES:
         if group.issuperset(states):
@@ -128,7 +135,7 @@ def _states(states: Sequence[State]) -> Iterator[_Part]:
         yield sql.SQL(_SQL.state).format(states=listed), {}
 
 
-def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
+def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
     is_group = scope.is_by_entry and len(scope.sub) == 1
     if is_group and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
         yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
@@ -136,41 +143,41 @@ def _outcome(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL("({})").format(sql.SQL(" OR ").join(map(_status_condition, scope.code))), {}
         # A subscription may accept other statuses as success. A filter that asks for DELIVERED must
         # find those, so it cannot use the index of failures.
-        is_failure = all(code.low > LAST_SUCCESS for code in scope.code)
+        is_failure = all(code.low > MAX_SUCCESS_STATUS for code in scope.code)
         if is_failure and State.DELIVERED not in scope.state:
             yield sql.SQL(_SQL.failed), {}
-    if is_group and len(scope.stored_err) == 1:
-        yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_err[0])}
+    if is_group and len(scope.stored_error_classes) == 1:
+        yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_error_classes[0])}
     elif scope.err:
-        yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_err]}
+        yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_error_classes]}
     if scope.has_5xx_status is not None:
         yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.has_5xx_status}
-    yield from _attempts_and_duration(scope)
+    yield from _attempt_and_ms_conditions(scope)
 
 
-def _attempts_and_duration(scope: DeliveryFilter) -> Iterator[_Part]:
+def _attempt_and_ms_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.min_attempts is not None:
         yield sql.SQL(_SQL.min_attempts), {"f_min_attempts": scope.min_attempts}
     if scope.max_attempts is not None:
         yield sql.SQL(_SQL.max_attempts), {"f_max_attempts": scope.max_attempts}
-    if scope.min_ms is not None and scope.counted not in DURATIONS:
+    if scope.min_ms is not None and scope.counted not in DURATION_STATISTICS:
         yield sql.SQL(_SQL.min_ms), {"f_min_ms": scope.min_ms}
 
 
-def _status_condition(code: Codes) -> sql.Composable:
-    if code == NO_RESPONSE:
+def _status_condition(code: StatusCodeRange) -> sql.Composable:
+    if code == NO_RESPONSE_RANGE:
         return sql.SQL(_SQL.no_code)
     low, high = sql.Literal(code.low), sql.Literal(code.high)
     return sql.SQL(_SQL.code).format(low=low, high=high)
 
 
-def _history(scope: DeliveryFilter) -> Iterator[_Part]:
+def _history_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.q is not None or scope.ref_hash:
-        yield _search(scope)
+        yield _search_condition(scope)
     if scope.replay is not None:
         yield sql.SQL(_SQL.replay), {"f_replay": scope.replay}
     if scope.incident is not None:
-        yield touched_by(_SQL.of_incident), {"f_incident": scope.incident}
+        yield incident_condition(_SQL.of_incident), {"f_incident": scope.incident}
     if scope.worker is not None:
         yield sql.SQL(_SQL.worker), {"f_worker": scope.worker}
     if scope.fenced is not None:
@@ -179,7 +186,7 @@ def _history(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(_SQL.discarded if scope.discarded else _SQL.not_discarded), {}
 
 
-def touched_by(column: LiteralString) -> sql.Composed:
+def incident_condition(column: LiteralString) -> sql.Composed:
     """Return the condition that an incident delayed or lost delivery ``d``.
 
     ``column`` is an SQL template that reads the incident's column ``{}``.
@@ -189,11 +196,11 @@ def touched_by(column: LiteralString) -> sql.Composed:
     return sql.SQL(_SQL.touched).format(**columns)
 
 
-def _time_range(scope: DeliveryFilter) -> Iterator[_Part]:
-    if scope.is_relative:
+def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
+    if scope.has_relative_time:
         raise ValueError("pin the filter first")
     if scope.counted:
-        yield from _counted_in_figure(scope, scope.counted)
+        yield from _statistic_conditions(scope, scope.counted)
         return
     if scope.since is not None:
         condition = _SQL.entered_since if scope.is_by_entry else _SQL.since
@@ -203,7 +210,7 @@ def _time_range(scope: DeliveryFilter) -> Iterator[_Part]:
         yield sql.SQL(condition), {"f_until": scope.until}
 
 
-def _counted_in_figure(scope: DeliveryFilter, figure: str) -> Iterator[_Part]:
+def _statistic_conditions(scope: DeliveryFilter, figure: str) -> Iterator[_Part]:
     """Yield conditions for the deliveries that the rollups counted in ``figure``.
 
     If the figure is a duration, ``min_ms`` is its lower bound.
@@ -213,15 +220,15 @@ def _counted_in_figure(scope: DeliveryFilter, figure: str) -> Iterator[_Part]:
     if figure in {"failed", "dead", "replayed"}:
         yield sql.SQL(_SQL.is_eventful), {}
     params = {"f_since": scope.since, "f_until": scope.until, "f_min_ms": scope.min_ms or 0}
-    yield sql.SQL(_SQL.counted).format(figure=_figure(figure)), params
+    yield sql.SQL(_SQL.counted).format(figure=_counted_in_statistic_sql(figure)), params
 
 
-def _figure(figure: str) -> sql.Composable:
-    if figure in COUNTS or figure == "total":
+def _counted_in_statistic_sql(figure: str) -> sql.Composable:
+    if figure in COUNT_STATISTICS or figure == "total":
         return sql.SQL(getattr(_SQL, f"counted_{figure}"))
     is_held = figure == SegmentKind.HELD
     kind = SegmentKind.WAITING if is_held else SegmentKind(figure)
-    rules = [rule for rule in RULES if rule.kind is kind]
+    rules = [rule for rule in SEGMENT_RULES if rule.kind is kind]
     due = sql.SQL(_SQL.due)
     return sql.SQL(_SQL.counted_segment).format(
         states=[str(rule.state) for rule in rules],
@@ -230,15 +237,15 @@ def _figure(figure: str) -> sql.Composable:
     )
 
 
-def id_range(text: str) -> tuple[UUID, UUID] | None:
+def id_range_of_prefix(text: str) -> tuple[UUID, UUID] | None:
     """Return the first and last id with this prefix, or None unless it is 8 to 32 hex digits."""
     digits = text.replace("-", "").lower()
-    if not _ID_PREFIX.fullmatch(digits):
+    if not _ID_PREFIX_PATTERN.fullmatch(digits):
         return None
     return UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
 
 
-def _search(scope: DeliveryFilter) -> _Part:
+def _search_condition(scope: DeliveryFilter) -> _Part:
     text = scope.q or ""
     of_tenants = sql.SQL(_SQL.q_of_tenants if scope.tenant else _SQL.everything)
     by_key = sql.SQL(_SQL.q_key).format(of_tenants=of_tenants)
@@ -247,7 +254,7 @@ def _search(scope: DeliveryFilter) -> _Part:
         "f_q_hashes": list(scope.ref_hash),
         "f_q_tenants": list(scope.tenant),
     }
-    if ids := id_range(text):
+    if ids := id_range_of_prefix(text):
         params |= {"f_q_low": ids[0], "f_q_high": ids[1]}
         return sql.SQL(_SQL.q_id).format(by_key=by_key), params
     return by_key, params
@@ -256,12 +263,12 @@ def _search(scope: DeliveryFilter) -> _Part:
 # Keyset pagination: a page costs the same at any depth
 
 
-class FindReach(Protocol):
+class ScanEndFinder(Protocol):
     """Limits how many rows a page scans."""
 
     def __call__(
         self, *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
-    ) -> Position | None:
+    ) -> KeysetPosition | None:
         """Return the last row to scan from ``keyset`` in this order, or None for no limit."""
 
 
@@ -271,15 +278,15 @@ def fetch_page(
     params: Mapping[str, Any],
     *,
     row_factory: RowFactory[Row],
-    position: Callable[[Row], Position],
+    position: Callable[[Row], KeysetPosition],
     limit: int,
-    after: Position | None,
-    before: Position | None,
+    after: KeysetPosition | None,
+    before: KeysetPosition | None,
     is_from_end: bool = False,
     is_by_entry: bool = False,
     is_oldest_first: bool = False,
     parts: Mapping[str, sql.Composable] | None = None,
-    find_reach: FindReach | None = None,
+    find_reach: ScanEndFinder | None = None,
 ) -> Page[Row]:
     """Return one page, with the positions of the previous and next pages.
 
@@ -293,12 +300,14 @@ def fetch_page(
     backwards = before is not None or is_from_end
     ascending = is_oldest_first is not backwards
     key = before if backwards else after
-    keyset: sql.Composable = sql.SQL(_keyset(key, is_by_entry=is_by_entry, ascending=ascending))
-    order = sql.SQL(_order(is_by_entry=is_by_entry, ascending=ascending))
+    keyset: sql.Composable = sql.SQL(
+        _keyset_condition(key, is_by_entry=is_by_entry, ascending=ascending)
+    )
+    order = sql.SQL(_order_by_sql(is_by_entry=is_by_entry, ascending=ascending))
     place = {} if key is None else {"key_id": key.id, "key_at": key.at}
     reach = None if find_reach is None else find_reach(keyset=keyset, order=order, place=place)
     if reach is not None:
-        bound = bound_of(is_by_entry=is_by_entry, ascending=ascending)
+        bound = scan_end_condition(is_by_entry=is_by_entry, ascending=ascending)
         keyset = sql.SQL("{} AND {}").format(keyset, bound)
         place |= {"reach_id": reach.id, "reach_at": reach.at}
     composed = query.format(keyset=keyset, order=order, **(parts or {}))
@@ -311,20 +320,20 @@ def fetch_page(
     return Page(rows[::-1], back, onwards) if backwards else Page(rows, onwards, back)
 
 
-def bound_of(*, is_by_entry: bool, ascending: bool) -> sql.SQL:
+def scan_end_condition(*, is_by_entry: bool, ascending: bool) -> sql.SQL:
     """Return the condition that ends a scan at the parameters ``reach_at`` and ``reach_id``."""
     if is_by_entry:
         return sql.SQL(_SQL.entered_up_to if ascending else _SQL.entered_down_to)
     return sql.SQL(_SQL.up_to if ascending else _SQL.down_to)
 
 
-def from_the_start(*, is_by_entry: bool) -> tuple[sql.SQL, sql.SQL]:
+def first_page_clauses(*, is_by_entry: bool) -> tuple[sql.SQL, sql.SQL]:
     """Return the keyset condition and order of a first page, newest first."""
-    order = _order(is_by_entry=is_by_entry, ascending=False)
+    order = _order_by_sql(is_by_entry=is_by_entry, ascending=False)
     return sql.SQL(_SQL.from_the_start), sql.SQL(order)
 
 
-def _keyset(key: Position | None, *, is_by_entry: bool, ascending: bool) -> str:
+def _keyset_condition(key: KeysetPosition | None, *, is_by_entry: bool, ascending: bool) -> str:
     if key is None:
         return _SQL.from_the_start
     if is_by_entry:
@@ -332,7 +341,7 @@ def _keyset(key: Position | None, *, is_by_entry: bool, ascending: bool) -> str:
     return _SQL.newer_than if ascending else _SQL.older_than
 
 
-def _order(*, is_by_entry: bool, ascending: bool) -> str:
+def _order_by_sql(*, is_by_entry: bool, ascending: bool) -> str:
     if is_by_entry:
         return _SQL.first_entered_first if ascending else _SQL.last_entered_first
     return _SQL.oldest_first if ascending else _SQL.newest_first

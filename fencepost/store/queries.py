@@ -19,9 +19,9 @@ from psycopg.rows import RowFactory
 
 _Row = TypeVar("_Row")
 
-_NAME = re.compile(r"^-- name: (\w+)$", re.MULTILINE)
-_PLACEHOLDER = re.compile(r"%\((\w+)\)s")
-_FOLDER = Path(__file__).parent
+_NAME_LINE_PATTERN = re.compile(r"^-- name: (\w+)$", re.MULTILINE)
+_PLACEHOLDER_PATTERN = re.compile(r"%\((\w+)\)s")
+_SQL_FOLDER = Path(__file__).parent
 
 
 class Queries:
@@ -42,16 +42,16 @@ class Queries:
 
 def read_text(file: str) -> str:
     """Return the whole text of a ``.sql`` file."""
-    return (_FOLDER / file).read_text(encoding="utf-8")
+    return (_SQL_FOLDER / file).read_text(encoding="utf-8")
 
 
 @cache
-def load(file: str) -> Queries:
+def load_sql_file(file: str) -> Queries:
     """Read a ``.sql`` file: each statement follows a line ``-- name: verb_object``.
 
     Parameters are named, ``%(like_this)s``; a literal percent sign is ``%%``.
     """
-    parts = _NAME.split(read_text(file))
+    parts = _NAME_LINE_PATTERN.split(read_text(file))
     names = parts[1::2]
     texts = parts[2::2]
     if len(set(names)) != len(names):
@@ -62,7 +62,7 @@ def load(file: str) -> Queries:
     )
 
 
-def run(
+def fetch_rows_fast(
     conn: psycopg.Connection[Any],
     query: LiteralString,
     params: Mapping[str, object],
@@ -70,10 +70,12 @@ def run(
 ) -> list[_Row]:
     """Run a frequently used statement with minimal client overhead, and return its rows."""
     cur = psycopg.RawCursor(conn, row_factory=rows)
-    return cur.execute(*positional(query, params), binary=True).fetchall()
+    return cur.execute(*to_positional_params(query, params), binary=True).fetchall()
 
 
-def positional(query: LiteralString, params: Mapping[str, object]) -> tuple[bytes, list[object]]:
+def to_positional_params(
+    query: LiteralString, params: Mapping[str, object]
+) -> tuple[bytes, list[object]]:
     """Convert a statement and its parameters to the ``$1`` form that a ``RawCursor`` takes.
 
     Other cursors convert statements over 4 kB again on every call, which costs 0.3 ms per claim.
@@ -84,7 +86,7 @@ def positional(query: LiteralString, params: Mapping[str, object]) -> tuple[byte
 
 @cache
 def _number_placeholders(query: str) -> tuple[bytes, list[str]]:
-    names = list(dict.fromkeys(_PLACEHOLDER.findall(query)))
+    names = list(dict.fromkeys(_PLACEHOLDER_PATTERN.findall(query)))
     return (query % {name: f"${n}" for n, name in enumerate(names, 1)}).encode(), names
 
 
@@ -94,99 +96,110 @@ def _number_placeholders(query: str) -> tuple[bytes, list[str]]:
 # element type; each dimension's length and lower bound; then each value prefixed by its length, -1
 # for NULL.
 
-_HEAD: Final = struct.Struct("!iiIii").pack
-_LENGTH: Final = struct.Struct("!i").pack
-_NULL: Final = _LENGTH(-1)
+_PACK_ARRAY_HEADER: Final = struct.Struct("!iiIii").pack
+_PACK_LENGTH: Final = struct.Struct("!i").pack
+_ENCODED_NULL: Final = _PACK_LENGTH(-1)
 _bigint: Final = struct.Struct("!iq").pack
 _float: Final = struct.Struct("!id").pack
-_BOOLS: Final = {value: _LENGTH(1) + bytes((value,)) for value in (False, True)}
-_UUID_LENGTH: Final = _LENGTH(16)
-_EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
+_ENCODED_BOOLS: Final = {value: _PACK_LENGTH(1) + bytes((value,)) for value in (False, True)}
+_UUID_LENGTH_PREFIX: Final = _PACK_LENGTH(16)
+_POSTGRES_EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _JSONB_VERSION: Final = b"\x01"
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
-class _Array(bytes):
+class _EncodedArray(bytes):
     """An array in wire format. Each element type has a subclass."""
 
     __slots__ = ()
 
 
-def _kind(name: str) -> Callable[[list[bytes]], _Array]:
+def _register_array_type(name: str) -> Callable[[list[bytes]], _EncodedArray]:
     """Register a pass-through dumper for arrays of one type and return their builder."""
     element = psycopg.adapters.types[name]
-    kind: type[_Array] = type(f"_{name.capitalize()}Array", (_Array,), {"__slots__": ()})
+    kind: type[_EncodedArray] = type(
+        f"_{name.capitalize()}Array", (_EncodedArray,), {"__slots__": ()}
+    )
 
     class _Dumper(Dumper):
         format = Format.BINARY
         oid = element.array_oid
 
-        def dump(self, obj: _Array) -> bytes:
+        def dump(self, obj: _EncodedArray) -> bytes:
             return obj
 
     psycopg.adapters.register_dumper(kind, _Dumper)
 
-    def build(elements: list[bytes]) -> _Array:
-        return kind(_HEAD(1, 1, element.oid, len(elements), 1) + b"".join(elements))
+    def build(elements: list[bytes]) -> _EncodedArray:
+        return kind(_PACK_ARRAY_HEADER(1, 1, element.oid, len(elements), 1) + b"".join(elements))
 
     return build
 
 
-_uuids = _kind("uuid")
-_bigints = _kind("int8")
-_floats = _kind("float8")
-_texts = _kind("text")
-_bools = _kind("bool")
-_jsonbs = _kind("jsonb")
-_byteas = _kind("bytea")
-_timestamps = _kind("timestamptz")
+_uuids = _register_array_type("uuid")
+_bigints = _register_array_type("int8")
+_floats = _register_array_type("float8")
+_texts = _register_array_type("text")
+_bools = _register_array_type("bool")
+_jsonbs = _register_array_type("jsonb")
+_byteas = _register_array_type("bytea")
+_timestamps = _register_array_type("timestamptz")
 
 
-def uuids(values: Iterable[UUID]) -> _Array:
+def uuid_array(values: Iterable[UUID]) -> _EncodedArray:
     """Encode a ``uuid[]``."""
-    return _uuids([_UUID_LENGTH + value.int.to_bytes(16) for value in values])
+    return _uuids([_UUID_LENGTH_PREFIX + value.int.to_bytes(16) for value in values])
 
 
-def raw_uuids(values: Iterable[bytes]) -> _Array:
+def uuid_array_from_bytes(values: Iterable[bytes]) -> _EncodedArray:
     """Encode a ``uuid[]`` from 16 bytes each."""
-    return _uuids([_UUID_LENGTH + value for value in values])
+    return _uuids([_UUID_LENGTH_PREFIX + value for value in values])
 
 
-def bigints(values: Iterable[int | None]) -> _Array:
+def bigint_array(values: Iterable[int | None]) -> _EncodedArray:
     """Encode a ``bigint[]``."""
-    return _bigints([_NULL if value is None else _bigint(8, value) for value in values])
+    return _bigints([_ENCODED_NULL if value is None else _bigint(8, value) for value in values])
 
 
-def floats(values: Iterable[float | None]) -> _Array:
+def float_array(values: Iterable[float | None]) -> _EncodedArray:
     """Encode a ``double precision[]``."""
-    return _floats([_NULL if value is None else _float(8, value) for value in values])
+    return _floats([_ENCODED_NULL if value is None else _float(8, value) for value in values])
 
 
-def moments(values: Iterable[datetime | None]) -> _Array:
+def timestamp_array(values: Iterable[datetime | None]) -> _EncodedArray:
     """Encode a ``timestamptz[]`` from aware datetimes."""
-    microseconds = (None if at is None else (at - _EPOCH) // _MICROSECOND for at in values)
-    return _timestamps([_NULL if value is None else _bigint(8, value) for value in microseconds])
+    microseconds = (None if at is None else (at - _POSTGRES_EPOCH) // _MICROSECOND for at in values)
+    return _timestamps(
+        [_ENCODED_NULL if value is None else _bigint(8, value) for value in microseconds]
+    )
 
 
-def bools(values: Iterable[bool]) -> _Array:
+def bool_array(values: Iterable[bool]) -> _EncodedArray:
     """Encode a ``boolean[]``."""
-    return _bools([_BOOLS[value] for value in values])
+    return _bools([_ENCODED_BOOLS[value] for value in values])
 
 
-def texts(values: Iterable[str | None]) -> _Array:
+def text_array(values: Iterable[str | None]) -> _EncodedArray:
     """Encode a ``text[]``."""
-    return _texts([_NULL if value is None else _with_length(value.encode()) for value in values])
+    return _texts(
+        [
+            _ENCODED_NULL if value is None else _with_length_prefix(value.encode())
+            for value in values
+        ]
+    )
 
 
-def byteas(values: Iterable[bytes | None]) -> _Array:
+def bytea_array(values: Iterable[bytes | None]) -> _EncodedArray:
     """Encode a ``bytea[]``."""
-    return _byteas([_NULL if value is None else _with_length(value) for value in values])
+    return _byteas(
+        [_ENCODED_NULL if value is None else _with_length_prefix(value) for value in values]
+    )
 
 
-def jsonbs(values: Iterable[Any]) -> _Array:
+def jsonb_array(values: Iterable[Any]) -> _EncodedArray:
     """Encode a ``jsonb[]``."""
-    return _jsonbs([_with_length(_JSONB_VERSION + to_json(value)) for value in values])
+    return _jsonbs([_with_length_prefix(_JSONB_VERSION + to_json(value)) for value in values])
 
 
 def to_json(value: object) -> bytes:
@@ -194,5 +207,5 @@ def to_json(value: object) -> bytes:
     return _to_json(value).encode(errors="backslashreplace")
 
 
-def _with_length(raw: bytes) -> bytes:
-    return _LENGTH(len(raw)) + raw
+def _with_length_prefix(raw: bytes) -> bytes:
+    return _PACK_LENGTH(len(raw)) + raw

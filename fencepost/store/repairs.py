@@ -11,19 +11,19 @@ from psycopg import Connection
 
 from fencepost.store.installation import ddl
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("repairs.sql")
+_SQL: Final = load_sql_file("repairs.sql")
 
-FEW_ROWS: Final = 50_000
-"""``end_partitioning`` blocks workers while it copies, so it copies fewer trail rows than this."""
+MAX_TRAIL_ROWS_TO_COPY: Final = 50_000
+"""``unpartition_trail`` blocks workers while it copies, so it copies fewer trail rows than this."""
 
 
 def restore_rows_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
     """Restore the seed rows and trigger modes that schema-only dumps and test frameworks lose."""
     conn.execute(_SQL.seed)
     for repair in fetch_column(conn, _SQL.list_trigger_repairs):
-        ddl.change(conn, partial(conn.execute, repair), patience)
+        ddl.run_with_lock_retries(conn, partial(conn.execute, repair), patience)
 
 
 def list_partitions(conn: Connection[Any]) -> list[str]:
@@ -31,7 +31,7 @@ def list_partitions(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.list_partitions)
 
 
-def end_partitioning(conn: Connection[Any]) -> None:
+def unpartition_trail(conn: Connection[Any]) -> None:
     """Turn a partitioned trail into a plain table, once its daily partitions are nearly empty.
 
     Databases created by 0.4.0 have a partitioned trail. That works, but ``pg_restore --clean``
@@ -41,10 +41,12 @@ def end_partitioning(conn: Connection[Any]) -> None:
     if not partitions or fetch_value(conn, _SQL.is_trail_used_by_others):
         return
     rows = sum(
-        conn.execute(f"SELECT FROM {name} LIMIT {FEW_ROWS}".encode()).rowcount
+        conn.execute(f"SELECT FROM {name} LIMIT {MAX_TRAIL_ROWS_TO_COPY}".encode()).rowcount
         for name in partitions
         if not name.endswith("_default")
     )
-    if rows < FEW_ROWS:
+    if rows < MAX_TRAIL_ROWS_TO_COPY:
         with suppress(ddl.BlockedError):  # the next migration tries again
-            ddl.change(conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5))
+            ddl.run_with_lock_retries(
+                conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5)
+            )

@@ -19,22 +19,28 @@ from psycopg import Connection, sql
 
 from fencepost.deliveries.states import FINISHED, HELD, INITIAL, WAITING, Fact, State, legal_moves
 from fencepost.errors import SchemaError
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from fencepost.store import connections, repairs
-from fencepost.store.connections import connect_as_login, errors_as_ours, prepare_for_migration
+from fencepost.store.connections import (
+    connect_without_role,
+    prepare_for_migration,
+    translate_database_errors,
+)
 from fencepost.store.installation import ddl, grants, objects, rights
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
 ROLES = rights.ROLES
-RIGHTS_LOST = "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
+RIGHTS_LOST_MESSAGE = (
+    "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
+)
 
-_LOCK = 0x66656E6365  # the advisory lock of migrations; "fence" in ASCII
-_INDEX = re.compile(r"^CREATE (UNIQUE |)INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
-_SQL = load("schema.sql")
-_GRANTS_DECLARED_FROM = "0089"
+_MIGRATION_LOCK_KEY = 0x66656E6365  # the advisory lock of migrations; "fence" in ASCII
+_CREATE_INDEX_PATTERN = re.compile(r"^CREATE (UNIQUE |)INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
+_SQL = load_sql_file("schema.sql")
+_FIRST_GRANTS_TOML_REVISION = "0089"
 """The first revision whose grants come from ``grants.toml``. Earlier ones have GRANT statements."""
-_NAMES_TAKEN = (
+_NAME_CLASH_ERRORS = (
     psycopg.errors.DuplicateTable,
     psycopg.errors.DuplicateObject,
     psycopg.errors.DuplicateFunction,
@@ -45,7 +51,7 @@ def migrate(
     url: str,
     schema: str = "public",
     *,
-    patience: timedelta = ddl.PATIENCE,
+    patience: timedelta = ddl.LOCK_RETRY_PERIOD,
     despite_subscribers: bool = False,
     say: Callable[[str], object] = lambda _line: None,
 ) -> str:
@@ -65,34 +71,36 @@ def migrate(
         DatabaseUnavailableError: the server is unreachable.
         SchemaError: the migration cannot run; the message explains why.
     """
-    with administering(url, schema, patience) as conn:
+    with locked_admin_connection(url, schema, patience) as conn:
         if not _is_installed(conn, schema):  # check before creating anything
             _check_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
         rights.prepare(conn, schema)
         with _explain_errors(conn, schema):
             current = _find_revision(conn)
-            if current is not None and current > head():
+            if current is not None and current > head_revision():
                 check_revision(conn)
                 return current
             if current is not None:
                 _check_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
                 _restore_rights(conn, schema, current, patience, say)
                 conn.execute(_SQL.seed_version, {"revision": current})
-                _check_workers(conn)
+                _check_no_outdated_workers(conn)
             _take_owner_role(conn)
-            if current != head():
+            if current != head_revision():
                 _upgrade(url, schema, patience, is_new=current is None)
             _keep_revision_in_dumps(conn, patience)
             repairs.restore_rows_and_triggers(conn, patience)
-            if not _list_subscribers(conn, schema):
-                repairs.end_partitioning(conn)
-    return head()
+            if not _list_replication_subscribers(conn, schema):
+                repairs.unpartition_trail(conn)
+    return head_revision()
 
 
 @contextmanager
-def administering(url: str, schema: str, patience: timedelta) -> Iterator[Connection[Any]]:
+def locked_admin_connection(
+    url: str, schema: str, patience: timedelta
+) -> Iterator[Connection[Any]]:
     """Yield a direct autocommit connection as the login itself, holding the migration lock."""
-    with errors_as_ours(), connect_as_login(url) as conn:
+    with translate_database_errors(), connect_without_role(url) as conn:
         if conn.info.server_version < 150000:  # noqa: PLR2004 - libpq's number for version 15
             raise SchemaError("Fencepost needs PostgreSQL 15 or later.")
         if connections.is_through_pooler(conn):
@@ -101,29 +109,29 @@ def administering(url: str, schema: str, patience: timedelta) -> Iterator[Connec
                 " database's own address for it."
             )
         prepare_for_migration(conn)
-        _lock(conn, patience)
-        _use_schema(conn, schema)
+        _take_migration_lock(conn, patience)
+        _set_search_path(conn, schema)
         yield conn
 
 
 @cache
-def head() -> str:
+def head_revision() -> str:
     """Return the revision that this version needs. Each file's name begins with its revision."""
-    files = (resource("migrations") / "versions").glob("[0-9]*.py")
+    files = (resource_path("migrations") / "versions").glob("[0-9]*.py")
     latest = max((file.name.partition("_")[0] for file in files), default=None)
     if latest is None:
         raise SchemaError("The migrations are missing from this installation.")
     return latest
 
 
-def revision(conn: Connection[Any]) -> str | None:
+def current_revision(conn: Connection[Any]) -> str | None:
     """Return the database's revision, or None if it was never migrated."""
     if fetch_value(conn, "SELECT to_regclass('fencepost_schema_version')") is None:
         return None
     return fetch_value(conn, "SELECT version_num FROM fencepost_schema_version")
 
 
-def dumped_revision(conn: Connection[Any]) -> str | None:
+def revision_from_catalogue(conn: Connection[Any]) -> str | None:
     """Return the revision of the last complete migration, from the system catalogue alone."""
     return fetch_value(conn, _SQL.read_dumped_revision)
 
@@ -134,11 +142,11 @@ def _find_revision(conn: Connection[Any]) -> str | None:
         return None
     try:
         with conn.transaction():
-            current = revision(conn)
+            current = current_revision(conn)
     except psycopg.errors.InsufficientPrivilege:  # a login with NOINHERIT
         _take_owner_role(conn)
-        current = revision(conn)
-    current = current or dumped_revision(conn)
+        current = current_revision(conn)
+    current = current or revision_from_catalogue(conn)
     if current is None and fetch_value(conn, "SELECT to_regclass('webhook_outbox')"):
         raise SchemaError(
             "This schema has no revision: it comes from a schema-only dump of a version before"
@@ -153,12 +161,12 @@ def check_revision(conn: Connection[Any]) -> None:
     A newer schema is fine unless a breaking revision has raised ``serves_from`` above ours.
     """
     try:
-        current = revision(conn)
+        current = current_revision(conn)
     except psycopg.errors.InsufficientPrivilege as error:
-        raise SchemaError(RIGHTS_LOST) from error
-    needed = head()
+        raise SchemaError(RIGHTS_LOST_MESSAGE) from error
+    needed = head_revision()
     if current is None and fetch_value(conn, _SQL.is_out_of_reach):
-        raise SchemaError(RIGHTS_LOST)
+        raise SchemaError(RIGHTS_LOST_MESSAGE)
     if current is None:
         raise SchemaError(
             "This database has no Fencepost schema of this name; check FENCEPOST_SCHEMA, or run"
@@ -175,13 +183,18 @@ def check_revision(conn: Connection[Any]) -> None:
                           f" but this one is {needed}; upgrade Fencepost.")  # fmt: skip
 
 
-def _lock(conn: Connection[Any], patience: timedelta) -> None:
+def _take_migration_lock(conn: Connection[Any], patience: timedelta) -> None:
     """Take the lock that serializes migrations."""
-    conn.execute("SELECT set_config('lock_timeout', %s, false)", (connections.in_words(patience),))
+    conn.execute(
+        "SELECT set_config('lock_timeout', %s, false)",
+        (connections.format_postgres_duration(patience),),
+    )
     # Poll for the lock. A blocked statement would hold a snapshot, which the running migration's
     # CREATE INDEX CONCURRENTLY would wait for.
     until = time.monotonic() + patience.total_seconds()
-    while not fetch_value(conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _LOCK}):
+    while not fetch_value(
+        conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _MIGRATION_LOCK_KEY}
+    ):
         if time.monotonic() > until:
             raise SchemaError(
                 "Another `fencepost migrate` is running on this database; run this one again when"
@@ -190,7 +203,7 @@ def _lock(conn: Connection[Any], patience: timedelta) -> None:
         threading.Event().wait(0.1)
 
 
-def _use_schema(conn: Connection[Any], schema: str) -> None:
+def _set_search_path(conn: Connection[Any], schema: str) -> None:
     conn.execute(sql.SQL("SET search_path = {}, pg_temp").format(sql.Identifier(schema)))
 
 
@@ -213,10 +226,10 @@ def _explain_errors(conn: Connection[Any], schema: str) -> Iterator[None]:
             "A transaction is blocking the migration; find it in pg_stat_activity by"
             " its xact_start, end it, and run `fencepost migrate` again."
         ) from error
-    except _NAMES_TAKEN as error:
-        raise _name_taken(schema, error.diag.message_primary or "") from error
+    except _NAME_CLASH_ERRORS as error:
+        raise _name_clash_error(schema, error.diag.message_primary or "") from error
     except psycopg.errors.InsufficientPrivilege as error:
-        misowned = grants.list_misowned(objects.list_objects(conn, schema, head()))
+        misowned = grants.list_with_wrong_owner(objects.list_objects(conn, schema, head_revision()))
         owner = f"{misowned[0].owner!r}, who owns them now, or as " if misowned else ""
         raise SchemaError(
             f"The login {conn.info.user!r} lacks a right ({error.diag.message_primary}). The role"
@@ -225,7 +238,7 @@ def _explain_errors(conn: Connection[Any], schema: str) -> Iterator[None]:
         ) from error
 
 
-def _name_taken(schema: str, what: str) -> SchemaError:
+def _name_clash_error(schema: str, what: str) -> SchemaError:
     return SchemaError(
         f"Fencepost needs a name that is taken in the schema {schema}: {what}. Give a new"
         " installation a schema of its own, such as FENCEPOST_SCHEMA=webhooks. For an existing one,"
@@ -237,11 +250,11 @@ def _check_upgrade(
     conn: Connection[Any], schema: str, current: str | None, *, despite_subscribers: bool
 ) -> None:
     """Raise SchemaError if upgrading would clash with existing names or stop replication."""
-    if current == head():
+    if current == head_revision():
         return
-    if clashes := objects.list_clashes(conn, schema, current, head()):
-        raise _name_taken(schema, ", ".join(clashes))
-    subscribers = _list_subscribers(conn, schema)
+    if clashes := objects.list_name_clashes(conn, schema, current, head_revision()):
+        raise _name_clash_error(schema, ", ".join(clashes))
+    subscribers = _list_replication_subscribers(conn, schema)
     if subscribers and not despite_subscribers:
         raise SchemaError(
             f"Logical replication ({', '.join(subscribers)}) does not copy schema changes, so this"
@@ -263,7 +276,7 @@ def _restore_rights(
     owners = grants.restore_owners(conn, found, patience)
     _take_owner_role(conn)
     changed = 0
-    if current == head():  # otherwise the pending revisions restore the grants
+    if current == head_revision():  # otherwise the pending revisions restore the grants
         with conn.transaction():
             changed = grants.restore_grants(conn, found)
     if owners or changed:
@@ -274,13 +287,13 @@ def _restore_rights(
 
 
 def _keep_revision_in_dumps(conn: Connection[Any], patience: timedelta) -> None:
-    if dumped_revision(conn) != head():
+    if revision_from_catalogue(conn) != head_revision():
         serves_from = fetch_value(conn, "SELECT serves_from FROM fencepost_schema_version")
-        statement = sql.SQL(_SQL.keep_revision_in_dumps).format(head(), serves_from)
-        ddl.change(conn, partial(conn.execute, statement), patience)
+        statement = sql.SQL(_SQL.keep_revision_in_dumps).format(head_revision(), serves_from)
+        ddl.run_with_lock_retries(conn, partial(conn.execute, statement), patience)
 
 
-def _list_subscribers(conn: Connection[Any], schema: str) -> list[str]:
+def _list_replication_subscribers(conn: Connection[Any], schema: str) -> list[str]:
     return fetch_column(conn, _SQL.list_subscribers, {"schema": schema})
 
 
@@ -292,16 +305,16 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
     from sqlalchemy.exc import DBAPIError
 
     def open_connection() -> Connection[Any]:
-        conn = connect_as_login(url)
+        conn = connect_without_role(url)
         prepare_for_migration(conn)
         _take_owner_role(conn)
-        _use_schema(conn, schema)
+        _set_search_path(conn, schema)
         conn.autocommit = False
         return conn
 
     def apply_grants(heads: set[str], **_: object) -> None:
         """Apply the grants in each revision's transaction, so PUBLIC never gets a new function."""
-        if (reached := max(heads)) >= _GRANTS_DECLARED_FROM:
+        if (reached := max(heads)) >= _FIRST_GRANTS_TOML_REVISION:
             grants.restore_grants(raw, objects.list_objects(raw, schema, reached))
 
     def attempt() -> None:
@@ -319,14 +332,16 @@ def _upgrade(url: str, schema: str, patience: timedelta, *, is_new: bool) -> Non
     with engine.connect() as connection:
         raw: Any = connection.connection.driver_connection
         config = Config()
-        config.set_main_option("script_location", str(resource("migrations")).replace("%", "%%"))
+        config.set_main_option(
+            "script_location", str(resource_path("migrations")).replace("%", "%%")
+        )
         config.attributes.update(
             connection=connection, schema=schema, is_new=is_new, after_revision=apply_grants
         )
         ddl.retry(raw, attempt, patience)
 
 
-def _check_workers(conn: Connection[Any]) -> None:
+def _check_no_outdated_workers(conn: Connection[Any]) -> None:
     """Raise SchemaError if a worker that is too old for the new schema is still running."""
     if workers := conn.execute(_SQL.list_unsupported_workers).fetchall():
         named = ", ".join(f"{worker_id} ({version})" for worker_id, version in workers)
@@ -346,14 +361,14 @@ def execute_sql(*names: str) -> Connection[Any]:
     conn = cast("Connection[Any]", op.get_bind().connection.driver_connection)
     ddl.limit_lock_waits(conn)
     for name in names:
-        conn.execute((resource("migrations") / "sql" / name).read_bytes())
+        conn.execute((resource_path("migrations") / "sql" / name).read_bytes())
     return conn
 
 
 def build_indexes(conn: Connection[Any], name: str) -> None:
     """Commit, and build the missing indexes of a file from ``migrations/sql`` concurrently."""
-    text = (resource("migrations") / "sql" / name).read_text(encoding="utf-8")
-    for unique, index, table, definition in _INDEX.findall(text):
+    text = (resource_path("migrations") / "sql" / name).read_text(encoding="utf-8")
+    for unique, index, table, definition in _CREATE_INDEX_PATTERN.findall(text):
         build_index(conn, index, table, definition, is_unique=bool(unique))
 
 
@@ -395,11 +410,11 @@ def execute_in_views(name: str) -> None:
     execute_sql(name).execute(set_path, (path,))
 
 
-def _listed(words: Iterable[str]) -> str:
+def _quoted_sql_list(words: Iterable[str]) -> str:
     return ", ".join(f"'{word}'" for word in sorted(words))
 
 
-def moves_in_sql() -> list[str]:
+def legal_transition_strings() -> list[str]:
     """Return the legal transitions as ``FROM>TO+ROWS``, the form that the trigger compares."""
     return sorted(f"{origin}>{to}+{rows}" for (origin, to), rows in legal_moves().items())
 
@@ -409,23 +424,23 @@ def state_lists() -> bytes:
 
     A change to ``states.TRANSITIONS`` needs a migration that runs this again; a test checks that.
     """
-    template = (resource("migrations") / "sql" / "0097_state_lists.sql").read_text("utf-8")
+    template = (resource_path("migrations") / "sql" / "0097_state_lists.sql").read_text("utf-8")
     return template.format(
-        moves=_listed(moves_in_sql()),
-        states=_listed(State),
-        trail=_listed([*State, *Fact]),
-        held=_listed(HELD),
-        unfinished=_listed(WAITING | HELD),
+        moves=_quoted_sql_list(legal_transition_strings()),
+        states=_quoted_sql_list(State),
+        trail=_quoted_sql_list([*State, *Fact]),
+        held=_quoted_sql_list(HELD),
+        unfinished=_quoted_sql_list(WAITING | HELD),
     ).encode()
 
 
 def statements() -> Iterator[str]:
     """Yield the DDL of the checks and triggers on deliveries and the trail, for early revisions."""
-    held = _listed(HELD)
-    unfinished = _listed(WAITING | HELD)
+    held = _quoted_sql_list(HELD)
+    unfinished = _quoted_sql_list(WAITING | HELD)
     deliveries = "ALTER TABLE webhook_deliveries"
     checks = {
-        "state_known": f"current_state IN ({_listed(State)})",
+        "state_known": f"current_state IN ({_quoted_sql_list(State)})",
         # A lease exists exactly while a worker holds the delivery.
         "held_has_lease": f"(current_state IN ({held})) = (worker_id IS NOT NULL)"
         " AND (worker_id IS NULL) = (lease_expires_at IS NULL)",
@@ -440,7 +455,7 @@ def statements() -> Iterator[str]:
     yield "ALTER TABLE webhook_delivery_attempts DROP CONSTRAINT IF EXISTS trail_state_known"
     yield (
         "ALTER TABLE webhook_delivery_attempts ADD CONSTRAINT trail_state_known"
-        f" CHECK (state IN ({_listed([*State, *Fact])}))"
+        f" CHECK (state IN ({_quoted_sql_list([*State, *Fact])}))"
     )
     yield from triggers()
 
@@ -452,12 +467,12 @@ def triggers() -> Iterator[str]:
     clause again for every statement, so they are kept short. A trigger BEFORE UPDATE would lock and
     copy each row once more.
     """
-    yield from _trigger(
+    yield from _trigger_ddl(
         "webhook_deliveries_legal_move",
         "AFTER UPDATE",
         # Allow a legal transition with its exact number of trail rows, or a heartbeat.
         "(OLD.current_state || '>' || NEW.current_state || '+' || (NEW.seq - OLD.seq)::text"
-        f" <> ALL ('{{{','.join(moves_in_sql())}}}')"
+        f" <> ALL ('{{{','.join(legal_transition_strings())}}}')"
         " AND (NEW.current_state <> OLD.current_state OR NEW.seq <> OLD.seq))"
         # Only a claim increments the token, and only an attempt increments the count.
         " OR NEW.fencing_token <> OLD.fencing_token"
@@ -468,27 +483,27 @@ def triggers() -> Iterator[str]:
         " OR NEW.worker_id <> OLD.worker_id",
     )
     fixed = ("id", "event_id", "subscription_id", "event_type", "created_at")
-    yield from _trigger(
+    yield from _trigger_ddl(
         "webhook_deliveries_legal_values",
         f"AFTER UPDATE OF budget_start, {', '.join(fixed)}",
         "NEW.budget_start < OLD.budget_start OR "
         + " OR ".join(f"NEW.{name} <> OLD.{name}" for name in fixed),
     )
-    yield from _trigger(
+    yield from _trigger_ddl(
         "webhook_deliveries_legal_start",
         "BEFORE INSERT",
-        f"NEW.current_state NOT IN ({_listed(INITIAL)}) OR NEW.attempt_count <> 0"
+        f"NEW.current_state NOT IN ({_quoted_sql_list(INITIAL)}) OR NEW.attempt_count <> 0"
         " OR NEW.fencing_token <> 0 OR NEW.budget_start <> 0 OR NEW.expiries <> 0"
         f" OR NEW.seq <> (CASE NEW.current_state WHEN '{State.RECEIVED}' THEN 1 ELSE 2 END)",
     )
-    yield from _trigger(
+    yield from _trigger_ddl(
         "webhook_deliveries_legal_end",
         "BEFORE DELETE",
-        f"OLD.current_state NOT IN ({_listed(FINISHED)})",
+        f"OLD.current_state NOT IN ({_quoted_sql_list(FINISHED)})",
     )
 
 
-def _trigger(name: str, event: str, condition: str) -> Iterator[str]:
+def _trigger_ddl(name: str, event: str, condition: str) -> Iterator[str]:
     """Yield the DDL for a trigger that fires regardless of ``session_replication_role``."""
     yield (
         f"CREATE OR REPLACE TRIGGER {name} {event} ON webhook_deliveries FOR EACH ROW"

@@ -11,11 +11,11 @@ from typing import Final
 from urllib.parse import parse_qs, urlsplit
 
 from fencepost.deliveries.retry import MAX_RETRY_AFTER, header
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 
 # These transformations escape the payload, so that it cannot break out of its code block, mention
 # anybody or become a link.
-TEMPLATES: Final = MappingProxyType(
+BODY_TEMPLATES: Final = MappingProxyType(
     {
         "slack": r"""{
   "text": "`" + event.type + "`\n```"
@@ -51,24 +51,24 @@ TEMPLATES: Final = MappingProxyType(
 
 _SUCCESS_WORDS: Final = frozenset({"", "1", "ok", "accepted", "success", "true"})
 _FAILURE_WORDS: Final = frozenset({"error", "fail", "failed", "failure"})
-_DISCORD: Final = re.compile(r"https://([a-z]+\.)?discord(app)?\.com/api/")
-_VERSION: Final = re.compile(r"/api/v([0-9]{1,3})/")
-_FIRST_VERSION_WITH_SECONDS: Final = 8  # Discord's URLs without a version get version 6
+_DISCORD_URL_PATTERN: Final = re.compile(r"https://([a-z]+\.)?discord(app)?\.com/api/")
+_API_VERSION_PATTERN: Final = re.compile(r"/api/v([0-9]{1,3})/")
+_RETRY_IN_SECONDS_SINCE_API: Final = 8  # Discord's URLs without a version get version 6
 
 
-def expression(transform: str) -> str:
+def transform_expression(transform: str) -> str:
     """Return the expression for a subscription's ``transform``, which may name a template."""
-    return TEMPLATES.get(transform, transform)
+    return BODY_TEMPLATES.get(transform, transform)
 
 
-def says_failed(body: bytes) -> bool:
+def body_reports_failure(body: bytes) -> bool:
     """Return whether a chat service's 2xx response reports a failure.
 
     For a success Slack says ``ok``, Teams ``1`` or nothing, and Discord nothing or the message.
     Slack's Web API has ``ok`` in an object. Services that take Slack's format have ``success``
     (Rocket.Chat), ``result`` (Zulip) or the like.
     """
-    said = _parse(body)
+    said = _parse_json_or_text(body)
     if not isinstance(said, dict):
         return str(said).strip().lower() not in _SUCCESS_WORDS
     for name in ("ok", "success"):
@@ -78,35 +78,35 @@ def says_failed(body: bytes) -> bool:
     return any(map(said.get, ("error", "errors", "errcode"))) or bool(words & _FAILURE_WORDS)
 
 
-def confirming(url: str) -> str:
+def with_discord_wait_param(url: str) -> str:
     """Add ``wait=true`` to a Discord URL, without which a failure to save goes unreported."""
     query = urlsplit(url).query
-    if not _DISCORD.match(url) or "wait" in parse_qs(query):
+    if not _DISCORD_URL_PATTERN.match(url) or "wait" in parse_qs(query):
         return url
     return f"{url}&wait=true" if query else f"{url.removesuffix('?')}?wait=true"
 
 
-def asked_wait(url: str, transform: str | None, reply: Reply) -> timedelta | None:
+def discord_retry_after(url: str, transform: str | None, reply: AttemptResult) -> timedelta | None:
     """Return how long Discord asks to wait, or None to use the standard ``Retry-After``.
 
     Old API versions give milliseconds, in both the body and the header. A response with any other
     body comes from Cloudflare, in front of Discord.
     """
-    if transform != "discord" and not _DISCORD.match(url):
+    if transform != "discord" and not _DISCORD_URL_PATTERN.match(url):
         return None
-    version = _VERSION.search(url)
-    is_old = version is None or int(version[1]) < _FIRST_VERSION_WITH_SECONDS
-    said = _parse(reply.body)
+    version = _API_VERSION_PATTERN.search(url)
+    is_old = version is None or int(version[1]) < _RETRY_IN_SECONDS_SINCE_API
+    said = _parse_json_or_text(reply.body)
     wait = said.get("retry_after") if isinstance(said, dict) else None
     if is_old and not reply.body:
-        wait = _parse((header(reply, "retry-after") or "").encode())
+        wait = _parse_json_or_text((header(reply, "retry-after") or "").encode())
     if not isinstance(wait, int | float) or not wait >= 0:
         return None
     per_second = 1000 if is_old and isinstance(wait, int) else 1
     return timedelta(seconds=min(wait, MAX_RETRY_AFTER.total_seconds() * per_second) / per_second)
 
 
-def _parse(body: bytes) -> object:
+def _parse_json_or_text(body: bytes) -> object:
     """Return a body's JSON value, or else its text."""
     with suppress(ValueError, RecursionError):
         return json.loads(body)

@@ -12,15 +12,15 @@ from fencepost import __version__, events
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.headers import check_name
 
-USUAL_PREFIX: Final = "Fencepost-"
-PRESETS: Final = ("standard-webhooks", "three-days")
+DEFAULT_HEADER_PREFIX: Final = "Fencepost-"
+RETRY_PRESET_NAMES: Final = ("standard-webhooks", "three-days")
 
-RENAMED: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
-NEUTRAL_NAME: Final = "webhook"
-"""Replaces ``RENAMED`` in the types that customers read. PostgreSQL runs the pattern too."""
+OWN_TYPE_PREFIX_PATTERN: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
+UNBRANDED_TYPE_PREFIX: Final = "webhook"
+"""Replaces our own prefix in the types that customers read. PostgreSQL runs the pattern too."""
 
 
-class OwnHeaders(NamedTuple):
+class DeliveryHeaderNames(NamedTuple):
     """The names of the headers that identify a request's delivery."""
 
     delivery: str
@@ -35,10 +35,10 @@ class OwnHeaders(NamedTuple):
 class Conventions:
     """An installation's naming and default settings. Each field mirrors the setting of its name.
 
-    ``signature`` holds the ``signing.FIELDS`` that are set.
+    ``signature`` holds the ``signing.SIGNATURE_FIELDS`` that are set.
     """
 
-    header_prefix: str = USUAL_PREFIX
+    header_prefix: str = DEFAULT_HEADER_PREFIX
     event_type_header: str | None = None
     user_agent: str = f"Fencepost/{__version__}"
     signature: Mapping[str, Any] = field(default_factory=dict)
@@ -49,16 +49,20 @@ class Conventions:
     http_method: str = "POST"
 
     @property
-    def of_workers(self) -> dict[str, object]:
+    def worker_overrides(self) -> dict[str, object]:
         """The settings that affect what a worker sends and that differ from the defaults."""
         names = ("header_prefix", "event_type_header", "user_agent", "endpoint_notices")
         values = {name: getattr(self, name) for name in names}
-        return {name: value for name, value in values.items() if value != getattr(USUAL, name)}
+        return {
+            name: value
+            for name, value in values.items()
+            if value != getattr(DEFAULT_CONVENTIONS, name)
+        }
 
     @property
     def has_own_name(self) -> bool:
         """Whether a custom header prefix is set, which hides the name Fencepost from customers."""
-        return self.header_prefix != USUAL_PREFIX
+        return self.header_prefix != DEFAULT_HEADER_PREFIX
 
     @property
     def portal_cookie_prefix(self) -> str:
@@ -66,10 +70,10 @@ class Conventions:
         return "webhook_portal_" if self.has_own_name else "fencepost_portal_"
 
     @cached_property
-    def headers(self) -> OwnHeaders:
+    def headers(self) -> DeliveryHeaderNames:
         """The names of the installation's own headers."""
-        words = (name.replace("_", "-").title() for name in OwnHeaders._fields)
-        names = OwnHeaders(*(self.header_prefix + word for word in words))
+        words = (name.replace("_", "-").title() for name in DeliveryHeaderNames._fields)
+        names = DeliveryHeaderNames(*(self.header_prefix + word for word in words))
         return names._replace(event_type=self.event_type_header or names.event_type)
 
     @property
@@ -83,51 +87,59 @@ class Conventions:
             if name != self.event_type_header:
                 check_name("header_prefix", name)
         if self.event_type_header:
-            others = list(self.headers._replace(event_type=events.HEADER))
+            others = list(self.headers._replace(event_type=events.TRACEPARENT_HEADER))
             check_name("event_type_header", self.event_type_header, taken=others)
-        check_signing(self.inherit_signature({}), self.header_templates, taken=self.headers)
+        check_signature_fields(
+            self.fill_signature_defaults({}), self.header_templates, taken=self.headers
+        )
 
     def for_customer(self, event_type: str) -> str:
         """Return an event type as customers see it. Only tests and notices are renamed."""
-        return RENAMED.sub(NEUTRAL_NAME, event_type) if self.has_own_name else event_type
+        return (
+            OWN_TYPE_PREFIX_PATTERN.sub(UNBRANDED_TYPE_PREFIX, event_type)
+            if self.has_own_name
+            else event_type
+        )
 
-    def header_for_customer(self, name: str) -> str:
+    def prefixed_header_name(self, name: str) -> str:
         """Return one of our headers' names with the installation's prefix."""
-        return self.header_prefix + name.removeprefix(USUAL_PREFIX)
+        return self.header_prefix + name.removeprefix(DEFAULT_HEADER_PREFIX)
 
-    def sent_type(self, event_type: str, *, to_tenant: bool) -> str:
+    def event_type_as_sent(self, event_type: str, *, to_tenant: bool) -> str:
         """Return the type that an event is sent as. The operator's own alerts keep theirs."""
-        tested = events.tested_type(event_type)
+        tested = events.type_of_test_event(event_type)
         return self.for_customer(tested or event_type) if tested or to_tenant else event_type
 
-    def inherit_signature(self, given: Mapping[str, Any]) -> dict[str, Any]:
+    def fill_signature_defaults(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Fill in the signature fields of a subscription that is new or changes its scheme.
 
         The installation's signature settings apply if the subscription names no scheme, or names
         the installation's scheme without customizing it.
         """
-        fields = {name: given[name] for name in signing.FIELDS if name in given}
+        fields = {name: given[name] for name in signing.SIGNATURE_FIELDS if name in given}
         named = fields.pop("signature_scheme", None)
-        has_parts = any(fields.get(name) for name in ("signature_header", *signing.PARTS))
+        has_parts = any(
+            fields.get(name) for name in ("signature_header", *signing.CUSTOM_SCHEME_FIELDS)
+        )
         if named is None or (named == self.scheme and not has_parts):
             fields = {**self.signature, **fields}
         elif self.signature.get("standard_signature") and named not in {"standard", "ed25519"}:
             fields.setdefault("standard_signature", True)
         fields["signature_scheme"] = named or self.scheme
-        is_ours = signing.read_signature(fields).header == f"{USUAL_PREFIX}Signature"
+        is_ours = signing.read_signature(fields).header == f"{DEFAULT_HEADER_PREFIX}Signature"
         if self.has_own_name and is_ours and not fields.get("signature_header"):
             fields["signature_header"] = f"{self.header_prefix}Signature"
         return fields
 
 
-def check_signing(
+def check_signature_fields(
     fields: Mapping[str, Any], lines: Sequence[str], *, taken: Sequence[str] = ()
 ) -> signing.Signature:
-    """Raise InvalidInputError unless ``signing.FIELDS`` and header templates fit together."""
-    is_signed = templates.use_secret(lines)
+    """Raise InvalidInputError unless the signature's fields and the header templates agree."""
+    is_signed = templates.needs_secret(lines)
     signature = signing.check_signature(fields, taken=taken, has_signing_template=is_signed)
-    templates.check_fit(lines, scheme=signature.scheme, taken=signature.names)
+    templates.check_no_conflicts(lines, scheme=signature.scheme, taken=signature.names)
     return signature
 
 
-USUAL: Final = Conventions()
+DEFAULT_CONVENTIONS: Final = Conventions()

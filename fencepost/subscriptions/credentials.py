@@ -21,19 +21,19 @@ from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.options import MAX_PEM_LENGTH
 from fencepost.subscriptions.urls import check_new_url
 from fencepost.text import check_line, mask_url
-from fencepost.trust import empty_context
-from fencepost.trust.pem import BLOCK, load_client_certificate
+from fencepost.trust import tls_context_without_cas
+from fencepost.trust.pem import PEM_BLOCK_PATTERN, load_client_certificate
 
 MASK: Final = "••••"
 """Shown instead of a secret value. It is not a valid value, so it cannot be saved by mistake."""
 
-CLIENT_AUTHS: Final = ("basic", "body")
-MAX_VALUE_LENGTH: Final = 1000
-MAX_FILE_BYTES: Final = 4 * MAX_PEM_LENGTH  # a certificate and its key, in UTF-16
-MAX_PARAMETERS: Final = 20
+OAUTH2_CLIENT_AUTH_METHODS: Final = ("basic", "body")
+MAX_OAUTH2_VALUE_LENGTH: Final = 1000
+MAX_CREDENTIAL_FILE_BYTES: Final = 4 * MAX_PEM_LENGTH  # a certificate and its key, in UTF-16
+MAX_OAUTH2_PARAMETERS: Final = 20
 _MIN_RSA_BITS: Final = 2048
-_PARAMETER: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
-_SECRET_PARAMETERS: Final = ("assertion", "client_assertion", "password", "refresh_token")
+_PARAMETER_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_.:-]{1,100}")
+_SECRET_PARAMETER_NAMES: Final = ("assertion", "client_assertion", "password", "refresh_token")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +67,10 @@ class OAuth2Client:
     @property
     def shown(self) -> dict[str, Any]:
         """The fields with their secrets masked."""
-        return self.as_json() | {"token_url": mask_url(self.token_url), "client_secret": MASK}
+        return self.as_json() | {
+            "token_url": mask_url(self.token_url),
+            "client_secret": MASK,
+        }
 
     def is_masked(self, shown: Mapping[str, Any] | None) -> bool:
         """Return whether the secret or token URL is a masked placeholder for the stored value."""
@@ -79,7 +82,7 @@ class OAuth2Client:
         """Replace masked values. A stored secret is never sent to another token URL."""
         is_same_url = self.token_url in (stored.token_url, stored.shown["token_url"])
         if self.client_secret == MASK and not is_same_url:
-            raise _invalid(
+            raise _invalid_field_error(
                 "oauth2", "a new token_url needs the client_secret again", "client_secret"
             )
         return replace(
@@ -101,7 +104,7 @@ class ClientCertificate:
     @property
     def subject(self) -> str:
         """The distinguished name, such as ``CN=fencepost``."""
-        return self._leaf.subject.rfc4514_string()
+        return self._leaf_certificate.subject.rfc4514_string()
 
     @property
     def expires_at(self) -> datetime:
@@ -110,75 +113,79 @@ class ClientCertificate:
         return min(one.not_valid_after_utc for one in chain)
 
     @property
-    def _leaf(self) -> x509.Certificate:
+    def _leaf_certificate(self) -> x509.Certificate:
         return x509.load_pem_x509_certificate(self.certificate.encode())
 
 
-def read_oauth2(
+def parse_oauth2_client(
     value: object, rules: EndpointRules, shown: Mapping[str, Any] | None = None
 ) -> OAuth2Client | None:
     """Validate the field ``oauth2``. Values that are masked as in ``shown`` stay masked."""
     if value is None:
         return None
-    given = _fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
+    given = _check_known_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
     if shown is not None:
         given.setdefault("client_secret", MASK)
     for name in ("token_url", "client_id", "client_secret"):
         if name not in given or (given[name] == MASK and shown is None):
-            raise _invalid("oauth2", f"{name} is missing", name)
+            raise _invalid_field_error("oauth2", f"{name} is missing", name)
     try:
-        given["parameters"] = _read_parameters(given.get("parameters", {}))
+        given["parameters"] = _parse_oauth2_parameters(given.get("parameters", {}))
         for name in given.keys() - {"token_url", "parameters"}:
-            given[name] = check_line(given[name], field=name, longest=MAX_VALUE_LENGTH)
+            given[name] = check_line(given[name], field=name, longest=MAX_OAUTH2_VALUE_LENGTH)
         if shown is None or given["token_url"] != shown["token_url"]:
             given["token_url"] = check_new_url(given["token_url"], rules).url
     except InvalidInputError as error:
         where = "token_url: " if error.field == "url" else ""
         part = "token_url" if error.field == "url" else error.field.partition(":")[0]
-        raise _invalid("oauth2", f"{where}{error}", part) from None
+        raise _invalid_field_error("oauth2", f"{where}{error}", part) from None
     client = OAuth2Client.from_json(given)
-    if client.client_auth not in CLIENT_AUTHS:
-        raise _invalid("oauth2", f"client_auth must be {' or '.join(CLIENT_AUTHS)}")
+    if client.client_auth not in OAUTH2_CLIENT_AUTH_METHODS:
+        raise _invalid_field_error(
+            "oauth2", f"client_auth must be {' or '.join(OAUTH2_CLIENT_AUTH_METHODS)}"
+        )
     return client
 
 
-def _read_parameters(value: object) -> dict[str, str]:
+def _parse_oauth2_parameters(value: object) -> dict[str, str]:
     def refuse(why: str) -> InvalidInputError:
         return InvalidInputError("parameters", f"parameters: {why}")
 
-    if not isinstance(value, Mapping) or len(value) > MAX_PARAMETERS:
-        raise refuse(f"expected an object of at most {MAX_PARAMETERS} names and values")
+    if not isinstance(value, Mapping) or len(value) > MAX_OAUTH2_PARAMETERS:
+        raise refuse(f"expected an object of at most {MAX_OAUTH2_PARAMETERS} names and values")
     for name in value:
-        if not isinstance(name, str) or not _PARAMETER.fullmatch(name):
+        if not isinstance(name, str) or not _PARAMETER_NAME_PATTERN.fullmatch(name):
             raise refuse("a name has 1 to 100 letters, digits and _.:-")
         if name in {"client_id", "client_secret", "scope", "audience", "resource"}:
             raise refuse(f"{name} has a field of its own")
-        if name in _SECRET_PARAMETERS:
+        if name in _SECRET_PARAMETER_NAMES:
             raise refuse(f"{name} is a secret, but parameters are shown and stored as they are")
     return {
-        str(name): check_line(text, field=f"parameters: {name}", longest=MAX_VALUE_LENGTH)
+        str(name): check_line(text, field=f"parameters: {name}", longest=MAX_OAUTH2_VALUE_LENGTH)
         for name, text in value.items()
         if text not in (None, "")
     }
 
 
-def read_certificate(value: object) -> ClientCertificate | None:
+def parse_client_certificate(value: object) -> ClientCertificate | None:
     """Validate the field ``client_certificate``. The key may also follow the certificate."""
     if value is None:
         return None
-    given = _fields("client_certificate", value, ("certificate", "key"))
+    given = _check_known_fields("client_certificate", value, ("certificate", "key"))
     texts = [given.get("certificate", ""), given.get("key") or given.get("certificate", "")]
     if not all(isinstance(text, str) and len(text) <= MAX_PEM_LENGTH for text in texts):
-        raise _bad_certificate(f"certificate and key must be PEM of at most {MAX_PEM_LENGTH} bytes")
+        raise _bad_certificate_error(
+            f"certificate and key must be PEM of at most {MAX_PEM_LENGTH} bytes"
+        )
     pem, key_pem = (text.encode("ascii", "ignore") for text in texts)
     try:
         chain = x509.load_pem_x509_certificates(pem)
     except (ValueError, x509.InvalidVersion):
-        raise _bad_certificate(f"certificate must be PEM, from {ssl.PEM_HEADER}") from None
-    key = _read_private_key(key_pem)
+        raise _bad_certificate_error(f"certificate must be PEM, from {ssl.PEM_HEADER}") from None
+    key = _parse_private_key(key_pem)
     chain.sort(key=lambda one: one.public_key() != key.public_key())
     if chain[0].public_key() != key.public_key():
-        raise _bad_key("the key does not belong to the certificate; use its own")
+        raise _bad_key_error("the key does not belong to the certificate; use its own")
     encoding = serialization.Encoding.PEM
     plain = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     read = ClientCertificate(
@@ -188,56 +195,60 @@ def read_certificate(value: object) -> ClientCertificate | None:
     if chain[0].public_key_algorithm_oid == x509.PublicKeyAlgorithmOID.RSASSA_PSS:
         # Keep the original PEM. `cryptography` would write an RSA-PSS key as plain RSA, which
         # OpenSSL does not match to the certificate.
-        blocks = [block for block in BLOCK.findall(key_pem.decode()) if "PRIVATE KEY" in block]
+        blocks = [
+            block for block in PEM_BLOCK_PATTERN.findall(key_pem.decode()) if "PRIVATE KEY" in block
+        ]
         read = replace(read, key="\n".join(blocks))
-    _check_usable(read, chain[0].not_valid_before_utc)
+    _check_certificate_usable(read, chain[0].not_valid_before_utc)
     return read
 
 
-def _read_private_key(pem: bytes) -> PrivateKeyTypes:
+def _parse_private_key(pem: bytes) -> PrivateKeyTypes:
     try:
         key = serialization.load_pem_private_key(pem, None)
     except TypeError:
-        raise _bad_key("the key has a password; remove it with: openssl pkey") from None
+        raise _bad_key_error("the key has a password; remove it with: openssl pkey") from None
     except (ValueError, UnsupportedAlgorithm):
-        raise _bad_key("the certificate's private key is missing; add it as PEM") from None
+        raise _bad_key_error("the certificate's private key is missing; add it as PEM") from None
     if isinstance(key, rsa.RSAPrivateKey) and key.key_size < _MIN_RSA_BITS:
-        raise _bad_key(f"an RSA key needs at least {_MIN_RSA_BITS} bits")
+        raise _bad_key_error(f"an RSA key needs at least {_MIN_RSA_BITS} bits")
     return key
 
 
-def _check_usable(read: ClientCertificate, valid_from: datetime) -> None:
+def _check_certificate_usable(read: ClientCertificate, valid_from: datetime) -> None:
     now = datetime.now(UTC)
     if read.expires_at <= now:
-        raise _bad_certificate(f"it expired on {read.expires_at:%Y-%m-%d}; use a renewed one")
+        raise _bad_certificate_error(f"it expired on {read.expires_at:%Y-%m-%d}; use a renewed one")
     if valid_from > now:
-        raise _bad_certificate(f"it is not valid before {valid_from:%Y-%m-%d %H:%M} UTC")
+        raise _bad_certificate_error(f"it is not valid before {valid_from:%Y-%m-%d %H:%M} UTC")
     try:
-        load_client_certificate(empty_context(has_underscore=False), read.certificate, read.key)
+        load_client_certificate(
+            tls_context_without_cas(has_underscore=False), read.certificate, read.key
+        )
     except ssl.SSLError as error:
         reason = (error.reason or "unreadable").lower().replace("_", " ")
         advice = "use RSA of 2048 bits or P-256, signed with SHA-256"
-        raise _bad_certificate(f"TLS cannot use it ({reason}); {advice}") from None
+        raise _bad_certificate_error(f"TLS cannot use it ({reason}); {advice}") from None
 
 
-def _fields(name: str, value: object, known: tuple[str, ...]) -> dict[str, Any]:
+def _check_known_fields(name: str, value: object, known: tuple[str, ...]) -> dict[str, Any]:
     if not isinstance(value, Mapping):
-        raise _invalid(name, f"expected an object with {', '.join(known)}")
+        raise _invalid_field_error(name, f"expected an object with {', '.join(known)}")
     for key in value:
         if key not in known:
             close = difflib.get_close_matches(str(key), known, n=1)
             fix = f"did you mean {close[0]}?" if close else f"use {', '.join(known)}"
-            raise _invalid(name, f"there is no field {str(key)[:40]!r}; {fix}")
+            raise _invalid_field_error(name, f"there is no field {str(key)[:40]!r}; {fix}")
     return {key: text for key, text in value.items() if text not in (None, "")}
 
 
-def _bad_certificate(message: str) -> InvalidInputError:
-    return _invalid("client_certificate", message, "certificate")
+def _bad_certificate_error(message: str) -> InvalidInputError:
+    return _invalid_field_error("client_certificate", message, "certificate")
 
 
-def _bad_key(message: str) -> InvalidInputError:
-    return _invalid("client_certificate", message, "key")
+def _bad_key_error(message: str) -> InvalidInputError:
+    return _invalid_field_error("client_certificate", message, "key")
 
 
-def _invalid(name: str, message: str, part: str | None = None) -> InvalidInputError:
+def _invalid_field_error(name: str, message: str, part: str | None = None) -> InvalidInputError:
     return InvalidInputError(name, f"{name}: {message}", part=part)

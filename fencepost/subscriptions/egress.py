@@ -14,11 +14,11 @@ from fencepost.events import EVERY_TENANT
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
-NOT_PUBLIC: Final = "{host} is not allowed; use a server with a public address"
+NOT_PUBLIC_MESSAGE: Final = "{host} is not allowed; use a server with a public address"
 
 # ``ipaddress.is_global`` is not used: its result for NAT64, 6to4, site-local and multicast
 # addresses differs between patch releases of Python, and is the unsafe one in older ones.
-_FORBIDDEN_V4: Final = tuple(
+_FORBIDDEN_V4_NETWORKS: Final = tuple(
     (IPv4Network(network), why)
     for network, why in (
         ("0.0.0.0/8", "a this-network address"),
@@ -44,8 +44,8 @@ _FORBIDDEN_V4: Final = tuple(
 
 # For IPv6, only IANA's global unicast range is allowed. That rule alone excludes NAT64,
 # IPv4-compatible, unique-local, link-local, site-local, SRv6, discard-only and multicast.
-_ALLOWED_V6: Final = IPv6Network("2000::/3")
-_FORBIDDEN_V6: Final = tuple(
+_ALLOWED_V6_NETWORK: Final = IPv6Network("2000::/3")
+_FORBIDDEN_V6_NETWORKS: Final = tuple(
     (IPv6Network(network), why)
     for network, why in (
         ("2001::/23", "a protocol assignment"),  # includes Teredo
@@ -55,7 +55,7 @@ _FORBIDDEN_V6: Final = tuple(
         ("3fff::/20", "a documentation address"),
     )
 )
-_NAMED_V6: Final = (
+_NON_GLOBAL_V6_REASONS: Final = (
     (IPv6Network("::1/128"), "a loopback address"),
     (IPv6Network("::/128"), "the unspecified address"),
     (IPv6Network("fc00::/7"), "a private address"),
@@ -63,7 +63,7 @@ _NAMED_V6: Final = (
     (IPv6Network("ff00::/8"), "a multicast address"),
 )
 
-_METADATA: Final = frozenset(
+_CLOUD_METADATA_ADDRESSES: Final = frozenset(
     ip_address(text)
     for text in (
         "169.254.169.254",  # nearly every cloud
@@ -77,7 +77,7 @@ _METADATA: Final = frozenset(
         "fd20:ce::254",
     )
 )
-_ALLOWABLE_REASONS: Final = frozenset(
+_OVERRIDABLE_BLOCK_REASONS: Final = frozenset(
     {"a loopback address", "a private address", "a carrier-grade NAT address"}
 )
 _WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only compared, never bound
@@ -100,7 +100,7 @@ def read_address(text: str) -> Address | None:
     return address
 
 
-def refusal(address: str, *, allow_networks: Iterable[Network] = ()) -> str | None:
+def reason_blocked(address: str, *, allow_networks: Iterable[Network] = ()) -> str | None:
     """Return why an IP address is blocked, such as ``a private address``, or None if it is not.
 
     ``allow_networks`` are exempt. A cloud metadata service must be listed exactly (/32 or /128), so
@@ -110,18 +110,20 @@ def refusal(address: str, *, allow_networks: Iterable[Network] = ()) -> str | No
     if ip is None:
         return "not an address"
     networks = tuple(allow_networks)
-    if ip in _METADATA:
-        return None if _lists_exactly(networks, address) else "a cloud metadata service"
+    if ip in _CLOUD_METADATA_ADDRESSES:
+        return None if _is_listed_individually(networks, address) else "a cloud metadata service"
     if any(ip in network for network in networks):
         return None
     if isinstance(ip, IPv4Address):
-        return next((why for network, why in _FORBIDDEN_V4 if ip in network), None)
-    if ip not in _ALLOWED_V6:
-        return next((why for network, why in _NAMED_V6 if ip in network), "a reserved address")
-    return next((why for network, why in _FORBIDDEN_V6 if ip in network), None)
+        return next((why for network, why in _FORBIDDEN_V4_NETWORKS if ip in network), None)
+    if ip not in _ALLOWED_V6_NETWORK:
+        return next(
+            (why for network, why in _NON_GLOBAL_V6_REASONS if ip in network), "a reserved address"
+        )
+    return next((why for network, why in _FORBIDDEN_V6_NETWORKS if ip in network), None)
 
 
-def _lists_exactly(networks: Iterable[Network], address: str) -> bool:
+def _is_listed_individually(networks: Iterable[Network], address: str) -> bool:
     ip = read_address(address)
     return ip is not None and any(net.num_addresses == 1 and ip in net for net in networks)
 
@@ -165,15 +167,18 @@ class EndpointRules:
     def refusal(self, address: str, port: int) -> str | None:
         """Like the module's ``refusal``, but also block Fencepost's own addresses."""
         is_practice = (address, port) == self.practice
-        why = None if is_practice else refusal(address, allow_networks=self.allow_networks)
-        if why is not None or _lists_exactly(self.allow_networks, address):
+        why = None if is_practice else reason_blocked(address, allow_networks=self.allow_networks)
+        if why is not None or _is_listed_individually(self.allow_networks, address):
             return why
         ours = (host for host, listening in self.own if listening == port)
         return "Fencepost's own" if any(_reaches_host(host, address) for host in ours) else None
 
     def setting_to_allow(self, address: str) -> str | None:
         """Return the ``NAME=value`` that allows a blocked loopback, private or NAT address."""
-        if refusal(address, allow_networks=self.allow_networks) not in _ALLOWABLE_REASONS:
+        if (
+            reason_blocked(address, allow_networks=self.allow_networks)
+            not in _OVERRIDABLE_BLOCK_REASONS
+        ):
             return None
         networks = (*self.allow_networks, ip_network(address))
         return f"{self.setting}={','.join(map(str, networks))}"
@@ -184,7 +189,7 @@ def _reaches_host(host: str, address: str) -> bool:
     ip = read_address(address)
     if ip is None:
         return False
-    return _is_local(str(ip)) if host in _WILDCARD_HOSTS else str(ip) in _addresses(host)
+    return _is_local(str(ip)) if host in _WILDCARD_HOSTS else str(ip) in _resolve_own_host(host)
 
 
 @cache
@@ -200,7 +205,7 @@ def _is_local(address: str) -> bool:
 
 
 @cache
-def _addresses(host: str) -> frozenset[str]:
+def _resolve_own_host(host: str) -> frozenset[str]:
     """Resolve one of our own hosts. A host that does not resolve has no addresses to block."""
     try:
         results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)

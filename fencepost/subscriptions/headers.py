@@ -14,15 +14,15 @@ MAX_HEADERS: Final = 20
 MAX_HEADER_BYTES: Final = 4096
 MAX_NAME_CHARACTERS: Final = 64
 
-NAME: Final = r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"  # RFC 9110, section 5.6.2
-VALUE: Final = r"^([!-~]([ -~]*[!-~])?)?$"
+NAME_PATTERN: Final = r"^[!#$%&'*+.^_`|~0-9A-Za-z-]+$"  # RFC 9110, section 5.6.2
+VALUE_PATTERN: Final = r"^([!-~]([ -~]*[!-~])?)?$"
 
-_NAME: Final = re.compile(NAME)
-_VALUE: Final = re.compile(VALUE)
+_NAME_REGEX: Final = re.compile(NAME_PATTERN)
+_VALUE_REGEX: Final = re.compile(VALUE_PATTERN)
 
 # Our own headers, framing headers and hop-by-hop headers. A second Host or Transfer-Encoding would
 # allow request smuggling.
-_RESERVED: Final = frozenset(
+_RESERVED_NAMES: Final = frozenset(
     {
         "accept-encoding",
         "connection",
@@ -47,35 +47,35 @@ _RESERVED_PREFIXES: Final = ("content-", "fencepost-", "proxy-", "webhook-", "x-
 def check_headers(headers: Mapping[str, str], *, ours: Iterable[str] = ()) -> None:
     """Validate custom headers, on saving and on sending. Errors never include a header's value."""
     if not isinstance(headers, Mapping):
-        raise _invalid("expected an object of names and values")
+        raise _invalid_headers_error("expected an object of names and values")
     if len(headers) > MAX_HEADERS:
-        raise _invalid(f"more than {MAX_HEADERS} headers")
+        raise _invalid_headers_error(f"more than {MAX_HEADERS} headers")
     reserved = {name.lower() for name in ours}
     taken = set[str]()
     size = 0
     for name, value in headers.items():
-        if not is_name(name):
-            raise _invalid("a name may hold letters, digits and !#$%&'*+-.^_`|~ only")
+        if not is_valid_name(name):
+            raise _invalid_headers_error("a name may hold letters, digits and !#$%&'*+-.^_`|~ only")
         if len(name) > MAX_NAME_CHARACTERS:
-            raise _invalid(f"a name is longer than {MAX_NAME_CHARACTERS} characters")
+            raise _invalid_headers_error(f"a name is longer than {MAX_NAME_CHARACTERS} characters")
         lowered = name.lower()
         if _is_reserved(name) or lowered in reserved:
-            raise _invalid(f"{name} is a reserved header")
+            raise _invalid_headers_error(f"{name} is a reserved header")
         if lowered in taken:
-            raise _invalid(f"{name} appears twice")
+            raise _invalid_headers_error(f"{name} appears twice")
         taken.add(lowered)
-        if not is_value(value):
-            raise _invalid(
+        if not is_valid_value(value):
+            raise _invalid_headers_error(
                 f"the value of {name} must be printable ASCII without leading or trailing spaces"
             )
         size += len(name) + len(value) + len(": \r\n")
     if size > MAX_HEADER_BYTES:
-        raise _invalid(f"together longer than {MAX_HEADER_BYTES} bytes")
+        raise _invalid_headers_error(f"together longer than {MAX_HEADER_BYTES} bytes")
 
 
 def check_name(field: str, name: object, *, taken: Iterable[str] = ()) -> None:
     """Raise InvalidInputError unless ``name`` is a valid header name, not reserved or ``taken``."""
-    if not is_name(name) or len(str(name)) > MAX_NAME_CHARACTERS:
+    if not is_valid_name(name) or len(str(name)) > MAX_NAME_CHARACTERS:
         raise InvalidInputError(
             field, f"{field} must be a header name of at most {MAX_NAME_CHARACTERS} characters"
         )
@@ -88,18 +88,18 @@ def check_name(field: str, name: object, *, taken: Iterable[str] = ()) -> None:
 
 def _is_reserved(name: str) -> bool:
     lowered = name.lower()
-    return lowered in _RESERVED or lowered.startswith(_RESERVED_PREFIXES)
+    return lowered in _RESERVED_NAMES or lowered.startswith(_RESERVED_PREFIXES)
 
 
-def is_name(name: object) -> bool:
+def is_valid_name(name: object) -> bool:
     """Return whether this is a valid header name (an RFC 9110 token)."""
-    return isinstance(name, str) and _NAME.fullmatch(name) is not None
+    return isinstance(name, str) and _NAME_REGEX.fullmatch(name) is not None
 
 
-def is_value(value: object) -> bool:
+def is_valid_value(value: object) -> bool:
     """Return whether this is printable ASCII without leading or trailing spaces."""
-    return isinstance(value, str) and _VALUE.fullmatch(value) is not None
+    return isinstance(value, str) and _VALUE_REGEX.fullmatch(value) is not None
 
 
-def _invalid(message: str) -> InvalidInputError:
+def _invalid_headers_error(message: str) -> InvalidInputError:
     return InvalidInputError("headers", message)

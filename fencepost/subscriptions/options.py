@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_content_type, check_globs
 from fencepost.subscriptions import signing, templates
-from fencepost.subscriptions.conventions import PRESETS
+from fencepost.subscriptions.conventions import RETRY_PRESET_NAMES
 from fencepost.text import check_line
 
 MAX_NAME_LENGTH: Final = 120
@@ -29,18 +29,18 @@ MAX_ATTEMPTS: Final = 1000
 MAX_EVENT_TYPES: Final = 200
 MAX_STATUSES: Final = 100
 MAX_IN_FLIGHT: Final = 10_000
-MAX_WAIT: Final = 7 * 86_400
-LOWEST_RATE: Final = 0.001
-HIGHEST_RATE: Final = 10_000
-MIN_DEADLINE: Final = 0.1
-MAX_DEADLINE: Final = 300
+MAX_WAIT_SECONDS: Final = 7 * 86_400
+MIN_RATE_PER_SECOND: Final = 0.001
+MAX_RATE_PER_SECOND: Final = 10_000
+MIN_DEADLINE_SECONDS: Final = 0.1
+MAX_DEADLINE_SECONDS: Final = 300
 HTTP_METHODS: Final = ("POST", "PUT", "PATCH")
 
 _HIGHEST_STATUS: Final = 599
 _PRINTABLE_ASCII: Final = re.compile(r"[ -~]*")
 
 
-class Kind(ABC):
+class OptionType(ABC):
     """The type of an option's values, and their check.
 
     Attributes:
@@ -67,7 +67,7 @@ class Kind(ABC):
 
 
 @dataclass(frozen=True)
-class Text(Kind):
+class Text(OptionType):
     """One line. Empty text is the same as none."""
 
     is_ascii: bool = False
@@ -86,7 +86,7 @@ class Text(Kind):
 
 
 @dataclass(frozen=True)
-class Choice(Kind):
+class Choice(OptionType):
     """One of a fixed set of strings."""
 
     values: tuple[str, ...]
@@ -100,7 +100,7 @@ class Choice(Kind):
 
 
 @dataclass(frozen=True)
-class Matching(Kind):
+class RegexText(OptionType):
     """Text that must match a pattern, and is stored unchanged."""
 
     pattern: str
@@ -117,7 +117,7 @@ class Matching(Kind):
         return None if value == "" else super().check(name, value)
 
 
-class MediaType(Kind):
+class MediaType(OptionType):
     """A media type for a UTF-8 body."""
 
     expected = "a media type such as application/cloudevents+json, with no charset but UTF-8"
@@ -134,7 +134,7 @@ class MediaType(Kind):
 
 
 @dataclass(frozen=True)
-class Number(Kind):
+class Number(OptionType):
     """A number from ``lowest`` to ``highest``, inclusive, except that 0 is never valid."""
 
     written_as = "number"
@@ -160,7 +160,7 @@ class Number(Kind):
         return float(value) if self.accepts(value) and not self.is_whole else value
 
 
-class Flag(Kind):
+class Flag(OptionType):
     """On or off."""
 
     written_as = "flag"
@@ -171,7 +171,7 @@ class Flag(Kind):
 
 
 @dataclass(frozen=True)
-class Statuses(Kind):
+class HttpStatusSet(OptionType):
     """A set of HTTP status codes."""
 
     written_as = "numbers"
@@ -193,7 +193,7 @@ class Statuses(Kind):
         return tuple(sorted(set(value)))
 
 
-class Patterns(Kind):
+class EventTypePatterns(OptionType):
     """Event types, in which ``*`` stands for any text."""
 
     written_as = "texts"
@@ -205,7 +205,7 @@ class Patterns(Kind):
         return check_globs(value, field=name, maximum=MAX_EVENT_TYPES)
 
 
-class Templates(Kind):
+class HeaderTemplates(OptionType):
     """Header templates, written one per line in a form."""
 
     written_as = "lines"
@@ -213,17 +213,17 @@ class Templates(Kind):
 
     def check(self, name: str, value: object) -> object:
         del name
-        return templates.check(value)
+        return templates.check_templates(value)
 
 
-class Expression(Kind):
+class Expression(OptionType):
     """A CEL expression. ``spec.read_expression`` validates it, because that needs the sandbox."""
 
     written_as = "expression"
     expected = "an expression, as text"
 
 
-class Authorities(Kind):
+class CaCertificates(OptionType):
     """Certificates in PEM. Text around them is dropped."""
 
     written_as = "document"
@@ -241,7 +241,7 @@ class Authorities(Kind):
         raise InvalidInputError(name, f"{name} must be {self.expected}")
 
 
-class Input(NamedTuple):
+class FormInput(NamedTuple):
     """An option's place in the form. Without a ``group`` the template places it by hand."""
 
     group: str = ""
@@ -260,9 +260,9 @@ class Option:
             subscription that sets it to anything but the default.
     """
 
-    kind: Kind
+    kind: OptionType
     help: str
-    form: Input | None = None
+    form: FormInput | None = None
     _: KW_ONLY
     flag: str = ""
     by_customers: bool = False
@@ -275,111 +275,114 @@ class Option:
         return self.default if value is None else self.kind.check(self.name, value)
 
 
-_SECONDS: Final = Number(0, MAX_WAIT)
+_WAIT_SECONDS_TYPE: Final = Number(0, MAX_WAIT_SECONDS)
 
 
 # fmt: off
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sending:
+class SendingOptions:
     """The options that a worker reads to make a request and to judge its response."""
 
     signature_scheme: Annotated[str, Option(
         Choice(signing.SCHEMES),
-        "How requests are signed.", Input(), by_customers=True,
+        "How requests are signed.", FormInput(), by_customers=True,
     )] = "standard"
     signature_header: Annotated[str | None, Option(
-        Text(), "The signature's header, if the scheme allows a choice.", Input(),
+        Text(), "The signature's header, if the scheme allows a choice.", FormInput(),
     )] = None
     signature_algorithm: Annotated[str | None, Option(
         Choice(signing.ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
-        Input("custom", "Algorithm", "default: sha256"),
+        FormInput("custom", "Algorithm", "default: sha256"),
     )] = None
     signature_encoding: Annotated[str | None, Option(
         Choice(signing.ENCODINGS), "How a custom signature is written; hex if unset.",
-        Input("custom", "Encoding", "default: hex"),
+        FormInput("custom", "Encoding", "default: hex"),
     )] = None
     signature_prefix: Annotated[str | None, Option(
-        Matching(signing.PREFIX, "up to 32 ASCII characters"),
+        RegexText(signing.SIGNATURE_PREFIX_PATTERN, "up to 32 ASCII characters"),
         "Text in front of a custom signature, such as 'sha256='.",
-        Input("custom", "Prefix", "none"),
+        FormInput("custom", "Prefix", "none"),
     )] = None
     signature_content: Annotated[str | None, Option(
-        Matching(signing.CONTENT, "body, or timestamp, a separator and body, as in timestamp.body"),
+        RegexText(
+            signing.SIGNED_CONTENT_PATTERN,
+            "body, or timestamp, a separator and body, as in timestamp.body",
+        ),
         "What a custom signature covers; the body if unset.",
-        Input("custom", "What is signed", "body, or timestamp.body"),
+        FormInput("custom", "What is signed", "body, or timestamp.body"),
     )] = None
     signature_timestamp_header: Annotated[str | None, Option(
         Text(), "The header for the timestamp of a custom signature.",
-        Input("custom", "Timestamp's header", "none"),
+        FormInput("custom", "Timestamp's header", "none"),
     )] = None
     standard_signature: Annotated[bool, Option(
         Flag(), "Send the signature of Standard Webhooks too, so that the receiver can move to it.",
-        Input(), by_customers=True,
+        FormInput(), by_customers=True,
     )] = False
     retry_preset: Annotated[str | None, Option(
-        Choice(PRESETS),
+        Choice(RETRY_PRESET_NAMES),
         "A named retry schedule. A new subscription gets the installation's, unless it sets"
-        " attempts, delays or ordered.", Input(),
+        " attempts, delays or ordered.", FormInput(),
     )] = None
     max_attempts: Annotated[int, Option(
         Number(1, MAX_ATTEMPTS, is_whole=True),
-        "Attempts before a delivery is a dead letter.", Input("limits", "Attempts", "default"),
+        "Attempts before a delivery is a dead letter.", FormInput("limits", "Attempts", "default"),
     )] = 5
     backoff_base_seconds: Annotated[float, Option(
-        _SECONDS, "The delay after the first failure, without a preset.",
+        _WAIT_SECONDS_TYPE, "The delay after the first failure, without a preset.",
     )] = 15.0
     backoff_cap_seconds: Annotated[float, Option(
-        _SECONDS, "The longest delay between attempts, without a preset.",
+        _WAIT_SECONDS_TYPE, "The longest delay between attempts, without a preset.",
     )] = 3600.0
     retry_statuses: Annotated[Sequence[int], Option(
-        Statuses(300), "Further HTTP statuses to retry.", flag="--retry-status",
+        HttpStatusSet(300), "Further HTTP statuses to retry.", flag="--retry-status",
     )] = ()
     no_retry_statuses: Annotated[Sequence[int], Option(
-        Statuses(300), "HTTP statuses not to retry.", flag="--no-retry-status",
+        HttpStatusSet(300), "HTTP statuses not to retry.", flag="--no-retry-status",
     )] = ()
     filter: Annotated[str | None, Option(
         Expression(), "Send only events for which this is true, such as 'payload.total > 100'.",
-        Input(), by_customers=True,
+        FormInput(), by_customers=True,
     )] = None
     transform: Annotated[str | None, Option(
         Expression(), "Send this instead of the payload: an expression, slack, teams or discord.",
-        Input(), by_customers=True,
+        FormInput(), by_customers=True,
     )] = None
     transform_content_type: Annotated[str | None, Option(
         MediaType(), "The Content-Type of a transformed body. A form's type sends a map as a form.",
-        Input(), by_customers=True,
+        FormInput(), by_customers=True,
     )] = None
     user_agent: Annotated[str | None, Option(
         Text(is_ascii=True), "The User-Agent header.",
-        Input("request", "User-Agent", "default"), by_customers=True,
+        FormInput("request", "User-Agent", "default"), by_customers=True,
     )] = None
     deadline_seconds: Annotated[float | None, Option(
-        Number(MIN_DEADLINE, MAX_DEADLINE), "How long one attempt may take.",
-        Input("request", "Deadline (seconds)"), by_customers=True,
+        Number(MIN_DEADLINE_SECONDS, MAX_DEADLINE_SECONDS), "How long one attempt may take.",
+        FormInput("request", "Deadline (seconds)"), by_customers=True,
     )] = None
     success_statuses: Annotated[Sequence[int], Option(
-        Statuses(200), "The HTTP statuses that count as success, instead of any 2xx.",
-        Input(), flag="--success-status", by_customers=True,
+        HttpStatusSet(200), "The HTTP statuses that count as success, instead of any 2xx.",
+        FormInput(), flag="--success-status", by_customers=True,
     )] = ()
     success_text: Annotated[str | None, Option(
         Text(), "Text that a successful answer must contain.",
-        Input("success", "The body must contain"), by_customers=True,
+        FormInput("success", "The body must contain"), by_customers=True,
     )] = None
     failure_text: Annotated[str | None, Option(
         Text(), "Text that makes an answer a failure.",
-        Input("success", "The body must not contain"), by_customers=True,
+        FormInput("success", "The body must not contain"), by_customers=True,
     )] = None
     certificate_authority: Annotated[str | None, Option(
-        Authorities(), "Trust these for this endpoint, in place of the public authorities.",
-        Input(), by_customers=True,
+        CaCertificates(), "Trust these for this endpoint, in place of the public authorities.",
+        FormInput(), by_customers=True,
     )] = None
     header_templates: Annotated[Sequence[str], Option(
-        Templates(), "Headers whose values have parts, such as 'X-Event: {event.type}'.",
-        Input(), flag="--header-template", since="0102",
+        HeaderTemplates(), "Headers whose values have parts, such as 'X-Event: {event.type}'.",
+        FormInput(), flag="--header-template", since="0102",
     )] = ()
     http_method: Annotated[str, Option(
         Choice(HTTP_METHODS), "The method of its requests.",
-        Input("request", "Method"), by_customers=True, since="0102",
+        FormInput("request", "Method"), by_customers=True, since="0102",
     )] = "POST"
 
     @property
@@ -387,44 +390,45 @@ class Sending:
         """Whether only one signature fits, so that the old secret signs during a rotation."""
         signature = self.signature
         is_single = signature.is_single and bool(signature.header)
-        return is_single or templates.use_one_secret(self.header_templates)
+        return is_single or templates.fits_only_one_secret(self.header_templates)
 
     @property
     def signature(self) -> signing.Signature:
         """How the subscription's requests are signed."""
-        return signing.read_signature({name: getattr(self, name) for name in signing.FIELDS})
+        fields = {name: getattr(self, name) for name in signing.SIGNATURE_FIELDS}
+        return signing.read_signature(fields)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Terms(Sending):
+class SubscriptionOptions(SendingOptions):
     """A subscription's non-secret settings. The options declared here are enforced in SQL."""
 
     name: str
     tenant: str | None = None  # "*" receives the events of every tenant
     event_types: Annotated[tuple[str, ...], Option(
-        Patterns(), "The event types to send, such as 'invoice.*'.",
-        Input(), flag="--event-type", by_customers=True,
+        EventTypePatterns(), "The event types to send, such as 'invoice.*'.",
+        FormInput(), flag="--event-type", by_customers=True,
     )] = ("*",)
     rate_limit_per_second: Annotated[float | None, Option(
-        Number(LOWEST_RATE, HIGHEST_RATE), "Requests per second, over all workers.",
-        Input("limits", "Requests per second", "no limit"),
+        Number(MIN_RATE_PER_SECOND, MAX_RATE_PER_SECOND), "Requests per second, over all workers.",
+        FormInput("limits", "Requests per second", "no limit"),
     )] = None
     max_in_flight: Annotated[int | None, Option(
         Number(1, MAX_IN_FLIGHT, is_whole=True), "Concurrent requests, over all workers.",
-        Input("limits", "Max. in flight", "no limit"),
+        FormInput("limits", "Max. in flight", "no limit"),
     )] = None
     ordered: Annotated[bool, Option(
-        Flag(), "Send one event at a time, in publishing order.", Input(),
+        Flag(), "Send one event at a time, in publishing order.", FormInput(),
     )] = False
     off_when_gone: Annotated[bool, Option(
         Flag(), "Let a 410 turn it off, instead of pausing it.",
-        Input("success", "A 410 turns it off"), since="0103",
+        FormInput("success", "A 410 turns it off"), since="0103",
     )] = False
 # fmt: on
 
 
-def _read_declarations() -> dict[str, Option]:
-    hints = get_type_hints(Terms, include_extras=True)
+def _collect_declared_options() -> dict[str, Option]:
+    hints = get_type_hints(SubscriptionOptions, include_extras=True)
     declared = {
         each.name: replace(
             option,
@@ -432,16 +436,16 @@ def _read_declarations() -> dict[str, Option]:
             default=each.default,
             flag=option.flag or f"--{each.name.replace('_', '-')}",
         )
-        for each in fields(Terms)
+        for each in fields(SubscriptionOptions)
         for option in getattr(hints[each.name], "__metadata__", ())
     }
     return {"event_types": declared["event_types"], **declared}
 
 
-OPTIONS: Final[Mapping[str, Option]] = _read_declarations()
+OPTIONS: Final[Mapping[str, Option]] = _collect_declared_options()
 
 
-def needed_revision(terms: Terms) -> str | None:
+def required_worker_revision(terms: SubscriptionOptions) -> str | None:
     """Return the revision that a worker needs for these terms, or None if any worker will do."""
     revisions = [
         option.since

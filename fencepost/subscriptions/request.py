@@ -9,20 +9,20 @@ from urllib.parse import quote
 from uuid import UUID
 
 from fencepost import events
-from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 from fencepost.subscriptions.headers import Header
-from fencepost.subscriptions.options import Sending
+from fencepost.subscriptions.options import SendingOptions
 
-_UNQUOTED: Final = string.punctuation.replace("%", "")
+_UNESCAPED_CHARACTERS: Final = string.punctuation.replace("%", "")
 
 
-def user_agent(options: Sending, conventions: Conventions) -> str:
+def user_agent(options: SendingOptions, conventions: Conventions) -> str:
     """Return the ``User-Agent`` of a subscription's requests."""
     return options.user_agent or conventions.user_agent
 
 
 def request_headers(
-    options: Sending,
+    options: SendingOptions,
     conventions: Conventions,
     *,
     content_type: str,
@@ -66,15 +66,17 @@ def request_headers(
         (names.delivery, str(delivery_id)),
         (names.attempt, str(attempt)),
         (names.token, str(token)),
-        (names.event_type, conventions.sent_type(event_type, to_tenant=to_tenant)),
+        (names.event_type, conventions.event_type_as_sent(event_type, to_tenant=to_tenant)),
     ]
-    if events.tested_type(event_type):
+    if events.type_of_test_event(event_type):
         own.append((names.test, "true"))
     if tenant is not None:
-        own.append((names.tenant, quote(tenant, safe=_UNQUOTED)))
+        own.append((names.tenant, quote(tenant, safe=_UNESCAPED_CHARACTERS)))
     if traceparent:
-        own.append((events.HEADER, events.child_traceparent(traceparent, delivery_id, attempt)))
-    if custom or names != USUAL.headers:  # a subscription's own header wins
+        own.append(
+            (events.TRACEPARENT_HEADER, events.child_traceparent(traceparent, delivery_id, attempt))
+        )
+    if custom or names != DEFAULT_CONVENTIONS.headers:  # a subscription's own header wins
         taken = {name.lower() for name, _ in (*headers, *custom)}
         own = [each for each in own if each[0].lower() not in taken]
     return (*headers, *own, *custom)

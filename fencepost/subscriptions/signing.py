@@ -32,7 +32,7 @@ from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from fencepost.encryption.sealing import digest
+from fencepost.encryption.sealing import hmac_sha256
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.headers import Header, check_name
 
@@ -51,32 +51,32 @@ STANDARD_SCHEMES: Final = frozenset({"standard", "ed25519"})
 
 ALGORITHMS: Final = ("sha256", "sha1", "sha512")
 ENCODINGS: Final = ("hex", "base64")
-PREFIX: Final = r"^[!-~][ -~]{0,31}$"
-CONTENT: Final = r"^(body|(v[0-9]:)?timestamp(_ms)?(\\n|[ -/:-@_|~]{0,2})body)$"
+SIGNATURE_PREFIX_PATTERN: Final = r"^[!-~][ -~]{0,31}$"
+SIGNED_CONTENT_PATTERN: Final = r"^(body|(v[0-9]:)?timestamp(_ms)?(\\n|[ -/:-@_|~]{0,2})body)$"
 
-PARTS: Final = (
+CUSTOM_SCHEME_FIELDS: Final = (
     "signature_algorithm", "signature_encoding", "signature_prefix", "signature_content",
     "signature_timestamp_header",
 )  # fmt: skip
 """The options that only ``custom`` has."""
-FIELDS: Final[tuple[str, ...]] = (
+SIGNATURE_FIELDS: Final[tuple[str, ...]] = (
     "signature_scheme",
     "signature_header",
-    *PARTS,
+    *CUSTOM_SCHEME_FIELDS,
     "standard_signature",
 )
 
-OVERLAP: Final = timedelta(hours=24)
+DEFAULT_ROTATION_OVERLAP: Final = timedelta(hours=24)
 """How long the old secret stays valid after a rotation, by default."""
-MAX_OVERLAP: Final = timedelta(days=30)
+MAX_ROTATION_OVERLAP: Final = timedelta(days=30)
 MAX_SECRET_LENGTH: Final = 256
 
-_PREFIX: Final = "whsec_"
-_PRIVATE_PREFIX = "whsk_"
-_PUBLIC_PREFIX = "whpk_"
+_WHSEC_PREFIX: Final = "whsec_"
+_PRIVATE_KEY_PREFIX = "whsk_"
+_PUBLIC_KEY_PREFIX = "whpk_"
 _STANDARD_HEADER: Final = "webhook-signature"
 _STANDARD_KEY_BYTES: Final = range(24, 65)
-_KEYED_BY_BASE64: Final = frozenset({"standard", "svix"})
+_BASE64_KEY_SCHEMES: Final = frozenset({"standard", "svix"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class Signature:
     @property
     def has_key_in_base64(self) -> bool:
         """Whether the HMAC key is the base64 after ``whsec_``, and not the secret's text."""
-        return self.scheme in _KEYED_BY_BASE64
+        return self.scheme in _BASE64_KEY_SCHEMES
 
     @property
     def names(self) -> list[str]:
@@ -133,13 +133,13 @@ class Signature:
         if not secrets:
             raise ValueError("a request needs at least one secret to be signed with")
         if self.scheme in STANDARD_SCHEMES:
-            return [(self.header, _standard(secrets, message_id, timestamp, body))]
+            return [(self.header, _standard_signatures(secrets, message_id, timestamp, body))]
         headers = [("svix-id", message_id)] if self.scheme == "svix" else []
         time = str(timestamp * 1000 if "_ms" in self.content else timestamp)
         if self.timestamp_header:
             headers.append((self.timestamp_header, time))
         if self.scheme == "svix":
-            value = _standard(secrets, message_id, timestamp, body)
+            value = _standard_signatures(secrets, message_id, timestamp, body)
         elif self.is_single:
             signed = self.before_body(time).encode() + body
             mac = hmac.digest(secrets[-1].encode(), signed, self.algorithm)
@@ -147,12 +147,14 @@ class Signature:
         else:
             signed = self.before_body(time).encode() + body
             # Receivers compare lower-case hex and split on commas, so do not add spaces.
-            macs = [f"v1={digest(secret.encode(), signed).hex()}" for secret in secrets]
+            macs = [f"v1={hmac_sha256(secret.encode(), signed).hex()}" for secret in secrets]
             value = ",".join((f"t={time}", *macs))
         if self.header:
             headers.append((self.header, value))
         if self.with_standard:
-            headers.append((_STANDARD_HEADER, _standard(secrets, message_id, timestamp, body)))
+            headers.append(
+                (_STANDARD_HEADER, _standard_signatures(secrets, message_id, timestamp, body))
+            )
         return headers
 
     def before_body(self, time: str) -> str:
@@ -161,7 +163,7 @@ class Signature:
         return text.replace("timestamp", time)
 
 
-_NAMED: Final = {
+_SIGNATURES_BY_SCHEME: Final = {
     each.scheme: each
     for each in (
         Signature("standard", _STANDARD_HEADER),
@@ -176,24 +178,28 @@ _NAMED: Final = {
 }
 
 
-def applies(name: str, scheme: str) -> bool:
-    """Return whether the option ``name``, one of ``FIELDS``, applies to a scheme."""
+def option_applies_to_scheme(name: str, scheme: str) -> bool:
+    """Return whether the option ``name``, one of ``SIGNATURE_FIELDS``, applies to a scheme."""
     if name == "signature_header":
         return scheme not in {*STANDARD_SCHEMES, "svix"}
     if name == "standard_signature":
         return scheme not in STANDARD_SCHEMES
-    return scheme == "custom" or name not in PARTS
+    return scheme == "custom" or name not in CUSTOM_SCHEME_FIELDS
 
 
 def read_signature(fields: Mapping[str, Any]) -> Signature:
-    """Return the signature that stored ``FIELDS`` describe."""
+    """Return the signature that stored ``SIGNATURE_FIELDS`` describe."""
     scheme = fields.get("signature_scheme") or "standard"
     chosen = {
         "with_standard" if name == "standard_signature" else name.removeprefix("signature_"): value
-        for name in FIELDS[1:]
-        if (value := fields.get(name)) and applies(name, scheme)
+        for name in SIGNATURE_FIELDS[1:]
+        if (value := fields.get(name)) and option_applies_to_scheme(name, scheme)
     }
-    return replace(_NAMED[scheme], **chosen) if chosen else _NAMED[scheme]
+    return (
+        replace(_SIGNATURES_BY_SCHEME[scheme], **chosen)
+        if chosen
+        else _SIGNATURES_BY_SCHEME[scheme]
+    )
 
 
 def check_signature(
@@ -207,15 +213,15 @@ def check_signature(
     scheme = signature.scheme
     header = signature.header
     of_time = signature.timestamp_header
-    for name in FIELDS:
-        if fields.get(name) and not applies(name, scheme):
+    for name in SIGNATURE_FIELDS:
+        if fields.get(name) and not option_applies_to_scheme(name, scheme):
             why = f"only the scheme 'custom' has this, not {scheme!r}"
-            if name not in PARTS:
+            if name not in CUSTOM_SCHEME_FIELDS:
                 why = f"the scheme {scheme!r} uses a fixed header"
             if name == "standard_signature":
                 why = f"the scheme {scheme!r} is that signature already"
             raise InvalidInputError(name, f"{name}: {why}")
-    if not header and (not has_signing_template or any(map(fields.get, PARTS))):
+    if not header and (not has_signing_template or any(map(fields.get, CUSTOM_SCHEME_FIELDS))):
         raise InvalidInputError(
             "signature_header", "signature_header: the scheme 'custom' needs it"
         )
@@ -234,29 +240,37 @@ def check_signature(
 
 def generate_secret(scheme: str = "standard") -> str:
     """Return a prefix and 32 random bytes in base64. The default is valid in every HMAC scheme."""
-    return (_PRIVATE_PREFIX if scheme == "ed25519" else _PREFIX) + _base64(token_bytes(32))
+    return (_PRIVATE_KEY_PREFIX if scheme == "ed25519" else _WHSEC_PREFIX) + _base64(
+        token_bytes(32)
+    )
 
 
 def public_key(secret: str) -> str | None:
     """Return the ``whpk_`` key of a private key, or None for a shared secret."""
     if (key := _private_key(secret)) is None:
         return None
-    return _PUBLIC_PREFIX + _base64(key.public_key().public_bytes_raw())
+    return _PUBLIC_KEY_PREFIX + _base64(key.public_key().public_bytes_raw())
 
 
-def for_receiver(secret: str, scheme: str) -> str:
+def verification_key(secret: str, scheme: str) -> str:
     """Return what a receiver verifies with. A private key is never shown."""
-    return (public_key(secret) if scheme == "ed25519" else None) or as_written(secret, scheme)
+    return (public_key(secret) if scheme == "ed25519" else None) or secret_in_scheme_format(
+        secret, scheme
+    )
 
 
-def as_written(secret: str, scheme: str) -> str:
+def secret_in_scheme_format(secret: str, scheme: str) -> str:
     """Return a stored secret in the scheme's format, even if it was set for another scheme."""
-    return as_standard(secret) if scheme in _KEYED_BY_BASE64 else secret
+    return to_standard_secret(secret) if scheme in _BASE64_KEY_SCHEMES else secret
 
 
-def as_standard(secret: str) -> str:
+def to_standard_secret(secret: str) -> str:
     """Return a shared secret in the form that a Standard Webhooks library takes."""
-    return secret if _decode(secret, _PREFIX) else _PREFIX + _base64(secret.encode())
+    return (
+        secret
+        if _decode_prefixed_secret(secret, _WHSEC_PREFIX)
+        else _WHSEC_PREFIX + _base64(secret.encode())
+    )
 
 
 def check_secret(secret: str, scheme: str = "standard") -> str:
@@ -267,9 +281,10 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
     if scheme == "ed25519":
         if _private_key(secret) is None:
             raise InvalidInputError(
-                "secret", f"a private key must be {_PRIVATE_PREFIX} and base64 of 32 or 64 bytes"
+                "secret",
+                f"a private key must be {_PRIVATE_KEY_PREFIX} and base64 of 32 or 64 bytes",
             )
-    elif secret.startswith((_PRIVATE_PREFIX, _PUBLIC_PREFIX)):
+    elif secret.startswith((_PRIVATE_KEY_PREFIX, _PUBLIC_KEY_PREFIX)):
         raise InvalidInputError("secret", f"this secret is a key of ed25519, not of {scheme}")
     elif not (0 < len(secret) <= MAX_SECRET_LENGTH and secret.isprintable()):
         raise InvalidInputError(
@@ -278,15 +293,16 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
         )
     elif not secret.strip("•*"):
         raise InvalidInputError("secret", "this secret is masked; give the real one")
-    elif secret != secret.strip() and (scheme in _KEYED_BY_BASE64 or secret.isspace()):
+    elif secret != secret.strip() and (scheme in _BASE64_KEY_SCHEMES or secret.isspace()):
         raise InvalidInputError("secret", "this secret must not begin or end with a space")
-    elif scheme in _KEYED_BY_BASE64:
-        text = secret.removeprefix(_PREFIX).rstrip("=")
-        secret = _PREFIX + text + "=" * (-len(text) % 4)
-        if not _decode(secret, _PREFIX):
+    elif scheme in _BASE64_KEY_SCHEMES:
+        text = secret.removeprefix(_WHSEC_PREFIX).rstrip("=")
+        secret = _WHSEC_PREFIX + text + "=" * (-len(text) % 4)
+        if not _decode_prefixed_secret(secret, _WHSEC_PREFIX):
             raise InvalidInputError(
                 "secret",
-                f"a secret of the scheme {scheme!r} must be base64, with or without {_PREFIX};"
+                f"a secret of the scheme {scheme!r} must be base64, with or without"
+                f" {_WHSEC_PREFIX};"
                 " one that is used as text needs another signature_scheme",
             )
     return secret
@@ -294,35 +310,42 @@ def check_secret(secret: str, scheme: str = "standard") -> str:
 
 def has_unusual_length(secret: str, scheme: str) -> bool:
     """Return whether a standard secret's key is outside the specification's 24 to 64 bytes."""
-    return scheme == "standard" and len(_decode(secret, _PREFIX)) not in _STANDARD_KEY_BYTES
+    return (
+        scheme == "standard"
+        and len(_decode_prefixed_secret(secret, _WHSEC_PREFIX)) not in _STANDARD_KEY_BYTES
+    )
 
 
-def _standard(secrets: Sequence[str], message_id: str, timestamp: int, body: bytes) -> str:
+def _standard_signatures(
+    secrets: Sequence[str], message_id: str, timestamp: int, body: bytes
+) -> str:
     signed = f"{message_id}.{timestamp}.".encode() + body
     return " ".join([_sign_with_version(_standard_key(secret), signed) for secret in secrets])
 
 
 def _sign_with_version(key: bytes | Ed25519PrivateKey, signed: bytes) -> str:
     if isinstance(key, bytes):
-        return f"v1,{_base64(digest(key, signed))}"
+        return f"v1,{_base64(hmac_sha256(key, signed))}"
     return f"v1a,{_base64(key.sign(signed))}"
 
 
 @lru_cache(maxsize=1024)
 def _standard_key(secret: str) -> bytes | Ed25519PrivateKey:
-    return _private_key(secret) or _decode(as_standard(secret), _PREFIX)
+    return _private_key(secret) or _decode_prefixed_secret(
+        to_standard_secret(secret), _WHSEC_PREFIX
+    )
 
 
 def _private_key(secret: str) -> Ed25519PrivateKey | None:
     """Parse a ``whsk_`` key: a 32-byte seed, to which some libraries append the public key."""
-    raw = _decode(secret, _PRIVATE_PREFIX)
+    raw = _decode_prefixed_secret(secret, _PRIVATE_KEY_PREFIX)
     if len(raw) not in (32, 64):
         return None
     key = Ed25519PrivateKey.from_private_bytes(raw[:32])
     return key if raw[32:] in (b"", key.public_key().public_bytes_raw()) else None
 
 
-def _decode(secret: str, prefix: str) -> bytes:
+def _decode_prefixed_secret(secret: str, prefix: str) -> bytes:
     """Decode the base64 after a prefix, or return empty bytes if either is invalid."""
     try:
         data = base64.b64decode(secret.removeprefix(prefix), validate=True)

@@ -14,34 +14,52 @@ from fencepost.expressions.sandbox import Purpose
 from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
 from fencepost.subscriptions import chat, signing, templates
-from fencepost.subscriptions.conventions import USUAL, Conventions, check_signing
+from fencepost.subscriptions.conventions import (
+    DEFAULT_CONVENTIONS,
+    Conventions,
+    check_signature_fields,
+)
 from fencepost.subscriptions.credentials import (
     MASK,
     ClientCertificate,
     OAuth2Client,
-    read_certificate,
-    read_oauth2,
+    parse_client_certificate,
+    parse_oauth2_client,
 )
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.headers import check_headers, is_name
-from fencepost.subscriptions.options import MAX_NAME_LENGTH, MIN_DEADLINE, OPTIONS, Number, Terms
+from fencepost.subscriptions.headers import check_headers, is_valid_name
+from fencepost.subscriptions.options import (
+    MAX_NAME_LENGTH,
+    MIN_DEADLINE_SECONDS,
+    OPTIONS,
+    Number,
+    SubscriptionOptions,
+)
 from fencepost.subscriptions.urls import Endpoint, check_new_url, check_url
-from fencepost.text import check_line, keep_lines
+from fencepost.text import check_line, escape_keeping_lines
 
-FIELDS: Final = ("name", "url", "tenant", "headers", *OPTIONS, "oauth2", "client_certificate")
+WRITABLE_FIELDS: Final = (
+    "name",
+    "url",
+    "tenant",
+    "headers",
+    *OPTIONS,
+    "oauth2",
+    "client_certificate",
+)
 """The writable fields, by their API names. A new subscription also accepts ``secret``."""
 
-MAX_CUSTOMER_DEADLINE: Final = 30
+MAX_CUSTOMER_DEADLINE_SECONDS: Final = 30
 """The longest deadline that a tenant may set. A request holds a slot and delays worker restarts."""
 
-BACKOFF: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
+BACKOFF_FIELDS: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SubscriptionSpec:
     """A validated new subscription."""
 
-    terms: Terms
+    terms: SubscriptionOptions
     endpoint: Endpoint
     headers: Mapping[str, str] = field(repr=False)
     secret: str | None = field(repr=False)
@@ -54,7 +72,7 @@ class SubscriptionSpec:
 class SubscriptionChange:
     """A validated update. ``endpoint`` and ``headers`` are None if unchanged."""
 
-    terms: Terms
+    terms: SubscriptionOptions
     endpoint: Endpoint | None
     headers: Mapping[str, str] | None = field(repr=False)
     """The complete new set. A value of ``MASK`` keeps the stored value."""
@@ -64,33 +82,33 @@ class SubscriptionChange:
 
 
 def read_spec(
-    fields: object, rules: EndpointRules, conventions: Conventions = USUAL
+    fields: object, rules: EndpointRules, conventions: Conventions = DEFAULT_CONVENTIONS
 ) -> SubscriptionSpec:
     """Validate a new subscription. Raise InvalidInputError for the first invalid field.
 
     The preset defaults to the installation's, unless a backoff field or ``ordered`` is set: in an
     ordered subscription, one failing event would block the others for days.
     """
-    given = dict(_check_names(fields, (*FIELDS, "secret")))
-    name = _name(given.get("name"))
+    given = dict(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")))
+    name = _read_name(given.get("name"))
     own_rules = rules.of(read_tenant(given.get("tenant")))
     endpoint = check_new_url(given.get("url"), own_rules)
-    if "retry_preset" not in given and not any(map(given.get, (*BACKOFF, "ordered"))):
+    if "retry_preset" not in given and not any(map(given.get, (*BACKOFF_FIELDS, "ordered"))):
         given = {**given, "retry_preset": conventions.retry_preset}
-    given = {**given, **_signing(given, None, conventions)}
+    given = {**given, **_read_signing_options(given, None, conventions)}
     for inherited in ("http_method", "off_when_gone"):
         if given.get(inherited) is None:
             given[inherited] = getattr(conventions, inherited)
-    terms = _terms(given, Terms(name=name), rules)
-    headers = _headers(given.get("headers"), terms)
+    terms = _read_options(given, SubscriptionOptions(name=name), rules)
+    headers = _read_custom_headers(given.get("headers"), terms)
     secret = given.get("secret")
     if secret is not None:
         if not isinstance(secret, str):
             raise InvalidInputError("secret", "secret must be text")
         secret = signing.check_secret(secret, terms.signature_scheme)
-        templates.check_secret(terms.header_templates, secret)
-    oauth2 = read_oauth2(given.get("oauth2"), own_rules)
-    certificate = read_certificate(given.get("client_certificate"))
+        templates.check_secret_fits_header(terms.header_templates, secret)
+    oauth2 = parse_oauth2_client(given.get("oauth2"), own_rules)
+    certificate = parse_client_certificate(given.get("client_certificate"))
     _check_credentials(
         [*headers, *_generated_header_names(terms)],
         endpoint.origin,
@@ -108,41 +126,46 @@ def read_spec(
 
 
 def read_change(
-    fields: object, current: Subscription, rules: EndpointRules, conventions: Conventions = USUAL
+    fields: object,
+    current: Subscription,
+    rules: EndpointRules,
+    conventions: Conventions = DEFAULT_CONVENTIONS,
 ) -> SubscriptionChange:
     """Validate a PATCH. Raise InvalidInputError for the first invalid field.
 
     Omitted fields, masked URLs and masked header values are kept, and null restores the default.
     ``headers`` replaces all headers. Changing a backoff field clears the preset.
     """
-    given = _check_names(fields, FIELDS)
-    name = _name(given["name"]) if "name" in given else current.name
-    tenant = _tenant(given.get("tenant", current.tenant), current.tenant)
+    given = _check_field_names(fields, WRITABLE_FIELDS)
+    name = _read_name(given["name"]) if "name" in given else current.name
+    tenant = _read_tenant_change(given.get("tenant", current.tenant), current.tenant)
     endpoint = None
     if given.get("url", current.endpoint_masked) != current.endpoint_masked:
         endpoint = check_new_url(given["url"], rules.of(tenant))
     elif tenant not in (current.tenant, EVERY_TENANT):
         check_url(current.endpoint_origin, rules.of(tenant))
-    given = {**given, **_signing(given, current, conventions)}
-    terms = _terms(given, replace(current.terms, name=name), rules)
+    given = {**given, **_read_signing_options(given, current, conventions)}
+    terms = _read_options(given, replace(current.terms, name=name), rules)
     headers = None
     shown = dict.fromkeys(current.header_names, MASK)
     if given.get("headers", shown) != shown:
-        headers = _headers(given["headers"], terms, stored=current.header_names)
+        headers = _read_custom_headers(given["headers"], terms, stored=current.header_names)
     elif taken := {*map(str.lower, terms.signature.names)} & {*map(str.lower, shown)}:
         raise InvalidInputError(
             "signature_header", f"signature_header: {min(taken)} is a custom header already"
         )
     else:
-        templates.check_fit(terms.header_templates, scheme=terms.signature_scheme, taken=shown)
+        templates.check_no_conflicts(
+            terms.header_templates, scheme=terms.signature_scheme, taken=shown
+        )
     oauth2: OAuth2Client | EllipsisType | None = ...
     if given.get("oauth2", current.oauth2) != current.oauth2:
-        oauth2 = read_oauth2(given["oauth2"], rules.of(tenant), current.oauth2)
+        oauth2 = parse_oauth2_client(given["oauth2"], rules.of(tenant), current.oauth2)
     certificate: ClientCertificate | EllipsisType | None = ...
     if "client_certificate" in given and not _is_current_certificate(
         given["client_certificate"], current
     ):
-        certificate = read_certificate(given["client_certificate"])
+        certificate = parse_client_certificate(given["client_certificate"])
     _check_credentials(
         [*(shown if headers is None else headers), *_generated_header_names(terms)],
         endpoint.origin if endpoint else current.endpoint_origin,
@@ -176,13 +199,13 @@ def _check_credentials(
         raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
 
 
-def read_limits(fields: object) -> dict[str, float | None]:
+def read_tenant_limits(fields: object) -> dict[str, float | None]:
     """Validate a tenant's limits, which have the same ranges as a subscription's."""
-    given = _check_names(fields, ("max_in_flight", "rate_limit_per_second"))
+    given = _check_field_names(fields, ("max_in_flight", "rate_limit_per_second"))
     return {name: OPTIONS[name].read(value) for name, value in given.items()}
 
 
-def _check_names(fields: object, known: Iterable[str]) -> Mapping[str, Any]:
+def _check_field_names(fields: object, known: Iterable[str]) -> Mapping[str, Any]:
     if not isinstance(fields, Mapping):
         raise InvalidInputError("body", "expected an object with the subscription's fields")
     for name in fields:
@@ -191,19 +214,25 @@ def _check_names(fields: object, known: Iterable[str]) -> Mapping[str, Any]:
     return fields
 
 
-def _name(value: object) -> str:
+def _read_name(value: object) -> str:
     return check_line(value, field="name", longest=MAX_NAME_LENGTH)
 
 
-def _terms(given: Mapping[str, Any], old: Terms, rules: EndpointRules) -> Terms:
+def _read_options(
+    given: Mapping[str, Any], old: SubscriptionOptions, rules: EndpointRules
+) -> SubscriptionOptions:
     """Validate each given option, then the rules that involve several options."""
     deadline = given.get("deadline_seconds")
     if rules.is_discreet and deadline not in (None, old.deadline_seconds):
-        Number(MIN_DEADLINE, MAX_CUSTOMER_DEADLINE).check("deadline_seconds", deadline)
-    new = replace(old, **{name: _read(name, given[name]) for name in OPTIONS if name in given})
+        Number(MIN_DEADLINE_SECONDS, MAX_CUSTOMER_DEADLINE_SECONDS).check(
+            "deadline_seconds", deadline
+        )
+    new = replace(
+        old, **{name: _read_option(name, given[name]) for name in OPTIONS if name in given}
+    )
     preset = new.retry_preset
     if "retry_preset" not in given and any(
-        given.get(field) not in (None, getattr(old, field)) for field in BACKOFF
+        given.get(field) not in (None, getattr(old, field)) for field in BACKOFF_FIELDS
     ):
         preset = None
     if new.backoff_cap_seconds < new.backoff_base_seconds:
@@ -220,20 +249,20 @@ def _terms(given: Mapping[str, Any], old: Terms, rules: EndpointRules) -> Terms:
         )
     return replace(
         new,
-        transform_content_type=_content_type(given, new),
-        max_attempts=_attempts(given, old, preset),
+        transform_content_type=_transform_content_type(given, new),
+        max_attempts=_read_max_attempts(given, old, preset),
         retry_preset=preset,
-        tenant=_tenant(given.get("tenant", old.tenant), old.tenant),
+        tenant=_read_tenant_change(given.get("tenant", old.tenant), old.tenant),
     )
 
 
-def _read(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
+def _read_option(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
     if OPTIONS[name].kind.written_as == "expression":
         return read_expression(cast("Purpose", name), value)
     return OPTIONS[name].read(value)
 
 
-class _Checked(str):
+class _CheckedExpression(str):
     """An expression that ``read_expression`` has accepted."""
 
     __slots__ = ()
@@ -244,7 +273,7 @@ def check_expressions(fields: Mapping[str, Any]) -> dict[str, Any]:
     checked = dict(fields)
     for purpose in ("filter", "transform"):
         if text := read_expression(purpose, fields.get(purpose)):
-            checked[purpose] = _Checked(text)
+            checked[purpose] = _CheckedExpression(text)
     return checked
 
 
@@ -252,16 +281,16 @@ def read_expression(purpose: Purpose, value: object) -> str | None:
     """Validate a filter or transformation. Empty text is the same as none."""
     if value is None:
         return None
-    if isinstance(value, _Checked):
+    if isinstance(value, _CheckedExpression):
         return str(value)
     if not isinstance(value, str):
         raise InvalidInputError(purpose, f"{purpose} must be an expression, as text")
     text = value.replace("\r\n", "\n").strip()
-    if keep_lines(text) != text:
+    if escape_keeping_lines(text) != text:
         raise InvalidInputError(purpose, f"{purpose} must not contain control characters")
     if purpose == "transform" and text.isalpha() and text not in {"payload", "event"}:
-        if text.lower() not in chat.TEMPLATES:
-            names = ", ".join(chat.TEMPLATES)
+        if text.lower() not in chat.BODY_TEMPLATES:
+            names = ", ".join(chat.BODY_TEMPLATES)
             raise InvalidInputError(purpose, f"transform must be an expression or one of {names}")
         return text.lower()
     if text:
@@ -276,7 +305,7 @@ def read_tenant(value: object) -> str | None:
     return EVERY_TENANT if value == EVERY_TENANT else check_tenant(value)
 
 
-def _tenant(value: object, old: str | None) -> str | None:
+def _read_tenant_change(value: object, old: str | None) -> str | None:
     if old is not None and value != old:
         raise InvalidInputError(
             "tenant", "tenant cannot be changed once it is set; add another subscription"
@@ -284,23 +313,23 @@ def _tenant(value: object, old: str | None) -> str | None:
     return read_tenant(value)
 
 
-def _signing(
+def _read_signing_options(
     given: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
-    """Return all of ``signing.FIELDS``, and the header templates, which may sign too."""
-    lines = given.get(templates.FIELD, old and old.header_templates)
-    lines = conventions.header_templates if lines is None else templates.check(lines)
-    fields = _signature(given, old, conventions)
+    """Return all of ``signing.SIGNATURE_FIELDS``, and the header templates, which may sign too."""
+    lines = given.get(templates.OPTION_NAME, old and old.header_templates)
+    lines = conventions.header_templates if lines is None else templates.check_templates(lines)
+    fields = _read_signature_fields(given, old, conventions)
     if old is None or fields != _stored_signature(old) or lines != old.header_templates:
-        check_signing(fields, lines)
-    return dict.fromkeys(signing.FIELDS) | fields | {templates.FIELD: lines}
+        check_signature_fields(fields, lines)
+    return dict.fromkeys(signing.SIGNATURE_FIELDS) | fields | {templates.OPTION_NAME: lines}
 
 
-def _stored_signature(terms: Terms) -> dict[str, Any]:
-    return {name: getattr(terms, name) for name in signing.FIELDS}
+def _stored_signature(terms: SubscriptionOptions) -> dict[str, Any]:
+    return {name: getattr(terms, name) for name in signing.SIGNATURE_FIELDS}
 
 
-def _signature(
+def _read_signature_fields(
     given: Mapping[str, Any], old: Subscription | None, conventions: Conventions
 ) -> dict[str, Any]:
     """Return the signature fields after a change.
@@ -308,11 +337,13 @@ def _signature(
     Returning to an earlier scheme restores its settings. A new scheme keeps the current settings
     that also apply to it.
     """
-    asked = {name: OPTIONS[name].read(given[name]) for name in signing.FIELDS if name in given}
+    asked = {
+        name: OPTIONS[name].read(given[name]) for name in signing.SIGNATURE_FIELDS if name in given
+    }
     if given.get("signature_scheme") is None:
         asked.pop("signature_scheme", None)
     if old is None:
-        return conventions.inherit_signature(asked)
+        return conventions.fill_signature_defaults(asked)
     stored = _stored_signature(old)
     scheme = asked.get("signature_scheme", conventions.scheme)
     if "signature_scheme" not in given or scheme == old.signature_scheme:
@@ -323,33 +354,35 @@ def _signature(
     kept = {
         name: stored[name]
         for name in ("standard_signature", *["signature_header"] * is_free)
-        if stored.get(name) and signing.applies(name, scheme)
+        if stored.get(name) and signing.option_applies_to_scheme(name, scheme)
     }
-    return conventions.inherit_signature(kept | asked)
+    return conventions.fill_signature_defaults(kept | asked)
 
 
-def _generated_header_names(terms: Terms) -> list[str]:
+def _generated_header_names(terms: SubscriptionOptions) -> list[str]:
     """Return the names of the headers that the signature and the header templates set."""
-    return [*terms.signature.names, *templates.names(terms.header_templates)]
+    return [*terms.signature.names, *templates.header_names(terms.header_templates)]
 
 
-def _content_type(given: Mapping[str, Any], new: Terms) -> str | None:
+def _transform_content_type(given: Mapping[str, Any], new: SubscriptionOptions) -> str | None:
     """Return ``transform_content_type``, or None if the transform is not an expression."""
-    if new.transform and new.transform not in chat.TEMPLATES:
+    if new.transform and new.transform not in chat.BODY_TEMPLATES:
         return new.transform_content_type
     if given.get(name := "transform_content_type"):
         raise InvalidInputError(name, f"{name} needs an expression as the transform")
     return None
 
 
-def _headers(value: object, terms: Terms, stored: Iterable[str] = ()) -> Mapping[str, str]:
+def _read_custom_headers(
+    value: object, terms: SubscriptionOptions, stored: Iterable[str] = ()
+) -> Mapping[str, str]:
     if value is None:
         return {}
     if not isinstance(value, Mapping):
         raise InvalidInputError("headers", "headers must be an object of names and values")
     known = {name.lower() for name in stored}
     for name, text in value.items():
-        if text == MASK and is_name(name) and name.lower() not in known:
+        if text == MASK and is_valid_name(name) and name.lower() not in known:
             why = f"{name} has no saved value to keep; give it one, or leave it out"
             raise InvalidInputError("headers", why)
     unmasked = {name: "" if text == MASK else text for name, text in value.items()}
@@ -357,7 +390,9 @@ def _headers(value: object, terms: Terms, stored: Iterable[str] = ()) -> Mapping
     return dict(value)
 
 
-def _attempts(given: Mapping[str, Any], old: Terms, preset: str | None) -> int:
+def _read_max_attempts(
+    given: Mapping[str, Any], old: SubscriptionOptions, preset: str | None
+) -> int:
     value: int | None = given.get("max_attempts")
     if value is None:
         if preset is not None:

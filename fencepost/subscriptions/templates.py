@@ -17,13 +17,13 @@ from urllib.parse import quote
 from uuid import UUID
 
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.headers import MAX_HEADERS, Header, check_name, is_value
+from fencepost.subscriptions.headers import MAX_HEADERS, Header, check_name, is_valid_value
 from fencepost.subscriptions.signing import ALGORITHMS, ENCODINGS
 
-FIELD: Final = "header_templates"
-MAX_LENGTH: Final = 300
+OPTION_NAME: Final = "header_templates"
+MAX_TEMPLATE_LENGTH: Final = 300
 
-PARTS: Final = {
+PLACEHOLDERS: Final = {
     "event.id": "the event's id, which is the same in every request for it",
     "event.type": "the event's type",
     "event.label": "the label of the event's type, or the type if it has none",
@@ -42,26 +42,26 @@ PARTS: Final = {
 }
 """The placeholders allowed between braces, with descriptions for operators and customers."""
 
-_REF: Final = "event.refs."
-_TOKENS: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
-_SIGNED_WORDS: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
-_SIGNED_SEPARATOR: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
-_SAFE: Final = " " + string.punctuation.replace("%", "")
+_REF_PLACEHOLDER_PREFIX: Final = "event.refs."
+_TOKEN_PATTERN: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
+_SIGNED_VALUE_NAME_PATTERN: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
+_SIGNED_SEPARATOR_PATTERN: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
+_UNESCAPED_CHARACTERS: Final = " " + string.punctuation.replace("%", "")
 # Allowed despite the reserved prefix content-, since Ghost's webhook format uses it.
 _ALLOWED_RESERVED_HEADERS: Final = frozenset({"content-version"})
 
 
-class Value(NamedTuple):
+class ValuePlaceholder(NamedTuple):
     """A placeholder whose value does not depend on the secret."""
 
     name: str
 
 
-class Secret(NamedTuple):
+class SecretPlaceholder(NamedTuple):
     """The part ``{secret}``."""
 
 
-class Hmac(NamedTuple):
+class HmacPlaceholder(NamedTuple):
     """A signature placeholder. ``content`` alternates between fixed text and names of values."""
 
     algorithm: str
@@ -74,10 +74,10 @@ class Template(NamedTuple):
     """A header's name, and the pieces of its value."""
 
     name: str
-    pieces: tuple[str | Value | Secret | Hmac, ...]
+    pieces: tuple[str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder, ...]
 
 
-class Signer(NamedTuple):
+class SigningInputs(NamedTuple):
     """The inputs for signature and secret placeholders. ``secrets`` are sorted newest first."""
 
     secrets: Sequence[str]
@@ -88,81 +88,94 @@ class Signer(NamedTuple):
 def parse(line: str) -> Template:
     """Read a template, or raise InvalidInputError."""
     name, colon, text = (each.strip() for each in line.partition(":"))
-    if not (colon and text and is_value(text)) or len(line) > MAX_LENGTH:
-        raise _invalid(f"each is NAME: VALUE, in at most {MAX_LENGTH} printable ASCII characters")
+    if not (colon and text and is_valid_value(text)) or len(line) > MAX_TEMPLATE_LENGTH:
+        raise _invalid_template_error(
+            f"each is NAME: VALUE, in at most {MAX_TEMPLATE_LENGTH} printable ASCII characters"
+        )
     if name.lower() not in _ALLOWED_RESERVED_HEADERS:
-        check_name(FIELD, name)
-    return Template(name, tuple(_piece(name, token) for token in _TOKENS.finditer(text)))
+        check_name(OPTION_NAME, name)
+    return Template(
+        name, tuple(_parse_piece(name, token) for token in _TOKEN_PATTERN.finditer(text))
+    )
 
 
-def check(lines: object) -> tuple[str, ...]:
+def check_templates(lines: object) -> tuple[str, ...]:
     """Return valid templates as they are stored, or raise InvalidInputError."""
     if not isinstance(lines, list | tuple) or not all(isinstance(each, str) for each in lines):
-        raise _invalid('expected a list of texts such as "X-Event: {event.type}"')
+        raise _invalid_template_error('expected a list of texts such as "X-Event: {event.type}"')
     if len(lines) > MAX_HEADERS:
-        raise _invalid(f"more than {MAX_HEADERS} headers")
-    lowered = [name.lower() for name in names(lines)]
-    if twice := [name for name in names(lines) if lowered.count(name.lower()) > 1]:
-        raise _invalid(f"{twice[0]} appears twice")
+        raise _invalid_template_error(f"more than {MAX_HEADERS} headers")
+    lowered = [name.lower() for name in header_names(lines)]
+    if twice := [name for name in header_names(lines) if lowered.count(name.lower()) > 1]:
+        raise _invalid_template_error(f"{twice[0]} appears twice")
     return tuple(line.strip() for line in lines)
 
 
-def check_fit(lines: Sequence[str], *, scheme: str, taken: Iterable[str]) -> None:
+def check_no_conflicts(lines: Sequence[str], *, scheme: str, taken: Iterable[str]) -> None:
     """Raise InvalidInputError if templates conflict with a scheme or with the headers ``taken``."""
-    if scheme == "ed25519" and use_secret(lines):
-        raise _invalid("a signature or the secret needs a shared secret, which ed25519 lacks")
+    if scheme == "ed25519" and needs_secret(lines):
+        raise _invalid_template_error(
+            "a signature or the secret needs a shared secret, which ed25519 lacks"
+        )
     used = {name.lower() for name in taken}
-    if clashing := [name for name in names(lines) if name.lower() in used]:
-        raise _invalid(f"the header {clashing[0]} is used for something else")
+    if clashing := [name for name in header_names(lines) if name.lower() in used]:
+        raise _invalid_template_error(f"the header {clashing[0]} is used for something else")
 
 
-def check_secret(lines: Sequence[str], secret: str) -> None:
+def check_secret_fits_header(lines: Sequence[str], secret: str) -> None:
     """Raise InvalidInputError if templates would send a secret that no header can hold."""
-    if send_secret(lines) and not is_value(secret):
+    if sends_plain_secret(lines) and not is_valid_value(secret):
         why = "a secret that is sent in a header must be ASCII, with no space at either end"
         raise InvalidInputError("secret", why)
 
 
-def names(lines: Iterable[str]) -> list[str]:
+def header_names(lines: Iterable[str]) -> list[str]:
     """Return the headers that templates set."""
     return [parse(line).name for line in lines]
 
 
-def use_secret(lines: Iterable[str]) -> bool:
+def needs_secret(lines: Iterable[str]) -> bool:
     """Return whether any template contains a signature or the secret."""
-    return any(isinstance(piece, Secret | Hmac) for piece in _pieces(lines))
-
-
-def send_secret(lines: Iterable[str]) -> bool:
-    """Return whether any template has the secret itself."""
-    return any(isinstance(piece, Secret) for piece in _pieces(lines))
-
-
-def use_one_secret(lines: Iterable[str]) -> bool:
-    """Return whether any template has room for only one of several valid secrets."""
     return any(
-        isinstance(piece, Secret) or (isinstance(piece, Hmac) and not piece.of_each_secret)
-        for piece in _pieces(lines)
+        isinstance(piece, SecretPlaceholder | HmacPlaceholder) for piece in _parse_all_pieces(lines)
     )
 
 
-def use_label(lines: Iterable[str]) -> bool:
+def sends_plain_secret(lines: Iterable[str]) -> bool:
+    """Return whether any template has the secret itself."""
+    return any(isinstance(piece, SecretPlaceholder) for piece in _parse_all_pieces(lines))
+
+
+def fits_only_one_secret(lines: Iterable[str]) -> bool:
+    """Return whether any template has room for only one of several valid secrets."""
+    return any(
+        isinstance(piece, SecretPlaceholder)
+        or (isinstance(piece, HmacPlaceholder) and not piece.of_each_secret)
+        for piece in _parse_all_pieces(lines)
+    )
+
+
+def needs_event_type_label(lines: Iterable[str]) -> bool:
     """Return whether any template uses the event type's label from the catalogue."""
-    return "event.label" in _value_names(lines)
+    return "event.label" in _value_placeholder_names(lines)
 
 
-def use_refs(lines: Iterable[str]) -> bool:
+def needs_event_refs(lines: Iterable[str]) -> bool:
     """Return whether any template needs an event's references."""
-    return any(name.startswith(_REF) for name in _value_names(lines))
+    return any(name.startswith(_REF_PLACEHOLDER_PREFIX) for name in _value_placeholder_names(lines))
 
 
-def list_parts(lines: Iterable[str]) -> dict[str, str]:
-    """Return the entries of ``PARTS`` that templates use."""
-    used = {_entry_of(piece) for piece in _pieces(lines) if not isinstance(piece, str)}
-    return {name: words for name, words in PARTS.items() if name in used}
+def list_used_placeholders(lines: Iterable[str]) -> dict[str, str]:
+    """Return the entries of ``PLACEHOLDERS`` that templates use."""
+    used = {
+        _placeholder_help_key(piece)
+        for piece in _parse_all_pieces(lines)
+        if not isinstance(piece, str)
+    }
+    return {name: words for name, words in PLACEHOLDERS.items() if name in used}
 
 
-def values_of(
+def placeholder_values(
     lines: Iterable[str],
     *,
     event_id: UUID,
@@ -179,34 +192,34 @@ def values_of(
         "event.tenant": tenant or "",
         "delivery.id": str(delivery_id),
         "delivery.hex": delivery_id.hex,
-        **{_REF + name: value for name, value in refs.items()},
+        **{_REF_PLACEHOLDER_PREFIX + name: value for name, value in refs.items()},
     }
-    needed = {name: known[name] for name in _value_names(lines) if name in known}
+    needed = {name: known[name] for name in _value_placeholder_names(lines) if name in known}
     return needed | {"event.id": str(event_id)}
 
 
 def render(
-    lines: Iterable[str], values: Mapping[str, str], *, timestamp: int, signer: Signer | str
+    lines: Iterable[str], values: Mapping[str, str], *, timestamp: int, signer: SigningInputs | str
 ) -> list[Header]:
     """Render the templates as headers, omitting those whose value is empty.
 
     Args:
         lines: the templates.
-        values: from ``values_of``. A missing one is empty.
+        values: from ``placeholder_values``. A missing one is empty.
         timestamp: the time of the request, in Unix seconds.
         signer: the secrets and body or, for display only, a text to show in place of secrets.
     """
     known = {**values, "timestamp": str(timestamp), "timestamp_ms": str(timestamp * 1000)}
 
-    def text_of(piece: str | Value | Secret | Hmac) -> str:
+    def text_of(piece: str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder) -> str:
         if isinstance(piece, str):
             return piece
-        if isinstance(piece, Value):
-            return quote(known.get(piece.name, ""), safe=_SAFE)
+        if isinstance(piece, ValuePlaceholder):
+            return quote(known.get(piece.name, ""), safe=_UNESCAPED_CHARACTERS)
         if isinstance(signer, str):
             return signer
-        if isinstance(piece, Secret):
-            return quote(signer.secrets[-1], safe=f"{_SAFE}%")
+        if isinstance(piece, SecretPlaceholder):
+            return quote(signer.secrets[-1], safe=f"{_UNESCAPED_CHARACTERS}%")
         return _sign(piece, known, signer)
 
     templates = map(parse, lines)
@@ -214,7 +227,7 @@ def render(
     return [(name, value) for name, value in headers if value]
 
 
-def _sign(part: Hmac, values: Mapping[str, str], signer: Signer) -> str:
+def _sign(part: HmacPlaceholder, values: Mapping[str, str], signer: SigningInputs) -> str:
     """Compute a signature placeholder. ``{signature}`` uses only the oldest valid secret."""
     signed = {
         "body": signer.body,
@@ -230,50 +243,62 @@ def _sign(part: Hmac, values: Mapping[str, str], signer: Signer) -> str:
     return ",".join(base64.b64encode(mac).decode() for mac in macs)
 
 
-def _piece(header: str, token: re.Match[str]) -> str | Value | Secret | Hmac:
+def _parse_piece(
+    header: str, token: re.Match[str]
+) -> str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder:
     if token[0] in {"{", "}"}:
-        raise _invalid(f"{header} has a lone {token[0]}; write it twice to send it")
+        raise _invalid_template_error(f"{header} has a lone {token[0]}; write it twice to send it")
     if token[1] is None:
         return token[0][0] if token[0] in {"{{", "}}"} else token[0]
     name, *arguments = token[1].split() or [""]
     if name in {"signature", "signatures"}:
-        return _hmac(header, arguments, of_each_secret=name == "signatures")
-    is_ref = re.fullmatch(rf"{re.escape(_REF)}[\w.-]{{1,64}}", name)
-    if arguments or not (is_ref or name in PARTS):
-        raise _invalid(f"{header} has the unknown part {token[0]}; use {', '.join(PARTS)}")
-    return Secret() if name == "secret" else Value(name)
+        return _parse_hmac_placeholder(header, arguments, of_each_secret=name == "signatures")
+    is_ref = re.fullmatch(rf"{re.escape(_REF_PLACEHOLDER_PREFIX)}[\w.-]{{1,64}}", name)
+    if arguments or not (is_ref or name in PLACEHOLDERS):
+        raise _invalid_template_error(
+            f"{header} has the unknown part {token[0]}; use {', '.join(PLACEHOLDERS)}"
+        )
+    return SecretPlaceholder() if name == "secret" else ValuePlaceholder(name)
 
 
-def _hmac(header: str, arguments: Sequence[str], *, of_each_secret: bool) -> Hmac:
+def _parse_hmac_placeholder(
+    header: str, arguments: Sequence[str], *, of_each_secret: bool
+) -> HmacPlaceholder:
     match arguments:
         case [algorithm, encoding, *rest] if (
             algorithm in ALGORITHMS and encoding in ENCODINGS and len(rest) <= 1
         ):
-            content = _SIGNED_WORDS.split(rest[0] if rest else "body")
-            if "body" in content and all(map(_SIGNED_SEPARATOR.fullmatch, content[::2])):
+            content = _SIGNED_VALUE_NAME_PATTERN.split(rest[0] if rest else "body")
+            if "body" in content and all(map(_SIGNED_SEPARATOR_PATTERN.fullmatch, content[::2])):
                 words = tuple("" if word == "+" else word for word in content)
-                return Hmac(algorithm, encoding, words, of_each_secret)
-    raise _invalid(
+                return HmacPlaceholder(algorithm, encoding, words, of_each_secret)
+    raise _invalid_template_error(
         f"{header}: write a signature as {{signature sha256 hex timestamp.body}}, with"
         f" {' or '.join(ALGORITHMS)}, {' or '.join(ENCODINGS)}, and content that has the body"
     )
 
 
-def _pieces(lines: Iterable[str]) -> Iterator[str | Value | Secret | Hmac]:
+def _parse_all_pieces(
+    lines: Iterable[str],
+) -> Iterator[str | ValuePlaceholder | SecretPlaceholder | HmacPlaceholder]:
     return (piece for line in lines for piece in parse(line).pieces)
 
 
-def _value_names(lines: Iterable[str]) -> set[str]:
-    return {piece.name for piece in _pieces(lines) if isinstance(piece, Value)}
+def _value_placeholder_names(lines: Iterable[str]) -> set[str]:
+    return {piece.name for piece in _parse_all_pieces(lines) if isinstance(piece, ValuePlaceholder)}
 
 
-def _entry_of(piece: Value | Secret | Hmac) -> str:
-    if isinstance(piece, Hmac):
+def _placeholder_help_key(piece: ValuePlaceholder | SecretPlaceholder | HmacPlaceholder) -> str:
+    if isinstance(piece, HmacPlaceholder):
         return f"{'signatures' if piece.of_each_secret else 'signature'} HASH ENCODING CONTENT"
-    if isinstance(piece, Secret):
+    if isinstance(piece, SecretPlaceholder):
         return "secret"
-    return f"{_REF}NAME" if piece.name.startswith(_REF) else piece.name
+    return (
+        f"{_REF_PLACEHOLDER_PREFIX}NAME"
+        if piece.name.startswith(_REF_PLACEHOLDER_PREFIX)
+        else piece.name
+    )
 
 
-def _invalid(message: str) -> InvalidInputError:
-    return InvalidInputError(FIELD, f"{FIELD}: {message}")
+def _invalid_template_error(message: str) -> InvalidInputError:
+    return InvalidInputError(OPTION_NAME, f"{OPTION_NAME}: {message}")

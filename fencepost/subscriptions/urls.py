@@ -11,28 +11,35 @@ import idna
 from urllib3.util import Url, parse_url
 
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules, read_address, refusal
+from fencepost.subscriptions.egress import (
+    NOT_PUBLIC_MESSAGE,
+    EndpointRules,
+    read_address,
+    reason_blocked,
+)
 from fencepost.text import mask_path
 
 MAX_URL_CHARACTERS: Final = 2048
 
-_AUTHORITY: Final = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^\[\]:@%]+)(?::(?P<port>[0-9]+))?")
+_HOST_AND_PORT_PATTERN: Final = re.compile(
+    r"(?P<host>\[[0-9A-Fa-f:.]+\]|[^\[\]:@%]+)(?::(?P<port>[0-9]+))?"
+)
 # Looser than RFC 1123, because Docker Compose and internal DNS names can contain underscores.
-_LABEL: Final = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
-_NUMERIC_LABEL: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
-_MASK: Final = re.compile(r"[/?]\*\*\*")
+_DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
+_NUMERIC_LABEL_PATTERN: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
+_MASKED_PART_PATTERN: Final = re.compile(r"[/?]\*\*\*")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 # Loopback names are never resolved, whatever a hosts file says (RFC 6761). A local server may
 # listen on either address.
-_LOOPBACK: Final = ("127.0.0.1", "::1")
+_LOOPBACK_ADDRESSES: Final = ("127.0.0.1", "::1")
 _LOOPBACK_NAMES: Final = {
-    "localhost": _LOOPBACK,
-    "localhost.localdomain": _LOOPBACK,
+    "localhost": _LOOPBACK_ADDRESSES,
+    "localhost.localdomain": _LOOPBACK_ADDRESSES,
     "ip6-localhost": ("::1",),
     "ip6-loopback": ("::1",),
 }
-_METADATA_NAMES: Final = frozenset({"metadata.google.internal", "metadata.goog"})
+_CLOUD_METADATA_HOSTS: Final = frozenset({"metadata.google.internal", "metadata.goog"})
 
 # The WHATWG's bad ports (fetch.spec.whatwg.org, "port blocking"), then data stores and control
 # planes that could act on an HTTP request. None is in the ephemeral range (32768 and above).
@@ -73,52 +80,56 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     differences are a common way to bypass SSRF checks.
     """
     if not isinstance(text, str) or not text:
-        raise _invalid("enter the URL that receives the events")
+        raise _invalid_url_error("enter the URL that receives the events")
     _check_characters(text)
-    split, parsed = _parse_twice(text)
+    split, parsed = _parse_with_both_parsers(text)
     if max(len(text), len(parsed.url)) > MAX_URL_CHARACTERS:
-        raise _invalid(f"longer than {MAX_URL_CHARACTERS} characters")
+        raise _invalid_url_error(f"longer than {MAX_URL_CHARACTERS} characters")
     scheme = split.scheme
     if scheme not in _DEFAULT_PORTS:
-        raise _invalid("a URL must begin with https://")
+        raise _invalid_url_error("a URL must begin with https://")
     is_practice = (parsed.host, parsed.port) == rules.practice
     if scheme == "http" and not (rules.allow_http or is_practice):
-        raise _invalid(_plain_http_message(split.hostname or "", rules))
+        raise _invalid_url_error(_plain_http_message(split.hostname or "", rules))
     host, port = _check_authority(split.netloc)
     _check_parsers_agree(host, split, parsed)
     if port is None:
         port = _DEFAULT_PORTS[scheme]
     _check_host(host, port, rules)
     if port in _FORBIDDEN_PORTS:
-        raise _invalid(f"port {port} belongs to another service, not to a webhook receiver")
-    return _endpoint(parsed, scheme, host, port)
+        raise _invalid_url_error(
+            f"port {port} belongs to another service, not to a webhook receiver"
+        )
+    return _build_endpoint(parsed, scheme, host, port)
 
 
 def _check_parsers_agree(host: str, split: SplitResult, parsed: Url) -> None:
     """Refuse a host that a parser reads differently, and credentials that any parser finds."""
     if host != (split.hostname or "") or host != (parsed.host or "").strip("[]").lower():
-        raise _invalid("the host can be read in two ways")
+        raise _invalid_url_error("the host can be read in two ways")
     if split.username is not None or parsed.auth is not None:
-        raise _invalid("a user name or password does not belong here; use a custom header")
+        raise _invalid_url_error(
+            "a user name or password does not belong here; use a custom header"
+        )
 
 
 def check_new_url(text: object, rules: EndpointRules) -> Endpoint:
     """Like ``check_url``, but refuse a URL that was copied or edited from its masked form."""
     endpoint = check_url(text, rules)
-    if _MASK.search(endpoint.url):
-        raise _invalid("*** stands for a hidden part of a URL; enter the whole URL")
+    if _MASKED_PART_PATTERN.search(endpoint.url):
+        raise _invalid_url_error("*** stands for a hidden part of a URL; enter the whole URL")
     return endpoint
 
 
-def read_own_url(text: str) -> Endpoint:
+def parse_developer_url(text: str) -> Endpoint:
     """Parse an http or https URL that a developer gave for their own server. Any host will do."""
     parsed = parse_url(text)
     scheme = parsed.scheme or "http"
     host = (parsed.host or "").strip("[]")
-    return _endpoint(parsed, scheme, host, parsed.port or _DEFAULT_PORTS[scheme])
+    return _build_endpoint(parsed, scheme, host, parsed.port or _DEFAULT_PORTS[scheme])
 
 
-def _endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
+def _build_endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
     # Drop a trailing dot, because certificates and virtual hosts are named without it.
     shown = f"[{host}]" if ":" in host else host.removesuffix(".")
     origin = f"{scheme}://{shown}" + ("" if port == _DEFAULT_PORTS[scheme] else f":{port}")
@@ -126,7 +137,7 @@ def _endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
     return Endpoint(parsed.url, scheme, host, port, origin, masked)
 
 
-def known_addresses(host: str, rules: EndpointRules) -> tuple[str, ...]:
+def addresses_without_dns(host: str, rules: EndpointRules) -> tuple[str, ...]:
     """Return the addresses of a host that needs no lookup: an IP address or a loopback name.
 
     For a loopback name, return only the allowed addresses, or all of them if none is allowed.
@@ -135,20 +146,22 @@ def known_addresses(host: str, rules: EndpointRules) -> tuple[str, ...]:
     if address is not None:
         return (str(address),)
     name = host.removesuffix(".")
-    loopback = _LOOPBACK if name.endswith(".localhost") else _LOOPBACK_NAMES.get(name, ())
-    allowed = (ip for ip in loopback if refusal(ip, allow_networks=rules.allow_networks) is None)
+    loopback = _LOOPBACK_ADDRESSES if name.endswith(".localhost") else _LOOPBACK_NAMES.get(name, ())
+    allowed = (
+        ip for ip in loopback if reason_blocked(ip, allow_networks=rules.allow_networks) is None
+    )
     return tuple(allowed) or loopback
 
 
 def _check_characters(text: str) -> None:
     if any(letter <= " " or letter == "\x7f" for letter in text):
-        raise _invalid("a space or control character must be percent-encoded")
+        raise _invalid_url_error("a space or control character must be percent-encoded")
     if not text.isascii():
-        raise _invalid(_non_ascii_message(text))
+        raise _invalid_url_error(_non_ascii_message(text))
     if "\\" in text:
-        raise _invalid("a backslash is not allowed")
+        raise _invalid_url_error("a backslash is not allowed")
     if "#" in text:
-        raise _invalid("a fragment (#…) is never sent; leave it out")
+        raise _invalid_url_error("a fragment (#…) is never sent; leave it out")
 
 
 def _non_ascii_message(text: str) -> str:
@@ -161,59 +174,63 @@ def _non_ascii_message(text: str) -> str:
     return "percent-encode non-ASCII characters"
 
 
-def _parse_twice(text: str) -> tuple[SplitResult, Url]:
+def _parse_with_both_parsers(text: str) -> tuple[SplitResult, Url]:
     try:
         split = urlsplit(text)
         parsed = parse_url(text)
     except ValueError:  # includes urllib3's LocationParseError
-        raise _invalid("this is not a URL such as https://example.com/webhooks") from None
+        raise _invalid_url_error("this is not a URL such as https://example.com/webhooks") from None
     if not split.netloc:
-        raise _invalid("it needs a scheme and a host: https://example.com/webhooks")
+        raise _invalid_url_error("it needs a scheme and a host: https://example.com/webhooks")
     return split, parsed
 
 
 def _check_authority(netloc: str) -> tuple[str, int | None]:
     if "@" in netloc:
-        raise _invalid("a user name or password does not belong here; use a custom header")
-    match = _AUTHORITY.fullmatch(netloc)
+        raise _invalid_url_error(
+            "a user name or password does not belong here; use a custom header"
+        )
+    match = _HOST_AND_PORT_PATTERN.fullmatch(netloc)
     if match is None:
-        raise _invalid("the part between // and the path is not a host, or host:port")
+        raise _invalid_url_error("the part between // and the path is not a host, or host:port")
     port = match["port"]
     if port is not None and (port.startswith("0") or len(port) > 5 or int(port) > 65535):  # noqa: PLR2004
-        raise _invalid("the port is not a number from 1 to 65535")
+        raise _invalid_url_error("the port is not a number from 1 to 65535")
     return match["host"].strip("[]").lower(), None if port is None else int(port)
 
 
 def _check_host(host: str, port: int, rules: EndpointRules) -> None:
-    known = known_addresses(host, rules)
+    known = addresses_without_dns(host, rules)
     for address in known:
         why = rules.refusal(address, port)
         if why is not None:
-            in_full = f"{host} is {why}{_how_to_allow(rules.setting_to_allow(address))}"
-            raise _invalid(NOT_PUBLIC.format(host=host) if rules.is_discreet else in_full)
+            in_full = f"{host} is {why}{_allow_settings_hint(rules.setting_to_allow(address))}"
+            raise _invalid_url_error(
+                NOT_PUBLIC_MESSAGE.format(host=host) if rules.is_discreet else in_full
+            )
     if known:
         return
     name = host.removesuffix(".")
     labels = name.split(".")
-    if ":" in name or _NUMERIC_LABEL.fullmatch(labels[-1]):
-        raise _invalid("write a numeric host in full, as in 192.0.2.1")
-    if len(name) > 253 or not all(map(_LABEL.fullmatch, labels)):  # noqa: PLR2004 - RFC 1035
-        raise _invalid("the host is not a valid DNS name")
+    if ":" in name or _NUMERIC_LABEL_PATTERN.fullmatch(labels[-1]):
+        raise _invalid_url_error("write a numeric host in full, as in 192.0.2.1")
+    if len(name) > 253 or not all(map(_DNS_LABEL_PATTERN.fullmatch, labels)):  # noqa: PLR2004 - RFC 1035
+        raise _invalid_url_error("the host is not a valid DNS name")
     if not all(map(_is_punycode, (label[4:] for label in labels if label.startswith("xn--")))):
-        raise _invalid("the host is not a valid internationalised name")
-    if name in _METADATA_NAMES:
-        raise _invalid(f"{name} is a cloud metadata service")
+        raise _invalid_url_error("the host is not a valid internationalised name")
+    if name in _CLOUD_METADATA_HOSTS:
+        raise _invalid_url_error(f"{name} is a cloud metadata service")
 
 
 def _plain_http_message(host: str, rules: EndpointRules) -> str:
     message = "use https (plain http is not accepted)"
     if rules.is_discreet:
         return message
-    for_host = map(rules.setting_to_allow, known_addresses(host, rules)[:1])
-    return message + _how_to_allow("FENCEPOST_ALLOW_HTTP=1", *for_host)
+    for_host = map(rules.setting_to_allow, addresses_without_dns(host, rules)[:1])
+    return message + _allow_settings_hint("FENCEPOST_ALLOW_HTTP=1", *for_host)
 
 
-def _how_to_allow(*settings: str | None) -> str:
+def _allow_settings_hint(*settings: str | None) -> str:
     needed = " ".join(filter(None, settings))
     if not needed:
         return ""
@@ -232,5 +249,5 @@ def _is_punycode(text: str) -> bool:
     return name.encode("punycode").decode() == text and any(letter > "\xa0" for letter in name)
 
 
-def _invalid(message: str) -> InvalidInputError:
+def _invalid_url_error(message: str) -> InvalidInputError:
     return InvalidInputError("url", message)

@@ -11,18 +11,18 @@ from typing import Any, Final
 import certifi
 
 _EPHEMERAL_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:DHE+AESGCM:DHE+CHACHA20:ECDHE+AES:DHE+AES"
-_RSA_KEY_EXCHANGE: Final = "kRSA+AESGCM:kRSA+AES"
+_RSA_KEY_EXCHANGE_CIPHERS: Final = "kRSA+AESGCM:kRSA+AES"
 _EXCLUDED_CIPHERS: Final = "!aNULL:!aDSS:!AESCCM8"
 
 
 def client_context(host: str) -> ssl.SSLContext:
     """Create a context for a server that the operator chose."""
-    context = empty_context(has_underscore="_" in host)
+    context = tls_context_without_cas(has_underscore="_" in host)
     load_default_authorities(context)
     return context
 
 
-def empty_context(*, has_underscore: bool, legacy_ciphers: bool = True) -> ssl.SSLContext:
+def tls_context_without_cas(*, has_underscore: bool, legacy_ciphers: bool = True) -> ssl.SSLContext:
     """Create a context that verifies as curl does, and trusts no authority yet.
 
     Args:
@@ -31,7 +31,11 @@ def empty_context(*, has_underscore: bool, legacy_ciphers: bool = True) -> ssl.S
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    ciphers = f"{_EPHEMERAL_CIPHERS}:{_RSA_KEY_EXCHANGE}" if legacy_ciphers else _EPHEMERAL_CIPHERS
+    ciphers = (
+        f"{_EPHEMERAL_CIPHERS}:{_RSA_KEY_EXCHANGE_CIPHERS}"
+        if legacy_ciphers
+        else _EPHEMERAL_CIPHERS
+    )
     context.set_ciphers(f"@SECLEVEL=2:{ciphers}:{_EXCLUDED_CIPHERS}")
     # Without VERIFY_X509_STRICT, which refuses most home-made authorities.
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -53,14 +57,14 @@ class _NameCheckingSocket(ssl.SSLSocket):
     def do_handshake(self, block: bool = False) -> None:  # noqa: FBT001, FBT002
         super().do_handshake(block)
         host = self.server_hostname or ""
-        if not is_valid_for(self.getpeercert() or {}, host):
+        if not certificate_matches_host(self.getpeercert() or {}, host):
             reason = f"Hostname mismatch, certificate is not valid for '{host}'."
             error = ssl.SSLCertVerificationError(1, f"[SSL: CERTIFICATE_VERIFY_FAILED] {reason}")
             error.verify_message = reason
             raise error
 
 
-def is_valid_for(certificate: dict[str, Any], host: str) -> bool:
+def certificate_matches_host(certificate: dict[str, Any], host: str) -> bool:
     """Return whether a certificate names a host. A wildcard stands for the whole first label."""
     names = [name for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS"]
     if not names:

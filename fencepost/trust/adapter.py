@@ -10,7 +10,7 @@ from requests.adapters import HTTPAdapter
 from fencepost import trust
 
 
-class SystemTrust(HTTPAdapter):
+class SystemTrustAdapter(HTTPAdapter):
     """Verifies servers as workers do. ``REQUESTS_CA_BUNDLE`` replaces the default authorities."""
 
     def __init__(self, **options: Any) -> None:  # noqa: ANN401
@@ -30,11 +30,11 @@ class SystemTrust(HTTPAdapter):
         bundle = options.get("ca_certs") or options.get("ca_cert_dir")
         key = target["host"], bundle
         if key not in self._contexts:
-            self._contexts[key] = _context(*key)
+            self._contexts[key] = _tls_context_for_host(*key)
         return target, {**options, "ssl_context": self._contexts[key]}
 
 
-def _context(host: str, bundle: str | None) -> ssl.SSLContext:
+def _tls_context_for_host(host: str, bundle: str | None) -> ssl.SSLContext:
     if bundle:  # urllib3 loads the bundle into the context
-        return trust.empty_context(has_underscore="_" in host)
+        return trust.tls_context_without_cas(has_underscore="_" in host)
     return trust.client_context(host)

@@ -10,17 +10,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-BLOCK: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----[^-]+-----END [A-Z0-9 ]+-----")
+PEM_BLOCK_PATTERN: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----[^-]+-----END [A-Z0-9 ]+-----")
 
 
 def load_client_certificate(context: ssl.SSLContext, chain: str, key: str) -> None:
     """Make a context show this certificate to servers that ask for one."""
-    with piped(chain) as chain_path, piped(key) as key_path:
+    with as_pipe_path(chain) as chain_path, as_pipe_path(key) as key_path:
         context.load_cert_chain(chain_path, key_path, password="")  # never prompt
 
 
 @contextmanager
-def piped(text: str) -> Iterator[str]:
+def as_pipe_path(text: str) -> Iterator[str]:
     """Yield a path from which the text can be read once: ``ssl`` takes keys only from files."""
     reader, writer = os.pipe()
     with os.fdopen(reader, "rb"):

@@ -26,7 +26,7 @@ from rich.console import Console
 from rich.table import Table
 
 from fencepost.cli.migrate import prepare
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import _producer_of_this_process
 from fencepost.settings import Settings
 from fencepost.store.access.logins import make_login_link
@@ -64,15 +64,15 @@ def home() -> Iterator[Path]:
 
 
 @pytest.fixture
-def server(home: Path) -> Iterator[Embedded]:
+def server(home: Path) -> Iterator[EmbeddedServer]:
     """A server of its own: everything in its folder was written here."""
-    with Embedded(home) as found:
+    with EmbeddedServer(home) as found:
         yield found
 
 
 @pytest.fixture
 def fencepost(
-    server: Embedded, environ: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    server: EmbeddedServer, environ: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Fencepost]:
     """An installation that takes sealed payloads alone; this process publishes to it, too."""
     chosen = environ(
@@ -94,7 +94,7 @@ def fencepost(
 
 
 def test_no_secret_is_found_in_clear(
-    server: Embedded, home: Path, fencepost: Fencepost, capsys: pytest.CaptureFixture[str]
+    server: EmbeddedServer, home: Path, fencepost: Fencepost, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = fencepost.start_dashboard()
     api = fencepost.open_api(url)

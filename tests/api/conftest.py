@@ -22,7 +22,7 @@ from psycopg import Connection, sql
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 from fencepost.store.access import accounts
 from fencepost.store.connections import connect
@@ -34,7 +34,7 @@ from support.records import Records
 
 
 @pytest.fixture(scope="module")
-def database(server: Embedded, template: str) -> Iterator[str]:
+def database(server: EmbeddedServer, template: str) -> Iterator[str]:
     """A migrated database, empty at the module's first test."""
     name = f"api_{uuid.uuid4().hex}"
     made = sql.SQL("CREATE DATABASE {} TEMPLATE {} OWNER fencepost STRATEGY FILE_COPY")
@@ -142,7 +142,7 @@ def site(make_site: MakeSite) -> str:
 
 
 @pytest.fixture(scope="module")
-def records(server: Embedded, database: str, api_settings: Settings) -> Iterator[Records]:
+def records(server: EmbeddedServer, database: str, api_settings: Settings) -> Iterator[Records]:
     """A worker's moves on the same database."""
     name = database.partition("?")[0].rpartition("/")[2]
     rings = api_settings.endpoint_keyring(), api_settings.keyring()

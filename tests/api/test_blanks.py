@@ -6,24 +6,24 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from fencepost.cli.blank_options import MAY_BE_BLANK
+from fencepost.cli.blank_options import OPTIONS_ALLOWING_BLANK
 from fencepost.cli.root import Command, cli
 from fencepost.client import Fencepost
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.errors import InvalidInputError, SettingsError
-from fencepost.operations.configuration.reading import SECTIONS, File
-from fencepost.subscriptions.spec import FIELDS
+from fencepost.operations.configuration.reading import FIELD_KINDS_BY_SECTION, ConfigFile
+from fencepost.subscriptions.spec import WRITABLE_FIELDS
 
 
 def read(text, tmp_path):
-    file = File(text.encode(), "file", tmp_path, str)
+    file = ConfigFile(text.encode(), "file", tmp_path, str)
     file.check()
     return file.sections
 
 
-@pytest.mark.parametrize("section", SECTIONS)
+@pytest.mark.parametrize("section", FIELD_KINDS_BY_SECTION)
 def test_apply_names_the_line_of_a_blank_field(section, tmp_path):
-    for name in SECTIONS[section].keys() - {"description", "group", "example"}:
+    for name in FIELD_KINDS_BY_SECTION[section].keys() - {"description", "group", "example"}:
         with pytest.raises(SettingsError, match=f"file:3: {name} is blank"):
             read(f"{section}:\n  -\n    {name}:  \n", tmp_path)
 
@@ -34,9 +34,9 @@ def test_apply_refuses_blank_text_that_would_select_a_default(field, tmp_path):
         read(f"subscriptions:\n  - {field}\n", tmp_path)
 
 
-@pytest.mark.parametrize("section", SECTIONS)
+@pytest.mark.parametrize("section", FIELD_KINDS_BY_SECTION)
 def test_apply_treats_a_blank_from_a_variable_like_any_other(section, tmp_path):
-    for name, kind in SECTIONS[section].items():
+    for name, kind in FIELD_KINDS_BY_SECTION[section].items():
         text = f"{section}:\n  - {name}: ${{NOT_SET_HERE:-}}\n"
         if name in {"description", "group"}:
             assert read(text, tmp_path)[section][0].fields == {name: ""}
@@ -66,7 +66,7 @@ def test_every_command_refuses_a_blank_option():
             if isinstance(option, click.Option) and option.type is click.STRING:
                 alone = Command("alone", params=[option], callback=lambda **_: None)
                 status = CliRunner().invoke(alone, [option.opts[0], ""]).exit_code
-                assert status == (0 if option.name in MAY_BE_BLANK else 2), option.opts
+                assert status == (0 if option.name in OPTIONS_ALLOWING_BLANK else 2), option.opts
                 tried.add(option.opts[0])
     assert {"--tenant", "--from", "--filter", "--subscription", "--node"} <= tried
 
@@ -108,6 +108,8 @@ def test_generated_clients_are_told_to_send_only_what_is_set(app):
 
 def test_null_in_a_new_subscription_is_the_default(api):
     plain = api.subscribe()
-    nulls = api.subscribe(**dict.fromkeys(set(FIELDS) - {"name", "url"}), secret=None)
-    assert {name: nulls[name] for name in FIELDS} == {name: plain[name] for name in FIELDS}
+    nulls = api.subscribe(**dict.fromkeys(set(WRITABLE_FIELDS) - {"name", "url"}), secret=None)
+    assert {name: nulls[name] for name in WRITABLE_FIELDS} == {
+        name: plain[name] for name in WRITABLE_FIELDS
+    }
     assert nulls["retry_preset"] == "three-days"

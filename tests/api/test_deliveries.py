@@ -10,8 +10,8 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.dashboard.api.requests import parameters_of
-from fencepost.deliveries.filters import NAMES
+from fencepost.dashboard.api.requests import declared_query_parameters
+from fencepost.deliveries.filters import PARAMETER_NAMES
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription, trail
 
@@ -225,7 +225,13 @@ def test_the_oldest_come_first_where_that_is_asked_for(
 
 def test_every_filter_is_declared(api: Api) -> None:
     view: Any = api.client.application.view_functions["api.list_deliveries"]
-    assert set(parameters_of(view)) == {*NAMES, "sort", "limit", "after", "before"}
+    assert set(declared_query_parameters(view)) == {
+        *PARAMETER_NAMES,
+        "sort",
+        "limit",
+        "after",
+        "before",
+    }
 
 
 @pytest.mark.parametrize("path", ["", "/timeline"])

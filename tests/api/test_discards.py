@@ -32,7 +32,7 @@ def test_a_discard_is_drafted_started_and_done(api: Api, owner: Connection[Any],
     api.post(f"{path}/start", role="operator", json={}, status=422)
     body = {"reason": "obsolete", "confirm": 3}
     assert api.post(f"{path}/start", role="operator", json=body)["state"] == "RUNNING"
-    run = bulk.take_running(owner)
+    run = bulk.lock_running_discard(owner)
     assert run is not None
     bulk.discard_batch(owner, run)
     done = api.get(path)

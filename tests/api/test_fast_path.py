@@ -11,7 +11,11 @@ import pytest
 from werkzeug.test import EnvironBuilder, run_wsgi_app
 
 from fencepost.dashboard import create_app
-from fencepost.dashboard.server.fast_path import COMPARED, UNUSUAL, read_head
+from fencepost.dashboard.server.fast_path import (
+    CACHE_KEY_HEADERS,
+    DISQUALIFYING_HEADERS,
+    parse_request_head,
+)
 from fencepost.dashboard.server.group_commit import Committer
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent
@@ -222,8 +226,8 @@ def test_a_call_is_not_repeated_after_a_lost_connection(caller, records):
 )  # fmt: skip
 def test_a_doubtful_head_is_left_to_gunicorn(line):
     head = "POST /api/v1/events/a HTTP/1.1\r\nContent-Length: 2\r\n{}\r\n\r\n"
-    assert read_head(head.format("A: b").encode())
-    assert read_head(head.format(line).encode()) is None
+    assert parse_request_head(head.format("A: b").encode())
+    assert parse_request_head(head.format(line).encode()) is None
 
 
 def test_the_short_path_knows_every_header_that_the_view_reads(environment, role_tokens):
@@ -248,7 +252,13 @@ def test_the_short_path_knows_every_header_that_the_view_reads(environment, role
         app.extensions["sqlalchemy"].engine.dispose()
     assert status == "202 ACCEPTED"
     headers = {name[5:].lower().replace("_", "-") for name in asked if name.startswith("HTTP_")}
-    handled = {*COMPARED, *UNUSUAL, "connection", "idempotency-key", "traceparent"}
+    handled = {
+        *CACHE_KEY_HEADERS,
+        *DISQUALIFYING_HEADERS,
+        "connection",
+        "idempotency-key",
+        "traceparent",
+    }
     assert headers - handled <= {"cookie", "x-forwarded-for", "x-forwarded-port"}  # no effect here
 
 
@@ -298,7 +308,7 @@ def test_a_new_schema_applies_at_once(committer, call, owner):
 
 def test_the_keys_of_a_new_worker_apply_at_once(committer, call, owner):
     checks = Keyring.parse(Keyring.generate()).checks("payloads")
-    workers.beat(
+    workers.record_heartbeat(
         owner, workers.Beat("w", "n", "1", "curl", 1, 0, "running", 0, None, None, 0, checks)
     )
     try:

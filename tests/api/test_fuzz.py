@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from psycopg import Connection
 
-from fencepost.deliveries.filters import NAMES
-from fencepost.subscriptions.spec import FIELDS
+from fencepost.deliveries.filters import PARAMETER_NAMES
+from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
 
@@ -48,7 +48,9 @@ VALUES = st.recursive(
     SCALARS,
     lambda inner: st.one_of(
         st.lists(inner, max_size=3),
-        st.dictionaries(st.one_of(WORDS, TEXT, st.sampled_from(NAMES)), inner, max_size=3),
+        st.dictionaries(
+            st.one_of(WORDS, TEXT, st.sampled_from(PARAMETER_NAMES)), inner, max_size=3
+        ),
     ),
     max_leaves=6,
 )
@@ -194,7 +196,7 @@ def test_no_request_is_a_500(
 @unhurried
 @given(
     data=st.data(),
-    names=st.lists(st.sampled_from([*NAMES, "sort", "limit"]), min_size=1, max_size=4),
+    names=st.lists(st.sampled_from([*PARAMETER_NAMES, "sort", "limit"]), min_size=1, max_size=4),
 )
 def test_no_parameter_of_the_list_is_a_500(api: Api, data: st.DataObject, names: list[str]) -> None:
     pairs = []
@@ -210,7 +212,7 @@ def test_no_parameter_of_the_list_is_a_500(api: Api, data: st.DataObject, names:
 
 
 @unhurried
-@given(fields=objects(st.sampled_from(FIELDS), 4))
+@given(fields=objects(st.sampled_from(WRITABLE_FIELDS), 4))
 def test_no_field_of_a_subscription_is_a_500(api: Api, fields: dict[str, Any]) -> None:
     whole = {"name": "a", "url": "http://127.0.0.1:9009/", **fields}
     body = json.dumps(whole)
@@ -226,7 +228,7 @@ def test_no_field_of_a_subscription_is_a_500(api: Api, fields: dict[str, Any]) -
 
 
 @unhurried
-@given(scope=objects(st.sampled_from(NAMES), 3), reason=value_of("reason"))
+@given(scope=objects(st.sampled_from(PARAMETER_NAMES), 3), reason=value_of("reason"))
 def test_no_filter_of_a_replay_is_a_500(api: Api, scope: dict[str, Any], reason: Any) -> None:
     body = json.dumps({"filter": scope, "reason": reason})
     response = api.call("POST", "/replays", data=body, content_type="application/json")

@@ -13,7 +13,7 @@ from fencepost.client import Fencepost
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import Upkeep
+from fencepost.worker.upkeep import DeleteStaleRecordsStep
 from support.dashboard import Api
 from support.receiver import Answer, Receiver, in_turn
 
@@ -92,11 +92,11 @@ def test_every_post_takes_a_key_or_makes_nothing(app):
     posts = [path["post"] for path in describe_api(app)["paths"].values() if "post" in path]
     for post in posts:
         if post["operationId"] not in MAKE_NOTHING:
-            assert f"api.{post['operationId']}" in idempotency.CREATING
+            assert f"api.{post['operationId']}" in idempotency.ROUTES_ACCEPTING_KEY
             assert "Idempotency-Key" in [each["name"] for each in post["parameters"]]
 
 
-@pytest.mark.parametrize("endpoint", sorted(idempotency.CREATING))
+@pytest.mark.parametrize("endpoint", sorted(idempotency.ROUTES_ACCEPTING_KEY))
 def test_a_repeat_gets_the_first_answer_and_does_nothing(endpoint, api, records, owner):
     path, body = CALLS[endpoint.removeprefix("api.")](api, records)
     key = name()
@@ -154,7 +154,7 @@ def test_answers_are_encrypted_and_expire(api, owner, database):
     owner.execute("UPDATE webhook_answers SET created_at = created_at - interval '24 hours'")
     assert send(api, key, status=201).json["id"] != first["id"]
     with closing(StepConnection(database, schema="public", name="upkeep")) as db:
-        Upkeep(db, keep=timedelta(days=30))()
+        DeleteStaleRecordsStep(db, keep=timedelta(days=30))()
     assert count(owner, "answers") == 1
 
 

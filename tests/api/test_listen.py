@@ -20,7 +20,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from fencepost.cli.root import cli
 from fencepost.dashboard.api import listen as polls
-from fencepost.store.connections import confine
+from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import listen
 from support.dashboard import Api, start, stop
 from support.ports import free_port
@@ -82,7 +82,7 @@ def test_a_late_commit_is_heard_once_and_holds_nothing_up(bound, owner, database
 
 
 def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant, monkeypatch):
-    monkeypatch.setattr(listen, "PAGE", 3)
+    monkeypatch.setattr(listen, "MAX_EVENTS_PER_POLL", 3)
     listener, rng, heard, committed = Listener(bound), random.Random(7), [], []
     with ExitStack() as stack:
         open_ = {stack.enter_context(psycopg.connect(database)): [] for _ in range(5)}
@@ -98,7 +98,7 @@ def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant
                 conn.rollback()
                 open_[conn] = []
             else:
-                monkeypatch.setattr(polls, "_MAX_BYTES", rng.choice([1, 100]))
+                monkeypatch.setattr(polls, "_MAX_RESPONSE_BYTES", rng.choice([1, 100]))
                 heard += listener.ids()
     committed += [id_ for ids in open_.values() for id_ in ids]
     while ids := listener.ids():
@@ -152,7 +152,7 @@ def test_listening_is_audited_at_the_start_and_then_hourly(api, bound, owner, te
     publish(owner, tenant)
     assert listener.poll()
     assert entries() == 1
-    monkeypatch.setattr(polls, "AUDIT_SECONDS", 0)
+    monkeypatch.setattr(polls, "AUDIT_INTERVAL_SECONDS", 0)
     assert (listener.poll(), entries()) == ([], 1)
     publish(owner, tenant)
     assert (len(listener.poll()), entries()) == (1, 2)
@@ -163,7 +163,7 @@ def test_listening_is_audited_at_the_start_and_then_hourly(api, bound, owner, te
 def test_a_cursor_that_could_miss_events_is_refused(bound, monkeypatch):
     cursor = Listener(bound).terms["cursor"]
     assert bound.post("/listen/poll", json={"cursor": cursor[:-9]}, status=422)["field"] == "cursor"
-    monkeypatch.setattr(listen, "MAX_PAUSE", 0)
+    monkeypatch.setattr(listen, "MAX_POLL_GAP_SECONDS", 0)
     assert bound.post("/listen/poll", json={"cursor": cursor}, status=422)["field"] == "cursor"
 
 
@@ -187,18 +187,18 @@ def test_a_poll_reads_only_new_events(records, database, tenant, is_bound):
         "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class"
         " WHERE relname LIKE 'webhook\\_events%%'"
     )
-    position = listen.read_new(conn, None).after(0)
+    position = listen.read_new_events(conn, None).after(0)
     with psycopg.connect(database) as slow:
         new = [publish(slow, tenant)]
         publish(conn, tenant)
-        position = listen.read_new(conn, position, tenant=tenant).after(1)
+        position = listen.read_new_events(conn, position, tenant=tenant).after(1)
     new += [publish(conn, tenant)]
     with conn.transaction(force_rollback=True):
         conn.execute(insert, (tenant,))
         before = records.value(rows_read)
         if is_bound:
-            confine(conn, tenant)
-        poll = listen.read_new(conn, position, tenant=tenant)
+            confine_to_tenant(conn, tenant)
+        poll = listen.read_new_events(conn, position, tenant=tenant)
         assert [str(event.id) for event in poll.events] == new
         assert 0 < records.value(rows_read) - before < 20
 

@@ -15,8 +15,8 @@ from fencepost.ndjson import (
     DuplicateKeyError,
     LineError,
     TooManyLinesError,
-    read_entries,
-    scan_object,
+    parse_event_lines,
+    parse_object_members,
 )
 
 # Machines differ; what is proved does not.
@@ -69,7 +69,7 @@ def test_the_payload_is_the_source_of_its_value(
     after = ',"event_type":"a.b"' if first else ""
     before = "" if first else '"event_type":"a.b",'
     line = f'{a}{{{b}{before}"payload"{c}:{d}{value}{e}{after}}}{a}'
-    (entry,) = read_entries(line.encode())
+    (entry,) = parse_event_lines(line.encode())
     assert entry.payload == value.encode()
 
 
@@ -98,7 +98,7 @@ def test_the_scanner_accepts_what_json_accepts_and_nothing_else(text: str) -> No
     is_object = isinstance(expected, Pairs)
     keys = [key for key, _ in expected] if is_object else []
     try:
-        found = scan_object(text)
+        found = parse_object_members(text)
     except json.JSONDecodeError:
         assert not is_object
     except DuplicateKeyError:
@@ -116,7 +116,7 @@ def test_lines_may_end_in_any_of_the_usual_ways() -> None:
         b'  {"event_type":"b","payload":[ ] , "idempotency_key":"k-1"}\t\n'
         b'{"event_type":"c","payload":{"x": "\xc3\xa9"},"idempotency_key":null}'
     )
-    found = [(e.line, e.event_type, e.payload, e.idempotency_key) for e in read_entries(body)]
+    found = [(e.line, e.event_type, e.payload, e.idempotency_key) for e in parse_event_lines(body)]
     assert found == [
         (1, "a", b"1", None),
         (3, "b", b"[ ]", "k-1"),
@@ -125,7 +125,7 @@ def test_lines_may_end_in_any_of_the_usual_ways() -> None:
 
 
 def test_a_name_may_be_spelt_with_escapes() -> None:
-    (entry,) = read_entries(rb'{"event_typ\u0065":"a","pay\u006coad":{"payload":2}}')
+    (entry,) = parse_event_lines(rb'{"event_typ\u0065":"a","pay\u006coad":{"payload":2}}')
     assert (entry.event_type, entry.payload) == ("a", b'{"payload":2}')
 
 
@@ -136,7 +136,7 @@ def test_base64_carries_any_bytes() -> None:
         "payload_base64": base64.b64encode(raw).decode(),
         "content_type": "application/octet-stream",
     }
-    (entry,) = read_entries(json.dumps(line).encode())
+    (entry,) = parse_event_lines(json.dumps(line).encode())
     assert (entry.payload, entry.content_type) == (raw, "application/octet-stream")
 
 
@@ -161,7 +161,7 @@ def test_base64_carries_any_bytes() -> None:
 )
 def test_a_bad_field_is_named_with_its_line(line: str, name: str, says: str) -> None:
     with pytest.raises(LineError, match=says) as caught:
-        read_entries(b'{"event_type":"a","payload":1}\n' + line.encode())
+        parse_event_lines(b'{"event_type":"a","payload":1}\n' + line.encode())
     assert (caught.value.line, caught.value.field, caught.value.parses) == (2, name, True)
     assert str(caught.value).startswith("Line 2: ")
 
@@ -195,25 +195,25 @@ def test_a_bad_field_is_named_with_its_line(line: str, name: str, says: str) -> 
 )
 def test_a_line_that_is_no_json_object_is_said_not_to_parse(line: bytes) -> None:
     with pytest.raises(LineError) as caught:
-        read_entries(b'{"event_type":"a","payload":1}\n' + line)
+        parse_event_lines(b'{"event_type":"a","payload":1}\n' + line)
     assert (caught.value.line, caught.value.parses) == (2, False)
 
 
 def test_a_thousand_lines_are_read_and_one_more_is_refused() -> None:
     line = b'{"event_type":"a","payload":1}\n'
-    assert len(read_entries(line * MAX_LINES + b"\r\n\n")) == MAX_LINES
+    assert len(parse_event_lines(line * MAX_LINES + b"\r\n\n")) == MAX_LINES
     with pytest.raises(TooManyLinesError, match="1000"):
-        read_entries(line * (MAX_LINES + 1))
+        parse_event_lines(line * (MAX_LINES + 1))
 
 
 def test_nothing_is_nothing() -> None:
-    assert read_entries(b"") == []
-    assert read_entries(b"\n \r\n\t") == []
+    assert parse_event_lines(b"") == []
+    assert parse_event_lines(b"\n \r\n\t") == []
 
 
 def test_a_batch_saved_on_windows_is_read():
     body = ('{"event_type":"a","payload":1}\r\n' * 2).encode("utf-8-sig")
-    assert [entry.payload for entry in read_entries(body)] == [b"1", b"1"]
+    assert [entry.payload for entry in parse_event_lines(body)] == [b"1", b"1"]
 
 
 @pytest.mark.parametrize(
@@ -222,4 +222,4 @@ def test_a_batch_saved_on_windows_is_read():
 )
 def test_json_that_is_not_in_lines_is_named(body, named):
     with pytest.raises(LineError, match=named):
-        read_entries(body)
+        parse_event_lines(body)

@@ -12,8 +12,8 @@ import pytest
 from flask import Flask
 from openapi_spec_validator import validate
 
-from fencepost.dashboard.api.openapi import describe_api, is_for_programs
-from fencepost.shapes.descriptions import FIELDS
+from fencepost.dashboard.api.openapi import describe_api, is_documented_route
+from fencepost.shapes.descriptions import FIELD_DESCRIPTIONS
 from support.dashboard import Api
 
 METHODS = {"get", "post", "patch", "delete"}
@@ -40,10 +40,10 @@ def test_the_document_is_valid(document: dict[str, Any]) -> None:
 
 def test_no_route_is_missing(app: Flask, document: dict[str, Any]) -> None:
     for rule in app.url_map.iter_rules():
-        is_page = not rule.rule.startswith("/api/") and not is_for_programs(rule)
+        is_page = not rule.rule.startswith("/api/") and not is_documented_route(rule)
         name = app.view_functions[rule.endpoint].__name__
         assert is_page or name in operations(document), rule
-    routes = [rule for rule in app.url_map.iter_rules() if is_for_programs(rule)]
+    routes = [rule for rule in app.url_map.iter_rules() if is_documented_route(rule)]
     assert len(operations(document)) == len(routes), "two have one name"
 
 
@@ -97,5 +97,5 @@ def test_every_field_and_parameter_is_described(document: dict[str, Any]) -> Non
     operations = [each for path in document["paths"].values() for each in path.values()]
     fields += [(one["name"], one) for each in operations for one in each["parameters"]]
     assert all(each["description"] for _, each in fields)
-    assert {key.rpartition(".")[2] for key in FIELDS} <= {name for name, _ in fields}
+    assert {key.rpartition(".")[2] for key in FIELD_DESCRIPTIONS} <= {name for name, _ in fields}
     assert all(name.isalnum() for name in schemas)

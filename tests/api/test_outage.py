@@ -15,7 +15,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 from support.dashboard import Api, Role
 from support.waiting import eventually
@@ -26,7 +26,7 @@ WEB = "fencepost web"
 
 
 @pytest.fixture
-def superuser(server: Embedded) -> Iterator[Connection[Any]]:
+def superuser(server: EmbeddedServer) -> Iterator[Connection[Any]]:
     """A connection to another database of the same server, which may end all others."""
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
         yield conn

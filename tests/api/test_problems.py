@@ -24,11 +24,11 @@ from fencepost.dashboard.api.errors import (
     LineError,
     ProblemError,
     TooManyLinesError,
-    describe,
-    install,
+    install_error_handlers,
     printable_line,
+    problem_from_error,
 )
-from fencepost.dashboard.db.database import TooSlowError
+from fencepost.dashboard.db.database import StatementTimeoutError
 
 
 def wrapped(error: BaseException) -> sqlalchemy.exc.DBAPIError:
@@ -50,7 +50,7 @@ TABLE: list[tuple[Exception, int, str]] = [
     (TooManyRequests(retry_after=7), 429, "too_many_requests"),
     (errors.DatabaseUnavailableError("away"), 503, "database_unavailable"),
     (errors.SchemaError("old"), 503, "schema_unknown"),
-    (TooSlowError("slow"), 503, "too_slow"),
+    (StatementTimeoutError("slow"), 503, "too_slow"),
     (sqlalchemy.exc.TimeoutError(), 503, "database_unavailable"),
     (psycopg.OperationalError("connection refused"), 503, "database_unavailable"),
     (psycopg.InterfaceError("the connection is closed"), 503, "database_unavailable"),
@@ -75,24 +75,24 @@ TABLE: list[tuple[Exception, int, str]] = [
 
 @pytest.mark.parametrize(("error", "status", "code"), TABLE, ids=lambda value: str(value)[:40])
 def test_every_error_has_its_status(error: Exception, status: int, code: str) -> None:
-    problem = describe(error)
+    problem = problem_from_error(error)
     assert (problem.status, problem.code) == (status, code)
     assert ("Retry-After" in problem.headers) == (status in {429, 503})
 
 
 def test_an_untrusted_host_is_named_as_the_cause() -> None:
-    assert "trusted hosts" in describe(SecurityError()).detail
+    assert "trusted hosts" in problem_from_error(SecurityError()).detail
 
 
 def test_a_defect_says_nothing_of_itself() -> None:
-    assert "ours" not in describe(ValueError("ours")).detail
+    assert "ours" not in problem_from_error(ValueError("ours")).detail
 
 
 @pytest.fixture(name="client")
 def _client() -> Iterator[FlaskClient]:
     """An application whose own handlers would answer in HTML, as the dashboard's do."""
     blueprint = Blueprint("probe", __name__, url_prefix="/api/v1")
-    install(blueprint)
+    install_error_handlers(blueprint)
 
     @blueprint.get("/raise/<name>")
     def _raise(name: str) -> str:

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from joserfc.jwk import KeySet
 
-from fencepost.subscriptions.spec import FIELDS
+from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from support.dashboard import Api
 from support.programs import Program
 from support.receiver import Receiver
@@ -64,7 +64,9 @@ def test_what_is_shown_has_no_secret_and_can_be_sent_back(api, receiver):
     assert (shown["oauth2"]["client_id"], shown["client_certificate"]["subject"]) == (
         "id", "CN=client",
     )  # fmt: skip
-    assert api.call("PATCH", path, json={name: shown[name] for name in FIELDS}).json == shown
+    assert (
+        api.call("PATCH", path, json={name: shown[name] for name in WRITABLE_FIELDS}).json == shown
+    )
     everything = json.dumps([made, api.get("/subscriptions"), api.get("/audit")])
     assert "hunter2" not in everything
     assert pair["key"].splitlines()[1] not in everything

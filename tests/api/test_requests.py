@@ -13,12 +13,12 @@ from flask.testing import FlaskClient
 from msgspec import Meta
 
 from fencepost.dashboard.api import requests
-from fencepost.dashboard.api.errors import install
+from fencepost.dashboard.api.errors import install_error_handlers
 from fencepost.dashboard.api.requests import (
     accepts,
-    parse_object,
-    read_window,
-    refuse_unknown,
+    check_current_query,
+    parse_json_object,
+    read_pagination,
     takes,
 )
 from fencepost.shapes import Window
@@ -44,8 +44,8 @@ class Query(Window, total=False):
 @pytest.fixture(name="client")
 def _client() -> Iterator[FlaskClient]:
     blueprint = Blueprint("probe", __name__, url_prefix="/api/v1")
-    install(blueprint)
-    blueprint.before_request(refuse_unknown)
+    install_error_handlers(blueprint)
+    blueprint.before_request(check_current_query)
 
     @blueprint.post("/raw")
     def _raw() -> bytes:
@@ -64,7 +64,7 @@ def _client() -> Iterator[FlaskClient]:
     @blueprint.get("/list")
     @takes(Query)
     def _list() -> Any:
-        window = read_window()
+        window = read_pagination()
         return jsonify([window.limit, window.after, window.before])
 
     app = Flask(__name__)
@@ -146,13 +146,13 @@ def test_a_silent_client_is_given_up(client: FlaskClient) -> None:
     environ = {"CONTENT_LENGTH": "9", "gunicorn.socket": connection}
     response = post_stream(client, Silent(), **environ)
     assert (response.status_code, document(response)["code"]) == (408, "request_timeout")
-    assert connection.limits == [requests.SILENCE_SECONDS, None]
+    assert connection.limits == [requests.BODY_IDLE_TIMEOUT_SECONDS, None]
 
 
 def test_a_body_that_drips_for_too_long_is_given_up(
     client: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "TOTAL_SECONDS", -1)
+    monkeypatch.setattr(requests, "BODY_TIMEOUT_SECONDS", -1)
     assert client.post("/api/v1/raw", data=b"x").status_code == 408
 
 
@@ -181,7 +181,7 @@ JSON = {"Content-Type": "application/json"}
 def test_a_body_of_known_fields_is_read(client: FlaskClient, body: bytes) -> None:
     response = client.post("/api/v1/fields", data=body, headers=JSON)
     assert response.status_code == 200
-    assert response.json == parse_object(body or b"{}")
+    assert response.json == parse_json_object(body or b"{}")
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from fencepost.dashboard.api.requests import SILENCE_SECONDS
+from fencepost.dashboard.api.requests import BODY_IDLE_TIMEOUT_SECONDS
 from support.dashboard import Role
 from support.waiting import eventually
 
@@ -118,7 +118,7 @@ def test_a_client_that_says_nothing_is_given_up_and_others_are_served(
         response, _ = web.publish(b"{}")
         assert response.status == 202
         before = count_events()
-        silent.settimeout(SILENCE_SECONDS + 20)
+        silent.settimeout(BODY_IDLE_TIMEOUT_SECONDS + 20)
         response, problem = read(silent)
         assert (response.status, problem["code"]) == (408, "request_timeout")
         assert is_closed(silent)

@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.store.connections import confine
+from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import events
 from fencepost.store.sending import bulk
 from fencepost.store.statistics import backlog
@@ -69,17 +69,17 @@ def test_an_erasure_by_version_0_2_is_complete_or_refused(owner):
 
 
 def test_a_bound_backlog_is_not_read_beyond_its_cap(superuser_url, monkeypatch):
-    monkeypatch.setattr(backlog, "COUNT_CAP", 10)
-    monkeypatch.setattr(backlog, "CAP_OF_EACH", 10)
+    monkeypatch.setattr(backlog, "MAX_ROWS_COUNTED", 10)
+    monkeypatch.setattr(backlog, "COUNT_CAP_PER_SUBSCRIPTION", 10)
     with psycopg.connect(superuser_url) as conn:
         subs = [make_subscription(conn, tenant=tenant) for tenant in ("acme", "globex")]
         for sub in subs:
             make_deliveries(conn, sub, 1500)
         conn.execute("ANALYZE webhook_deliveries")
         explained = Explained(conn, subs)
-        confine(conn, "acme")
+        confine_to_tenant(conn, "acme")
         assert backlog.read_backlog(conn, tenant="acme").waiting == 11
-        assert backlog.read_backlogs(conn, subs, tenant="acme")[subs[0]].waiting == 11
+        assert backlog.read_subscription_backlogs(conn, subs, tenant="acme")[subs[0]].waiting == 11
     read = (
         node["Actual Rows"] + node.get("Rows Removed by Filter", 0) for node in explained.nodes()
     )

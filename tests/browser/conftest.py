@@ -12,7 +12,7 @@ from flask import Flask
 from playwright.sync_api import Browser, BrowserContext, Page
 
 from fencepost.dashboard import create_app
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from support.browser import CHECKS, TELL_VIOLATIONS, Watched
 from support.dashboard import Site, portal_link
@@ -125,7 +125,7 @@ def branded(make_site: Callable[..., Site]) -> Site:
     return make_site(
         "branded",
         FENCEPOST_PORTAL_NAME="Ledgerly",
-        FENCEPOST_PORTAL_LOGO=str(resource("static") / "favicon.svg"),
+        FENCEPOST_PORTAL_LOGO=str(resource_path("static") / "favicon.svg"),
         FENCEPOST_PORTAL_ACCENT="#14b8a6",
     )
 

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 from fencepost.demo import shop
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from support.browser import ELSEWHERE, TELL_VIOLATIONS, Watched, launch_options
 from support.dashboard import assert_nothing_internal, portal_link
 from support.ports import free_port
@@ -38,7 +38,7 @@ def sender(make_site, origin):
     with site.records.conn.transaction():
         own = {"FENCEPOST_TOKEN": shop.make_token(site.records.conn, actor="test")}
     own |= {"FENCEPOST_URL": site.url, "SHOP_DATABASE_URL": site.environ["FENCEPOST_DATABASE_URL"]}
-    example = shop.program(site.environ | own, int(origin.rpartition(":")[2]), None)
+    example = shop.build_shop_program(site.environ | own, int(origin.rpartition(":")[2]), None)
     with (
         Program(site.environ, site.log.with_name("worker"), name="w"),
         site.log.with_name("shop").open("w") as log,
@@ -231,7 +231,7 @@ def test_the_frame_comes_back_after_a_click_during_an_outage(strict_page, sender
 def test_the_look_comes_from_the_host_alone(strict_page, origin):
     page = strict_page
     frame = embedded(page, f"{origin}/acme/webhooks")
-    font = (resource("static") / "vendor/inter-5.3.2.woff2").read_bytes()
+    font = (resource_path("static") / "vendor/inter-5.3.2.woff2").read_bytes()
     page.route(f"{origin}/font", lambda route: route.fulfill(body=font))
     look = {"accent": "#ff0000", "background": "#112233", "font": "serif", "fontUrl": "/font"}
     page.evaluate("(look) => portal.update({theme: 'dark', look})", look)

@@ -15,7 +15,7 @@ from psycopg import Connection
 from psycopg_pool import ConnectionPool
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import Producer
 from fencepost.store.schema import migrate
 from support.invariants import Books, Payments
@@ -76,15 +76,15 @@ def servers():
 
 
 @pytest.fixture
-def durable(servers: Path) -> Iterator[Embedded]:
+def durable(servers: Path) -> Iterator[EmbeddedServer]:
     """A server of its own, with fsync on."""
-    with Embedded(servers / "durable") as server:
+    with EmbeddedServer(servers / "durable") as server:
         migrate(server.url())
         yield server
 
 
 @pytest.fixture
-def standby(durable: Embedded, servers: Path) -> Iterator[Standby]:
+def standby(durable: EmbeddedServer, servers: Path) -> Iterator[Standby]:
     """A standby that follows ``durable``."""
     with following(durable, servers / "second") as server:
         yield server

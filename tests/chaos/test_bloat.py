@@ -12,7 +12,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.schema import migrate
 from support.factories import publish, subscribe
 from support.invariants import check
@@ -39,9 +39,9 @@ class Room(NamedTuple):
 
 
 @pytest.fixture
-def tidy(tmp_path: Path) -> Iterator[Embedded]:
+def tidy(tmp_path: Path) -> Iterator[EmbeddedServer]:
     """A server whose autovacuum looks each second, so that nobody waits a minute for it."""
-    with Embedded(tmp_path / "tidy", configuration={"autovacuum_naptime": "1"}) as server:
+    with EmbeddedServer(tmp_path / "tidy", configuration={"autovacuum_naptime": "1"}) as server:
         migrate(server.url())
         yield server
 
@@ -60,7 +60,7 @@ def measure(conn: Connection[Any]) -> Room:
 
 
 def test_dead_rows_go_and_indexes_stay_under_twice_their_size(
-    tidy: Embedded,
+    tidy: EmbeddedServer,
     environ: Any,
     endpoint_keyring: Keyring,
     tmp_path: Path,

@@ -16,7 +16,7 @@ from fencepost.cli.doctor import check_replication
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.schema import migrate
 from support.factories import subscribe
 from support.invariants import check
@@ -36,7 +36,7 @@ def is_done(conn: Connection[Any]) -> bool:
     ).fetchone() == (True,)
 
 
-def wait_for_commits(primary: Embedded) -> None:
+def wait_for_commits(primary: EmbeddedServer) -> None:
     """Let every commit wait until the standby has it on its disk."""
     with psycopg.connect(primary.superuser_url(), autocommit=True) as conn:
         conn.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{NAME}'")
@@ -49,7 +49,7 @@ def wait_for_commits(primary: Embedded) -> None:
 
 
 def test_with_a_synchronous_standby_nothing_acknowledged_is_lost(
-    durable: Embedded,
+    durable: EmbeddedServer,
     standby: Standby,
     environ: Any,
     settings: Any,
@@ -101,7 +101,7 @@ def test_with_a_synchronous_standby_nothing_acknowledged_is_lost(
 
 
 def test_a_token_that_was_lost_with_the_primary_opens_nothing_to_its_first_holder(
-    durable: Embedded,
+    durable: EmbeddedServer,
     standby: Standby,
     environ: Any,
     endpoint_keyring: Keyring,
@@ -140,7 +140,7 @@ def test_a_token_that_was_lost_with_the_primary_opens_nothing_to_its_first_holde
 
 
 def test_a_worker_that_gets_its_lost_token_again_delivers_and_goes_on(
-    durable: Embedded,
+    durable: EmbeddedServer,
     standby: Standby,
     environ: Any,
     endpoint_keyring: Keyring,
@@ -163,7 +163,7 @@ def test_a_worker_that_gets_its_lost_token_again_delivers_and_goes_on(
 
 
 def test_the_doctor_knows_a_standby_and_misses_one_that_commits_wait_for(
-    durable: Embedded, standby: Standby
+    durable: EmbeddedServer, standby: Standby
 ) -> None:
     with standby.superuser() as conn:
         (found,) = check_replication(conn)
@@ -177,7 +177,7 @@ def test_the_doctor_knows_a_standby_and_misses_one_that_commits_wait_for(
 
 
 def lose_a_claim(
-    primary: Embedded,
+    primary: EmbeddedServer,
     standby: Standby,
     endpoint_keyring: Keyring,
     receiver: Receiver,

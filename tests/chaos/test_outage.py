@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from support.factories import subscribe
 from support.invariants import Payer, Payments, check
 from support.postgres import Producer, halt
@@ -27,7 +27,7 @@ OUTAGE_SECONDS = float(os.environ.get("TEST_OUTAGE_SECONDS", "10"))
 
 @pytest.mark.parametrize("mode", [signal.SIGINT, signal.SIGQUIT], ids=["fast", "immediate"])
 def test_postgresql_stopped_under_load(
-    durable: Embedded,
+    durable: EmbeddedServer,
     environ: Any,
     endpoint_keyring: Keyring,
     payments: Payments,
@@ -95,7 +95,7 @@ def test_postgresql_stopped_under_load(
 
 
 def test_a_worker_that_starts_before_its_database_waits_for_it(
-    durable: Embedded, environ: Any, endpoint_keyring: Keyring, tmp_path: Path
+    durable: EmbeddedServer, environ: Any, endpoint_keyring: Keyring, tmp_path: Path
 ) -> None:
     url = durable.url()
     with Receiver() as receiver:

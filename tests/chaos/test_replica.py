@@ -12,7 +12,7 @@ from flask.testing import FlaskClient
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from support.commands import Commands, Environ
 from support.postgres import Standby
 from support.records import Records
@@ -28,7 +28,7 @@ SELECT sum(seq_scan + idx_scan)::int FROM pg_stat_user_tables WHERE relname = 'w
 
 
 @pytest.fixture
-def records(durable: Embedded, endpoint_keyring: Keyring) -> Iterator[Records]:
+def records(durable: EmbeddedServer, endpoint_keyring: Keyring) -> Iterator[Records]:
     records = Records(durable.superuser_url(), endpoint_keyring)
     yield records
     records.close()
@@ -36,7 +36,7 @@ def records(durable: Embedded, endpoint_keyring: Keyring) -> Iterator[Records]:
 
 @pytest.fixture
 def visit(
-    durable: Embedded, standby: Standby, records: Records, settings: Any
+    durable: EmbeddedServer, standby: Standby, records: Records, settings: Any
 ) -> Iterator[Callable[[], FlaskClient]]:
     """Start a dashboard, which knows nothing of the standby yet, and log in."""
     made: list[Flask] = []
@@ -59,7 +59,7 @@ def test_exports_and_figures_come_from_it_while_it_has_everything(
     visit: Callable[[], FlaskClient],
     records: Records,
     standby: Standby,
-    durable: Embedded,
+    durable: EmbeddedServer,
     environ: Environ,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -74,7 +74,7 @@ def test_exports_and_figures_come_from_it_while_it_has_everything(
 
     client = visit()
     with pytest.MonkeyPatch.context() as patched:  # a standby lags on a busy disk
-        patched.setattr("fencepost.dashboard.db.database._CATCH_UP_SECONDS", 10)
+        patched.setattr("fencepost.dashboard.db.database._REPLICA_CATCH_UP_SECONDS", 10)
         assert [see_one_more(client) for _ in range(5)] == [(n, n) for n in range(1, 6)]
     with standby.superuser() as conn:
         assert conn.execute(END_SESSIONS).rowcount == 1

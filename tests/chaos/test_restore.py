@@ -15,11 +15,11 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.models import Replay
 from fencepost.store.history import changes
 from fencepost.store.sending import bulk
-from fencepost.store.statistics.figures import read_totals
+from fencepost.store.statistics.figures import read_all_time_counters
 from fencepost.worker.loop import StepConnection
 from support import moves
 from support.commands import Commands, Environ
@@ -36,7 +36,11 @@ RESUME = "UPDATE webhook_subscriptions SET state = 'active', paused_reason = NUL
 
 
 def test_after_a_restore_what_was_sent_since_then_comes_again_and_is_paid_once(
-    durable: Embedded, environ: Any, payments: Payments, endpoint_keyring: Keyring, tmp_path: Path
+    durable: EmbeddedServer,
+    environ: Any,
+    payments: Payments,
+    endpoint_keyring: Keyring,
+    tmp_path: Path,
 ) -> None:
     data, backup = data_folder(durable), tmp_path / "backup"
 
@@ -79,17 +83,17 @@ def test_after_a_restore_what_was_sent_since_then_comes_again_and_is_paid_once(
 
 
 @pytest.fixture
-def other(tmp_path: Path) -> Iterator[Embedded]:
+def other(tmp_path: Path) -> Iterator[EmbeddedServer]:
     """A server that has nothing yet."""
-    with Embedded(tmp_path / "other", configuration={"fsync": "off"}) as found:
+    with EmbeddedServer(tmp_path / "other", configuration={"fsync": "off"}) as found:
         yield found
 
 
 @pytest.mark.parametrize("has_higher_ids", [False, True])
 def test_a_dump_restored_in_another_cluster_is_finished_there(
     has_higher_ids: bool,  # noqa: FBT001
-    server: Embedded,
-    other: Embedded,
+    server: EmbeddedServer,
+    other: EmbeddedServer,
     superuser_url: str,
     db_url: str,
     environ: Environ,
@@ -113,7 +117,7 @@ def test_a_dump_restored_in_another_cluster_is_finished_there(
             link = StepConnection(db_url, name="before the move")
             moves.make_step(link)()
             link.close()
-            assert bulk.get(db, Replay, started.id).requeued == 1
+            assert bulk.get_action(db, Replay, started.id).requeued == 1
         restore_dump(superuser_url, other)
 
         receiver.script = in_turn(200)
@@ -142,12 +146,12 @@ def _count(db: Connection[Any], state: str) -> int:
 
 
 def _read_totals(db: Connection[Any]) -> dict[str, int]:
-    figures = read_totals(db)
+    figures = read_all_time_counters(db)
     db.commit()
     return {name: getattr(figures, name) for name in ("dead", "replayed", "discarded")}
 
 
 def _read_done(db: Connection[Any], found: Replay) -> tuple[int, int] | None:
-    now = bulk.get(db, Replay, found.id)
+    now = bulk.get_action(db, Replay, found.id)
     db.commit()
     return (now.requeued, now.skipped) if now.state == "DONE" else None

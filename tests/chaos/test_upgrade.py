@@ -20,9 +20,9 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.receiver import verify
-from fencepost.store.schema import migrate, revision
+from fencepost.store.schema import current_revision, migrate
 from support.commands import Commands
 from support.factories import subscribe
 from support.invariants import check
@@ -82,7 +82,7 @@ class Script:
 
 
 def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
-    server: Embedded,
+    server: EmbeddedServer,
     fresh_database: Callable[[str], AbstractContextManager[str]],
     environ: Any,
     endpoint_keyring: Keyring,
@@ -165,10 +165,10 @@ def test_an_older_worker_must_stop_first_and_its_producers_go_on(
             publish()
             wait_for_workers(db, 1)
             receiver.wait_for(1)
-            at = revision(db)
+            at = current_revision(db)
             refusal = Commands(environ, url).run("migrate", status=1).stderr
             assert "cannot run on the new schema: before-" in refusal
-            assert revision(db) == at
+            assert current_revision(db) == at
             old.send(signal.SIGTERM)
             assert old.wait() == 0
         publish()

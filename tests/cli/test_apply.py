@@ -19,7 +19,7 @@ from fencepost.store.configuration import snapshot
 from fencepost.store.configuration.subscriptions import read_secrets
 from fencepost.store.connections import connect
 from fencepost.subscriptions.signing import generate_secret
-from fencepost.subscriptions.spec import FIELDS
+from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from support.commands import Commands
 from support.waiting import eventually
 
@@ -131,7 +131,7 @@ def listing(*items, section="subscriptions"):
 def test_every_field_is_applied_and_a_second_run_writes_nothing(
     apply, fencepost, db, endpoint_keyring
 ):
-    assert [name for name in FIELDS if f"{name}:" not in EVERYTHING] == []
+    assert [name for name in WRITABLE_FIELDS if f"{name}:" not in EVERYTHING] == []
     assert "6 added, 1 updated" in apply(EVERYTHING).stdout
     sub = fencepost.json("subscription", "show", "billing", "--tenant", "007")
     expected = {
@@ -230,7 +230,7 @@ def test_omitted_fields_return_to_their_defaults_but_pause_and_secret_stay(apply
     apply(listing("name: billing, tenant: '007'", "name: fresh, tenant: '007'"))
     sub = fencepost.json("subscription", "show", *which)
     fresh = fencepost.json("subscription", "show", "fresh")
-    assert {name for name in FIELDS if sub[name] != fresh[name]} == {"name"}
+    assert {name for name in WRITABLE_FIELDS if sub[name] != fresh[name]} == {"name"}
     assert sub["state"] == "paused"
     assert fencepost.run("subscription", "reveal-secret", *which).stdout.strip() == SECRET
     apply(listing(f"name: fresh, tenant: '007', secret: {SECRET}"))
@@ -359,7 +359,7 @@ def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
     waiting += " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
     with ThreadPoolExecutor() as pool:
         with db.transaction():
-            snapshot.lock(db)
+            snapshot.take_apply_lock(db)
             runs = [pool.submit(run_command, environ, db_url, path) for _ in range(2)]
             eventually(lambda: db.execute(waiting).fetchone() == (2,), within=120)
         assert sorted(run.result()[0][:7] for run in runs) == ["0 added", "1 added"]

@@ -109,7 +109,7 @@ def test_the_relay_part_has_its_figures(bench):
 
 
 def test_the_transaction_and_overload_parts_have_their_figures(bench, monkeypatch):
-    monkeypatch.setattr("fencepost.cli.bench.AGED_EVENTS", 100)
+    monkeypatch.setattr("fencepost.cli.bench.AGED_DATABASE_EVENT_COUNT", 100)
     parts = ("--part=transaction", "--aged", "--part=overload")
     options = ("--tenants=3", "--seconds=0.3", "--deliveries=30")
     found = json.loads(bench.run("bench", *parts, *options, "--json").stdout)

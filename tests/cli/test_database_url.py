@@ -7,7 +7,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from support.commands import Commands
 
 
@@ -15,7 +15,7 @@ from support.commands import Commands
 def test_the_port_needs_the_password_and_moves_only_when_it_is_taken(environ, settings):
     fencepost, home = Commands(environ, None), settings().home
     assert "fencepost up" in fencepost.run("database-url", status=1).stderr
-    with Embedded(home, listens=True) as server:
+    with EmbeddedServer(home, listens=True) as server:
         url = fencepost.run("database-url").stdout.strip()
         for given in (url, server.url()):
             psycopg.connect(given).close()

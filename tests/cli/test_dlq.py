@@ -16,7 +16,7 @@ import pytest
 from fencepost import operations
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.connections import connect
-from fencepost.store.sending.bulk import requeue_batch, take_due
+from fencepost.store.sending.bulk import lock_due_replay, requeue_batch
 from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands
@@ -36,7 +36,7 @@ def worker(records: Records, db_url: str) -> Iterator[None]:
         with connect(db_url, role="worker") as conn:
             while not done.wait(0.02):
                 with conn.transaction():
-                    replay = take_due(conn)
+                    replay = lock_due_replay(conn)
                     if replay is not None:
                         requeue_batch(conn, replay, 2)
 
@@ -127,7 +127,7 @@ def test_without_a_worker_the_replay_waits_and_says_so(
 
 
 @pytest.mark.parametrize(
-    ("action", "step"), [("replay", "awaits_worker"), ("discard", "advance_discard")]
+    ("action", "step"), [("replay", "awaits_worker"), ("discard", "run_discard_batch")]
 )
 def test_ctrl_c_says_what_continues_and_how_to_stop_it(
     fencepost, records, monkeypatch, action, step
@@ -143,7 +143,7 @@ def test_ctrl_c_says_what_continues_and_how_to_stop_it(
 
 def test_watching_reports_what_others_do_to_the_replay(fencepost, records, monkeypatch):
     def meanwhile(db, action):
-        operations.bulk.move(db, type(action), action.id, next(verbs))
+        operations.bulk.change_action_state(db, type(action), action.id, next(verbs))
 
     verbs = iter(["pause", "resume", "cancel"])
     records.dead(records.subscription().id, 2)
@@ -262,7 +262,7 @@ def test_what_comes_in_after_the_count_is_left_alone(fencepost: Commands, record
     with connect(fencepost.db_url or "", role="worker") as conn:
         while True:
             with conn.transaction():
-                replay = take_due(conn)
+                replay = lock_due_replay(conn)
                 if replay is None:
                     break
                 requeue_batch(conn, replay, 10)

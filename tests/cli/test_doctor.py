@@ -13,7 +13,7 @@ from psycopg import Connection, sql
 
 from fencepost import __version__
 from fencepost.cli import doctor
-from fencepost.store.sending.refused_rows import note_refused
+from fencepost.store.sending.refused_rows import record_refused_rows
 from support.commands import WORKER, Commands, findings, make_healthy
 from support.factories import make_deliveries, make_subscription
 
@@ -40,7 +40,7 @@ def test_a_healthy_installation_has_only_good_news(fencepost: Commands) -> None:
 
 def test_rows_that_are_set_aside_are_named_with_the_reason(fencepost, owner):
     (bad,) = make_deliveries(owner, make_subscription(owner))
-    note_refused(owner, "replay", {bad: psycopg.Error("not this one")})
+    record_refused_rows(owner, "replay", {bad: psycopg.Error("not this one")})
     (found,) = (line for line in findings(fencepost) if "set aside" in line)
     assert "could not replay 1 delivery: not this one" in found
     assert f"fencepost delivery show {bad}" in found
@@ -137,10 +137,10 @@ def test_secrets_that_others_can_read(tmp_path: Path) -> None:
     for name, mode in (("keys", 0o644), ("secret_key", 0o600)):
         (tmp_path / name).touch(mode)
         (tmp_path / name).chmod(mode)
-    (found,) = doctor.check_home(tmp_path)
+    (found,) = doctor.check_secret_file_modes(tmp_path)
     assert (found.level, found.mend) == ("problem", f"chmod 600 {tmp_path / 'keys'}")
     (tmp_path / "keys").chmod(0o600)
-    assert [finding.level for finding in doctor.check_home(tmp_path)] == ["ok"]
+    assert [finding.level for finding in doctor.check_secret_file_modes(tmp_path)] == ["ok"]
 
 
 @pytest.mark.usefixtures("healthy")
@@ -155,7 +155,7 @@ def test_doors_that_go_by_other_settings(fencepost: Commands) -> None:
 def test_a_transaction_that_stays_open(
     fencepost: Commands, owner: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(doctor, "_LONG", 0)
+    monkeypatch.setattr(doctor, "_LONG_TRANSACTION_SECONDS", 0)
     with owner.transaction():
         (found,) = findings(fencepost, allow_networks=None)
     assert "a transaction has been open" in found

@@ -30,7 +30,7 @@ def test_dead_rows_and_what_they_leave_behind_have_their_mends(
     superuser_url: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(checks, "MAX_SWOLLEN", 1024**2)
+    monkeypatch.setattr(checks, "MAX_INDEX_BLOAT_BYTES", 1024**2)
     with psycopg.connect(superuser_url) as reader:
         reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         reader.execute("SELECT FROM webhook_outbox")
@@ -61,7 +61,7 @@ def test_dead_rows_and_what_they_leave_behind_have_their_mends(
 def test_a_slot_that_nobody_reads_is_named(
     fencepost: Commands, owner: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checks, "MAX_KEPT", 0)
+    monkeypatch.setattr(checks, "MAX_RETAINED_WAL_BYTES", 0)
     owner.execute("SELECT pg_create_physical_replication_slot('forgotten', true)")
     owner.execute("SELECT pg_switch_wal()")
     (found,) = findings(fencepost, allow_networks=None)

@@ -38,11 +38,11 @@ def idle_during(superuser_url, monkeypatch):
 
 
 def test_the_demo_generates_and_checks_first(idle_during, settings, db_url, monkeypatch):
-    monkeypatch.setattr(history, "LENGTH", timedelta(minutes=3))
+    monkeypatch.setattr(history, "HISTORY_DURATION", timedelta(minutes=3))
     generating = idle_during(history, "seal_refs")
     checking = idle_during(Sandbox, "run_some")
     with Receivers(None) as receivers:
-        demo._fill(receivers, settings(db_url))  # noqa: SLF001
+        demo._seed_database(receivers, settings(db_url))  # noqa: SLF001
     assert (generating, checking) == ({0}, {0})
 
 

@@ -111,7 +111,7 @@ def test_svix_moves_over_pages_and_429s(
     paid, old, _ = snapshot.all_event_types(records.conn)
     assert (paid.description, paid.group, paid.schema) == ("Costs ${X}", "Billing", schemas["10"])
     assert old.deprecated
-    assert (basic.rate_limit_per_second, snapshot.all_limits(records.conn)) == (50, {})
+    assert (basic.rate_limit_per_second, snapshot.all_tenant_settings(records.conn)) == (50, {})
 
 
 def test_what_would_behave_differently_is_left_out_and_listed(from_svix, written, fencepost):

@@ -15,14 +15,14 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
 from fencepost.store.access import idempotency
-from fencepost.store.configuration.keys import KINDS, count_by_key, rewrap
+from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, count_rows_by_key, rewrap
 from support.commands import Commands
 from support.factories import refuse, report_worker, subscribe
 
 OLD, NEW = Keyring.generate(), Keyring.generate()
 OLD_ENDPOINT, NEW_ENDPOINT = Keyring.generate(), Keyring.generate()
 BOTH: dict[str, Any] = {"keys": f"{NEW},{OLD}", "endpoint_keys": f"{NEW_ENDPOINT},{OLD_ENDPOINT}"}
-PAYLOADS = KINDS[0]
+PAYLOADS = REWRAPPABLE_DATA_KINDS[0]
 BODY = b"b" * 5000
 
 
@@ -141,7 +141,7 @@ def test_a_rotation_that_was_killed_is_run_again(owner: Connection[Any]) -> None
     killed = rewrap(owner, ring, PAYLOADS, batch=2)
     assert next(killed).done == 2
     del killed
-    assert count_by_key(owner, PAYLOADS, ring) == {ring.key_ids[0]: 2, ring.key_ids[1]: 3}
+    assert count_rows_by_key(owner, PAYLOADS, ring) == {ring.key_ids[0]: 2, ring.key_ids[1]: 3}
     assert [batch.done for batch in rewrap(owner, ring, PAYLOADS, batch=2)] == [0, 2, 1]
     assert {open_payload(owner, NEW, event_id) for event_id in events} == {BODY}
 
@@ -260,10 +260,13 @@ def test_nothing_is_rewrapped_with_a_key_that_a_running_worker_lacks(fencepost, 
 def test_the_kept_answers_of_the_api_are_rotated(fencepost, owner):
     keys = [idempotency.Key(tenant, text) for tenant in (None, "acme") for text in ("a", "b")]
     for key in keys:
-        idempotency.save(owner, Keyring.parse(OLD_ENDPOINT), key, repr(key).encode())
+        idempotency.save_response(owner, Keyring.parse(OLD_ENDPOINT), key, repr(key).encode())
     fencepost.run_quietly("keys", "rotate", **BOTH)
     for key in keys:
-        assert idempotency.read(owner, Keyring.parse(NEW_ENDPOINT), key)[0] == repr(key).encode()
+        assert (
+            idempotency.read_response(owner, Keyring.parse(NEW_ENDPOINT), key)[0]
+            == repr(key).encode()
+        )
 
 
 def test_every_encrypted_column_is_rotated(owner):
@@ -283,7 +286,7 @@ def test_every_encrypted_column_is_rotated(owner):
     ).fetchall()
     rewrapped = {
         re.search(r"UPDATE (\w+) .*?(\w+) = i\.head", kind.write, re.DOTALL).groups()
-        for kind in KINDS
+        for kind in REWRAPPABLE_DATA_KINDS
     }
     assert {column for column in columns if column[1] not in not_rewrapped} == rewrapped
 

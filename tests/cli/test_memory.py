@@ -9,9 +9,9 @@ import sys
 import pytest
 from alembic.script import ScriptDirectory
 
-from fencepost.dashboard.__main__ import Plan, Server
-from fencepost.resources import resource
-from fencepost.store.schema import head
+from fencepost.dashboard.__main__ import Server, StartupSettings
+from fencepost.resources import resource_path
+from fencepost.store.schema import head_revision
 from support.dashboard import start, stop
 from support.ports import free_port
 from support.programs import Running
@@ -70,7 +70,7 @@ def test_an_evaluator_does_not_import_the_shell_of_its_library():
 
 
 def test_a_setting_gives_the_dashboard_more_processes(settings):
-    assert Server(Plan.of(settings(dashboard_processes=3))).cfg.workers == 3
+    assert Server(StartupSettings.of(settings(dashboard_processes=3))).cfg.workers == 3
 
 
 def test_the_supervisor_of_workers_imports_no_library():
@@ -85,4 +85,4 @@ def test_publish_is_the_function_whichever_is_imported_first(first):
 
 
 def test_the_last_revision_is_known_without_alembic():
-    assert head() == ScriptDirectory(str(resource("migrations"))).get_current_head()
+    assert head_revision() == ScriptDirectory(str(resource_path("migrations"))).get_current_head()

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from fencepost.cli.root import cli
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.schema import head
+from fencepost.store.schema import head_revision
 from support.commands import Commands
 
 
@@ -79,7 +79,7 @@ def test_what_cannot_be_published_is_wrong_usage(
 
 
 def test_migrating_again_is_harmless(fencepost: Commands) -> None:
-    assert fencepost.run("migrate").stdout == f"The schema public is at {head()}.\n"
+    assert fencepost.run("migrate").stdout == f"The schema public is at {head_revision()}.\n"
 
 
 def test_a_database_that_is_away_is_said_in_one_line(fencepost: Commands) -> None:

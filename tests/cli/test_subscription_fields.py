@@ -9,7 +9,7 @@ import trustme
 from fencepost.store.configuration.subscriptions import read_secrets
 from fencepost.store.sending import fanout
 from fencepost.subscriptions.signing import generate_secret
-from fencepost.subscriptions.spec import FIELDS
+from fencepost.subscriptions.spec import WRITABLE_FIELDS
 
 URL = "https://127.0.0.1:8999/hooks"
 
@@ -54,17 +54,17 @@ def fan_out(db):
 
 
 def differing(one, other):
-    return {name for name in FIELDS if one[name] != other[name]}
+    return {name for name in WRITABLE_FIELDS if one[name] != other[name]}
 
 
 def test_every_field_can_be_added_edited_and_cleared(fencepost, flags):
     plain = fencepost.json("subscription", "add", "plain", URL)
     full = fencepost.json("subscription", "add", "full", f"{URL}/2", "--tenant", "acme", *flags)
-    assert differing(plain, full) == set(FIELDS)
+    assert differing(plain, full) == set(WRITABLE_FIELDS)
     rest = ("--name", "full", "--url", f"{URL}/2", "--set-tenant", "acme")
     assert differing(fencepost.json("subscription", "edit", "plain", *rest, *flags), full) == set()
     kept = {"name", "url", "tenant"}
-    clear = [f"--clear={name}" for name in FIELDS if name not in {*kept, "retry_preset"}]
+    clear = [f"--clear={name}" for name in WRITABLE_FIELDS if name not in {*kept, "retry_preset"}]
     clear.append("--clear=oauth2.scope")  # a part beside its whole
     cleared = fencepost.json(
         "subscription", "edit", full["id"], *clear, "--retry-preset", "three-days"

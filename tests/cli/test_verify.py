@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from fencepost.store.history import verify as invariants
 from fencepost.store.history.verify import RULES, verify, verify_deliveries
-from fencepost.store.sending.leases import Room, claim_due
+from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from support.commands import Commands
 from support.factories import fan_out, make_subscription, pass_time, publish
 
@@ -36,8 +36,8 @@ def claimed(owner: Connection[Any]) -> list[UUID]:
     with owner.transaction():
         fan_out(owner)
     pass_time(owner, 0)
-    found = claim_due(
-        owner, worker_id="a", lease=timedelta(minutes=1), room=Room(slots=10, share=10)
+    found = claim_due_deliveries(
+        owner, worker_id="a", lease=timedelta(minutes=1), room=FreeCapacity(slots=10, share=10)
     )
     return [one.lease.delivery_id for one in found.claimed]
 
@@ -94,7 +94,7 @@ def test_a_busy_server_is_asked_for_less_at_once(
 ) -> None:
     sizes: list[int] = []
 
-    def judge(conn: Connection[Any], stretch: invariants.Stretch) -> list[invariants.Fault]:
+    def judge(conn: Connection[Any], stretch: invariants.IdBatch) -> list[invariants.Fault]:
         sizes.append(len(stretch.ids))
         if len(stretch.ids) > 60:
             conn.execute("SET statement_timeout = '1ms'; SELECT pg_sleep(1)")

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.bench.results import children
+from fencepost.bench.results import child_pids
 from fencepost.encryption.keyring import Keyring
 from support.factories import publish, subscribe
 from support.invariants import check
@@ -40,7 +40,7 @@ class Workers(Running):
 
     @property
     def pids(self) -> set[int]:
-        return set(children(self.pid))
+        return set(child_pids(self.pid))
 
     def says(self, what: str, times: int = 1) -> bool:
         return self.log.read_text().count(what) >= times

@@ -12,7 +12,7 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.live import DatabaseSource
+from fencepost.dashboard.live import DatabasePoller
 from support.records import Records
 
 
@@ -38,10 +38,10 @@ def app(make_app: Callable[..., Flask]) -> Flask:
 
 
 @pytest.fixture
-def source(app: Flask) -> DatabaseSource:
+def source(app: Flask) -> DatabasePoller:
     """What the hub of a live process reads."""
     with app.app_context():
-        return DatabaseSource(db.engine)
+        return DatabasePoller(db.engine)
 
 
 @pytest.fixture

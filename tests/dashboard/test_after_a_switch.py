@@ -2,7 +2,7 @@
 
 import pytest
 
-from fencepost.store.sending.leases import attempt_many
+from fencepost.store.sending.leases import record_attempt_starts
 from support.commands import Commands
 from support.dashboard import Api, portal_client
 from support.factories import describe
@@ -71,7 +71,7 @@ def test_an_endpoint_from_the_portal_inherits_templates_and_no_page_has_its_secr
 def test_a_customer_sees_the_method_that_was_used(customer, records):
     (delivery,) = records.deliveries(records.subscription(tenant="acme").id)
     (claimed,) = claim(records.conn, WORKER)
-    attempt_many(
+    record_attempt_starts(
         records.conn, [(claimed.lease, "https://a.test", 1, "PUT")], worker_id=WORKER, lease=LEASE
     )
     assert customer.get(f"/deliveries/{delivery}/attempts/1")["method"] == "PUT"

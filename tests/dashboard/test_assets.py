@@ -12,9 +12,9 @@ import pytest
 from flask import Flask
 
 from fencepost.dashboard.ui.layout import Assets
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 
-STATIC = resource("static")
+STATIC = resource_path("static")
 VENDORED = tomllib.loads((STATIC / "vendor" / "VENDOR.toml").read_text())["file"]
 BUDGETS = {
     "app.css": (11_000, 3_700),

@@ -12,7 +12,7 @@ from fencepost.models import Replay
 from fencepost.store.configuration import tenants
 from fencepost.store.history import deliveries, events, retention
 from fencepost.store.history.verify import verify
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
 from support import factories, moves
 from support.commands import Commands
@@ -32,13 +32,15 @@ def publish(records, kind="a.b", tenant="acme", *, to=None, count=1, waits=False
 def start(records, sub, since="-7d"):
     conn = records.conn
     with conn.transaction(), moves.acting_as(conn, "dashboard"):
-        draft = bulk.draft_backfill(conn, sub, bulk.read_past(conn, "since", since), actor="t")
+        draft = bulk.draft_backfill(
+            conn, sub, bulk.parse_past_time(conn, "since", since), actor="t"
+        )
         return bulk.start_replay(conn, draft.id, actor="t", reason="late")
 
 
 def batch(conn, replay, limit=None):
     with conn.transaction(), moves.acting_as(conn, "worker"):
-        return bulk.requeue_batch(conn, bulk.lock(conn, Replay, replay.id), limit)
+        return bulk.requeue_batch(conn, bulk.lock_action(conn, Replay, replay.id), limit)
 
 
 def backfilled(records):
@@ -77,7 +79,7 @@ def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, records):
     assert not backfilled(records)
     assert client.post(f"{url}/start", data={"confirm": 3}).location == url
     page(client.get(f"{url}/confirm/cancel"))
-    batch(records.conn, bulk.take_due(records.conn))
+    batch(records.conn, bulk.lock_due_replay(records.conn))
     assert backfilled(records) == missed
     assert 'replay-requeued">3<' in page(client.get(url))
     assert url in page(client.get("/portal/replays"))
@@ -90,7 +92,7 @@ def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, records):
 
 @pytest.mark.parametrize("tenant", [None, "*"])
 def test_two_backfills_and_a_crash_double_nothing(records, monkeypatch, tenant, superuser_url):
-    monkeypatch.setattr(bulk, "BACKFILL_STRETCH", 3)
+    monkeypatch.setattr(bulk, "BACKFILL_EVENTS_PER_BATCH", 3)
     plain, owned = publish(records, tenant=None, count=7), publish(records)
     sub = records.subscription(tenant=tenant).id
     both = start(records, sub), start(records, sub)
@@ -122,8 +124,8 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records
         moves.deliver(
             records.conn, [each.id for each in deliveries.list_of_event(records.conn, event)]
         )
-    bulk.fold_outcomes(records.conn)
-    assert bulk.get(records.conn, Replay, backfill.id).delivered == 5
+    bulk.update_replay_counters(records.conn)
+    assert bulk.get_action(records.conn, Replay, backfill.id).delivered == 5
     (first,) = deliveries.list_of_event(records.conn, published[0])
     row = deliveries.read_trail(records.conn, first.id)[0]
     assert (row.detail["backfill"], row.created_at) == (str(backfill.id), first.created_at)
@@ -159,11 +161,11 @@ def test_failed_since_goes_by_the_last_failure_and_includes_retries(app, records
     client = portal_client(app, records)
     page(client.get("/portal/replays"))
     page(client.get("/portal/replays/new"))
-    exact = (read_clock(records.conn) - timedelta(hours=1)).isoformat()
+    exact = (read_database_time(records.conn) - timedelta(hours=1)).isoformat()
     url = client.post("/portal/replays/new", data={"since": "-7d", "exact": exact}).location
     assert 'name="reason"' not in page(client.get(url))
     assert client.post(f"{url}/start", data={"confirm": 2}).location == url
-    batch(records.conn, bulk.take_due(records.conn))
+    batch(records.conn, bulk.lock_due_replay(records.conn))
     replayed = records.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
     assert set(replayed) == {dead, retried}
 
@@ -213,7 +215,7 @@ def test_replays_and_backfills_share_a_tenants_hourly_limit(make_app, records):
     dead = records.deliveries(sub, 5)
     for id_ in dead:
         records.send(id_, 404)
-    now = read_clock(records.conn)
+    now = read_database_time(records.conn)
     factories.stop_time(records.conn, now)
     bound, unbound = records.token("operator", tenant="acme"), records.token("admin")
 

@@ -12,12 +12,12 @@ from sqlalchemy import select
 
 from fencepost.dashboard.db import database
 from fencepost.dashboard.db.models import Subscription, db
-from fencepost.dashboard.live import Viewer, signals, wanted_by
+from fencepost.dashboard.live import OpenStream, combine_stream_queries, signals_for_stream
 from fencepost.dashboard.ui import lists
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.store.access import accounts
-from fencepost.store.connections import confine, connect
+from fencepost.store.connections import confine_to_tenant, connect
 from fencepost.store.schema import migrate
 from fencepost.store.sending import bulk
 from fencepost.store.statistics import backlog
@@ -38,7 +38,7 @@ def subs(records):
 
 def remove(records, tenant):
     records.conn.execute("UPDATE webhook_tenants SET removed_at = now() WHERE id = %s", (tenant,))
-    accounts.end_access(records.conn, tenant)
+    accounts.end_tenant_access(records.conn, tenant)
 
 
 def test_any_id_survives_a_url(app):
@@ -87,11 +87,16 @@ def test_removal_ends_tokens_sessions_and_their_streams(make_app, records):
 
 
 def test_signals_are_about_the_tenants_own_rows(app, records, source, subs, monkeypatch):
-    viewers = [Viewer(frozenset({"overview", "dlq"}), is_new=False, tenant=name) for name in subs]
-    source.look(wanted_by(viewers))
+    viewers = [
+        OpenStream(frozenset({"overview", "dlq"}), is_new=False, tenant=name) for name in subs
+    ]
+    source.look(combine_stream_queries(viewers))
     foreign, _ = records.dead(subs["globex"], 2)
-    poll = source.look(wanted_by(viewers))
-    assert [signals(poll, one) for one in viewers] == [{}, {"overview": {}, "dlq": {"delta": 2}}]
+    poll = source.look(combine_stream_queries(viewers))
+    assert [signals_for_stream(poll, one) for one in viewers] == [
+        {},
+        {"overview": {}, "dlq": {"delta": 2}},
+    ]
 
     (own,), joined, guest = records.dead(subs["acme"], 1), [], portal_client(app, records)
     hub = app.extensions["fencepost"].hub
@@ -120,18 +125,18 @@ def test_every_transaction_of_the_request_is_confined_and_no_other(make_app, db_
 
     with app.test_request_context():
         seen()
-        database.bind("acme")
+        database.bind_request_to_tenant("acme")
         for end in (db.session.commit, db.session.rollback, db.session.remove, db.session.commit):
             assert seen() == [{subs["acme"]}] * 2
             end()
     with app.test_request_context():
         assert seen() == [set(subs.values())] * 2
         db.session.remove()
-        db.engines[database.REPLICA].dispose()
+        db.engines[database.REPLICA_BIND_NAME].dispose()
 
 
 def test_an_export_stays_confined_to_its_end(app, records, subs, monkeypatch):
-    monkeypatch.setattr(lists, "BATCH", 1)
+    monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 1)
     records.dead(subs["globex"], 2)
     own = records.dead(subs["acme"], 3)
     headers = {"Authorization": f"Bearer {records.token('admin', tenant='acme')}"}
@@ -144,9 +149,9 @@ def test_a_subscriptions_earlier_history_is_not_the_tenants(records):
     records.dead(sub, 1)
     add_minute(records, sub, records.value("SELECT fencepost_now()") - timedelta(minutes=1), dead=1)
     with records.conn.transaction():
-        backlog.recount(records.conn)
+        backlog.recount_dead_letters(records.conn)
         records.conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme'")
-        confine(records.conn, "acme")
+        confine_to_tenant(records.conn, "acme")
         assert records.value("SELECT id FROM webhook_subscriptions") == sub
         for name in ("deliveries", "events", "rollups", "dead_groups", "operator_actions"):
             assert records.value(f"SELECT count(*) FROM webhook_{name}") == 0, name
@@ -190,7 +195,7 @@ def test_workers_keep_a_tenants_bulk_actions_to_its_rows(acme, records, subs):
         acme.post(f"{path}/{draft['id']}/start")
         records.requeue()
         with records.conn.transaction():
-            while found := bulk.take_running(records.conn):
+            while found := bulk.lock_running_discard(records.conn):
                 bulk.discard_batch(records.conn, found)
         moved = f"SELECT array_agg(id) FROM webhook_deliveries WHERE {column} IS NOT NULL"
         assert records.value(moved) == own
@@ -207,7 +212,7 @@ def test_the_database_refuses_writes_for_others(records, subs):
         ),
     ):
         with records.conn.transaction(force_rollback=True):
-            confine(records.conn, "acme")
+            confine_to_tenant(records.conn, "acme")
             with pytest.raises(psycopg.errors.WithCheckOptionViolation):
                 records.conn.execute(f"INSERT INTO webhook_{statement}")
 
@@ -218,5 +223,5 @@ def test_a_schema_of_any_length_has_its_own_views(db_url, subs):
     migrate(db_url, schema)
     for name, expected in ((schema, []), ("public", [(subs["acme"],)])):
         with connect(db_url, role="dashboard", schema=name) as conn, conn.transaction():
-            confine(conn, "acme", schema=name)
+            confine_to_tenant(conn, "acme", schema=name)
             assert conn.execute("SELECT id FROM webhook_subscriptions").fetchall() == expected

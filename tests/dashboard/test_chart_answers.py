@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from fencepost.dashboard.charts import lines_and_bars
-from fencepost.stats.figures import DAY, HOUR, MINUTE, WEEK, WIDTH, Measure
+from fencepost.stats.figures import CELLS_PER_MEASURE, DAY, HOUR, MINUTE, WEEK, DurationKind
 from fencepost.stats.histograms import bucket_of
 from fencepost.store.statistics import rollups
 from support.dashboard import matches, rows_of
@@ -75,10 +75,12 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
 def test_last_week_is_kept_by_the_hour_and_compared_by_its_rate(viewer, records, sub, now):
     records.deliveries(sub)
     assert "last week (no data)" in viewer.get("/overview?vs=week").text
-    cells = {Measure.TOTAL * WIDTH + bucket_of(10): 600}
+    cells = {DurationKind.TOTAL * CELLS_PER_MEASURE + bucket_of(10): 600}
     add_minute(records, sub, now - WEEK + 20 * MINUTE, received=600, delivered=600, cells=cells)
     add_minute(records, sub, now - MINUTE, received=150, delivered=150, cells=cells)
-    rollups.fold(records.conn, before=now - 2 * DAY - 30 * MINUTE, keep=timedelta(days=30))
+    rollups.compact_minutes_to_hours(
+        records.conn, before=now - 2 * DAY - 30 * MINUTE, keep=timedelta(days=30)
+    )
     page = viewer.get("/overview?from=-15m&vs=week").text
     assert "delivered, last week (hourly)" in page
     assert {row[-1] for row in rows_of(page, "outcomes-table")[:-1]} == {"10"}
@@ -113,11 +115,14 @@ def test_any_window_can_be_compared(viewer, records, sub, now, vs):
 
 def test_ticks_and_titles_stay_on_the_local_clock_when_it_changes():
     berlin, begins = ZoneInfo("Europe/Berlin"), datetime(2026, 3, 28, 22, 30, tzinfo=UTC)
-    ticks = lines_and_bars.name_moments([begins + n * HOUR for n in range(5)], HOUR, berlin)
+    ticks = lines_and_bars.time_axis_ticks([begins + n * HOUR for n in range(5)], HOUR, berlin)
     assert [(tick.at, tick.label) for tick in ticks] == [
         (10, "00:00"), (30, "01:00"), (50, "03:00"), (70, "04:00"), (90, "05:00"),
     ]  # fmt: skip
-    assert lines_and_bars.span(begins + 2 * HOUR, HOUR, berlin) == "29 Mar 01:30\N{EN DASH}03:30"
+    assert (
+        lines_and_bars.format_time_step(begins + 2 * HOUR, HOUR, berlin)
+        == "29 Mar 01:30\N{EN DASH}03:30"
+    )
 
 
 def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer, records, sub):
@@ -138,7 +143,7 @@ def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer
     records.conn.execute(
         "INSERT INTO webhook_alerts VALUES (gen_random_uuid(), 'queue.old', %s, 99, NULL,"
         " now(), now(), now())",
-        (rollups.EVERYTHING,),
+        (rollups.ALL_SUBSCRIPTIONS_ID,),
     )
     page = viewer.get("/overview").text
     alert = re.search(r'data-testid="alert">.*?<a [^>]*href="([^"]*)"', page, re.DOTALL)[1]

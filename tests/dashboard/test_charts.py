@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.dashboard.charts import lines_and_bars
-from fencepost.dashboard.charts.lines_and_bars import Bars, Lines
+from fencepost.dashboard.charts.lines_and_bars import BarChart, LineChart
 
 AT = datetime(2026, 11, 30, 16, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
@@ -18,19 +18,21 @@ KEYS = {"good": "delivered", "bad": "failed"}
 MARKS = {1.0: "1 ms", 10.0: "10 ms", 100.0: "100 ms", 1000.0: "1 s"}
 
 
-def stack(*pairs: tuple[int, int], step: timedelta = MINUTE) -> Bars:
+def stack(*pairs: tuple[int, int], step: timedelta = MINUTE) -> BarChart:
     slots = [(AT + n * step, {"good": a, "bad": b}) for n, (a, b) in enumerate(pairs)]
-    return lines_and_bars.stack(slots, keys=KEYS, step=step, until=AT + len(pairs) * step)
+    return lines_and_bars.lay_out_bar_chart(
+        slots, keys=KEYS, step=step, until=AT + len(pairs) * step
+    )
 
 
-def trace(*values: float | None) -> Lines:
+def trace(*values: float | None) -> LineChart:
     slots = [(AT + n * MINUTE, {"p50": value}, 3) for n, value in enumerate(values)]
     known = [value for value in values if value is not None]
-    return lines_and_bars.trace(
+    return lines_and_bars.lay_out_line_chart(
         slots,
         keys={"p50": "p50"},
         step=MINUTE,
-        scale=lines_and_bars.logarithmic(known, named=MARKS),
+        scale=lines_and_bars.log_scale(known, named=MARKS),
         write=lambda ms: f"{ms:g} ms",
     )
 
@@ -58,7 +60,7 @@ def test_bars_rise_and_hang_on_one_scale(pairs: list[tuple[int, int]]) -> None:
 def test_the_step_that_has_not_ended_says_so() -> None:
     slots = [(AT, {"good": 1, "bad": 0}), (AT + MINUTE, {"good": 1, "bad": 0})]
     until = AT + timedelta(seconds=90)
-    first, last = lines_and_bars.stack(slots, keys=KEYS, step=MINUTE, until=until).bars
+    first, last = lines_and_bars.lay_out_bar_chart(slots, keys=KEYS, step=MINUTE, until=until).bars
     assert (first.is_growing, last.is_growing) == (False, True)
     assert last.title == "16:01Z: 1 delivered, 0 failed so far"
 
@@ -100,7 +102,7 @@ def test_a_line_goes_through_its_values_and_breaks_where_there_is_none(
 
 
 def test_a_logarithmic_scale_begins_and_ends_at_what_is_named() -> None:
-    scale = lines_and_bars.logarithmic([12, 80], named=MARKS)
+    scale = lines_and_bars.log_scale([12, 80], named=MARKS)
     assert [(tick.label, tick.at) for tick in scale.ticks] == [("10 ms", 100.0), ("100 ms", 0.0)]
     assert scale.y(10**0.5 * 10) == 50
     assert scale.y(0) == 100

@@ -11,7 +11,12 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.ui.exchange import MAX_UNPACKED, Encoding, quote, read_content
+from fencepost.dashboard.ui.exchange import (
+    MAX_DECOMPRESSED_BYTES,
+    BodyEncoding,
+    body_excerpt,
+    prepare_body_for_display,
+)
 from support.records import Records
 
 WORLDLY = (
@@ -36,7 +41,7 @@ PACKERS: dict[str, tuple[str, Callable[[bytes], bytes]]] = {
     ],
 )
 def test_text_of_every_script_is_shown_as_text(data: bytes, content_type: str) -> None:
-    assert read_content(data, Encoding(content_type)).text == WORLDLY
+    assert prepare_body_for_display(data, BodyEncoding(content_type)).text == WORLDLY
 
 
 @pytest.mark.parametrize(
@@ -54,7 +59,7 @@ def test_text_of_every_script_is_shown_as_text(data: bytes, content_type: str) -
 def test_text_is_read_in_the_encoding_that_its_headers_name(
     text: str, charset: str, content_type: str
 ) -> None:
-    assert read_content(text.encode(charset), Encoding(content_type)).text == text
+    assert prepare_body_for_display(text.encode(charset), BodyEncoding(content_type)).text == text
 
 
 @pytest.mark.parametrize("name", PACKERS)
@@ -62,30 +67,34 @@ def test_a_compressed_answer_is_shown_as_far_as_it_came(name: str) -> None:
     coding, pack = PACKERS[name]
     text = " ".join(f"Käse {number}" for number in range(2_000))
     packed = pack(text.encode())
-    assert read_content(packed, Encoding("text/plain", coding)).text == text
-    cut = read_content(packed[:1_000], Encoding("text/plain", coding.upper(), is_cut=True))
+    assert prepare_body_for_display(packed, BodyEncoding("text/plain", coding)).text == text
+    cut = prepare_body_for_display(
+        packed[:1_000], BodyEncoding("text/plain", coding.upper(), is_cut=True)
+    )
     assert len(cut.text or "") > 1_000
     assert text.startswith(cut.text or "-")
-    assert read_content(b"plain after all", Encoding("text/plain", coding)).text == (
-        "plain after all"
-    )
-    assert quote(packed, Encoding("text/plain", coding, is_cut=True)) == f"{text[:160]}…"
+    assert prepare_body_for_display(
+        b"plain after all", BodyEncoding("text/plain", coding)
+    ).text == ("plain after all")
+    assert body_excerpt(packed, BodyEncoding("text/plain", coding, is_cut=True)) == f"{text[:160]}…"
 
 
 def test_a_compressed_answer_cannot_fill_the_memory() -> None:
-    found = read_content(gzip.compress(b"a" * 50_000_000), Encoding("text/plain", "gzip"))
-    assert (len(found.text or ""), found.is_cut) == (MAX_UNPACKED, True)
+    found = prepare_body_for_display(
+        gzip.compress(b"a" * 50_000_000), BodyEncoding("text/plain", "gzip")
+    )
+    assert (len(found.text or ""), found.is_cut) == (MAX_DECOMPRESSED_BYTES, True)
 
 
 def test_an_answer_that_is_cut_inside_a_character_is_text() -> None:
     data = "日本".encode()[:-1]
-    assert read_content(data, Encoding(is_cut=True)).text == "日"
-    assert read_content(data, Encoding("image/png")).text is None
+    assert prepare_body_for_display(data, BodyEncoding(is_cut=True)).text == "日"
+    assert prepare_body_for_display(data, BodyEncoding("image/png")).text is None
 
 
 @pytest.mark.parametrize("data", [b"\x00\xff" * 3_000, b"\x08\x01\x12\x02ok", b"\x89PNG\r\n\x1a\n"])
 def test_binary_data_is_shown_in_hex(data: bytes) -> None:
-    found = read_content(data, Encoding("application/octet-stream"))
+    found = prepare_body_for_display(data, BodyEncoding("application/octet-stream"))
     assert found.text is None
     assert (found.hex or "").startswith(f"00000000  {data[0]:02x} {data[1]:02x}")
     assert found.is_cut == (len(data) > 4096)
@@ -93,17 +102,17 @@ def test_binary_data_is_shown_in_hex(data: bytes) -> None:
 
 def test_json_is_indented_and_otherwise_as_it_came() -> None:
     text = r'{"a":1.10,"a":12345678901234567890,"b":[1e400,-0],"c":"\ud800 \u00e4\/ \"{,","d":[{}]}'
-    pretty = read_content(text.encode()).pretty or ""
+    pretty = prepare_body_for_display(text.encode()).pretty or ""
     assert pretty.splitlines() == [
         "{", '  "a": 1.10,', '  "a": 12345678901234567890,', '  "b": [', "    1e400,", "    -0",
         "  ],", r'  "c": "\ud800 \u00e4\/ \"{,",', '  "d": [', "    {}", "  ]", "}",
     ]  # fmt: skip
     for other in ("[]", "12", pretty, '{"a":', "[" * 500 + "]" * 500):
-        assert read_content(other.encode()).pretty is None
+        assert prepare_body_for_display(other.encode()).pretty is None
 
 
 def test_only_what_a_page_shows_exactly_goes_into_a_command() -> None:
-    assert read_content('{"a":"👩‍👩‍👧"}'.encode()).fits_a_command
+    assert prepare_body_for_display('{"a":"👩‍👩‍👧"}'.encode()).can_paste_into_shell
     for data in (
         b"a\r\nb",
         "a\u202eb".encode(),
@@ -111,7 +120,7 @@ def test_only_what_a_page_shows_exactly_goes_into_a_command() -> None:
         "ä".encode("latin-1"),
         b"\xff\0",
     ):
-        assert not read_content(data).fits_a_command
+        assert not prepare_body_for_display(data).can_paste_into_shell
 
 
 def test_pages_show_escapes_and_turn_what_is_unsafe_into_them(

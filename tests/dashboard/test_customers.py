@@ -10,11 +10,11 @@ import requests
 
 from fencepost import shapes
 from fencepost.dashboard.access import customers
-from fencepost.dashboard.auth import PUBLIC, declared_role, is_in_portal
-from fencepost.dashboard.runtime import IN_PORTAL
-from fencepost.dashboard.ui.subscription_form import list_inputs
-from fencepost.operations.subscriptions import CUSTOMER_FIELDS
-from fencepost.resources import resource
+from fencepost.dashboard.auth import PUBLIC_ROLE, declared_role, is_in_portal
+from fencepost.dashboard.runtime import PORTAL_ENVIRON_KEY
+from fencepost.dashboard.ui.subscription_form import list_input_names
+from fencepost.operations.subscriptions import CUSTOMER_EDITABLE_FIELDS
+from fencepost.resources import resource_path
 from support import factories
 from support.caller import Caller, address, furnish
 from support.dashboard import Api, portal_client, start, stop
@@ -31,17 +31,17 @@ def customer(app, records):
 
 def test_the_api_has_the_portals_actions(app):
     portal = {name for name, view in app.view_functions.items() if is_in_portal(view)}
-    assert set(customers.ROUTES.values()) <= portal
-    assert customers.ROUTES.keys() <= app.view_functions.keys()
+    assert set(customers.PORTAL_ROUTE_BY_API_ROUTE.values()) <= portal
+    assert customers.PORTAL_ROUTE_BY_API_ROUTE.keys() <= app.view_functions.keys()
     for rule in app.url_map.iter_rules():
-        is_public = declared_role(app.view_functions[rule.endpoint]) == PUBLIC
+        is_public = declared_role(app.view_functions[rule.endpoint]) == PUBLIC_ROLE
         if rule.endpoint in portal and "POST" in rule.methods and not is_public:
             is_about_tokens = rule.endpoint.startswith("own_tokens.")  # no token makes another
-            assert is_about_tokens or rule.endpoint in customers.ROUTES.values()
+            assert is_about_tokens or rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE.values()
 
 
 def test_the_nginx_example_exposes_exactly_these_routes(app):
-    example = (resource("deploy") / "nginx/fencepost.conf").read_text()
+    example = (resource_path("deploy") / "nginx/fencepost.conf").read_text()
     patterns = re.findall(r'^    "~(.+)" 1;$', example, re.MULTILINE)
     exposed = set()
     for rule in app.url_map.iter_rules():
@@ -49,7 +49,7 @@ def test_the_nginx_example_exposes_exactly_these_routes(app):
         path = re.sub(r"<[^>]*>", "a.b", path)
         if any(re.search(each, f"{verb} {path}") for each in patterns for verb in rule.methods):
             exposed.add(rule.endpoint)
-    assert exposed == {*customers.ROUTES, "api.list_public_keys"}
+    assert exposed == {*customers.PORTAL_ROUTE_BY_API_ROUTE, "api.list_public_keys"}
 
 
 def test_a_customer_makes_and_revokes_its_own_tokens(app, records):
@@ -83,15 +83,17 @@ def test_every_other_route_is_closed(app, records, token):
     caller, urls = Caller(app, records, "token", token, role="customer"), app.url_map.bind("")
     for route in sorted(caller.routes, key=lambda route: route.method == "DELETE"):
         endpoint, _ = urls.match(address(route, ids), route.method)
-        assert (caller.ask(route, ids)[:3] != "403") == (endpoint in customers.ROUTES), route
+        assert (caller.ask(route, ids)[:3] != "403") == (
+            endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE
+        ), route
     assert records.value("SELECT count(*) FROM webhook_events WHERE event_type = 'a.b'") == 0
 
 
 def test_the_fields_are_those_of_the_portals_form(app, records, customer):
-    with app.test_request_context(environ_base={IN_PORTAL: "/portal"}):
-        offered = {*list_inputs(), "oauth2", "client_certificate", "tenant", "secret"}
+    with app.test_request_context(environ_base={PORTAL_ENVIRON_KEY: "/portal"}):
+        offered = {*list_input_names(), "oauth2", "client_certificate", "tenant", "secret"}
     fields = shapes.NewSubscription.__annotations__.keys()
-    assert fields & offered == CUSTOMER_FIELDS
+    assert fields & offered == CUSTOMER_EDITABLE_FIELDS
     new = {"name": "n", "url": URL}
     path = "/subscriptions/" + customer.subscribe(**new, max_attempts=None)["id"]
     for given in (*({name: 1} for name in fields - offered), {"signature_scheme": "stripe"}):

@@ -12,7 +12,7 @@ from flask import Flask, request_finished
 from flask.testing import FlaskClient
 from psycopg import sql
 
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from support.records import Records
 
 PAGES = (
@@ -103,7 +103,7 @@ def test_a_connection_that_breaks_after_the_last_query_does_not_spoil_the_answer
 
 
 def test_a_server_that_comes_back_is_used_again(
-    viewer: FlaskClient, records: Records, cut: Callable[[], None], server: Embedded
+    viewer: FlaskClient, records: Records, cut: Callable[[], None], server: EmbeddedServer
 ) -> None:
     assert viewer.get("/overview").status_code == 200
     name = sql.Identifier(str(records.value("SELECT current_database()")))

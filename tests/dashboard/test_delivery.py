@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.ui.exchange import quote
+from fencepost.dashboard.ui.exchange import body_excerpt
 from fencepost.dashboard.views import delivery as curl
 from fencepost.subscriptions.signing import read_signature
 from support.records import Records
@@ -62,7 +62,7 @@ def test_explanations_follow_the_readers_zone(viewer: FlaskClient, delivery: UUI
     ],
 )
 def test_an_answer_is_quoted_in_a_line(answer: bytes, words: str | None) -> None:
-    assert quote(answer) == words
+    assert body_excerpt(answer) == words
 
 
 def test_the_page_begins_with_what_the_receiver_said(
@@ -143,7 +143,7 @@ def test_a_long_trail_comes_in_parts(viewer: FlaskClient, records: Records) -> N
 @pytest.mark.parametrize("body", ["plain", 'it\'s "$(id)" `id`\n\\ ünï', ""])
 def test_a_command_is_data_to_the_shell(scheme: str, body: str) -> None:
     signature = read_signature({"signature_scheme": scheme, "signature_header": "X-Sig"})
-    command = curl.send_by_hand(
+    command = curl.manual_send_commands(
         url="https://e.test/'$(id)", signature=signature, message_id="m'1",
         headers=[("X-Quote", "it's $(id)")], body=body, file_name="f.json",
     )  # fmt: skip
@@ -158,7 +158,7 @@ def test_a_command_is_data_to_the_shell(scheme: str, body: str) -> None:
 
 
 def test_a_large_body_comes_from_a_file() -> None:
-    command = curl.send_by_hand(
+    command = curl.manual_send_commands(
         url="https://e.test/***", signature=read_signature({}), message_id="m",
         headers=[], body="x" * 9_000, file_name="event-1.json",
     )  # fmt: skip

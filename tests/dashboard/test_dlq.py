@@ -121,11 +121,11 @@ def test_a_refresh_never_moves_a_group(viewer: FlaskClient, records: Records) ->
 def test_many_say_as_of_when_they_were_counted(
     operator: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "FEW", 1)
+    monkeypatch.setattr(backlog, "MAX_DLQ_COUNTED_LIVE", 1)
     records.dead(records.subscription("shop").id, 120)
     assert "Only the latest 1 are counted." in operator.get("/dlq").text
     with records.conn.transaction():
-        backlog.recount(records.conn)
+        backlog.recount_dead_letters(records.conn)
     page = operator.get("/dlq").text
     assert "Counted <time" in page
     assert "about 120" in rows_of(page)[0]
@@ -245,7 +245,7 @@ def read_csv(text: str) -> list[dict[str, str]]:
 def test_the_list_is_handed_out_as_a_file(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lists, "BATCH", 2)
+    monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 2)
     formula = records.subscription("=cmd|'/c calc'!A1")
     dead = records.dead(formula.id, 5)
     records.dead(records.subscription("other").id, 1)
@@ -262,8 +262,8 @@ def test_the_list_is_handed_out_as_a_file(
 def test_a_file_that_was_cut_says_so_in_its_name(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lists, "BATCH", 2)
-    monkeypatch.setattr(lists, "MAX_ROWS", 3)
+    monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 2)
+    monkeypatch.setattr(lists, "MAX_EXPORT_ROWS", 3)
     records.dead(records.subscription().id, 5)
     answer = viewer.get("/dlq/export.csv")
     assert 'filename="dead-letters-first-3-of-5.csv"' in answer.headers["Content-Disposition"]
@@ -273,16 +273,16 @@ def test_a_file_that_was_cut_says_so_in_its_name(
 @pytest.mark.bad_input(89)
 @pytest.mark.parametrize("text", ["=1", "+1", "-1", "@x", "\tx", "\rx", "＝1"])  # noqa: RUF001
 def test_no_cell_is_a_formula(text: str) -> None:
-    assert lists.cell(text) == f"'{text}"
+    assert lists.escape_csv_cell(text) == f"'{text}"
 
 
 @pytest.mark.parametrize("value", ["a=1", "", None, 503, -1, "Käse 👩‍👩‍👧"])
 def test_other_cells_are_as_they_are(value: object) -> None:
-    assert lists.cell(value) == ("" if value is None else str(value))
+    assert lists.escape_csv_cell(value) == ("" if value is None else str(value))
 
 
 def test_no_cell_drives_a_terminal() -> None:
-    assert lists.cell("\x1b[31mred \u202ea\nb") == "\\u001b[31mred \\u202ea\nb"
+    assert lists.escape_csv_cell("\x1b[31mred \u202ea\nb") == "\\u001b[31mred \\u202ea\nb"
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ import time
 
 import pytest
 
-from fencepost.dashboard.views.docs import list_fields
-from fencepost.store.configuration.typos import warn_unknown
+from fencepost.dashboard.views.docs import list_payload_fields
+from fencepost.store.configuration.typos import unknown_type_warnings
 from fencepost.subscriptions.signing import generate_secret, public_key
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, portal_client
@@ -73,7 +73,7 @@ def test_it_can_be_published(make_app):
 
 
 def test_fields_follow_references_and_stop_at_recursion():
-    fields, is_cut = list_fields(SCHEMA)
+    fields, is_cut = list_payload_fields(SCHEMA)
     assert not is_cut
     assert [(each.path, each.kind, each.is_required) for each in fields] == [
         ("lines", "array", True),
@@ -89,7 +89,7 @@ def test_a_schema_that_multiplies_is_cut_at_its_deepest_fields():
         str(n): {"properties": {name: {"$ref": f"#/$defs/{n + 1}"} for name in "abc"}}
         for n in range(40)
     }
-    fields, is_cut = list_fields({"$ref": "#/$defs/0", "$defs": levels})
+    fields, is_cut = list_payload_fields({"$ref": "#/$defs/0", "$defs": levels})
     assert is_cut
     assert {"a", "b", "c"} < {each.path for each in fields}
 
@@ -273,16 +273,16 @@ def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, record
 
 def test_only_a_catalogue_makes_a_pattern_unknown(conn):
     patterns = ["*", "fencepost.*", "invoice.*", "*.paid", "invoices.*", "Invoice.paid", "zzz"]
-    assert warn_unknown(conn, patterns) == {}
+    assert unknown_type_warnings(conn, patterns) == {}
     describe(conn, "invoice.paid")
-    warnings = warn_unknown(conn, patterns)
+    warnings = unknown_type_warnings(conn, patterns)
     assert list(warnings) == patterns[-3:]
     assert warnings["invoices.*"].endswith(" invoice.*?")
 
 
 def test_an_undescribed_type_is_known_to_operators_only(guest, records):
     records.conn.execute("INSERT INTO webhook_published_types VALUES ('secret.plan', now())")
-    assert warn_unknown(records.conn, ["secret.*"]) == {}
+    assert unknown_type_warnings(records.conn, ["secret.*"]) == {}
     assert save(guest, event_types="secret.*").status_code == 422
     assert "secret.plan" not in save(guest, event_types="secret.plain").text
 

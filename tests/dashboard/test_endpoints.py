@@ -63,7 +63,7 @@ def test_a_url_is_enough_for_the_first_endpoint(customer, records):
     read(customer.post(HOME, data={"url": URL}), 422)  # the page was reloaded
     (added,) = subscriptions.list_subscriptions(records.conn).rows
     assert (added.name, added.tenant, added.event_types) == ("acme.test", "acme", ("*",))
-    for action in actions.OF_SUBSCRIPTIONS:
+    for action in actions.SUBSCRIPTION_ACTIONS:
         read(customer.get(f"{HOME}/{added.id}/confirm/{action.name}"))
     read(customer.post(f"{HOME}/{added.id}/remove", follow_redirects=True))
     read(customer.get(f"{HOME}/{added.id}/edit"), 404)
@@ -88,7 +88,7 @@ def test_read_only_access_offers_and_changes_nothing(app, records, sub):
     reader = portal_client(app, records, read_only=True)
     assert "/new" not in read(reader.get(HOME))
     assert "#modal-body" not in read(reader.get(f"{HOME}/{sub}"))
-    for name in ("update", *(action.name for action in actions.OF_SUBSCRIPTIONS)):
+    for name in ("update", *(action.name for action in actions.SUBSCRIPTION_ACTIONS)):
         read(reader.post(f"{HOME}/{sub}/{name}"), 403)
 
 
@@ -158,7 +158,7 @@ def test_a_pause_is_explained_without_the_operators_name_or_reason(customer, rec
         customer.post(f"{HOME}/{sub}/resume")
         return note
 
-    settlements.pause_gone(records.conn, [sub], worker_id="worker-a")
+    settlements.pause_after_410_gone(records.conn, [sub], worker_id="worker-a")
     stop_time(records.conn, now + timedelta(seconds=9))
     assert "9 s ago automatically: the endpoint answered 410" in explained_and_resumed()
     for reason, expected in (("", "by you."), ("moving", "by you: moving.")):
@@ -221,7 +221,7 @@ def test_an_addition_counts_one_that_was_not_yet_committed(make_app, records):
     customer = portal_client(make_app(tenant_max_endpoints=1), records)
     is_waiting = "SELECT bool_or(pg_backend_pid() = ANY (pg_blocking_pids(pid))) FROM pg_locks"
     with ThreadPoolExecutor() as pool, records.conn.transaction():
-        subscriptions.lock_allowance(records.conn, "acme")
+        subscriptions.lock_tenant_quota(records.conn, "acme")
         records.subscription(tenant="acme")
         second = pool.submit(customer.post, HOME, data={"url": URL})
         eventually(lambda: records.value(f"{is_waiting} WHERE NOT granted"))
@@ -229,7 +229,7 @@ def test_an_addition_counts_one_that_was_not_yet_committed(make_app, records):
 
 
 def test_a_tenants_tests_are_limited_per_minute(app, records, sub, now, monkeypatch):
-    monkeypatch.setattr(ops.subscriptions, "TESTS_PER_MINUTE", 1)
+    monkeypatch.setattr(ops.subscriptions, "MAX_TEST_EVENTS_PER_MINUTE", 1)
     describe(records.conn, "invoice.paid")
     customer, path = portal_client(app, records), f"/{sub}/test"
     assert call(app, records, path, by="acme", event_type="no.such").status_code == 422

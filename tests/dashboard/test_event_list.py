@@ -66,7 +66,7 @@ def test_the_type_filters_page_and_api_alike(viewer, send):
 
 
 def test_a_rare_type_is_searched_for_in_parts(viewer, send, monkeypatch):
-    monkeypatch.setattr(event_log, "SCAN_LIMIT", 3)
+    monkeypatch.setattr(event_log, "TYPE_FILTER_SCAN_LIMIT", 3)
     sent = [send("rare" if number % 4 == 0 else "usual") for number in range(10)]
     found, url = [], "/events?type=rare"
     while url:

@@ -24,7 +24,7 @@ def test_only_an_operator_reveals_the_payload_and_it_is_audited(viewer, operator
 
 
 def test_failures_come_first_even_beyond_the_rows_shown(viewer, records, monkeypatch):
-    monkeypatch.setattr(events, "MAX_SHOWN", 3)
+    monkeypatch.setattr(events, "MAX_DELIVERIES_SHOWN", 3)
     for number in range(5):
         records.subscription(f"sub-{number}")
     event = records.value("SELECT webhook_publish('a.b', '{}')")

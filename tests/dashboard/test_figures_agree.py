@@ -12,10 +12,10 @@ from uuid import UUID
 
 import pytest
 
-from fencepost.dashboard.charts.panels import ENOUGH
+from fencepost.dashboard.charts.panels import MIN_PERCENTILE_SAMPLES
 from fencepost.dashboard.ui import presentation
-from fencepost.stats.figures import Window
-from fencepost.stats.histograms import MIN_MS, RELATIVE_ERROR
+from fencepost.stats.figures import TimeWindow
+from fencepost.stats.histograms import RELATIVE_ERROR, ZERO_THRESHOLD_MS
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.history.deliveries import read_trail
 from support.commands import Commands
@@ -165,8 +165,10 @@ def check_stats(stats, told):
     assert percent(stats["retry_rate"] or 0, stats["retry_rate"] is not None) == retry_rate(counts)
     for kind, shown in stats["segments"].items():
         assert shown["count"] == len(told.durations[kind]), kind
-        exact = max(MIN_MS, told.nearest_rank(kind, 0.95))
-        assert shown["p95_ms"] == pytest.approx(exact, rel=RELATIVE_ERROR * 1.1, abs=MIN_MS)
+        exact = max(ZERO_THRESHOLD_MS, told.nearest_rank(kind, 0.95))
+        assert shown["p95_ms"] == pytest.approx(
+            exact, rel=RELATIVE_ERROR * 1.1, abs=ZERO_THRESHOLD_MS
+        )
 
 
 def check_charts(page, told):
@@ -185,7 +187,9 @@ def check_links(api, page, whole, each):
             assert count == str(whole.counts[figure])
             assert listed(api, url) == {id_ for id_ in each if each[id_].counts[figure]}
     for kind, row in re.findall(r'<tr data-seg="(\w+)">(.*?)</tr>', page, re.DOTALL):
-        label, share = ("p95", 0.95) if len(whole.durations[kind]) >= ENOUGH else ("max", 1)
+        label, share = (
+            ("p95", 0.95) if len(whole.durations[kind]) >= MIN_PERCENTILE_SAMPLES else ("max", 1)
+        )
         slow = listed(api, find(rf'data-label="{label}"><a href="([^"]+)"', row))
         longest = {id_: max(told.durations[kind], default=-2) for id_, told in each.items()}
         exact = whole.nearest_rank(kind, share)
@@ -200,7 +204,7 @@ def check_bars(api, history, page, sub, tenant):
         for url, count in re.findall(rf'href="([^"]+counted={name})">(\d+)<', table)[-1:]:
             query = parse_qs(urlsplit(html.unescape(url)).query)
             bounds = (type(history.now).fromisoformat(query[key][0]) for key in ("from", "to"))
-            whole, each = history.tell(Window(*bounds), sub, tenant)
+            whole, each = history.tell(TimeWindow(*bounds), sub, tenant)
             assert int(count) == whole.counts[figure]
             assert listed(api, url) == {id_ for id_ in each if each[id_].counts[figure]}
 
@@ -215,10 +219,10 @@ def test_every_page_and_interface_agrees_with_the_trail(
         Commands(environ, db_url),
     )
     now, erp, audit = history.now.replace(microsecond=0), history.subs["erp"], history.subs["audit"]
-    past = Window(now - 77 * MINUTE, now - 14 * MINUTE)  # its first bar is incomplete
+    past = TimeWindow(now - 77 * MINUTE, now - 14 * MINUTE)  # its first bar is incomplete
     periods = [
-        ({"from": "-6h"}, Window(now - 360 * MINUTE, now + MINUTE)),
-        ({"from": "-15m"}, Window(now - 15 * MINUTE, now + MINUTE)),
+        ({"from": "-6h"}, TimeWindow(now - 360 * MINUTE, now + MINUTE)),
+        ({"from": "-15m"}, TimeWindow(now - 15 * MINUTE, now + MINUTE)),
         ({"from": past.since.isoformat(), "to": past.until.isoformat()}, past),
     ]
     filters = [(None, None), (None, "acme"), (erp, None), (erp, "acme"), (audit, None)]
@@ -253,7 +257,7 @@ def test_every_page_and_interface_agrees_with_the_trail(
                     whole.counts
                 )
 
-    counts = history.tell(Window(history.began, now + MINUTE), erp)[0].counts
+    counts = history.tell(TimeWindow(history.began, now + MINUTE), erp)[0].counts
     page = portal_client(app, records).get(f"/portal/subscriptions/{erp}").text
     expected = percent(counts["delivered"], counts["delivered"] + counts["failed"])
     assert find(r'data-testid="success">.*?<b>([^<]+)', page) == expected

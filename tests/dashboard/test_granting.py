@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.access.accounts import SCOPES
+from fencepost.access.accounts import TOKEN_SCOPES
 from support import factories
 from support.caller import Caller, furnish
 from support.dashboard import Api
@@ -32,7 +32,7 @@ def api_of(app, text):
     "terms",
     [
         {"life": LIFE},
-        {"scopes": [each for each in SCOPES if each not in {"deliveries", "portal-links"}]},
+        {"scopes": [each for each in TOKEN_SCOPES if each not in {"deliveries", "portal-links"}]},
     ],
     ids=["life", "scopes"],
 )
@@ -54,7 +54,7 @@ def test_no_route_makes_a_stronger_credential(app, records, token, terms):
             for row in records.conn.execute(CREDENTIALS):
                 if row not in before:
                     made += 1
-                    assert set(row[1] or SCOPES) <= set(scopes or SCOPES), route
+                    assert set(row[1] or TOKEN_SCOPES) <= set(scopes or TOKEN_SCOPES), route
                     assert end is None or (row[2] and row[2] <= end), route
             records.conn.execute("UPDATE webhook_users SET disabled_at = NULL")
     assert made == (4 if end else 1)  # a token and a link, by the API and by a page

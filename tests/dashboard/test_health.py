@@ -9,14 +9,14 @@ import pytest
 
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
-from fencepost.health.alerts import AlertKind, Reading
+from fencepost.health.alerts import AlertKind, Measurement
 from fencepost.health.diagnosis import Diagnosis, diagnose_tenants
 from fencepost.health.incidents import Health
 from fencepost.models import ErrorClass, FailureCode, Tenant
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
 from fencepost.store.health import alerts, diagnoses
-from fencepost.store.publishing.publish import publish_test
+from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.statistics.backlog import read_last_failures
 from fencepost.worker.worker import Worker
 from support.dashboard import portal_client
@@ -33,14 +33,16 @@ MINUTE = timedelta(minutes=1)
 def seen(records, sub):
     track(records.conn)
     found = diagnoses.read_diagnoses(records.conn, [sub])[sub]
-    is_listed = sub in diagnoses.read_survey(records.conn).found
+    is_listed = sub in diagnoses.survey_subscription_health(records.conn).found
     assert is_listed == (found.health not in {Health.HEALTHY, Health.PAUSED})
     return found.health, *(each.reason.code for each in found.problems)
 
 
 def alerted(records):
     track(records.conn)
-    return [each.kind for each in alerts.read_wrong(records.conn) if each.subscription_id]
+    return [
+        each.kind for each in alerts.read_threshold_breaches(records.conn) if each.subscription_id
+    ]
 
 
 @pytest.fixture
@@ -146,8 +148,8 @@ def test_a_broken_filter_shows_until_its_dead_letters_are_dealt_with(app, as_rol
 def test_an_alert_names_the_endpoints_tenant(records):
     sub = records.subscription("hooks", tenant="acme").id
     with records.conn.transaction():
-        (alert,) = alerts.follow(
-            records.conn, [Reading(AlertKind.SUBSCRIPTION_PAUSED, sub, 0, "x")]
+        (alert,) = alerts.open_and_close_alerts(
+            records.conn, [Measurement(AlertKind.SUBSCRIPTION_PAUSED, sub, 0, "x")]
         )
     shown = alert_json(alert)
     assert (shown["tenant"], shown["summary"]) == ("acme", "acme/hooks is paused: x")
@@ -205,7 +207,7 @@ def test_a_real_worker_reports_what_it_could_not_send(records, db_url, settings,
         chosen = settings(db_url, outgoing_proxy=url)
         with WorkerThread(Worker(chosen)):
             for sub in subs.values():
-                eventually(lambda: sub in diagnoses.read_survey(records.conn).found)  # noqa: B023
+                eventually(lambda: sub in diagnoses.survey_subscription_health(records.conn).found)  # noqa: B023
     for code, sub in subs.items():
         assert seen(records, sub) == ("failing", code)
     failing = records.conn.execute("SELECT subscription_id FROM webhook_incidents")
@@ -220,7 +222,7 @@ def test_a_failed_test_event_counts_nowhere(
     with Receiver(status) as receiver:
         sub, _ = subscribe(records.conn, endpoint_keyring, receiver.url, max_attempts=2)
         with records.conn.transaction():
-            publish_test(records.conn, sub, producer=Producer(keyring), actor="test")
+            publish_test_event(records.conn, sub, producer=Producer(keyring), actor="test")
         with WorkerThread(Worker(settings(db_url))) as running:
             eventually(lambda: records.value("SELECT dead_at FROM webhook_deliveries"))
             assert not running.worker.in_flight.slowdowns()
@@ -243,18 +245,20 @@ def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(re
     conn.execute("ANALYZE")
     with conn.transaction():
         before = rows_read(conn, "webhook_subscriptions")
-        survey = diagnoses.read_survey(conn, maximum=20)
+        survey = diagnoses.survey_subscription_health(conn, maximum=20)
         assert rows_read(conn, "webhook_subscriptions") - before < 300
     assert (len(survey.found), survey.count()[Health.DEGRADED]) == (20, 100)
 
 
 def test_a_survey_names_the_worst_and_counts_the_rest(records, monkeypatch):
-    monkeypatch.setattr(diagnoses, "MAX_NAMED", 2)
+    monkeypatch.setattr(diagnoses, "MAX_SUBSCRIPTIONS_NAMED", 2)
     subs = [records.subscription(f"hook {count}").id for count in range(7)]
     for count, sub in enumerate(subs):
         records.dead(sub, count)
     track(records.conn)
-    survey = diagnoses.read_survey(records.conn)
+    survey = diagnoses.survey_subscription_health(records.conn)
     assert survey.ranked() == [subs[6], subs[5], subs[1]]
     assert survey.count() == {"failing": 5, "degraded": 1, "http_4xx": 6}
-    assert survey.count() == diagnoses.read_survey(records.conn, maximum=None).count()
+    assert (
+        survey.count() == diagnoses.survey_subscription_health(records.conn, maximum=None).count()
+    )

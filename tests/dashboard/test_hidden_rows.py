@@ -6,7 +6,7 @@ import pytest
 from psycopg import sql
 
 from fencepost.publish import publish
-from fencepost.store.connections import confine, views_of
+from fencepost.store.connections import confine_to_tenant, views_of
 from fencepost.store.history import events
 from fencepost.store.sending import fanout
 from support.caller import Caller, furnish
@@ -75,7 +75,7 @@ def test_an_event_for_an_operators_subscription_is_in_no_view_and_no_answer(app,
 
     views = list_views(records)
     with records.conn.transaction():
-        confine(records.conn, "acme")
+        confine_to_tenant(records.conn, "acme")
         for name, _ in views:
             query = sql.SQL("SELECT r::text FROM {} r").format(sql.Identifier(name))
             rows = str(records.conn.execute(query).fetchall()).encode()

@@ -13,11 +13,11 @@ from flask.testing import FlaskClient
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from fencepost.deliveries.retry import classify
+from fencepost.deliveries.retry import classify_reply
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.models import Lease, Outgoing, Reply
-from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.models import AttemptResult, Lease, Outgoing
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.transport.call import Call
 from support.records import Records
 
@@ -25,22 +25,22 @@ HOSTILE = b"<script>alert(1)</script>"
 LINE = st.binary(max_size=60).map(lambda line: line.replace(b"\n", b"").replace(b"\r", b""))
 
 
-def read_as_a_worker_does(raw: bytes) -> Reply:
+def read_as_a_worker_does(raw: bytes) -> AttemptResult:
     """Give what a transport makes of the bytes of an answer."""
     call = Call(Outgoing(Lease(uuid4(), "w", 1), "https://a.test/", (), b""), print)
     while call.status is None:
         line, _, raw = raw.partition(b"\n")
-        call.add_head([line + b"\n"])
-    call.add_body(raw)
+        call.add_response_head_lines([line + b"\n"])
+    call.add_response_body(raw)
     return call.reply(None)
 
 
-def keep(records: Records, keyring: Keyring, reply: Reply) -> str:
+def keep(records: Records, keyring: Keyring, reply: AttemptResult) -> str:
     """Record an attempt that ended so, as a worker does; give the path of its delivery."""
     (delivery_id,) = records.deliveries(records.subscription().id)
     lease = records.claim(delivery_id)
     records.attempt(lease)
-    outcome = classify(reply, retry_statuses=(), no_retry_statuses=())
+    outcome = classify_reply(reply, retry_statuses=(), no_retry_statuses=())
     kept = {
         "status": reply.status,
         "headers": reply.headers,
@@ -48,12 +48,12 @@ def keep(records: Records, keyring: Keyring, reply: Reply) -> str:
         "is_truncated": reply.body_truncated,
     }
     sealed = keyring.seal(json.dumps(kept).encode(), context=("response", str(delivery_id), "1"))
-    settlement = Settlement(
+    settlement = LeaseOutcome(
         lease, State.ATTEMPTED, Cause.REJECT, status=outcome.status, latency_ms=1,
         error=outcome.error, message=outcome.message, detail=reply.detail, reason="not_retryable",
         response=sealed if reply.status else None,
     )  # fmt: skip
-    (row,) = settle_many(records.conn, [settlement], worker_id=lease.worker_id)
+    (row,) = record_lease_outcomes(records.conn, [settlement], worker_id=lease.worker_id)
     assert row.settled
     return f"/deliveries/{delivery_id}"
 

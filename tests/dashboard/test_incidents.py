@@ -13,7 +13,7 @@ from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_secret
 from fencepost.store.history import events
-from fencepost.worker.health import Notices
+from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import StepConnection
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, matches, portal_client
@@ -138,7 +138,7 @@ def test_the_timeline_has_edits_and_who_was_told(
     incident = make_failing(records, sub)
     pass_time(db, 700)
     with closing(StepConnection(db_url, name="test")) as link:
-        Notices(link, Producer(keyring), incidents=tracker(link), operators=())()
+        SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
     db.execute("UPDATE webhook_mail SET attempts = 1, last_error = 'hidden-relay said no'")
     with db.transaction():
         pause_subscription(db, sub, actor="user hidden-dana", reason="hidden-reason")
@@ -162,7 +162,7 @@ def test_the_timeline_has_edits_and_who_was_told(
 
 def test_it_says_when_nobody_was_told(viewer, incident, db_url, keyring):
     with closing(StepConnection(db_url, name="test")) as link:
-        Notices(link, Producer(keyring), incidents=tracker(link))()
+        SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
     assert "Nobody at acme was told" in viewer.get(f"/incidents/{incident}").text
 
 

@@ -252,7 +252,7 @@ def prepare(records, before):
     records.give_payload(dead, b"{}")
     with conn.transaction():
         conn.execute("SELECT webhook_publish('a.b', '{}', tenant => %s)", (tenant,))
-        sealed = fanout.Sealed("k", b"sealed", None)
+        sealed = fanout.NewlySealedPayload("k", b"sealed", None)
         rows = [(row, row.payload and sealed) for row in fanout.read_outbox(conn, 100)]
         fanout.fan_out(conn, rows, worker_id="w")
     late = records.subscription("late", tenant=tenant).id
@@ -270,7 +270,9 @@ def prepare(records, before):
             made = {"tenant": tenant, "is_paused": before == "paused source"}
             ((row,),) = conn.execute(SOURCE_WITH_A_REFUSED_ROW, made)
         {
-            "paused replay": lambda: bulk.move(conn, Replay, replay, "pause", **by),
+            "paused replay": lambda: bulk.pause_resume_or_cancel(
+                conn, Replay, replay, "pause", **by
+            ),
             "paused": lambda: subscriptions.pause_subscription(conn, sub, **by),
             "removed": lambda: subscriptions.remove_subscription(conn, sub, **by),
             "tenant paused": lambda: tenants.pause_tenant(conn, tenant, reason=None, **by),
@@ -354,7 +356,7 @@ def observe(interfaces, interface, case):
     made["began"] = str(records.value("SELECT fencepost_now()"))
     printed = getattr(interfaces, interface)(case, made)
     with records.conn.transaction():  # as a worker would; the command does it by itself
-        while discard := bulk.take_running(records.conn):
+        while discard := bulk.lock_running_discard(records.conn):
             bulk.discard_batch(records.conn, discard)
     seen = {"json": printed} if printed else {}
     for name, rows in ROWS.items():
@@ -414,7 +416,7 @@ def test_commands_print_what_the_api_answers(interfaces, records):
 
 def test_every_change_that_the_api_offers_has_a_case(app):
     actions = {
-        auth.action_name(method, rule.rule, {})
+        auth.audit_action_name(method, rule.rule, {})
         for rule in app.url_map.iter_rules()
         for method in rule.methods & {"POST", "PATCH", "DELETE"}
         if rule.endpoint.startswith("api.")

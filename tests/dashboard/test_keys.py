@@ -13,7 +13,12 @@ from flask.testing import FlaskClient
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.sending.settlements import Settlement, note_keyless, read_keyless, settle_many
+from fencepost.store.sending.settlements import (
+    LeaseOutcome,
+    read_missing_keys,
+    record_lease_outcomes,
+    record_missing_keys,
+)
 from support.records import Records
 
 WHY = "key k1 sealed this and is not in the keyring: put it back"
@@ -25,12 +30,12 @@ def give_back(records: Records) -> Callable[[UUID], None]:
 
     def act(delivery: UUID) -> None:
         lease = records.claim(delivery)
-        released = Settlement(
+        released = LeaseOutcome(
             lease, State.LEASED, Cause.RELEASE, delay=timedelta(seconds=30), message=WHY,
             reason="key_unavailable",
         )  # fmt: skip
-        settle_many(records.conn, [released], worker_id=lease.worker_id)
-        note_keyless(records.conn, {delivery: WHY})
+        record_lease_outcomes(records.conn, [released], worker_id=lease.worker_id)
+        record_missing_keys(records.conn, {delivery: WHY})
 
     return act
 
@@ -43,10 +48,10 @@ def test_the_overview_says_what_waits_for_a_key_and_since_when(
     first, second = records.deliveries(records.subscription().id, 2)
     assert "keyless" not in viewer.get("/overview").text
     give_back(first)
-    (noted,) = read_keyless(records.conn)
+    (noted,) = read_missing_keys(records.conn)
     give_back(second)
     give_back(first)
-    (waiting,) = read_keyless(records.conn)
+    (waiting,) = read_missing_keys(records.conn)
     assert (waiting.why, waiting.count, waiting.since) == (WHY, 2, noted.since)
     page = viewer.get("/overview").text
     assert "2 deliveries are waiting for a key" in page
@@ -58,7 +63,7 @@ def test_the_overview_says_what_waits_for_a_key_and_since_when(
 
     records.send(first, 200)
     records.discard(second)
-    assert read_keyless(records.conn) == []
+    assert read_missing_keys(records.conn) == []
     assert "keyless" not in viewer.get("/overview").text
 
 

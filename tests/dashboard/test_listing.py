@@ -127,7 +127,7 @@ def test_many_are_told_by_the_figures(
     records.deliveries(other, 4)
     assert "12 match." in viewer.get("/deliveries").text
     roll(records.conn)
-    monkeypatch.setattr(lists, "COUNT_CAP", 5)
+    monkeypatch.setattr(lists, "MAX_ROWS_COUNTED", 5)
     assert "About 12 match." in viewer.get("/deliveries").text
     assert "About 8 match." in viewer.get(f"/deliveries?from=-1h&sub={one}").text
     assert "About 12 match." in viewer.get(f"/deliveries?from=-1h&sub={one}&sub={other}").text
@@ -143,7 +143,7 @@ def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
     old = records.deliveries(sub.id, 2, event_type="rare.thing")
     pass_time(records.conn, 1)
     records.deliveries(sub.id, 8)
-    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 6)
+    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 6)
     first = viewer.get("/deliveries?type=rare.*").text
     assert first.count("None found yet.") == 2
     assert "Searched back to" in first
@@ -162,7 +162,7 @@ def test_dead_letters_that_are_looked_through_lead_to_their_list(
 ) -> None:
     records.dead(records.subscription().id, 9)
     assert "No dead letters match." in viewer.get("/dlq?type=nothing").text
-    monkeypatch.setattr(deliveries, "APART_SCAN_LIMIT", 6)
+    monkeypatch.setattr(deliveries, "SCATTERED_SCAN_LIMIT", 6)
     groups = viewer.get("/dlq?type=nothing").text
     assert "None found yet." in groups
     assert "Searched the latest 6." in groups

@@ -12,36 +12,36 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.live import DatabaseSource, Hub, Viewer
+from fencepost.dashboard.live import DatabasePoller, OpenStream, StreamHub
 from fencepost.store.access import logins
 from support.records import Records
 from support.waiting import eventually
 
 
 @pytest.fixture
-def hub(source: DatabaseSource) -> Iterator[Hub]:
-    found = Hub(source, limit=3, interval=0.02)
+def hub(source: DatabasePoller) -> Iterator[StreamHub]:
+    found = StreamHub(source, limit=3, interval=0.02)
     yield found
     found.close()
 
 
-def told(hub: Hub, viewer: Viewer) -> Mapping[str, Mapping[str, Any]]:
+def told(hub: StreamHub, viewer: OpenStream) -> Mapping[str, Mapping[str, Any]]:
     return eventually(lambda: hub.wait(viewer, seconds=1).signals)
 
 
-def join(hub: Hub, *topics: str) -> Viewer:
+def join(hub: StreamHub, *topics: str) -> OpenStream:
     viewer = hub.join(frozenset(topics))
     assert viewer is not None
     assert list(told(hub, viewer)) == ["resync"]
     return viewer
 
 
-def is_silent(hub: Hub, viewer: Viewer) -> bool:
+def is_silent(hub: StreamHub, viewer: OpenStream) -> bool:
     """Tell whether ten more looks have nothing for it."""
     return not hub.wait(viewer, seconds=0.2).signals
 
 
-def test_who_resumes_is_told_what_came_since(hub: Hub, records: Records) -> None:
+def test_who_resumes_is_told_what_came_since(hub: StreamHub, records: Records) -> None:
     sub = records.subscription()
     viewer = join(hub, "overview", "dlq")
     mark = hub.wait(viewer, seconds=0).mark
@@ -55,10 +55,10 @@ def test_who_resumes_is_told_what_came_since(hub: Hub, records: Records) -> None
     assert told(hub, late) == {"dlq": {"delta": 1}}
 
 
-def test_a_login_that_ends_takes_its_streams_along(hub: Hub, records: Records) -> None:
+def test_a_login_that_ends_takes_its_streams_along(hub: StreamHub, records: Records) -> None:
     cookies = [records.user(name) for name in ("leaves", "is disabled", "idles", "stays")]
     viewers = [
-        hub.join(frozenset({"overview"}), session=logins.session_key(cookie))
+        hub.join(frozenset({"overview"}), session=logins.hash_session_token(cookie))
         for cookie in cookies[:3]
     ]
     assert not any(hub.wait(viewer, seconds=0.2).is_over for viewer in viewers if viewer)
@@ -67,13 +67,13 @@ def test_a_login_that_ends_takes_its_streams_along(hub: Hub, records: Records) -
     records.conn.execute("UPDATE webhook_users SET disabled_at = now() WHERE name = 'is disabled'")
     records.conn.execute(
         "UPDATE webhook_sessions SET last_seen_at = last_seen_at - %s WHERE token_hash = %s",
-        (logins.IDLE + timedelta(seconds=1), logins.session_key(cookies[2])),
+        (logins.SESSION_IDLE_TIMEOUT + timedelta(seconds=1), logins.hash_session_token(cookies[2])),
     )
     for viewer in viewers:
         assert viewer is not None
         assert eventually(lambda one=viewer: hub.wait(one, seconds=1).is_over)  # type: ignore[misc]
         hub.leave(viewer)
-    stays = hub.join(frozenset({"overview"}), session=logins.session_key(cookies[3]))
+    stays = hub.join(frozenset({"overview"}), session=logins.hash_session_token(cookies[3]))
     assert stays is not None
     told(hub, stays)
     assert not hub.wait(stays, seconds=0.2).is_over
@@ -81,7 +81,7 @@ def test_a_login_that_ends_takes_its_streams_along(hub: Hub, records: Records) -
 
 @pytest.mark.slow
 def test_a_watched_delivery_is_told_by_state_and_by_refused_write(
-    hub: Hub, records: Records
+    hub: StreamHub, records: Records
 ) -> None:
     watched, other = records.deliveries(records.subscription().id, 2)
     viewer = join(hub, f"delivery:{watched}")
@@ -97,7 +97,7 @@ def test_a_watched_delivery_is_told_by_state_and_by_refused_write(
     assert is_silent(hub, viewer)
 
 
-def test_topics_get_what_they_asked_for(hub: Hub, records: Records) -> None:
+def test_topics_get_what_they_asked_for(hub: StreamHub, records: Records) -> None:
     sub = records.subscription()
     overview, queue = join(hub, "overview"), join(hub, "dlq")
     records.deliveries(sub.id)
@@ -108,7 +108,7 @@ def test_topics_get_what_they_asked_for(hub: Hub, records: Records) -> None:
     assert told(hub, queue) == {"dlq": {"delta": 1}}
 
 
-def test_a_thousand_changes_are_one_signal(hub: Hub, records: Records) -> None:
+def test_a_thousand_changes_are_one_signal(hub: StreamHub, records: Records) -> None:
     viewer = join(hub, "overview")
     records.deliveries(records.subscription().id, 1000)
     assert told(hub, viewer) == {"overview": {}}
@@ -116,7 +116,7 @@ def test_a_thousand_changes_are_one_signal(hub: Hub, records: Records) -> None:
 
 
 @pytest.mark.bad_input(92)
-def test_there_are_only_so_many_streams(hub: Hub) -> None:
+def test_there_are_only_so_many_streams(hub: StreamHub) -> None:
     viewers = [hub.join(frozenset({"overview"})) for _ in range(3)]
     assert hub.join(frozenset({"overview"})) is None
     assert viewers[0] is not None
@@ -126,7 +126,7 @@ def test_there_are_only_so_many_streams(hub: Hub) -> None:
 
 
 @pytest.mark.slow
-def test_an_outage_ends_in_a_resync(hub: Hub, records: Records) -> None:
+def test_an_outage_ends_in_a_resync(hub: StreamHub, records: Records) -> None:
     viewer = join(hub, "overview")
     records.conn.execute("ALTER FUNCTION fencepost_now() RENAME TO fencepost_gone")
     records.conn.execute(
@@ -140,7 +140,7 @@ def test_an_outage_ends_in_a_resync(hub: Hub, records: Records) -> None:
     assert told(hub, viewer) == {"resync": {}}
 
 
-def test_stopping_ends_a_wait(hub: Hub) -> None:
+def test_stopping_ends_a_wait(hub: StreamHub) -> None:
     viewer = join(hub, "overview")
     hub.stop()
     assert hub.wait(viewer, seconds=60).is_over

@@ -6,32 +6,32 @@ import psycopg
 from flask import Flask
 
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.live import DatabaseSource, Trail, Wanted
+from fencepost.dashboard.live import DatabasePoller, PollQuery, TrailChanges
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.store.history import changes
 from fencepost.store.sending import bulk
 from support.records import Records
 
 
-def test_a_look_finds_what_is_new_once(source: DatabaseSource, records: Records) -> None:
+def test_a_look_finds_what_is_new_once(source: DatabasePoller, records: Records) -> None:
     sub = records.subscription()
     records.deliveries(sub.id)
-    first = source.look(Wanted())
-    assert first.trail == Trail(), "what was there before the first look is no news"
+    first = source.look(PollQuery())
+    assert first.trail == TrailChanges(), "what was there before the first look is no news"
     records.dead(sub.id, 2)
-    assert source.look(Wanted()).trail == Trail(moved=True, died=2, queue_changed=True)
-    assert source.look(Wanted()).trail == Trail()
+    assert source.look(PollQuery()).trail == TrailChanges(moved=True, died=2, queue_changed=True)
+    assert source.look(PollQuery()).trail == TrailChanges()
 
 
-def test_who_gives_a_dead_letter_up_kills_nobody(source: DatabaseSource, records: Records) -> None:
+def test_who_gives_a_dead_letter_up_kills_nobody(source: DatabasePoller, records: Records) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
-    source.look(Wanted())
+    source.look(PollQuery())
     records.discard(dead)
-    assert source.look(Wanted()).trail == Trail(moved=True, died=0, queue_changed=True)
+    assert source.look(PollQuery()).trail == TrailChanges(moved=True, died=0, queue_changed=True)
 
 
 def test_a_commit_is_found_however_late_it_comes(
-    source: DatabaseSource, records: Records, superuser_url: str
+    source: DatabasePoller, records: Records, superuser_url: str
 ) -> None:
     """Rows appear in the order of commits, not of their times, and not of their transactions."""
     (one, *_) = records.deliveries(records.subscription().id, 2)
@@ -41,45 +41,45 @@ def test_a_commit_is_found_however_late_it_comes(
             " VALUES (%s, 3, 'LEASED', fencepost_now() - interval '1 h')",
             (one,),
         )
-        source.look(Wanted())
+        source.look(PollQuery())
         for _ in range(3):
             records.deliveries(records.subscription(f"other {_}").id)
-            assert source.look(Wanted()).trail.moved
-            assert not source.look(Wanted()).trail.moved
+            assert source.look(PollQuery()).trail.moved
+            assert not source.look(PollQuery()).trail.moved
         slow.commit()
-    assert source.look(Wanted()).trail.moved
-    assert not source.look(Wanted()).trail.moved
+    assert source.look(PollQuery()).trail.moved
+    assert not source.look(PollQuery()).trail.moved
 
 
 def test_more_than_is_counted_is_a_change_of_everything(
-    source: DatabaseSource, records: Records
+    source: DatabasePoller, records: Records
 ) -> None:
     sub = records.subscription()
-    before = source.look(Wanted())
-    records.deliveries(sub.id, changes.MAX_ROWS // 2 + 1)
-    found = source.look(Wanted(since=before.mark))
+    before = source.look(PollQuery())
+    records.deliveries(sub.id, changes.MAX_ROWS_PER_POLL // 2 + 1)
+    found = source.look(PollQuery(since=before.mark))
     assert (found.trail.moved, found.trail.queue_changed) == (True, True)
     assert found.resumed is None, "too far behind to be told"
-    assert source.look(Wanted()).trail == Trail()
+    assert source.look(PollQuery()).trail == TrailChanges()
 
 
 def test_another_process_goes_on_from_a_mark(
-    source: DatabaseSource, app: Flask, records: Records
+    source: DatabasePoller, app: Flask, records: Records
 ) -> None:
     sub = records.subscription()
-    mark = source.look(Wanted()).mark
+    mark = source.look(PollQuery()).mark
     with app.app_context():
-        other = DatabaseSource(db.engine)
-    assert other.look(Wanted(since=mark)).resumed == Trail()
+        other = DatabasePoller(db.engine)
+    assert other.look(PollQuery(since=mark)).resumed == TrailChanges()
     records.dead(sub.id, 1)
-    newer = other.look(Wanted(since=mark))
-    assert newer.resumed == Trail(moved=True, died=1, queue_changed=True)
-    assert source.look(Wanted(since=newer.mark)).resumed == Trail()
-    assert source.look(Wanted(since=10**17)).resumed is None, "a number of another cluster"
+    newer = other.look(PollQuery(since=mark))
+    assert newer.resumed == TrailChanges(moved=True, died=1, queue_changed=True)
+    assert source.look(PollQuery(since=newer.mark)).resumed == TrailChanges()
+    assert source.look(PollQuery(since=10**17)).resumed is None, "a number of another cluster"
 
 
 def test_what_became_of_a_replays_deliveries_is_news_when_it_is_counted(
-    source: DatabaseSource, records: Records
+    source: DatabasePoller, records: Records
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
     with records.conn.transaction():
@@ -87,7 +87,7 @@ def test_what_became_of_a_replays_deliveries_is_news_when_it_is_counted(
         bulk.start_replay(records.conn, replay.id, actor="test")
     records.requeue()
     records.send(dead, 200)
-    wanted = Wanted(replays=frozenset({replay.id}))
+    wanted = PollQuery(replays=frozenset({replay.id}))
     source.look(wanted)
     assert not source.look(wanted).changed
     records.count_outcomes()

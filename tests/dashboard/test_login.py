@@ -12,7 +12,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from fencepost.access import accounts
-from fencepost.dashboard.ui.errors import safe_next
+from fencepost.dashboard.ui.errors import safe_redirect_path
 from support.factories import stop_time
 from support.records import PASSWORD, Records
 
@@ -128,8 +128,8 @@ def test_a_login_ends_the_session_that_was_open_in_the_browser(
 def test_a_flood_of_logins_is_turned_away_and_says_when_to_come_back(
     app: Flask, post: Post, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accounts, "_ADMITTED", threading.BoundedSemaphore(1))
-    with accounts._place():  # noqa: SLF001 - somebody else's login takes its time
+    monkeypatch.setattr(accounts, "_HASH_QUEUE_SEMAPHORE", threading.BoundedSemaphore(1))
+    with accounts._hold_hashing_slot():  # noqa: SLF001 - somebody else's login takes its time
         answer = post(app.test_client(), "/login", name="dana", password=PASSWORD)
     assert answer.status_code == 503
     assert int(answer.headers["Retry-After"]) > 0
@@ -235,12 +235,12 @@ def session_cookies(answer: Any, name: str) -> list[str]:
     ],
 )  # fmt: skip
 def test_a_doubtful_place_to_go_leads_home(wanted: str | None) -> None:
-    assert safe_next(wanted) == "/overview"
+    assert safe_redirect_path(wanted) == "/overview"
 
 
 @pytest.mark.parametrize("wanted", ["/dlq", "/deliveries?state=dlq&q=%2F%2Fx", "/replays/1#x"])
 def test_a_page_of_ours_is_kept(wanted: str) -> None:
-    assert safe_next(wanted) == wanted
+    assert safe_redirect_path(wanted) == wanted
 
 
 @pytest.mark.bad_input(80, 81)

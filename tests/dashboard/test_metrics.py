@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.views.probes import OF_SOURCES
-from fencepost.store.statistics.rollups import fold, read_progress
+from fencepost.dashboard.views.probes import SOURCE_GAUGE_HELP_TEXTS
+from fencepost.store.statistics.rollups import compact_minutes_to_hours, read_progress
 from fencepost.worker import metrics as worker_metrics
 from support.factories import pass_time
 from support.moves import roll
@@ -46,7 +46,7 @@ def test_totals_never_fall(viewer: FlaskClient, records: Records) -> None:
     pass_time(records.conn, 40 * 24 * 3600.0)
     at = read_progress(records.conn).fold_before
     assert at is not None
-    while not fold(records.conn, before=at, keep=timedelta(days=1)):
+    while not compact_minutes_to_hours(records.conn, before=at, keep=timedelta(days=1)):
         pass
     assert records.value("SELECT count(*) FROM webhook_rollups") == 0  # all are forgotten
     pass_time(records.conn, 0)  # else the login has ended
@@ -69,8 +69,10 @@ def test_c126_no_number_falls_below_nothing(viewer: FlaskClient, records: Record
 
 def test_every_alert_is_about_something_that_is_told(viewer: FlaskClient) -> None:
     names = {name.partition("{")[0] for name in read(viewer)}
-    names |= {family.name for family in worker_metrics.READY.collect()}
-    names |= {f"fencepost_{name}" for name in OF_SOURCES}  # without a source, they have no line
+    names |= {family.name for family in worker_metrics.WORKER_READY_GAUGE.collect()}
+    names |= {
+        f"fencepost_{name}" for name in SOURCE_GAUGE_HELP_TEXTS
+    }  # without a source, they have no line
     for_any, _ = RULES.split("name: fencepost-fleet")
     assert set(re.findall(r"fencepost_[a-z_]+", for_any)) <= names
 

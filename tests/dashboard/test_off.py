@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from fencepost import operations
-from fencepost.events import to_like
+from fencepost.events import glob_to_sql_like
 from fencepost.operations import pauses
 from fencepost.store.health import alerts, diagnoses, notices
 from fencepost.store.sending import bulk, fanout
@@ -35,7 +35,7 @@ def publish(records, tenant="acme", *, fans_out=True, to=None):
     id_ = records.value(query, tenant, to)
     with records.conn.transaction():
         rows = fanout.read_outbox(records.conn, 100) if fans_out else []
-        sealed = fanout.Sealed("k", b"sealed", None)
+        sealed = fanout.NewlySealedPayload("k", b"sealed", None)
         fanout.fan_out(records.conn, [(row, sealed) for row in rows], worker_id="w")
     return id_
 
@@ -91,7 +91,9 @@ def test_a_resume_by_the_release_before_turns_it_on(api, records):
 
 def test_the_database_makes_the_same_patterns(records):
     globs = ["*", "a_b.*", "a**b", "x:y/z-*"]
-    assert records.value("SELECT fencepost_patterns(%s)", globs) == list(map(to_like, globs))
+    assert records.value("SELECT fencepost_patterns(%s)", globs) == list(
+        map(glob_to_sql_like, globs)
+    )
 
 
 @pytest.mark.slow
@@ -116,7 +118,9 @@ def test_it_ends_its_incident_raises_no_alert_and_tells_its_customer(
     api.post(f"/subscriptions/{sub}/pause", json={"off": True})
     track(records.conn)
     assert api.get(f"/incidents/{incident}")["stage"] == "settled"
-    assert [one.kind for one in alerts.read_wrong(records.conn) if one.subscription_id] == []
+    assert [
+        one.kind for one in alerts.read_threshold_breaches(records.conn) if one.subscription_id
+    ] == []
     with records.conn.transaction():
         assert [(one.kind, one.reason) for one in notices.claim_notices(records.conn)] == [
             ("paused", "off")
@@ -152,15 +156,15 @@ def paused(api, records):
 @pytest.fixture
 def _worker_discards(records, monkeypatch):
     """Run a worker's batch whenever a request looks how far a discard has come."""
-    find = operations.bulk.find
+    find = operations.bulk.find_action
 
     def work_and_find(*args):
         with records.conn.transaction():
-            if running := bulk.take_running(records.conn):
+            if running := bulk.lock_running_discard(records.conn):
                 bulk.discard_batch(records.conn, running)
         return find(*args)
 
-    monkeypatch.setattr(operations.bulk, "find", work_and_find)
+    monkeypatch.setattr(operations.bulk, "find_action", work_and_find)
 
 
 @pytest.mark.usefixtures("_worker_discards")

@@ -13,10 +13,10 @@ from uuid import UUID
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.ui.presentation import measured
-from fencepost.stats.figures import WIDTH, Measure
-from fencepost.stats.histograms import bucket_of, value_of
-from fencepost.store.statistics.rollups import EVERYTHING
+from fencepost.dashboard.ui.presentation import format_milliseconds
+from fencepost.stats.figures import CELLS_PER_MEASURE, DurationKind
+from fencepost.stats.histograms import bucket_duration_ms, bucket_of
+from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.dashboard import matches, rows_of, tiles
 from support.factories import pass_time, stop_time
 from support.moves import make_failing, roll
@@ -152,11 +152,14 @@ def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
     stop_time(records.conn, now)
     sub = records.subscription().id
     records.deliveries(sub)
-    took = {Measure.TOTAL * WIDTH + bucket_of(ms): n for ms, n in ((10, 30), (1000, 10))}
+    took = {
+        DurationKind.TOTAL * CELLS_PER_MEASURE + bucket_of(ms): n
+        for ms, n in ((10, 30), (1000, 10))
+    }
     add_minute(records, sub, now - 5 * MINUTE, ended=40, delivered=35, failed=5, dead=2,
                cells={9: 2, **took})  # fmt: skip
     add_minute(records, sub, now - 3 * MINUTE, ended=3, delivered=3,
-               cells={Measure.TOTAL * WIDTH + bucket_of(50): 3})  # fmt: skip
+               cells={DurationKind.TOTAL * CELLS_PER_MEASURE + bucket_of(50): 3})  # fmt: skip
     page = viewer.get("/overview?from=-15m").text
     *steps, together = rows_of(page, "outcomes-table")
     minute = (now - 5 * MINUTE).strftime("%Y-%m-%d %H:%MZ")
@@ -169,10 +172,15 @@ def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
     assert drawn == tabled
     exact = rows_of(page, "durations-table")
     full = next(row for row in exact if row[0] == minute)
-    second = measured(value_of(bucket_of(1000)))
+    second = format_milliseconds(bucket_duration_ms(bucket_of(1000)))
     assert full == [minute, "10 ms", second, second, "40"]
     few = next(row for row in exact if row[-1] == "3")
-    assert few[1:] == [measured(value_of(bucket_of(50))), "\N{EN DASH}", "\N{EN DASH}", "3"]
+    assert few[1:] == [
+        format_milliseconds(bucket_duration_ms(bucket_of(50))),
+        "\N{EN DASH}",
+        "\N{EN DASH}",
+        "3",
+    ]
     assert len(steps) in {15, 16}
 
 
@@ -180,7 +188,7 @@ def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, records:
     now = records.value("SELECT fencepost_now()")
     sub = records.subscription().id
     records.deliveries(sub)
-    cell = Measure.IN_FLIGHT * WIDTH + bucket_of(100)
+    cell = DurationKind.IN_FLIGHT * CELLS_PER_MEASURE + bucket_of(100)
     add_minute(records, sub, now - 2 * MINUTE, ended=7, cells={cell: 7})
     page = viewer.get("/overview?seg=in_flight").text
     row = page.split('data-seg="in_flight"')[1].split("</tr>")[0]
@@ -358,9 +366,9 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
     sub = records.subscription("shop").id
     records.dead(sub, 2)
     kinds = {
-        "dlq.growing": (EVERYTHING, 120, "120 deliveries became dead letters"),
+        "dlq.growing": (ALL_SUBSCRIPTIONS_ID, 120, "120 deliveries became dead letters"),
         "subscription.failing": (sub, 0.9, "90% of the latest attempts for shop fail"),
-        "transaction.old": (EVERYTHING, 2400, "has been open for 40 min"),
+        "transaction.old": (ALL_SUBSCRIPTIONS_ID, 2400, "has been open for 40 min"),
     }
     for kind, (whose, value, _) in kinds.items():
         records.conn.execute(
@@ -382,9 +390,7 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
 
 def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewer, records):
     def note():
-        return re.findall(
-            r'"alert">.*?<p> (.*?)[.]', " ".join(viewer.get("/overview").text.split())
-        )
+        return re.findall(r'"alert">.*?<p>(.*?)[.]', " ".join(viewer.get("/overview").text.split()))
 
     add = """
         INSERT INTO webhook_alerts

@@ -357,12 +357,12 @@ def test_many_dead_letters_are_counted_by_a_worker_for_metrics(
         assert found is not None
         return float(found[1])
 
-    monkeypatch.setattr(backlog, "FEW", 2)
+    monkeypatch.setattr(backlog, "MAX_DLQ_COUNTED_LIVE", 2)
     sub = records.subscription()
     records.dead(sub.id, 4)
     assert told() == 4
     with records.conn.transaction():
-        backlog.recount(records.conn)
+        backlog.recount_dead_letters(records.conn)
     records.dead(sub.id, 1)
     assert told() == 4
 

@@ -230,7 +230,9 @@ def test_the_portal_alone_has_the_companys_brand(make_app, tmp_path):
 def test_any_accent_can_be_read():
     assert branding.contrast("#767676", "#ffffff") == pytest.approx(4.54, abs=0.01)
     for digits in product("037bf", repeat=3):
-        css = branding.files(Settings.load({"FENCEPOST_PORTAL_ACCENT": "".join(digits)}))
+        css = branding.branded_static_files(
+            Settings.load({"FENCEPOST_PORTAL_ACCENT": "".join(digits)})
+        )
         brand, label, light, dark = re.findall(r"#\w+", css["accent.css"].decode())
         for pair in ((brand, label), (light, "#f6f7f9"), (dark, "#1b222b")):
             assert branding.contrast(*pair) >= 4.5

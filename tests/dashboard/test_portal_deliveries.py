@@ -14,7 +14,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.history import deliveries
-from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support import factories, trails
 from support.dashboard import Api, assert_nothing_internal, portal_client
 
@@ -47,7 +47,9 @@ def end(records, id_, cause=Cause.RETRY, **how):
         origin = State.ATTEMPTED
     if cause in {Cause.RETRY, Cause.RELEASE}:
         how["delay"] = timedelta(minutes=30)
-    settle_many(records.conn, [Settlement(lease, origin, cause, **how)], worker_id=lease.worker_id)
+    record_lease_outcomes(
+        records.conn, [LeaseOutcome(lease, origin, cause, **how)], worker_id=lease.worker_id
+    )
 
 
 def read(guest, path):
@@ -83,7 +85,7 @@ def test_one_page_has_timeline_answer_and_payload_even_if_read_only(app, records
 
 def test_a_large_payload_is_a_download(guest, records, sub):
     (id_,) = records.deliveries(sub)
-    records.give_payload(id_, b"x" * (delivery.MAX_SHOWN + 1))
+    records.give_payload(id_, b"x" * (delivery.MAX_SHOWN_PAYLOAD_BYTES + 1))
     page = read(guest, f"/deliveries/{id_}")
     assert "x" * 100 not in page
     assert f"/deliveries/{id_}/payload" in page
@@ -154,15 +156,17 @@ def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, records, su
 
 def test_an_expired_lease_is_our_problem_and_may_cause_a_duplicate():
     trail = trails.fenced_out()
-    told = customer_wording.explain(
+    told = customer_wording.explain_delivery(
         trails.delivery(trail.rows), trail.build(10**5), trails.circumstances(0)
     )
-    assert "our side" in customer_wording.describe(trail.rows[4])
+    assert "our side" in customer_wording.describe_trail_row(trail.rows[4])
     assert "more than once" in told.causes[0]
 
 
 def test_a_long_wait_for_the_next_try_leaves_the_axis_to_the_attempts():
-    fall = waterfall.draw(trails.failed_once(delay_ms=10**8).build(10**7), is_compressed=True)
+    fall = waterfall.lay_out_waterfall(
+        trails.failed_once(delay_ms=10**8).build(10**7), is_compressed=True
+    )
     assert fall.rows[1].bars[-1].width > 50
     assert (fall.room_ms, fall.rows[-1].bars[0].growth) == (None, 0)
 

@@ -10,8 +10,8 @@ from werkzeug.serving import make_server
 from werkzeug.test import Client
 
 from fencepost.client import Fencepost
-from fencepost.dashboard.__main__ import Plan, Server
-from fencepost.dashboard.ui.errors import safe_next
+from fencepost.dashboard.__main__ import Server, StartupSettings
+from fencepost.dashboard.ui.errors import safe_redirect_path
 from support.records import PASSWORD
 from support.tour import FOR_STRANGERS, faults, tour
 
@@ -92,7 +92,7 @@ def test_a_login_and_its_cookies_stay_below_the_prefix(proxy, records, scheme, m
 
 @pytest.mark.parametrize("wanted", ["/dlq", "/webhooks2", "/webhooks/../a", "/webhooks/%2e%2e/a"])
 def test_a_login_does_not_lead_to_another_application_of_the_host(wanted):
-    assert safe_next(wanted, "/webhooks") == "/webhooks/overview"
+    assert safe_redirect_path(wanted, "/webhooks") == "/webhooks/overview"
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_the_client_takes_a_url_with_a_path(proxy, records):
 def test_nginx_drops_idle_connections_before_the_dashboard_does(settings, db_url):
     example = (ROOT / "deploy/nginx/fencepost.conf").read_text()
     seconds = re.search(r"upstream [^}]*keepalive_timeout (\d+)s;", example)[1]
-    assert int(seconds) < Server(Plan.of(settings(db_url))).cfg.keepalive == 75
+    assert int(seconds) < Server(StartupSettings.of(settings(db_url))).cfg.keepalive == 75
 
 
 @pytest.mark.parametrize("server_gives", [{}, {"gunicorn.socket": object()}])

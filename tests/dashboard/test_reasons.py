@@ -17,7 +17,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fencepost.cli import doctor
-from fencepost.deliveries.reasons import REASONS, End, Source, Whose
+from fencepost.deliveries.reasons import REASONS, DeliveryEffect, DetectionPoint, ResponsibleParty
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
@@ -26,13 +26,13 @@ from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.health import alerts
 from fencepost.store.health.notices import claim_notices
 from fencepost.store.sending import refused_rows
-from fencepost.store.sending.leases import Room, claim_due
-from fencepost.store.sending.settlements import Settlement
+from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import prepare
-from fencepost.worker.health import Alerts
+from fencepost.worker.health import UpdateAlertsStep
 from fencepost.worker.in_flight import InFlight, Throughput
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.settle import Settle
+from fencepost.worker.settle import OutcomeWriter
 from support.commands import Commands
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import stop_time
@@ -72,7 +72,7 @@ def test_what_is_ours_never_uses_up_a_schedule_unless_it_crashes_workers():
     spending = {
         code
         for code, each in REASONS.items()
-        if each.whose is Whose.SENDER and each.end is End.SCHEDULE
+        if each.whose is ResponsibleParty.SENDER and each.end is DeliveryEffect.SCHEDULE
     }
     assert spending == {"crash_suspect"}
 
@@ -91,7 +91,9 @@ def slow_down(records, sub):
 
 def set_aside(records, sub):
     (id_,) = records.deliveries(sub.id, due="fencepost_now() + interval '1 day'")
-    refused_rows.note_refused(records.conn, "claim", {id_: psycopg.DataError("a trigger says no")})
+    refused_rows.record_refused_rows(
+        records.conn, "claim", {id_: psycopg.DataError("a trigger says no")}
+    )
 
 
 def pause_tenant(records, sub):
@@ -145,13 +147,13 @@ CODES = [code for code in REASONS if code not in NO_TROUBLE]
 
 
 def ending(reason, lease):
-    if reason.source is Source.RELEASE:
-        return Settlement(lease, State.LEASED, Cause.RELEASE, 1.1 * MINUTE, reason=reason.code)
+    if reason.source is DetectionPoint.RELEASE:
+        return LeaseOutcome(lease, State.LEASED, Cause.RELEASE, 1.1 * MINUTE, reason=reason.code)
     error = None if reason.code == "failed" else ErrorClass(reason.code)  # which leaves no trace
-    if reason.end is End.DLQ:
-        return Settlement(lease, State.LEASED, Cause.REFUSE, error=error, reason=error)
+    if reason.end is DeliveryEffect.DLQ:
+        return LeaseOutcome(lease, State.LEASED, Cause.REFUSE, error=error, reason=error)
     status = 503 if error is ErrorClass.HTTP_5XX else None
-    return Settlement(lease, State.ATTEMPTED, Cause.RETRY, timedelta(days=1), status, error=error)
+    return LeaseOutcome(lease, State.ATTEMPTED, Cause.RETRY, timedelta(days=1), status, error=error)
 
 
 def fail_once(records, settle, in_flight, subs):
@@ -166,8 +168,10 @@ def fail_once(records, settle, in_flight, subs):
         blocker.execute(
             "SELECT FROM webhook_deliveries WHERE id <> ALL (%s) FOR UPDATE", ([*reasons],)
         )
-        room = Room(slots=1000, share=1000)
-        claims = claim_due(records.conn, worker_id=WORKER, lease=LEASE, room=room, visits=200)
+        room = FreeCapacity(slots=1000, share=1000)
+        claims = claim_due_deliveries(
+            records.conn, worker_id=WORKER, lease=LEASE, room=room, visits=200
+        )
     taken = in_flight.take(claims, until=math.inf)
     assert len(taken) == len(reasons)
     endings = [ending(reasons[one.lease.delivery_id], one.lease) for one in taken]
@@ -202,7 +206,7 @@ def look(app, records, fencepost, subs):
         viewer.get("/subscriptions").text,
         fencepost.run("subscription", "list").stdout,
     )
-    findings = list(doctor.check_health(records.conn))
+    findings = list(doctor.check_delivery_health(records.conn))
     return {
         code: SimpleNamespace(
             id=sub.id,
@@ -229,18 +233,22 @@ def watch(app, records, db_url, environ, keyring):
         if code not in OF_ALL_WORKERS
     }
     records.beat()
-    for code in (code for code in subs if REASONS[code].source in {Source.QUEUE, Source.PAUSE}):
+    for code in (
+        code
+        for code in subs
+        if REASONS[code].source in {DetectionPoint.QUEUE, DetectionPoint.PAUSE}
+    ):
         with records.conn.transaction():
             WAITS[code](records, subs[code])
     failing = {code: sub for code, sub in subs.items() if code not in WAITS}
     clock = iter(range(0, 10**6, 100)).__next__
     in_flight = InFlight(concurrency=1000, share=1000, backlog=1000, clock=time.monotonic)
     with closing(StepConnection(db_url, name="test reasons")) as link:
-        settle = Settle(
+        settle = OutcomeWriter(
             link, worker_id=WORKER, in_flight=in_flight, throughput=Throughput(time.monotonic),
             on_taken=int, on_settled=int, clock=clock,
         )  # fmt: skip
-        evaluate = Alerts(
+        evaluate = UpdateAlertsStep(
             link, producer=Producer(keyring), keep=timedelta(days=1), incidents=tracker(link)
         )
         for minute in range(60, 73):
@@ -249,7 +257,7 @@ def watch(app, records, db_url, environ, keyring):
             fail_once(records, settle, in_flight, failing)
             roll(records.conn)
             evaluate()
-    opened, notices = alerts.read_open(records.conn), claim_notices(records.conn)
+    opened, notices = alerts.read_open_alerts(records.conn), claim_notices(records.conn)
     fencepost = Commands(environ, db_url)
     seen = look(app, records, fencepost, subs)
     for code, change in OF_ALL_WORKERS.items():
@@ -281,7 +289,7 @@ def codes(thing):
 def test_it_shows_in_the_health_of_the_subscription_and_its_tenant(case):
     reason, seen = case
     word = "failing" if reason.stops else "degraded"
-    word = "paused" if reason.source is Source.PAUSE else word
+    word = "paused" if reason.source is DetectionPoint.PAUSE else word
     for thing in (seen.api, seen.tenant):
         assert (thing["health"], codes(thing)[0]) == (word, reason.code)
     assert seen.bound["health"] == word
@@ -295,7 +303,7 @@ def test_metrics_and_doctor_name_it(case):
     reason, seen = case
     assert seen.affected >= 1
     (finding,) = seen.findings
-    is_ours = reason.whose is Whose.SENDER and reason.stops
+    is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
     assert finding.level == ("problem" if is_ours else "warning")
     assert finding.mend.partition("; if the URL is right")[0] == reason.advice
     may_be_ours = reason.code in {"invalid_url", "address_forbidden"}
@@ -316,10 +324,14 @@ def test_it_opens_an_alert_when_it_lasts(case):
 
 def test_the_customer_is_told_what_is_theirs_and_nothing_of_ours(case):
     reason, seen = case
-    is_theirs = reason.whose is Whose.RECEIVER and reason.source is Source.FAILURE
+    is_theirs = (
+        reason.whose is ResponsibleParty.RECEIVER and reason.source is DetectionPoint.FAILURE
+    )
     assert len(seen.notices) == (is_theirs or reason.code == "paused")
-    assert codes(seen.bound)[0] == ("sender" if reason.whose is Whose.SENDER else reason.code)
+    assert codes(seen.bound)[0] == (
+        "sender" if reason.whose is ResponsibleParty.SENDER else reason.code
+    )
     assert re.search(r'<p class="note ', seen.portal)
     assert_nothing_internal(seen.portal, "a trigger says no", "KMS", "ALLOW_NETWORKS")
-    if reason.whose is Whose.SENDER:
+    if reason.whose is ResponsibleParty.SENDER:
         assert 'data-testid="problem-sender"' in seen.portal

@@ -9,21 +9,21 @@ import pytest
 
 from fencepost.deliveries.states import State
 from fencepost.models import Replay
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
 from support import factories, moves
 from support.dashboard import portal_client
 
 
 def stored(records, url):
-    return bulk.get(records.conn, Replay, UUID(url[-36:]))
+    return bulk.get_action(records.conn, Replay, UUID(url[-36:]))
 
 
 def batch(records, url, limit=100):
     """Run one batch, and return the deliveries that the replay has queued."""
     conn, id_ = records.conn, UUID(url[-36:])
     with conn.transaction(), moves.acting_as(conn, "worker"):
-        bulk.requeue_batch(conn, bulk.lock(conn, Replay, id_), limit)
+        bulk.requeue_batch(conn, bulk.lock_action(conn, Replay, id_), limit)
     query = "SELECT id FROM webhook_deliveries WHERE replay_id = %s"
     return {row[0] for row in conn.execute(query, (id_,))}
 
@@ -106,7 +106,9 @@ def test_a_mixed_selection_offers_to_leave_out_what_was_delivered(operator, post
 
 def test_an_outage_is_replayed_by_from_and_to_in_the_readers_zone(operator, post, records):
     def typed():
-        return f"{read_clock(records.conn).astimezone(ZoneInfo('Asia/Tokyo')):%Y-%m-%dT%H:%M}"
+        return (
+            f"{read_database_time(records.conn).astimezone(ZoneInfo('Asia/Tokyo')):%Y-%m-%dT%H:%M}"
+        )
 
     sub, dead, times = records.subscription().id, [], []
     for seconds in (0, 240, 480):

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from alembic import command
 
-from fencepost.deliveries.filters import Cursors, DeliveryFilter, Position
+from fencepost.deliveries.filters import CursorCodec, DeliveryFilter, KeysetPosition
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
 from fencepost.models import Discard, Replay
@@ -41,7 +41,10 @@ def index(conn, keyring, *ids):
 
 def found(conn, keyring, text, **more):
     with acting_as(conn, "dashboard"):
-        return {UUID(hit.id) for hit in deliveries.find(conn, text, keyring=keyring, **more).hits}
+        return {
+            UUID(hit.id)
+            for hit in deliveries.search_exact_or_prefix(conn, text, keyring=keyring, **more).hits
+        }
 
 
 @pytest.fixture
@@ -99,10 +102,10 @@ def test_a_missing_key_or_damage_stops_no_fan_out(superuser, keyring):
 
 
 def test_fingerprints_are_counted_when_tenants_share_a_key(superuser, keyring, monkeypatch):
-    monkeypatch.setattr(keys, "_COUNT_BATCH", 1)
+    monkeypatch.setattr(keys, "_COUNTING_BATCH_SIZE", 1)
     for tenant in (None, "!", "acme"):
         send(superuser, keyring, tenant)
-    assert keys.count_by_key(superuser, keys.FINGERPRINTS, keyring).total() == 3
+    assert keys.count_rows_by_key(superuser, keys.FINGERPRINT_DATA_KIND, keyring).total() == 3
 
 
 def test_the_api_finds_what_each_token_may_see(app, records, sent):
@@ -156,11 +159,11 @@ def start(client, kind, scope):
 def test_a_bulk_action_keeps_to_its_scope(app, records, kind, bound, scope, touched):
     conn, id_ = records.conn, start(client_of(app, records, bound), kind, scope)
     with conn.transaction(), acting_as(conn, "worker"):
-        while replay := bulk.take_due(conn):
+        while replay := bulk.lock_due_replay(conn):
             bulk.requeue_batch(conn, replay, 1)
-        while discard := bulk.take_running(conn):
+        while discard := bulk.lock_running_discard(conn):
             bulk.discard_batch(conn, discard, 1)
-    assert bulk.get(conn, kind, id_).state == "DONE"
+    assert bulk.get_action(conn, kind, id_).state == "DONE"
     assert touched == records.value(
         "SELECT array_agg(tenant ORDER BY tenant) FROM webhook_deliveries"
         " WHERE dead_at IS NULL OR discarded_at IS NOT NULL"
@@ -195,8 +198,8 @@ def test_an_interrupted_index_build_is_repeated(records, db_url, monkeypatch):
 @pytest.mark.parametrize("id_", ["\N{ROCKET}" * 128, str(UUID(int=1))], ids=["long", "uuid"])
 def test_a_cursor_is_valid_only_for_its_tenant(id_):
     scope = DeliveryFilter().fingerprint()
-    cursor = Cursors(b"k", "acme").write(Position(id_), scope=scope)
-    assert Cursors(b"k", "acme").read(cursor, scope=scope, field="after") == Position(id_)
+    cursor = CursorCodec(b"k", "acme").write(KeysetPosition(id_), scope=scope)
+    assert CursorCodec(b"k", "acme").read(cursor, scope=scope, field="after") == KeysetPosition(id_)
     for other in (None, "globex"):
         with pytest.raises(InvalidInputError):
-            Cursors(b"k", other).read(cursor, scope=scope, field="after")
+            CursorCodec(b"k", other).read(cursor, scope=scope, field="after")

@@ -13,7 +13,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 import fencepost.store
-from fencepost.dashboard.auth import PUBLIC, Role, action_name, requires
+from fencepost.dashboard.auth import PUBLIC_ROLE, Role, audit_action_name, requires_role
 from support.access import Route, as_markdown, routes
 from support.records import Records
 
@@ -36,7 +36,7 @@ def address(route: Route) -> str:
 def test_every_route_says_who_may_use_it(app: Flask) -> None:
     found = routes(app)
     assert [route for route in found if route.needs is None] == []
-    assert {route.path for route in found if route.needs == PUBLIC} == PUBLIC_ROUTES
+    assert {route.path for route in found if route.needs == PUBLIC_ROLE} == PUBLIC_ROUTES
     changes = [each for each in found if each.path.startswith(API) and each.method != "GET"]
     assert {each.needs for each in changes} == {"operator", "admin"}
 
@@ -118,10 +118,12 @@ def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
     changes = [
         route
         for route in routes(app)
-        if route.method != "GET" and route.needs not in {PUBLIC, None}
+        if route.method != "GET" and route.needs not in {PUBLIC_ROLE, None}
     ]
     named = {
-        action_name(route.method, route.path, {}) for route in changes if route.needs != "viewer"
+        audit_action_name(route.method, route.path, {})
+        for route in changes
+        if route.needs != "viewer"
     }
     assert named <= known
 
@@ -199,4 +201,4 @@ def test_a_bad_token_is_nobody(header: str, viewer: FlaskClient) -> None:
 
 def test_a_declaration_knows_the_roles() -> None:
     with pytest.raises(ValueError, match="root"):
-        requires("root")
+        requires_role("root")

@@ -8,8 +8,8 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from fencepost.dashboard.charts.rows import TICKS, Scale
-from fencepost.dashboard.ui.presentation import CAUSES
+from fencepost.dashboard.charts.rows import TICK_LABELS_BY_SCALE, Scale
+from fencepost.dashboard.ui.presentation import ERROR_CLASS_LABELS
 from fencepost.models import ErrorClass
 from fencepost.store.history.events import index_refs
 from support.dashboard import portal_client
@@ -117,14 +117,14 @@ def test_the_scale_fits_a_schedule_of_three_days(viewer, records):
     assert viewer.get("/_f/deliveries/rows?end=7").status_code == 422
 
 
-@pytest.mark.parametrize("end", TICKS)
+@pytest.mark.parametrize("end", TICK_LABELS_BY_SCALE)
 def test_nothing_is_drawn_outside_the_scale(end):
     scale = Scale(end)
     assert [scale.x(seconds) for seconds in (-5, 0, end, 9 * end)] == [0, 0, 100, 100]
 
 
 def test_every_cause_has_words():
-    assert CAUSES.keys() == set(ErrorClass)
+    assert ERROR_CLASS_LABELS.keys() == set(ErrorClass)
 
 
 def test_the_panel_has_the_explanation_and_each_tab(as_role, records):

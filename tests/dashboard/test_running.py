@@ -122,7 +122,7 @@ def test_a_discard_gives_up_what_was_counted_and_shows_how_far_it_is(
     assert "A discard of 3 is running" in operator.get("/dlq").text
     assert trail(records.conn, dead[0])[-1] == "DLQ", "nothing is done while somebody waits"
     with records.conn.transaction():
-        run = bulk.take_running(records.conn)
+        run = bulk.lock_running_discard(records.conn)
         assert run is not None
         bulk.discard_batch(records.conn, run)
     assert trail(records.conn, dead[0])[-2:] == ["DISCARDED", "DLQ"]

@@ -109,8 +109,8 @@ def test_the_middle_of_names_keys_and_types_matches(viewer: FlaskClient, records
 def test_a_partial_search_says_so_and_continues(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deliveries, "EVENTS_SEARCHED", 2)
-    monkeypatch.setattr(deliveries, "NAMES_SEARCHED", 1)
+    monkeypatch.setattr(deliveries, "MAX_EVENTS_SEARCHED", 2)
+    monkeypatch.setattr(deliveries, "MAX_NAMES_SEARCHED", 1)
     records.subscription("one")
     records.subscription("two")
     oldest, _, newest = sorted(publish(records, f"shop-4711-{number}") for number in range(3))

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from fencepost.access import oidc
-from fencepost.access.accounts import hash_password, is_password
+from fencepost.access.accounts import hash_password, password_matches
 from fencepost.cli import doctor
 from fencepost.errors import ConflictError
 from fencepost.store.access import accounts, logins
@@ -162,7 +162,7 @@ def test_people_of_one_name_stay_apart(log_in, provider, records):
         ("dana (3)", "viewer"),
     ]
     with records.conn.transaction():
-        other = accounts.sync_user(
+        other = accounts.sync_sso_user(
             records.conn, issuer="other", subject="u1", name="x", role="viewer"
         )
     assert other.name == "x"
@@ -195,11 +195,11 @@ def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, records,
     assert post(admin, f"/settings/users/{id_}/reset-password").status_code == 409
     assert post(admin, f"/settings/users/{id_}/set-role", role="admin").status_code == 409
     with pytest.raises(ConflictError), conn.transaction():
-        accounts.make_link(conn, id_, actor="cli")
+        accounts.issue_login_link(conn, id_, actor="cli")
     with pytest.raises(ConflictError), conn.transaction():
         accounts.set_password(conn, id_, hash_password(PASSWORD), actor="cli")
     # What an older release would do.
-    assert not is_password(
+    assert not password_matches(
         "!", records.value("SELECT min(password_hash) FROM webhook_users WHERE subject = 'u1'")
     )
     with pytest.raises(psycopg.errors.CheckViolation):
@@ -347,7 +347,10 @@ def test_the_doctor_checks_the_provider_and_the_fallback(
 ):
     def levels(**changes):
         chosen = settings(**registered | changes)
-        found = [*doctor.check_provider(chosen), *doctor.check_fallback(records.conn, chosen)]
+        found = [
+            *doctor.check_openid_provider(chosen),
+            *doctor.check_fallback_login(records.conn, chosen),
+        ]
         return [finding.level for finding in found]
 
     provider.person("u1", groups=["leads"])

@@ -33,33 +33,37 @@ def test_the_gauge_goes_on_beyond_what_is_counted(viewer, records, monkeypatch):
     assert (
         backlog.read_backlog(records.conn).held == 3
     )  # although "waiting" has stopped before them
-    monkeypatch.setattr(backlog, "EXACT_UPTO", 100)
+    monkeypatch.setattr(backlog, "MAX_EXACT_COUNT", 100)
     assert scrape() == exact  # the sample is the whole table
-    monkeypatch.setattr(backlog, "SAMPLED_PAGES", 150)
+    monkeypatch.setattr(backlog, "SAMPLED_TABLE_PAGES", 150)
     estimated = scrape()
     assert estimated != exact
     assert estimated == pytest.approx(exact, rel=0.2)
 
 
 def test_what_waits_for_a_key_or_is_set_aside_is_not_cut_off(records, monkeypatch):
-    monkeypatch.setattr(settlements, "COUNT_CAP", 9)
+    monkeypatch.setattr(settlements, "MAX_ROWS_COUNTED", 9)
     ids = make_deliveries(records.conn, make_subscription(records.conn), 50)
-    settlements.note_keyless(records.conn, dict.fromkeys(ids, "no key"))
-    assert [each.count for each in settlements.read_keyless(records.conn)] == [50]
+    settlements.record_missing_keys(records.conn, dict.fromkeys(ids, "no key"))
+    assert [each.count for each in settlements.read_missing_keys(records.conn)] == [50]
     rows = [uuid4() for _ in range(10_500)]
-    refused_rows.note_refused(records.conn, "claim", dict.fromkeys(rows, psycopg.DataError("no")))
-    assert [each.count for each in refused_rows.read_refused(records.conn)] == [10_500]
+    refused_rows.record_refused_rows(
+        records.conn, "claim", dict.fromkeys(rows, psycopg.DataError("no"))
+    )
+    assert [each.count for each in refused_rows.read_refused_groups(records.conn)] == [10_500]
 
 
 def test_an_alert_says_when_it_has_not_counted_all_dead_letters(records, monkeypatch):
-    monkeypatch.setattr(alerts.alerts, "MAX_COUNTED", 110)
+    monkeypatch.setattr(alerts.alerts, "MAX_DEAD_LETTERS_COUNTED", 110)
     ids = records.dead(records.subscription().id, 120)
     records.conn.execute(
         "UPDATE webhook_deliveries SET dead_at = fencepost_now() WHERE id = %s", ids[:1]
     )
     records.discard(ids[0])
     (reading,) = (
-        one for one in alerts.read_wrong(records.conn) if one.kind == AlertKind.DLQ_GROWING
+        one
+        for one in alerts.read_threshold_breaches(records.conn)
+        if one.kind == AlertKind.DLQ_GROWING
     )
     now = datetime.now(UTC)
     alert = Alert(uuid4(), reading.kind, None, None, reading.value, reading.note, now, now, None)
@@ -68,7 +72,7 @@ def test_an_alert_says_when_it_has_not_counted_all_dead_letters(records, monkeyp
 
 
 def test_fenced_writes_of_others_do_not_hide_those_of_a_subscription(records, monkeypatch):
-    monkeypatch.setattr(backlog, "CAP_OF_EACH", 3)
+    monkeypatch.setattr(backlog, "COUNT_CAP_PER_SUBSCRIPTION", 3)
     ours, theirs = make_subscription(records.conn), make_subscription(records.conn)
     for sub, count in ((ours, 2), (theirs, 5)):
         records.conn.execute(
@@ -78,4 +82,4 @@ def test_fenced_writes_of_others_do_not_hide_those_of_a_subscription(records, mo
             (make_deliveries(records.conn, sub, count),),
         )
     roll(records.conn)
-    assert backlog.count_fenced(records.conn, ours).count == 2
+    assert backlog.count_fenced_writes(records.conn, ours).count == 2

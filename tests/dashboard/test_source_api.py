@@ -7,7 +7,7 @@ from typing import get_args, get_type_hints
 import pytest
 
 from fencepost import shapes
-from fencepost.relay.rows import Code
+from fencepost.relay.rows import RefusalCode
 from fencepost.relay.sources import SourceState
 from support.dashboard import Api
 from support.relay import Application, Relaying
@@ -60,6 +60,6 @@ def test_rows_are_chosen_by_code_by_id_or_all(api, refused):
 
 def test_the_document_has_every_code_and_state():
     codes, _ = get_args(shapes.RefusalCode)
-    assert set(get_args(codes)) == set(Code)
+    assert set(get_args(codes)) == set(RefusalCode)
     states = get_type_hints(shapes.Source)["state"]
     assert set(get_args(states)) == set(SourceState)

@@ -71,7 +71,10 @@ def test_lists_are_merged_item_by_item(admin, post, records):
     opened = inputs(admin.get(url).text)
     theirs = {"event_types": "a.a a.c", "headers": f"X-Kept: {MASK}\nX-Theirs: 3"}
     assert post(admin, save, **theirs, warned="a.c").status_code == 303
-    ours = {"event_types": "a.b a.d", "headers": f"X-Kept: {MASK}\nX-Gone: {MASK}\nX-Ours: 4"}
+    ours = {
+        "event_types": "a.b a.d",
+        "headers": f"X-Kept: {MASK}\nX-Gone: {MASK}\nX-Ours: 4",
+    }
     refused = post(admin, save, **opened | ours).text
     headers = re.search(r'<textarea [^>]*name="headers"[^>]*>([^<]*)', refused)[1]
     again = inputs(refused) | {"headers": headers, "warned": "a.d"}

@@ -6,27 +6,30 @@ from itertools import pairwise
 
 import pytest
 
-from fencepost.dashboard.charts.axis import Axis, without
+from fencepost.dashboard.charts.axis import Axis, subtract_intervals
 from fencepost.dashboard.charts.waterfall import (
     Bar,
-    Folded,
-    Group,
+    CollapsedStages,
+    StageRow,
     Waterfall,
-    draw,
-    lines,
-    shares,
-    stages,
+    lay_out_waterfall,
+    split_into_stages,
+    time_per_segment_kind,
+    trail_lines,
 )
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from support.trails import Trail, failed_once, fenced_out, late, taken_in
 
 
 def told(timeline: Timeline) -> list[tuple[str, str, int]]:
-    return [(records.title, records.outcome, len(records.segments)) for records in stages(timeline)]
+    return [
+        (records.title, records.outcome, len(records.segments))
+        for records in split_into_stages(timeline)
+    ]
 
 
 def bars(drawn: Waterfall) -> list[Bar]:
-    return [bar for row in drawn.rows if isinstance(row, Group) for bar in row.bars]
+    return [bar for row in drawn.rows if isinstance(row, StageRow) for bar in row.bars]
 
 
 def dead() -> Trail:
@@ -46,18 +49,18 @@ def test_a_retry_sleeps_between_its_attempts() -> None:
         ("Received", "", 1), ("Attempt 1", "failed: 503", 3), ("Waiting to retry", "", 1),
         ("Attempt 2", "failed: 503", 3), ("Dead letter", "", 1),
     ]  # fmt: skip
-    asleep = stages(failed_once().build(500))[2]
+    asleep = split_into_stages(failed_once().build(500))[2]
     assert asleep.note == "backoff with jitter until 16:53:35Z"
 
 
 def test_a_fenced_out_worker_has_a_lane_with_its_old_token() -> None:
     timeline = fenced_out().build(99_999, late(33_200, "a1", 41))
-    lane = stages(timeline)[2]
+    lane = split_into_stages(timeline)[2]
     assert (lane.is_lane, lane.outcome) == (True, "DELIVERED refused")
     assert (lane.worker_id, lane.fencing_token) == ("a1", 41)
-    noticed = stages(fenced_out().build(99_999, late(33_200, "a1", 41, "heartbeat")))[2]
+    noticed = split_into_stages(fenced_out().build(99_999, late(33_200, "a1", 41, "heartbeat")))[2]
     assert noticed.outcome == "detected the lost lease"
-    silent = stages(fenced_out().build(99_999))[2]
+    silent = split_into_stages(fenced_out().build(99_999))[2]
     assert (silent.is_lane, silent.outcome, silent.act_ms) == (True, "never reported back", 30_380)
 
 
@@ -66,7 +69,9 @@ def test_a_release_and_a_claim_that_died_sent_nothing() -> None:
     trail.add(25, "RETRIED", "a", 1, delay_ms=0).add(30, "LEASED", "b", 2)
     trail.add(60, "LEASE_EXPIRED", "b", 2).add(60, "RETRIED", "c", 2, delay_ms=0)
     found = [
-        records for records in stages(trail.build(70)) if records.worker_id and not records.is_lane
+        records
+        for records in split_into_stages(trail.build(70))
+        if records.worker_id and not records.is_lane
     ]
     assert [(one.title, one.outcome, one.was_sent) for one in found] == [
         ("Before attempt 1", "released: draining", False),
@@ -77,7 +82,9 @@ def test_a_release_and_a_claim_that_died_sent_nothing() -> None:
 def test_what_people_did_stands_where_they_did_it() -> None:
     trail = dead().add(50_000, "REPLAYED", "user al", operator="user al", reason="mended")
     trail.add(50_000, "RETRIED", "user al", delay_ms=0)
-    act = next(records for records in stages(trail.build(50_100)) if records.act_ms is not None)
+    act = next(
+        records for records in split_into_stages(trail.build(50_100)) if records.act_ms is not None
+    )
     assert (act.title, act.act_ms) == ("Replayed", 50_000)
     assert act.note == "Replayed by user al: mended"
     waiting = taken_in().add(500, "DISCARDED", "al", operator="al").add(500, "DLQ", "al")
@@ -85,28 +92,28 @@ def test_what_people_did_stands_where_they_did_it() -> None:
 
 
 def test_a_pause_is_held_and_an_ordered_wait_says_so() -> None:
-    held = draw(taken_in().build(5_000, is_paused=True))
+    held = lay_out_waterfall(taken_in().build(5_000, is_paused=True))
     assert bars(held)[-1].label == "held, subscription paused"
     trail = taken_in().add(900, "LEASED", "a", 1, waited_for="order")
-    assert bars(draw(trail.build(950)))[1].label == "waiting for an earlier delivery"
+    assert bars(lay_out_waterfall(trail.build(950)))[1].label == "waiting for an earlier delivery"
 
 
 def test_every_segment_is_drawn_once_in_its_place() -> None:
     timeline = fenced_out().build(99_999, late(33_200, "a1", 41))
-    drawn = draw(timeline)
+    drawn = lay_out_waterfall(timeline)
     assert [bar.segment for bar in bars(drawn)] == list(timeline.segments)
     whole = max(segment.end_ms for segment in timeline.segments)
     for bar in bars(drawn):
         assert bar.x == pytest.approx(100 * bar.segment.start_ms / whole, abs=0.01)
         assert bar.width == pytest.approx(100 * bar.segment.duration_ms / whole, abs=0.01)
-    keys = [row.key for row in drawn.rows if isinstance(row, Group)]
+    keys = [row.key for row in drawn.rows if isinstance(row, StageRow)]
     keys += [bar.key for bar in bars(drawn)]
     assert len(keys) == len(set(keys))
     assert (drawn.attempts, drawn.now_x) == ((1, 2), None)
 
 
 def test_an_open_bar_has_room_to_grow() -> None:
-    drawn = draw(failed_once().build(10_000))
+    drawn = lay_out_waterfall(failed_once().build(10_000))
     asleep = bars(drawn)[-1]
     assert asleep.since is not None
     assert asleep.growth > 0
@@ -116,7 +123,7 @@ def test_an_open_bar_has_room_to_grow() -> None:
 
 
 def test_parking_is_never_to_scale_and_does_not_grow() -> None:
-    drawn = draw(dead().build(10**9))
+    drawn = lay_out_waterfall(dead().build(10**9))
     assert len(drawn.cuts) == 1
     assert bars(drawn)[-1].growth == 0
     assert drawn.room_ms is None
@@ -125,8 +132,8 @@ def test_parking_is_never_to_scale_and_does_not_grow() -> None:
 
 def test_compression_cuts_what_idles_long() -> None:
     timeline = dead().build(20_000)
-    assert draw(timeline).can_compress
-    drawn = draw(timeline, is_compressed=True)
+    assert lay_out_waterfall(timeline).can_compress
+    drawn = lay_out_waterfall(timeline, is_compressed=True)
     assert len(drawn.cuts) == 2
     asleep = next(bar for bar in bars(drawn) if bar.segment.kind is SegmentKind.SLEEPING)
     assert asleep.width == pytest.approx(5)
@@ -136,15 +143,15 @@ def test_compression_cuts_what_idles_long() -> None:
 
 def test_a_story_without_long_pauses_offers_no_compression() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(30, "ATTEMPTED", "a", 1)
-    assert not draw(trail.add(60, "DELIVERED", "a", 1).build(99)).can_compress
+    assert not lay_out_waterfall(trail.add(60, "DELIVERED", "a", 1).build(99)).can_compress
 
 
 def test_one_attempt_has_an_axis_of_its_own() -> None:
-    drawn = draw(dead().build(20_000), attempt=2)
+    drawn = lay_out_waterfall(dead().build(20_000), attempt=2)
     assert [bar.segment.attempt for bar in bars(drawn)] == [2, 2, 2]
     assert bars(drawn)[0].x == 0
     assert bars(drawn)[-1].x + bars(drawn)[-1].width == pytest.approx(100, abs=0.01)
-    assert draw(dead().build(20_000), attempt=9).rows == ()
+    assert lay_out_waterfall(dead().build(20_000), attempt=9).rows == ()
 
 
 def test_the_middle_of_a_very_long_story_is_one_line() -> None:
@@ -154,11 +161,11 @@ def test_the_middle_of_a_very_long_story_is_one_line() -> None:
         trail.add(start, "LEASED", "a", token).add(start, "RELEASED", "a", token, reason="paused")
         trail.add(start, "RETRIED", "a", token, delay_ms=0)
     timeline = trail.build(200_000)
-    (gap,) = [row for row in draw(timeline).rows if not isinstance(row, Group)]
-    assert isinstance(gap.folded, Folded)
-    assert len(draw(timeline).rows) == 29
+    (gap,) = [row for row in lay_out_waterfall(timeline).rows if not isinstance(row, StageRow)]
+    assert isinstance(gap.folded, CollapsedStages)
+    assert len(lay_out_waterfall(timeline).rows) == 29
     assert gap.folded.summary == f"{gap.folded.count} times released: paused"
-    assert len(draw(timeline, is_whole=True).rows) == len(stages(timeline))
+    assert len(lay_out_waterfall(timeline, is_whole=True).rows) == len(split_into_stages(timeline))
 
 
 def test_an_axis_without_time_still_has_places() -> None:
@@ -180,22 +187,22 @@ def test_an_axis_is_continuous_and_rises() -> None:
 
 
 def test_what_is_busy_is_not_idle() -> None:
-    assert list(without([(0, 10)], [(2, 3), (5, 20)])) == [(0, 2), (3, 5)]
-    assert list(without([(0, 10)], [(0, 10)])) == []
-    assert list(without([(0, 10)], [])) == [(0, 10)]
+    assert list(subtract_intervals([(0, 10)], [(2, 3), (5, 20)])) == [(0, 2), (3, 5)]
+    assert list(subtract_intervals([(0, 10)], [(0, 10)])) == []
+    assert list(subtract_intervals([(0, 10)], [])) == [(0, 10)]
 
 
 def test_lines_stand_in_order_with_refused_writes_where_they_arrived() -> None:
-    told = list(lines(fenced_out().build(99_999, late(31_000, "a1", 41))))
+    told = list(trail_lines(fenced_out().build(99_999, late(31_000, "a1", 41))))
     assert [line.look.label for line in told][-3:] == ["attempted", "fenced out", "delivered"]
     backwards = taken_in().add(5, "LEASED", "a", 1).build(99)
-    assert [line.is_backwards for line in lines(backwards)] == [False, False, True]
-    assert list(lines(Timeline(None, (), (), (), 0))) == []
+    assert [line.is_backwards for line in trail_lines(backwards)] == [False, False, True]
+    assert list(trail_lines(Timeline(None, (), (), (), 0))) == []
 
 
 def test_shares_fill_the_bar() -> None:
     timeline = fenced_out().build(99_999)
-    found = shares(timeline)
+    found = time_per_segment_kind(timeline)
     assert sum(share.width for share in found) == pytest.approx(100, abs=0.01)
     assert sum(share.percent for share in found) == pytest.approx(100)
     assert {share.kind for share in found} == {one.kind for one in timeline.segments}

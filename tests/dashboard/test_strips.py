@@ -12,7 +12,7 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.charts.strips import draw
+from fencepost.dashboard.charts.strips import lay_out_delivery_strips
 from fencepost.deliveries.timeline import Timeline
 from support.records import Records
 from support.trails import Trail, failed_once, fenced_out, taken_in
@@ -40,7 +40,7 @@ def test_every_segment_stands_where_its_time_is(*, is_compressed: bool) -> None:
     told: dict[UUID, Timeline] = {
         ONE: failed_once().build(60_000), OTHER: fenced_out().build(60_000)
     }  # fmt: skip
-    strips = draw(told, is_compressed=is_compressed)
+    strips = lay_out_delivery_strips(told, is_compressed=is_compressed)
     for id_, timeline in told.items():
         shown = [each for each in timeline.segments if each.kind != "parked"]
         marks = strips.of[id_].marks
@@ -58,7 +58,9 @@ def test_every_segment_stands_where_its_time_is(*, is_compressed: bool) -> None:
 
 
 def test_the_axis_is_cut_while_everybody_is_parked() -> None:
-    strips = draw({ONE: dead_then_replayed().build(2_000_000), OTHER: well().build(2_000_000)})
+    strips = lay_out_delivery_strips(
+        {ONE: dead_then_replayed().build(2_000_000), OTHER: well().build(2_000_000)}
+    )
     (cut,) = strips.cuts
     assert cut.took == "16 min 40 s"
     assert not strips.is_open
@@ -69,15 +71,15 @@ def test_the_axis_is_cut_while_everybody_is_parked() -> None:
 
 def test_what_is_spent_waiting_is_cut_when_it_hides_the_rest() -> None:
     told = {ONE: failed_once(delay_ms=3_600_000).build(3_000_000), OTHER: well().build(3_000_000)}
-    assert draw(told).can_compress
-    assert not draw(told).cuts
-    (cut,) = draw(told, is_compressed=True).cuts
+    assert lay_out_delivery_strips(told).can_compress
+    assert not lay_out_delivery_strips(told).cuts
+    (cut,) = lay_out_delivery_strips(told, is_compressed=True).cuts
     assert cut.took == "50 min"
-    assert not draw({OTHER: well().build(1_000)}).can_compress
+    assert not lay_out_delivery_strips({OTHER: well().build(1_000)}).can_compress
 
 
 def test_nothing_is_drawn_of_nothing() -> None:
-    strips = draw({})
+    strips = lay_out_delivery_strips({})
     assert (strips.of, strips.cuts, strips.is_open) == ({}, (), False)
 
 
@@ -118,7 +120,7 @@ def test_the_page_draws_what_the_timelines_of_the_api_say(
 def test_a_wide_event_shows_the_first_and_leads_to_the_rest(
     viewer: FlaskClient, monkeypatch: pytest.MonkeyPatch, event: UUID
 ) -> None:
-    monkeypatch.setattr("fencepost.dashboard.views.events.MAX_SHOWN", 2)
+    monkeypatch.setattr("fencepost.dashboard.views.events.MAX_DELIVERIES_SHOWN", 2)
     page = viewer.get(f"/events/{event}?scale=compressed").text
     assert page.count('<tbody id="delivery-') == 2
     assert "Showing the first 2, failures first." in page

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.views.subscriptions import draw_strip
-from fencepost.stats.figures import WIDTH, Measure
+from fencepost.dashboard.views.subscriptions import compute_retry_schedule
+from fencepost.stats.figures import CELLS_PER_MEASURE, DurationKind
 from fencepost.stats.histograms import bucket_of
 from support.dashboard import matches, rows_of, tiles
 from support.factories import stop_time
@@ -52,7 +52,7 @@ def three(records: Records) -> Any:
     }
     subs = {name: records.subscription(name).id for name in took}
     for name, sub in subs.items():
-        cells = {Measure.TOTAL * WIDTH + bucket_of(took[name]): 30}
+        cells = {DurationKind.TOTAL * CELLS_PER_MEASURE + bucket_of(took[name]): 30}
         add_minute(records, sub, now - 4 * MINUTE, cells=cells, **counts[name])
     make_failing(records, subs["torn"])
     records.dead(subs["torn"], 2)
@@ -236,7 +236,7 @@ def test_nothing_yet_says_for_how_long(viewer: FlaskClient, records: Records) ->
 def test_the_strip_shows_each_wait_of_a_budget(
     records: Records, fields: dict[str, Any], waits: list[int], left_out: int, ends: int
 ) -> None:
-    strip = draw_strip(records.subscription(**fields))
+    strip = compute_retry_schedule(records.subscription(**fields))
     shown = [each.after.total_seconds() for each in strip.tries if each.after is not None]
     assert shown == waits
     assert strip.left_out == left_out

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from flask import Flask
 
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 
-TEMPLATES = sorted(path for path in resource("templates").rglob("*") if path.is_file())
-MAIL = resource("templates") / "mail"
+TEMPLATES = sorted(path for path in resource_path("templates").rglob("*") if path.is_file())
+MAIL = resource_path("templates") / "mail"
 """Its templates are no pages: they have plain text, and styles that only work inline."""
-CODE = resource("templates") / "verify"
+CODE = resource_path("templates") / "verify"
 """Its templates make source code, which a page escapes as it does any text."""
 TEMPLATES = [path for path in TEMPLATES if path.parent not in (MAIL, CODE)]
 FORBIDDEN = {

@@ -13,9 +13,9 @@ from flask import request
 
 from fencepost.dashboard.db.database import POOL_SIZE
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import IS_PAGE
+from fencepost.dashboard.db.pools import IS_PAGE_ENVIRON_KEY
 from fencepost.dashboard.server import admission
-from fencepost.dashboard.server.tenant_quotas import Limits, ShareUsedError, TenantQuotas
+from fencepost.dashboard.server.tenant_quotas import Limits, QuotaExceededError, TenantQuotas
 from fencepost.expressions.sandbox import Sandbox
 from support.caller import Caller, furnish
 from support.dashboard import Api, start, stop
@@ -80,12 +80,12 @@ def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, records)
     engine.pool._timeout = 0.01  # noqa: SLF001
     with ExitStack() as held:
         with app.test_request_context():
-            request.environ[IS_PAGE] = True
+            request.environ[IS_PAGE_ENVIRON_KEY] = True
             for _ in range(POOL_SIZE * 3 // 4):
                 held.enter_context(engine.connect()).invalidate()  # which must free its place
                 held.enter_context(engine.connect())
         assert api.get("/subscriptions", status=503)["code"] == "database_unavailable"
-        for _ in range(admission.PAGE_THREADS):
+        for _ in range(admission.MAX_PAGE_THREADS):
             held.enter_context(threads)
         assert api.get("/subscriptions", status=503)["code"] == "overloaded"
         api.publish("a.b", b"{}")
@@ -139,7 +139,7 @@ def test_a_flood_of_slow_pages_is_its_tenants_problem(records, environ, db_url, 
             flood = [threads.submit(ask, "acme", "/api/v1/replays") for _ in range(40)]
             answers = (each.result() for each in as_completed(flood))
             assert next(one for one in answers if one.status_code == 429).headers["Retry-After"]
-            assert records.value(waiting, "webhook_replays") <= admission.FOR_PAGES.running
+            assert records.value(waiting, "webhook_replays") <= admission.TENANT_PAGE_LIMITS.running
             assert ask(None, "/readyz").status_code == 200
             assert ask("globex", "/api/v1/subscriptions").status_code == 200
             for tenant in tokens:
@@ -160,11 +160,11 @@ def test_requests_wait_in_order_and_then_are_refused():
         for n in (2, 3):
             threads.submit(ask, n)
             eventually(lambda n=n: shares.count("acme") == n)
-        with pytest.raises(ShareUsedError):
+        with pytest.raises(QuotaExceededError):
             ask("one too many")
     assert order == [2, 3]
     shares.limits = replace(shares.limits, wait_seconds=0.01)
-    with shares.turn("acme"), pytest.raises(ShareUsedError):
+    with shares.turn("acme"), pytest.raises(QuotaExceededError):
         ask("too late")
     assert shares.count("acme") == 0
 
@@ -178,7 +178,7 @@ def test_only_requests_that_overlap_are_paced():
         with shares.turn("acme"):
             pass
         began = time.monotonic()
-        with pytest.raises(ShareUsedError), shares.turn("acme"):
+        with pytest.raises(QuotaExceededError), shares.turn("acme"):
             pass
         assert time.monotonic() - began >= 0.05
         with shares.turn("globex"):

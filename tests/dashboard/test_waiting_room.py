@@ -13,13 +13,16 @@ from pathlib import Path
 import pytest
 import requests
 
-from fencepost.bench.results import family
-from fencepost.dashboard.server.admission import Admission, Party, credential
+from fencepost.bench.results import pid_and_child_pids
+from fencepost.dashboard.server.admission import Admission, TenantRequestClass, credential_cache_key
 from fencepost.dashboard.server.waiting_room import WaitingRoom
 from support.dashboard import start, stop
 from support.ports import free_port
 
-ACME, GLOBEX = Party("acme", is_publishing=False), Party("globex", is_publishing=False)
+ACME, GLOBEX = (
+    TenantRequestClass("acme", is_publishing=False),
+    TenantRequestClass("globex", is_publishing=False),
+)
 WITH_FEW_FILES = (
     "import resource, runpy; resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024));"
     " runpy.run_module('fencepost.dashboard', run_name='__main__', alter_sys=True)"
@@ -63,7 +66,8 @@ def test_others_are_served_beside_more_connections_than_the_server_takes(
             for tenant in tokens:
                 assert ask(tenant, "/api/v1/events/a.b", json={}).status_code == 202
             threads = [
-                len(list(Path(f"/proc/{pid}/task").iterdir())) for pid in family(process.pid)
+                len(list(Path(f"/proc/{pid}/task").iterdir()))
+                for pid in pid_and_child_pids(process.pid)
             ]
             assert max(threads) < 100
             refusal = next(each for each in map(read, flood[600:]) if each.will_close)
@@ -89,7 +93,7 @@ class Room:
 def test_each_party_waits_in_its_own_line():
     at = Room(places=10)
     at.enter(ACME, "a1", "a2", "a3")
-    at.enter(Party("acme", is_publishing=True), "p1", "p2", "p3")
+    at.enter(TenantRequestClass("acme", is_publishing=True), "p1", "p2", "p3")
     at.enter(GLOBEX, "g1")
     at.enter(None, "n1", "n2")
     assert at.served == ["a1", "p1", "p2", "g1", "n1", "n2"]
@@ -128,8 +132,8 @@ def test_a_full_room_turns_away_from_the_longest_line():
 )
 def test_a_party_is_read_from_the_head_of_a_request(head, party):
     known = {
-        credential("Bearer a", in_portal=False): ("acme", True),
-        credential("Bearer viewer", in_portal=False): ("acme", False),
-        credential("g", in_portal=True): ("globex", False),
+        credential_cache_key("Bearer a", in_portal=False): ("acme", True),
+        credential_cache_key("Bearer viewer", in_portal=False): ("acme", False),
+        credential_cache_key("g", in_portal=True): ("globex", False),
     }
-    assert Admission(known=known).party_of(f"{head}\r\n\r\n".encode()) == party
+    assert Admission(known=known).classify_raw_request(f"{head}\r\n\r\n".encode()) == party

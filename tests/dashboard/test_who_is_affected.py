@@ -8,17 +8,17 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost.deliveries.causes import merge
-from fencepost.deliveries.dead_letters import DeadGroups, Tally
-from fencepost.deliveries.explanation import describe
+from fencepost.deliveries.causes import causes_from_tallies
+from fencepost.deliveries.dead_letters import DeadGroups, FailureTally
+from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
-from fencepost.health.incidents import MANY
+from fencepost.health.incidents import FAILURES_TO_OPEN
 from fencepost.models import ErrorClass
 from fencepost.store.configuration.tenants import get_tenant, read_activity
-from fencepost.store.connections import confine
-from fencepost.store.history.timelines import read_detailed
-from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.connections import confine_to_tenant
+from fencepost.store.history.timelines import read_detailed_delivery
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.store.sending.workers import read_slowdowns
 from fencepost.store.statistics import backlog
 from fencepost.worker.worker import Worker
@@ -53,10 +53,10 @@ def fail(records, sub, error, *, is_dead=False, is_sent=True):
     state = State.ATTEMPTED if is_sent else State.LEASED
     if is_dead:
         cause = Cause.REJECT if is_sent else Cause.REFUSE
-        outcome = Settlement(lease, state, cause, error=error, reason=error)
+        outcome = LeaseOutcome(lease, state, cause, error=error, reason=error)
     else:
-        outcome = Settlement(lease, state, Cause.RETRY, error=error, delay=timedelta(hours=1))
-    settle_many(records.conn, [outcome], worker_id=lease.worker_id)
+        outcome = LeaseOutcome(lease, state, Cause.RETRY, error=error, delay=timedelta(hours=1))
+    record_lease_outcomes(records.conn, [outcome], worker_id=lease.worker_id)
     track(records.conn)
     return id_
 
@@ -105,7 +105,7 @@ def test_a_customer_learns_why_a_delivery_waits(app, records):
         page = customer.get(f"/portal/{path}").text
         assert_nothing_internal(page)
         assert re.search(r"did not answer in time, so .* Backlog: 3", words(page))
-    for _ in range(MANY):
+    for _ in range(FAILURES_TO_OPEN):
         fail(records, sub, ErrorClass.TIMEOUT)
     page = customer.get(f"/portal/subscriptions/{sub}").text
     link = html.unescape(re.search(r'href="([^"]+)">deliveries since the last', page)[1])
@@ -154,10 +154,10 @@ def test_whose_fault_it_looks_like(error, status, hosts, minutes_apart, verdict)
     origins = {uuid4(): f"https://{host}.test:{8000 + n}" for n, host in enumerate(hosts)}
     start, step = datetime(2026, 1, 1, tzinfo=UTC), timedelta(minutes=minutes_apart)
     tallies = [
-        Tally(id_, error, status, 1, start + n * step, start + n * step)
+        FailureTally(id_, error, status, 1, start + n * step, start + n * step)
         for n, id_ in enumerate(origins)
     ]
-    (cause,) = merge(tallies, [], origins)
+    (cause,) = causes_from_tallies(tallies, [], origins)
     assert (cause.verdict[0], cause.first_at) == (verdict, start)
 
 
@@ -165,7 +165,7 @@ def test_a_test_event_is_not_the_last_success(records):
     sub = records.subscription(tenant="acme").id
     records.send(*records.deliveries(sub, event_type="fencepost.test"), 200)
     roll(records.conn)
-    assert backlog.read_streaks(records.conn, [sub])[sub].last_success_at is None
+    assert backlog.read_failure_streaks(records.conn, [sub])[sub].last_success_at is None
     assert read_activity(records.conn, get_tenant(records.conn, "acme")).last_success_at is None
 
 
@@ -174,13 +174,13 @@ def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
     (first,) = records.deliveries(sub)
     records.send(first, 200)
     exact = records.value("SELECT updated_at FROM webhook_deliveries")
-    streaks = backlog.read_streaks(records.conn, [sub, idle])
+    streaks = backlog.read_failure_streaks(records.conn, [sub, idle])
     assert (streaks[sub].last_success_at, streaks[idle].last_success_at) == (exact, None)
-    for _ in range(MANY):
+    for _ in range(FAILURES_TO_OPEN):
         fail(records, sub, ErrorClass.TLS)
-    records.deliveries(sub, backlog.NEWEST)
+    records.deliveries(sub, backlog.RECENT_DELIVERIES_SEARCHED)
     roll(records.conn)
-    found = backlog.read_streaks(records.conn, [sub])[sub].last_success_at
+    found = backlog.read_failure_streaks(records.conn, [sub])[sub].last_success_at
     assert timedelta() <= exact - found < timedelta(minutes=2)
     row = part(viewer.get("/tenants").text, "tenant")
     for label in ("Failing since", "Last success"):
@@ -201,19 +201,21 @@ def test_a_bound_operator_sees_only_its_own_causes(records):
     for tenant in ("acme", "globex"):
         fail(records, records.subscription(tenant=tenant).id, ErrorClass.DNS)
     with records.conn.transaction():
-        confine(records.conn, "acme")
+        confine_to_tenant(records.conn, "acme")
         everything = DeliveryFilter(is_bound=True)
-        (cause,) = backlog.read_causes(records.conn, everything, DeadGroups([])).rows
+        (cause,) = backlog.read_failure_causes(records.conn, everything, DeadGroups([])).rows
     assert (cause.subscriptions, cause.retrying) == (1, 1)
 
 
 def test_a_refusal_before_the_request_is_no_attempt(records):
     sub = records.subscription().id
     id_ = fail(records, sub, ErrorClass.FILTER_FAILED, is_dead=True, is_sent=False)
-    causes = read_detailed(records.conn, id_).explanation.causes
+    causes = read_detailed_delivery(records.conn, id_).explanation.causes
     assert causes[0] == "No request was sent because of filter_failed."
-    end = replace(read_detailed(records.conn, id_).timeline.rows[-1], detail={"reason": "filtered"})
-    assert describe(end) == "Closed without a request, which is not a failure"
+    end = replace(
+        read_detailed_delivery(records.conn, id_).timeline.rows[-1], detail={"reason": "filtered"}
+    )
+    assert describe_trail_row(end) == "Closed without a request, which is not a failure"
 
 
 @pytest.mark.parametrize("home", ["", "/portal"])

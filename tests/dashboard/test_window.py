@@ -201,7 +201,7 @@ def test_the_outage_is_found_even_after_the_receiver_has_recovered(
 def test_a_long_backlog_at_the_last_success_is_included(
     viewer: FlaskClient, records: Records, success: datetime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outages, "SAMPLE", 3)
+    monkeypatch.setattr(outages, "DELIVERY_SAMPLE_SIZE", 3)
     sub = records.subscription().id
     add_minute(records, sub, success, delivered=1)
     failed(records, sub, success, success + 60 * MINUTE, count=61)
@@ -234,7 +234,7 @@ def test_error_pages_keep_the_navigation_for_a_user(
     app: Flask, viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     records.subscription(tenant="acme")
-    monkeypatch.setattr(audit, "list_logged", None)
+    monkeypatch.setattr(audit, "list_audit_entries", None)
     errors = {"/nowhere": 404, "/settings/tokens": 403, "/dlq?limit=7": 422, "/audit": 500}
     for path, status in errors.items():
         answer = viewer.get(path)
@@ -257,6 +257,8 @@ def test_the_navigation_needs_no_database(make_app: Callable[..., Flask]) -> Non
 def test_yesterday_is_the_readers_day_even_if_the_clocks_changed(berlin, monkeypatch):
     assert all(bounds(berlin.get("/dlq?from=yesterday")))
     now = datetime(2026, 10, 25, 23, 30, tzinfo=UTC)  # already the 26th in Berlin
-    monkeypatch.setattr(window, "_pin", lambda at: now - at if isinstance(at, timedelta) else at)
+    monkeypatch.setattr(
+        window, "_to_absolute_time", lambda at: now - at if isinstance(at, timedelta) else at
+    )
     chosen = submit(berlin, "/deliveries", **{"from": "yesterday"})
     assert bounds(chosen) == ("2026-10-24T22:00:00Z", "2026-10-25T23:00:00Z")

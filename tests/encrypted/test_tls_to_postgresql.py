@@ -16,7 +16,12 @@ import trustme
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import LOGIN, Embedded, open_the_way, server_user
+from fencepost.local.postgres import (
+    OWNER_ROLE_NAME,
+    EmbeddedServer,
+    make_parents_traversable,
+    server_user,
+)
 from support.commands import Commands
 from support.factories import subscribe
 from support.programs import Program
@@ -36,7 +41,7 @@ def authority() -> trustme.CA:
 
 
 @pytest.fixture(scope="module")
-def secure(authority: trustme.CA) -> Iterator[Embedded]:
+def secure(authority: trustme.CA) -> Iterator[EmbeddedServer]:
     """A server with a certificate; the packaged PostgreSQL is built without TLS."""
     if not (PROGRAMS / "postgres").exists():
         pytest.fail(f"There is no PostgreSQL in {PROGRAMS}: apt-get install postgresql-15")
@@ -48,7 +53,7 @@ def secure(authority: trustme.CA) -> Iterator[Embedded]:
     key.touch(0o600)
     issued.private_key_pem.write_to_path(key)
     os.chown(key, user.uid, user.gid)
-    open_the_way(key, user)
+    make_parents_traversable(key, user)
     configuration = {
         "listen_addresses": ADDRESS,
         "ssl": "on",
@@ -56,7 +61,7 @@ def secure(authority: trustme.CA) -> Iterator[Embedded]:
         "ssl_key_file": str(key),
         "fsync": "off",
     }
-    with Embedded(folder / "home", PROGRAMS, configuration=configuration) as server:
+    with EmbeddedServer(folder / "home", PROGRAMS, configuration=configuration) as server:
         yield server
     shutil.rmtree(folder)
 
@@ -66,13 +71,13 @@ def url(sslmode: str, authority: trustme.CA, folder: Path) -> str:
     root = folder / f"{id(authority)}.pem"
     authority.cert_pem.write_to_path(root)
     return (
-        f"postgresql://{LOGIN}@{HOST}/fencepost?hostaddr={ADDRESS}"
+        f"postgresql://{OWNER_ROLE_NAME}@{HOST}/fencepost?hostaddr={ADDRESS}"
         f"&sslmode={sslmode}&sslrootcert={root}"
     )
 
 
 def test_everything_goes_over_tls(
-    secure: Embedded,
+    secure: EmbeddedServer,
     authority: trustme.CA,
     environ: Any,
     settings: Any,
@@ -95,7 +100,7 @@ def test_everything_goes_over_tls(
         sessions = conn.execute(
             "SELECT a.application_name, s.ssl"
             "  FROM pg_stat_activity a JOIN pg_stat_ssl s USING (pid) WHERE a.usename = %s",
-            (LOGIN,),
+            (OWNER_ROLE_NAME,),
         ).fetchall()
         with app.app_context():
             db.engine.dispose()
@@ -106,7 +111,7 @@ def test_everything_goes_over_tls(
 
 
 def test_another_authority_is_refused_in_words(
-    secure: Embedded, environ: Any, settings: Any, tmp_path: Path
+    secure: EmbeddedServer, environ: Any, settings: Any, tmp_path: Path
 ) -> None:
     del secure
     stranger = url("verify-full", trustme.CA(), tmp_path)
@@ -125,7 +130,12 @@ def test_another_authority_is_refused_in_words(
     ],
 )
 def test_the_doctor_says_how_safe_the_way_is(
-    secure: Embedded, authority: trustme.CA, environ: Any, tmp_path: Path, sslmode: str, told: str
+    secure: EmbeddedServer,
+    authority: trustme.CA,
+    environ: Any,
+    tmp_path: Path,
+    sslmode: str,
+    told: str,
 ) -> None:
     del secure
     fencepost = Commands(environ, url(sslmode, authority, tmp_path))

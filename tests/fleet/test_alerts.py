@@ -14,7 +14,7 @@ from fencepost.store.configuration.subscriptions import pause_subscription
 from fencepost.store.fleet import nodes
 from fencepost.store.health import alerts
 from fencepost.store.health import notices as notice_store
-from fencepost.worker.health import Alerts, Notices
+from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
 from fencepost.worker.loop import StepConnection
 from support.commands import WORKER
 from support.factories import make_subscription
@@ -32,14 +32,14 @@ def look(keyring):
         node.rows("UPDATE webhook_alerts SET seen_at = since")
         node.rows("UPDATE webhook_alerts_evaluated SET at = NULL")
         with closing(StepConnection(node.url, name="test")) as db:
-            Alerts(
+            UpdateAlertsStep(
                 db,
                 producer=Producer(keyring),
                 keep=timedelta(1),
                 url=node.url,
                 incidents=tracker(db),
             )()
-            Notices(db, Producer(keyring), url=node.url, incidents=tracker(db))()
+            SendNoticesStep(db, Producer(keyring), url=node.url, incidents=tracker(db))()
         for id_, type_, sealed in node.rows(
             "SELECT e.id, e.event_type, p.sealed FROM webhook_events e"
             " JOIN webhook_payloads p ON p.event_id = e.id WHERE e.tenant IS NULL"
@@ -63,7 +63,7 @@ def test_the_first_node_with_workers_raises_an_alert_about_another(servers, look
     a, b, c = servers.join("b", "c")
     add_workers(b, c)
     assert look(b, c) == [("b", "node.no_workers", "open", "Node a has no workers")]
-    (alert,) = alerts.read_open(b.records.conn)
+    (alert,) = alerts.read_open_alerts(b.records.conn)
     assert (alert_json(alert)["node"], alert.subscription_id) == ("a", None)
     assert "node" not in alert_json(replace(alert, node=None))
 
@@ -81,7 +81,7 @@ def test_the_first_node_with_workers_raises_an_alert_about_another(servers, look
     a.start()
     servers.catch_up("b")
     assert [told[:3] for told in look(a, b)] == [("b", "node.away", "closed")]
-    assert [one.node for one in alerts.read_open(b.records.conn)] == ["c"]
+    assert [one.node for one in alerts.read_open_alerts(b.records.conn)] == ["c"]
 
 
 def test_stale_copies_held_wal_and_a_lost_slot_are_raised(fleet, look, monkeypatch):
@@ -90,7 +90,7 @@ def test_stale_copies_held_wal_and_a_lost_slot_are_raised(fleet, look, monkeypat
     eventually(lambda: nodes.read_status(fleet.b.records.conn).mark_age > 3000)
     slot = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {slot} DISABLE")
-    monkeypatch.setattr(nodes, "MAX_KEPT", 0)
+    monkeypatch.setattr(nodes, "MAX_RETAINED_WAL_BYTES", 0)
     assert [told[:3] for told in look(*fleet)] == [
         ("a", "node.stale", "open"),
         ("a", "node.wal_held", "open"),
@@ -123,7 +123,7 @@ def test_a_subscription_is_spoken_for_by_its_tenants_node_or_the_owner(fleet, lo
         ("b", "endpoint.paused", "there"),
         ("b", "subscription.paused", "acme/there is paused: x"),
     ]
-    assert [one.node for one in alerts.read_open(fleet.b.records.conn)] == ["b"]
+    assert [one.node for one in alerts.read_open_alerts(fleet.b.records.conn)] == ["b"]
 
 
 def test_a_notice_waits_for_a_move_and_for_the_owner_who_knows_who_paused(fleet, look, monkeypatch):

@@ -11,7 +11,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.models import Discard, Replay
 from fencepost.operations import dead_letters
-from fencepost.store.fleet.moves import Mover
+from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.sending import bulk
 from support import factories, moves
 from support.commands import Commands
@@ -85,13 +85,15 @@ def run(*nodes):
     for node in nodes:
         with node.records.conn.transaction(), moves.acting_as(node.records.conn, "worker"):
             node.records.requeue()
-            while discard := bulk.take_running(node.records.conn):
+            while discard := bulk.lock_running_discard(node.records.conn):
                 bulk.discard_batch(node.records.conn, discard)
 
 
 def states(fleet, url):
     kind = Replay if "replays" in url else Discard
-    return [s.state for node in fleet for s in bulk.get_many(node.records.conn, kind, [url[-36:]])]
+    return [
+        s.state for node in fleet for s in bulk.get_actions(node.records.conn, kind, [url[-36:]])
+    ]
 
 
 def logged(fleet, url):
@@ -159,7 +161,7 @@ def test_one_replay_sends_exactly_what_was_counted_on_all_nodes(fleet, api, oper
         (sub, 8),
         (other, 7),
     ]
-    one, two = (bulk.get(node.records.conn, Replay, drafted["id"]) for node in fleet)
+    one, two = (bulk.get_action(node.records.conn, Replay, drafted["id"]) for node in fleet)
     assert one.filter == two.filter
     assert "First drafted" not in operator.get(url).text
     fleet.b.records.dead(sub, 1)
@@ -196,7 +198,7 @@ def test_nodes_portion_a_subscriptions_rate(fleet, api, sub):
         conn = node.records.conn
         with conn.transaction(), moves.acting_as(conn, "worker"):
             for _ in range(batches):
-                bulk.requeue_batch(conn, bulk.take_due(conn))
+                bulk.requeue_batch(conn, bulk.lock_due_replay(conn))
         assert node.value(wait, sub).total_seconds() == 1
     assert [part["requeued"] for part in api.get(url)["subscriptions"]] == [4, 4]
 
@@ -205,7 +207,7 @@ def test_what_a_cancel_left_is_redrafted_on_every_node(fleet, api, operator, sub
     url = start(api, sub, rate_per_second=4)
     for node in fleet:
         with node.records.conn.transaction():
-            bulk.requeue_batch(node.records.conn, bulk.take_due(node.records.conn))
+            bulk.requeue_batch(node.records.conn, bulk.lock_due_replay(node.records.conn))
     for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING"), ("cancel", "CANCELLED")):
         api.post(f"{url}/redraft", status=409)
         assert api.post(f"{url}/{verb}")["state"] == state
@@ -314,7 +316,7 @@ def test_a_group_counts_the_nodes_where_it_is_too_small_to_be_listed(fleet, app,
 
 
 def test_a_draft_that_a_crash_cut_short_cannot_start(fleet, api, sub, monkeypatch):
-    with crashing(fleet.b, api, monkeypatch, "join_portion", at_call=2):
+    with crashing(fleet.b, api, monkeypatch, "record_node_counts", at_call=2):
         draft(api, sub, status=503)
     url = f"/replays/{fleet.a.value('SELECT id FROM webhook_replays ORDER BY id DESC LIMIT 1')}"
     assert logged(fleet, url) == []
@@ -327,7 +329,7 @@ def test_a_start_that_a_crash_cut_short_can_be_completed(
     fleet, api, operator, sub, monkeypatch, things, verb
 ):
     url = f"/{things}/{draft(api, sub, things=things)['id']}"
-    with crashing(fleet.b, api, monkeypatch, "follow", at_call=1):
+    with crashing(fleet.b, api, monkeypatch, "start_on_this_node", at_call=1):
         api.post(f"{url}/start", json={"reason": "chosen"}, status=503)
     run(*fleet)
     assert [api.get(url)[key] for key in ("state", "remaining")] == ["PAUSED", 6]
@@ -378,7 +380,7 @@ def test_bulk_actions_and_a_tenants_move_exclude_each_other(fleet, api, environ)
     running, drafted = start(api, sub), draft(api, sub, things="discards")
     start(api, unrelated)
 
-    with closing(Mover(fleet.a.superuser_url, in_schema="public", actor="test")) as mover:
+    with closing(TenantMover(fleet.a.superuser_url, in_schema="public", actor="test")) as mover:
         with pytest.raises(ConflictError, match=running[-36:]):
             list(mover.move(tenant, "a"))
         api.post(f"{running}/cancel")

@@ -17,7 +17,7 @@ from fencepost.dashboard.app import create_app
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet as nodes
 from fencepost.dashboard.db import pools
-from fencepost.dashboard.db.database import POOL_SIZE, bind, connection
+from fencepost.dashboard.db.database import POOL_SIZE, bind_request_to_tenant, connection
 from fencepost.dashboard.db.models import db
 from fencepost.errors import DatabaseUnavailableError, NodeAwayError
 from fencepost.store.fleet import membership
@@ -32,7 +32,7 @@ def name():
 
 def answers(app):
     with app.test_request_context():
-        return nodes.failing_over(name), nodes.each(name), nodes.away()
+        return nodes.run_with_failover(name), nodes.each(name), nodes.away()
 
 
 @contextmanager
@@ -58,7 +58,7 @@ def test_a_request_reaches_every_node_that_answers(fleet, new_app):
     app = new_app(fleet.b)
     assert answers(app) == ("a", ["a", "b"], [])
     with app.test_request_context():
-        bind("acme")
+        bind_request_to_tenant("acme")
         role = "SELECT current_user, current_setting('fencepost.tenant')"
         assert nodes.each(lambda: connection().execute(role).fetchone()) == [
             ("fencepost_tenant", "acme")
@@ -119,7 +119,7 @@ def test_a_full_pool_is_not_a_node_that_is_away(fleet, new_app):
             held.enter_context(engine.connect())
         with pytest.raises(DatabaseUnavailableError, match="waiting for a database connection"):
             nodes.each(name)
-        assert nodes.unreachable() == []
+        assert nodes.unreachable_node_names() == []
 
 
 def test_the_node_in_the_settings_is_reached_their_way(fleet, new_app):

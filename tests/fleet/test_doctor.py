@@ -9,7 +9,7 @@ from fencepost.cli import doctor
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.fleet import nodes
 from fencepost.store.installation import checks
-from fencepost.store.schema import head
+from fencepost.store.schema import head_revision
 from support.commands import Commands, make_healthy
 from support.waiting import LIMIT, eventually
 
@@ -17,7 +17,7 @@ from support.waiting import LIMIT, eventually
 @pytest.fixture
 def faults(fleet, environ, monkeypatch):
     """Runs the doctor on node b of a healthy fleet, and returns what it finds wrong."""
-    monkeypatch.setattr(doctor, "COPY_SECONDS", LIMIT)
+    monkeypatch.setattr(doctor, "REPLICATION_WAIT_SECONDS", LIMIT)
     for node in fleet:
         make_healthy(node.records.conn)
         node.rows("UPDATE webhook_workers SET beat_at = beat_at + interval '1 hour'")
@@ -34,7 +34,7 @@ def faults(fleet, environ, monkeypatch):
 
 
 def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypatch):
-    def ahead_on_b(conn, read=checks.read_server):
+    def ahead_on_b(conn, read=checks.read_server_info):
         server = read(conn)
         return replace(
             server, clock=server.clock + 3600 * (conn.info.host == fleet.b.records.conn.info.host)
@@ -64,7 +64,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     )
     assert found == {}
 
-    monkeypatch.setattr(checks, "read_server", ahead_on_b)
+    monkeypatch.setattr(checks, "read_server_info", ahead_on_b)
     fleet.a.rows("UPDATE fencepost_schema_version SET version_num = '9999'")
     found = faults()
     assert "node a at 9999: copies may stall" in found["b", "schema"]
@@ -74,7 +74,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
 def test_the_doctor_follows_replication_from_a_stall_to_an_owner_that_is_away(
     fleet, faults, monkeypatch
 ):
-    monkeypatch.setattr(doctor, "COPY_SECONDS", 0.05)
+    monkeypatch.setattr(doctor, "REPLICATION_WAIT_SECONDS", 0.05)
     slot = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {slot} DISABLE")
     eventually(lambda: not fleet.a.value("SELECT active FROM pg_replication_slots"))
@@ -82,7 +82,7 @@ def test_the_doctor_follows_replication_from_a_stall_to_an_owner_that_is_away(
 
     with monkeypatch.context() as patch:
         for module in (checks, nodes):
-            patch.setattr(module, "MAX_KEPT", 0)
+            patch.setattr(module, "MAX_RETAINED_WAL_BYTES", 0)
         found = faults()
     assert found["b", "replication"].endswith("fencepost node leave b --lost")
     assert "pg_drop_replication_slot" not in str(found)
@@ -103,9 +103,11 @@ def test_the_owner_is_migrated_last_and_only_after_all_others(servers, environ):
     on_c = Commands(environ, c.url)
     b.rows("UPDATE fencepost_schema_version SET version_num = '0001'")
     assert on_c.run("migrate").stderr.startswith("Node b is still at 0001; run: ")
-    behind = f"node b: schema: it is at 0001, and this version needs {head()}. Fix: fencepost"
+    behind = (
+        f"node b: schema: it is at 0001, and this version needs {head_revision()}. Fix: fencepost"
+    )
     assert f"{behind} migrate --all-nodes" in on_c.run_quietly("doctor", status=1).stdout
-    b.rows("UPDATE fencepost_schema_version SET version_num = %s", head())
+    b.rows("UPDATE fencepost_schema_version SET version_num = %s", head_revision())
 
     b.crash()
     stopped = on_c.run("migrate", "--all-nodes", status=1, max_payload_bytes=1000)

@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from fencepost.dashboard.__main__ import has_keys
+from fencepost.dashboard.__main__ import try_load_encryption_keys
 from fencepost.shapes import NODES_AWAY
-from fencepost.store.configuration.tenants import BATCH, erase_batch
+from fencepost.store.configuration.tenants import ERASE_BATCH_SIZE, erase_batch
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
 from support.kms import AwsKms
 from support.records import PASSWORD
@@ -127,8 +127,8 @@ def test_without_the_owner_all_goes_on_but_edits_and_logins(fleet, app, api):
 
 def test_a_removed_tenant_returns_only_when_its_node_has_found_all_its_events(fleet, api):
     api.post("/tenants", json={"tenant": "acme", "node": "b"}, status=201)
-    fleet.b.records.dead(api.subscribe(tenant="acme")["id"], BATCH + 1)
-    assert api.get("/tenants/acme")["dead_letters"] == BATCH + 1
+    fleet.b.records.dead(api.subscribe(tenant="acme")["id"], ERASE_BATCH_SIZE + 1)
+    assert api.get("/tenants/acme")["dead_letters"] == ERASE_BATCH_SIZE + 1
     assert api.call("DELETE", "/tenants/acme", status=202).json["state"] == "removing"
     api.post("/tenants", json={"tenant": "acme"}, status=409)
     while erase_batch(fleet.b.records.conn, "acme"):
@@ -143,11 +143,11 @@ def test_kms_keys_are_created_on_the_owner_and_load_without_it(fleet, new_app, m
         kms.create_key("alias/editing")
         for name, value in kms.environ.items():
             monkeypatch.setenv(name, value)
-        assert has_keys(new_app(fleet.b, **keys))
+        assert try_load_encryption_keys(new_app(fleet.b, **keys))
         fleet.catch_up()
         app = new_app(fleet.a, **keys)
         pools = app.extensions["fencepost_pools"]
         owner = pools.fleet().owner
         fleet.a.crash()
         eventually(lambda: pools.is_away(owner))
-        assert has_keys(app)
+        assert try_load_encryption_keys(app)

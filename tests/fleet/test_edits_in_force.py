@@ -18,7 +18,7 @@ import pytest
 from fencepost.cli.root import cli
 from fencepost.dashboard import auth
 from fencepost.operations import context
-from fencepost.operations.context import is_edit
+from fencepost.operations.context import is_configuration_change
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store.access import accounts
 from fencepost.store.configuration import event_types, subscriptions, tenants
@@ -143,9 +143,9 @@ def routes(app):
         words = re.findall(r"[\w-]+", choice[1]) if choice else [""]
         for method, word in itertools.product(rule.methods & {"POST", "PATCH", "DELETE"}, words):
             path = rule.rule.replace(choice[0], word) if choice else rule.rule
-            action = auth.action_name(method, path, {})
+            action = auth.audit_action_name(method, path, {})
             # The practice receiver exists only under `fencepost up`, which runs no fleet.
-            if is_edit(action) and not path.startswith("/practice/"):
+            if is_configuration_change(action) and not path.startswith("/practice/"):
                 path = re.sub(r"<(?:\w+:)?(\w+)>", r"{\1}", path)
                 view = app.view_functions[rule.endpoint]
                 if not auth.is_only_in_portal(view):
@@ -294,7 +294,7 @@ def sent(receiver):
 def test_what_is_published_after_an_edit_obeys_it(
     trouble, shared, new_app, environ, settings, endpoint_keyring, monkeypatch
 ):
-    monkeypatch.setattr(context, "COPY_SECONDS", 0)
+    monkeypatch.setattr(context, "REPLICATION_WAIT_SECONDS", 0)
     shared.a.rows("INSERT INTO webhook_event_types VALUES ('a.b'), ('c.d') ON CONFLICT DO NOTHING")
     doors = Doors(new_app(shared.a), shared.a, environ)
     ways = list(ways_to_edit(doors.app))
@@ -322,7 +322,7 @@ def test_what_is_published_after_an_edit_obeys_it(
                 doors.api.publish(f"a.b?tenant={values['tenant']}", b"{}", status=status)
                 if edit.ends_access_of:
                     subject = values[edit.ends_access_of]
-                    assert edits.is_access_held(shared.b.records.conn, subject), (door, edit)
+                    assert edits.lacks_access_edit(shared.b.records.conn, subject), (door, edit)
             doors.api.publish(f"a.b?tenant={unedited}", b"{}")
             free = {values["tenant"] for way, values in cases if not way[1].waits} | {unedited}
             with WorkerThread(Worker(settings(shared.b.url))):

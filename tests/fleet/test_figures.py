@@ -12,16 +12,16 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.views.probes import OF_NODES
+from fencepost.dashboard.views.probes import NODE_GAUGE_HELP_TEXTS
 from fencepost.deliveries.states import State
 from fencepost.operations.tenants import read as read_tenant
-from fencepost.stats.figures import WIDTH, Measure, Window
+from fencepost.stats.figures import CELLS_PER_MEASURE, DurationKind, TimeWindow
 from fencepost.stats.histograms import bucket_of
 from fencepost.store.configuration import event_types
-from fencepost.store.each_node import each_of
+from fencepost.store.each_node import sequential_node_reader
 from fencepost.store.history import outages
 from fencepost.store.statistics import backlog, figures
-from fencepost.store.statistics.rollups import EVERYTHING
+from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.dashboard import assert_nothing_internal, portal_client, tiles
 from support.moves import roll
 from support.records import add_minute
@@ -71,7 +71,10 @@ def play(owner, places, catch_up):
 
 
 def add_traffic(node, sub, at, count, ms):
-    cells = {each * WIDTH + bucket_of(ms): count for each in (Measure.IN_FLIGHT, Measure.TOTAL)}
+    cells = {
+        each * CELLS_PER_MEASURE + bucket_of(ms): count
+        for each in (DurationKind.IN_FLIGHT, DurationKind.TOTAL)
+    }
     counts = ("received", "attempts", "ended", "delivered", "first_delivered")
     add_minute(node.records, sub, at, cells=cells, **dict.fromkeys(counts, count))
 
@@ -181,7 +184,9 @@ def test_statistics_are_those_of_one_database(staged, clients):
         get(*pair, "/api/v1/stats").json for pair in zip(clients, staged.sides, strict=True)
     )
     assert many["states"] == one["states"]
-    oldest = min(figures.read_as_of(staged.servers.nodes[name].records.conn) for name in "abc")
+    oldest = min(
+        figures.read_rolled_up_until(staged.servers.nodes[name].records.conn) for name in "abc"
+    )
     assert abs(datetime.fromisoformat(many["as_of"]) - oldest) < timedelta(milliseconds=1)
 
 
@@ -197,11 +202,15 @@ def test_metrics_add_up_to_those_of_one_database(staged, clients):
     )
     assert ("fencepost_segment_seconds", "0.5", "total") in many
     names = {key[0] for key in many}
-    assert names - {key[0] for key in one} == {f"fencepost_{name}" for name in OF_NODES}
+    assert names - {key[0] for key in one} == {
+        f"fencepost_{name}" for name in NODE_GAUGE_HELP_TEXTS
+    }
     for path in ("deploy/prometheus/fencepost.rules.yml", "deploy/grafana/fencepost.json"):
         assert set(re.findall(r"fencepost_node_\w+", (ROOT / path).read_text("utf-8"))) <= names
     manual = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
-    assert all(f"| `fencepost_{name}` | {text} |" in manual for name, text in OF_NODES.items())
+    assert all(
+        f"| `fencepost_{name}` | {text} |" in manual for name, text in NODE_GAUGE_HELP_TEXTS.items()
+    )
 
 
 def test_alerts_and_missing_workers_of_any_node_are_shown(fleet, new_app):
@@ -214,7 +223,7 @@ def test_alerts_and_missing_workers_of_any_node_are_shown(fleet, new_app):
             "INSERT INTO webhook_alerts (id, subscription_id, kind, value, note, since, opened_at,"
             " seen_at) SELECT gen_random_uuid(), %s, %s, 100, 'b', at, at, at"
             " FROM (SELECT now() - %s) t(at)",
-            EVERYTHING, kind, timedelta(minutes=minutes),
+            ALL_SUBSCRIPTIONS_ID, kind, timedelta(minutes=minutes),
         )  # fmt: skip
     listed = get(client, side, "/api/v1/alerts").json["data"]
     assert [each["kind"] for each in listed] == ["dlq.growing", "node.stale"]
@@ -296,7 +305,7 @@ def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
     now = datetime.now(UTC)
     hour = now.replace(minute=0, second=0, microsecond=0) - timedelta(hours=5)
     fleet.a.rows("UPDATE webhook_rollup_progress SET begun_at = '2020-01-01'")
-    for whose in (sub, EVERYTHING):
+    for whose in (sub, ALL_SUBSCRIPTIONS_ID):
         for at in (hour, hour - timedelta(days=3)):
             fleet.a.rows(
                 "INSERT INTO webhook_rollups"
@@ -310,8 +319,8 @@ def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
     for node in fleet:
         roll(node.records.conn)
     fleet.b.rows("DELETE FROM webhook_rollups")
-    both = each_of(fleet.a.records.conn, fleet.b.records.conn)
-    stats = figures.add_up_stats(both, Window(now - timedelta(hours=12), now), None, None)
+    both = sequential_node_reader(fleet.a.records.conn, fleet.b.records.conn)
+    stats = figures.add_up_stats(both, TimeWindow(now - timedelta(hours=12), now), None, None)
     assert (stats.received, stats.states[State.DELIVERED]) == (3, 2)
     assert outages.find_start(fleet.b.records.conn, sub, both) == hour
 
@@ -320,7 +329,7 @@ def test_a_success_on_one_node_ends_only_the_failures_before_it():
     def at(minute):
         return datetime(2026, 1, 1, 0, minute, tzinfo=UTC)
 
-    failing = backlog.Streak(uuid4(), at(10), at(5), last_failure_at=at(20))
+    failing = backlog.FailureStreak(uuid4(), at(10), at(5), last_failure_at=at(20))
     for success, since in ((None, at(10)), (at(7), at(10)), (at(15), at(15)), (at(25), None)):
         other = replace(failing, failing_since=None, last_success_at=success, last_failure_at=None)
-        assert backlog.Streak.merged([failing, other]).failing_since == since
+        assert backlog.FailureStreak.merged([failing, other]).failing_since == since

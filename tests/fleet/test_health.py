@@ -6,7 +6,7 @@ from support.dashboard import Api
 
 
 def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
-    monkeypatch.setattr(context, "COPY_SECONDS", 0)
+    monkeypatch.setattr(context, "REPLICATION_WAIT_SECONDS", 0)
     client = new_app(fleet.a).test_client()
     fleet.tenant("acme", "b")
     tokens = {
@@ -35,11 +35,11 @@ def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
         assert seen("viewer", new) == ("failing", "sender")
         api.post(f"/subscriptions/{id_}/pause")
         owner, node = fleet.a.records.conn, fleet.b.records.conn
-        (found,) = doctor.check_health(node, with_pauses=False, owner=owner)
+        (found,) = doctor.check_delivery_health(node, with_pauses=False, owner=owner)
         assert found.message.startswith("acme/new is failing: ")
         metrics = client.get("/metrics", headers={"Authorization": f"Bearer {tokens['admin']}"})
         assert 'fencepost_subscriptions{health="failing"} 1.0' in metrics.text
-        (stuck,) = (one for one in doctor.check_work(node) if one.subject == "outbox")
+        (stuck,) = (one for one in doctor.check_workers_and_queue(node) if one.subject == "outbox")
         assert "node list" in stuck.mend
     assert seen("admin", new) == ("degraded", "fan_out")
     assert seen("admin") == ("paused", "paused")

@@ -16,8 +16,8 @@ from fencepost.store.connections import connect, prefer_indexes
 from fencepost.store.fleet import missed, nodes
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
-from fencepost.store.sending.leases import Room, claim_due
-from fencepost.worker.fleet import Report
+from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.worker.fleet import ReportToOwnerStep
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
 from support import dashboard
@@ -35,7 +35,7 @@ LEASE = timedelta(seconds=30)
 
 @pytest.fixture
 def api(shared, new_app, monkeypatch):
-    monkeypatch.setattr(context, "COPY_SECONDS", 0)
+    monkeypatch.setattr(context, "REPLICATION_WAIT_SECONDS", 0)
     yield Api(new_app(shared.a).test_client(), {"admin": shared.a.records.token("admin")})
     shared.a.rows("UPDATE webhook_subscriptions SET removed_at = now() WHERE removed_at IS NULL")
     shared.b.rows("DELETE FROM webhook_outbox; DELETE FROM webhook_tenant_outbox")
@@ -46,13 +46,15 @@ def free_to_fan_out(node):
     """Return the tenants and types of the events that a worker may fan out."""
     with connect(node.url, role="worker") as conn, conn.transaction():
         rows = fanout.read_outbox(conn, 100)
-        assert fanout.look(conn).is_waiting == bool(rows)
+        assert fanout.poll_outbox(conn).is_waiting == bool(rows)
     return [(row.tenant, row.event_type) for row in rows]
 
 
 def claimable(node):
     with connect(node.url, role="worker") as conn, conn.transaction(force_rollback=True):
-        claims = claim_due(conn, worker_id="w", lease=LEASE, room=Room(slots=100, share=100))
+        claims = claim_due_deliveries(
+            conn, worker_id="w", lease=LEASE, room=FreeCapacity(slots=100, share=100)
+        )
     return {str(one.subscription_id) for one in claims.claimed}
 
 
@@ -91,9 +93,9 @@ def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
         shared.b.rows("ANALYZE webhook_tenant_outbox")
         prefer_indexes(conn)
         with conn.transaction():
-            assert fanout.look(conn).is_waiting
-            fanout.take_fan_out(conn)
-            rows, _ = fanout.add_turns(conn, fanout.read_outbox(conn, 200), after="")
+            assert fanout.poll_outbox(conn).is_waiting
+            fanout.try_lock_fan_out(conn)
+            rows, _ = fanout.add_other_tenants_rows(conn, fanout.read_outbox(conn, 200), after="")
             assert [row.tenant for row in rows] == [other]
             assert rows_read(conn, "webhook_tenant_outbox") < 100
 
@@ -117,9 +119,9 @@ def test_fan_out_does_not_read_held_events_without_a_tenant(shared, api, tenant,
         shared.b.publish(tenant=tenant)
         with conn.transaction():
             before = conn.execute(read).fetchone()[0]
-            assert fanout.look(conn).is_waiting
-            fanout.take_fan_out(conn)
-            rows, _ = fanout.add_turns(conn, fanout.read_outbox(conn, 200), after="")
+            assert fanout.poll_outbox(conn).is_waiting
+            fanout.try_lock_fan_out(conn)
+            rows, _ = fanout.add_other_tenants_rows(conn, fanout.read_outbox(conn, 200), after="")
             assert [row.event_type for row in rows] == ["fencepost.alert", "a.b"]
             assert conn.execute(read).fetchone()[0] - before < 100
 
@@ -137,7 +139,7 @@ def test_no_tenant_overtakes_a_held_one_at_an_ordered_subscription_for_all(share
 
 
 def test_a_backlog_waits_too_and_the_hold_shows(shared, api, tenant, environ, monkeypatch):
-    monkeypatch.setattr(nodes, "HELD_SECONDS", 1e-6)
+    monkeypatch.setattr(nodes, "HELD_WORK_STALE_SECONDS", 1e-6)
     shared.tenant(tenant, "b")
     subs = [
         api.subscribe(name=f"{name}-{whose}", tenant=whose)["id"]
@@ -171,10 +173,10 @@ def test_held_events_keep_the_types_of_their_time_through_a_repair(shared, api, 
                 {each: shared.b.publish(f"{each}.x", tenant=tenant) for each in "ab"}[prefix]
             )
         shared.join("b")
-    conn, sealed = shared.b.records.conn, fanout.Sealed("k", b"sealed", None)
+    conn, sealed = shared.b.records.conn, fanout.NewlySealedPayload("k", b"sealed", None)
     with conn.transaction():
         fanout.fan_out(conn, [(row, sealed) for row in fanout.read_outbox(conn, 10)], worker_id="w")
-    while missed.make_up(conn):
+    while missed.create_missed_deliveries(conn):
         pass
     made = shared.b.rows("SELECT event_id FROM webhook_deliveries WHERE tenant = %s", tenant)
     assert {id_ for (id_,) in made} == wanted
@@ -205,7 +207,7 @@ def test_a_worker_of_the_release_before_obeys_a_hold(shared, api, tenant, enviro
 
 
 def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, monkeypatch):
-    monkeypatch.setattr(store_fleet, "MARK_INTERVAL", timedelta())
+    monkeypatch.setattr(store_fleet, "REPLICATION_MARK_INTERVAL", timedelta())
     shared.tenant(tenant, "b")
     id_ = api.subscribe(tenant="*")["id"]
     shared.catch_up()
@@ -219,7 +221,7 @@ def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, mo
             )
         assert id_ in claimable(shared.b)
         db = StepConnection(shared.b.url, name="test")
-        Report(db, url=shared.b.url, schema="public")()
+        ReportToOwnerStep(db, url=shared.b.url, schema="public")()
         db.close()
         assert id_ not in claimable(shared.b)
 
@@ -227,7 +229,7 @@ def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, mo
 def test_a_node_that_could_not_be_told_is_named_and_makes_up_for_it(
     shared, api, tenant, environ, settings, monkeypatch
 ):
-    monkeypatch.setattr(missed, "BATCH", 2)
+    monkeypatch.setattr(missed, "BATCH_SIZE", 2)
     shared.tenant(tenant, "b")
     wish = {"name": tenant, "role": "admin", "tenant": tenant}
     theirs = {"Authorization": f"Bearer {api.post('/tokens', json=wish, status=201)['token']}"}
@@ -247,7 +249,7 @@ def test_a_node_that_could_not_be_told_is_named_and_makes_up_for_it(
             events = [str(shared.b.publish(tenant=tenant)) for _ in range(5)]
             shared.b.publish("other.type", tenant=tenant)
             with monkeypatch.context() as patch:
-                patch.setattr(store_fleet, "is_report_due", lambda _: False)
+                patch.setattr(store_fleet, "is_report_to_owner_due", lambda _: False)
                 with WorkerThread(Worker(settings(shared.b.url))):
                     eventually(lambda: not shared.b.rows("SELECT FROM webhook_outboxes"))
             age = "SELECT now() - created_at > '1 s' FROM webhook_subscriptions WHERE id = %s"

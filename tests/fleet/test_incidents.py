@@ -19,7 +19,7 @@ def test_it_moves_and_what_is_missing_is_sent_from_the_new_node(fleet, new_app):
     before = api.get(url := f"/incidents/{incident['id']}")
     assert before["account"]["dead"] == 3
 
-    with closing(moves.Mover(fleet.a.url, in_schema="public", actor="test")) as mover:
+    with closing(moves.TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
         list(mover.move("acme", "a"))
     for node in (fleet.a, fleet.b):
         track(node.records.conn)

@@ -13,7 +13,7 @@ import pytest
 from fencepost.errors import ConflictError
 from fencepost.health.alerts import AlertKind
 from fencepost.store.fleet import membership, moves, read_fleet
-from fencepost.store.fleet.nodes import Reached
+from fencepost.store.fleet.nodes import NodeConnections
 from fencepost.store.health import alerts
 from fencepost.worker import fleet as steps
 from fencepost.worker.loop import StepConnection
@@ -29,7 +29,10 @@ FENCEPOST = [sys.executable, "-P", "-m", "fencepost"]
 PATIENT = [
     *FENCEPOST[:2],
     "-c",
-    "from fencepost.store.fleet import moves; moves.PATIENCE *= 100; import fencepost.__main__",
+    (
+        "from fencepost.store.fleet import moves; moves.CUTOVER_WAIT_TIMEOUT *= 100;"
+        " import fencepost.__main__"
+    ),
 ]
 
 
@@ -82,7 +85,7 @@ def test_a_signal_undoes_a_move_like_ctrl_c(shared, tenant, environ, number):
 
 
 def test_a_connection_that_a_signal_left_busy_is_replaced(shared):
-    with closing(moves.Mover(shared.a.url, in_schema="public", actor="test")) as mover:
+    with closing(moves.TenantMover(shared.a.url, in_schema="public", actor="test")) as mover:
         mover.owner.pgconn.send_query(b"SELECT 1")
         assert not moves.list_moves(mover.owner, "nobody")
 
@@ -93,14 +96,14 @@ def test_a_killed_move_is_an_alert_until_a_worker_has_finished_it(
     def problems():
         return Commands(environ, shared.b.url).json("node", "list")[0]["problems"]
 
-    monkeypatch.setattr(steps, "MOVE_SECONDS", 0.1)
+    monkeypatch.setattr(steps, "TENANT_MOVE_CHECK_SECONDS", 0.1)
     with Receiver() as receiver:
         shared.a.records.subscription(tenant, tenant=tenant, url=receiver.url)
         with switching(shared, f"other-{tenant}", environ):
             assert "move_stalled" not in problems()
         eventually(lambda: "move_stalled" in problems())
         conns = {node.name: node.records.conn for node in shared}
-        readings = alerts.read_wrong_nodes(Reached(read_fleet(conns["a"]), conns, {}))
+        readings = alerts.read_node_problems(NodeConnections(read_fleet(conns["a"]), conns, {}))
         assert AlertKind.NODE_MOVE_STALLED in {one.kind for one in readings}
 
         shared.a.publish(tenant=tenant)
@@ -115,7 +118,7 @@ def test_a_killed_move_is_an_alert_until_a_worker_has_finished_it(
 @contextmanager
 def moving(fleet, tenant, to):
     with (
-        closing(moves.Mover(fleet.a.url, in_schema="public", actor="test")) as mover,
+        closing(moves.TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover,
         closing(mover.move(tenant, to)) as transfers,
     ):
         yield transfers
@@ -129,7 +132,7 @@ def test_a_worker_undoes_a_move_that_had_hardly_begun_or_says_which_right_it_lac
         assert any(states(shared, tenant) == ["here", "arriving"] for _ in transfers)
     with closing(StepConnection(shared.a.url, name="test")) as db:
         shared.a.rows("REVOKE fencepost_owner FROM fencepost CASCADE")
-        step = steps.EndMoves(db, url=shared.a.url, schema="public", worker_id="w")
+        step = steps.RecoverTenantMovesStep(db, url=shared.a.url, schema="public", worker_id="w")
         try:
             eventually(lambda: step() and "GRANT fencepost_owner" in caplog.text)
         finally:
@@ -147,11 +150,11 @@ def test_a_command_that_lost_its_lock_never_opens_a_second_node(shared, tenant, 
         shared.a.rows(
             "SELECT pg_terminate_backend(pid, 5000) FROM pg_locks WHERE locktype = 'advisory'"
         )
-        with closing(moves.Mover(shared.a.url, in_schema="public", actor="test")) as other:
+        with closing(moves.TenantMover(shared.a.url, in_schema="public", actor="test")) as other:
             if ending == "undone":
-                moves.Transfer(other, tenant, "a", "b").undo()
+                moves.TenantTransfer(other, tenant, "a", "b").undo()
             else:
-                list(other.end_interrupted(tenant))
+                list(other.resolve_interrupted_move(tenant))
         with pytest.raises(ConflictError, match="somebody else"):
             list(transfers)
     home = 0 if ending == "undone" else 1
@@ -177,7 +180,7 @@ def test_an_interrupted_join_leaves_no_slot_behind(servers, environ, tmp_path):
 @pytest.mark.parametrize("busy", ["owner", "node"])
 def test_a_join_that_is_interrupted_within_a_statement_is_undone(servers, monkeypatch, busy):
     def interrupted(_new, owner, node, fleet, _schema):
-        slot = membership.slot_of(fleet.named("b"))
+        slot = membership.replication_slot_name(fleet.named("b"))
         owner.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (slot,))
         conn = {"owner": owner, "node": node}[busy]
         conn.execute("BEGIN; LOCK webhook_nodes")
@@ -185,7 +188,7 @@ def test_a_join_that_is_interrupted_within_a_statement_is_undone(servers, monkey
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(membership, "_subscribe", interrupted)
+        patch.setattr(membership, "_start_replication", interrupted)
         with pytest.raises(KeyboardInterrupt):
             servers.join("b")
     a = servers.a

@@ -13,7 +13,7 @@ from fencepost.dashboard.ui import lists
 from fencepost.dashboard.ui.names import pack_ids
 from fencepost.errors import NodeAwayError
 from fencepost.publish import Producer, publish
-from fencepost.store.fleet.moves import Mover
+from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.history import deliveries, events
 from fencepost.store.history.audit import log_action
 from fencepost.store.sending import fanout
@@ -155,7 +155,7 @@ def test_the_api_lists_the_same_pages_in_both_directions(simulation, many, one):
 def test_the_node_that_stops_scanning_first_ends_the_page(many, one, monkeypatch):
     path = "/deliveries?limit=50&min_attempts=1"
     everything = rows_of(walk(one.api, path))
-    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 4)
+    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 4)
     pages = walk(many.api, path)
     assert len(pages) > 4
     assert rows_of(pages) == everything
@@ -163,7 +163,7 @@ def test_the_node_that_stops_scanning_first_ends_the_page(many, one, monkeypatch
 
 
 def test_the_list_its_regions_and_its_export_are_the_same(simulation, many, one, monkeypatch):
-    monkeypatch.setattr(lists, "BATCH", 7)
+    monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 7)
     last = results(one, "/deliveries?from=&before=end")
     top = re.search(r"before=([\w-]{20,})", last)[1]
     shown = pack_ids(ids[0] for ids in simulation.ids.values())
@@ -177,7 +177,7 @@ def test_the_list_its_regions_and_its_export_are_the_same(simulation, many, one,
     }.items():
         assert text in results(one, path)
         assert results(many, path) == results(one, path)
-    monkeypatch.setattr(lists, "MAX_ROWS", 10)
+    monkeypatch.setattr(lists, "MAX_EXPORT_ROWS", 10)
     name = many.browser.get("/deliveries/export.csv").headers["Content-Disposition"]
     assert "deliveries-first-10-of-60.csv" in name
 
@@ -195,7 +195,7 @@ def test_search_finds_the_same(simulation, many, one):
 
 
 def test_a_search_of_older_events_goes_on_where_every_node_has_been(many, monkeypatch):
-    monkeypatch.setattr(deliveries, "EVENTS_SEARCHED", 6)
+    monkeypatch.setattr(deliveries, "MAX_EVENTS_SEARCHED", 6)
     path, keys = "/search?q=voice-", []
     while path:
         page = results(many, path)
@@ -327,7 +327,7 @@ def test_after_a_move_everything_is_found_on_the_new_node(fleet, pair):
     before = read()
     assert [len(rows) for rows in before] == [4, 2, 2, 2, 1, 1, 2]
     assert not any("fleet_node" in row for row in before[-1])
-    with closing(Mover(fleet.a.superuser_url, in_schema="public", actor="test")) as mover:
+    with closing(TenantMover(fleet.a.superuser_url, in_schema="public", actor="test")) as mover:
         list(mover.move("acme", "a"))
     assert [[row["id"] for row in rows] for rows in read()] == [
         [row["id"] for row in rows] for rows in before
@@ -345,7 +345,7 @@ def test_the_last_success_is_that_of_the_node_with_the_outage(fleet, pair):
 
 def test_without_a_node_the_rest_answers_and_says_so(fleet, pair, monkeypatch):
     fleet.a.records.deliveries(fleet.a.value("SELECT subscription_id FROM webhook_deliveries"), 2)
-    monkeypatch.setattr(lists, "BATCH", 1)
+    monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 1)
     download = pair.browser.get("/deliveries/export.csv", buffered=False)
     fleet.b.crash()
     with pytest.raises(NodeAwayError):

@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.live import FleetSource, Hub
-from fencepost.store.access.logins import session_key
+from fencepost.dashboard.live import FleetPoller, StreamHub
+from fencepost.store.access.logins import hash_session_token
 from support.waiting import eventually
 
 
@@ -16,7 +16,7 @@ from support.waiting import eventually
 def hub(fleet, new_app):
     app = new_app(fleet.a)
     with app.app_context():
-        hub = Hub(FleetSource(db.engine, app.extensions["fencepost_pools"]), interval=0.02)
+        hub = StreamHub(FleetPoller(db.engine, app.extensions["fencepost_pools"]), interval=0.02)
     yield hub
     hub.close()
 
@@ -55,7 +55,7 @@ def test_changes_on_any_node_reach_those_they_concern(fleet, hub):
 
 def test_the_owner_may_hang_or_be_away_and_sessions_still_end(fleet, hub):
     sub = fleet.a.records.subscription().id
-    sessions = [session_key(fleet.a.records.user(name)) for name in ("dana", "erin")]
+    sessions = [hash_session_token(fleet.a.records.user(name)) for name in ("dana", "erin")]
     fleet.catch_up()
     revoked, viewer = (join(hub, "dlq", session=each) for each in sessions)
     fleet.a.rows("DELETE FROM webhook_sessions WHERE token_hash = %s", sessions[0])

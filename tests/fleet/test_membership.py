@@ -10,10 +10,10 @@ from fencepost.publish import Producer
 from fencepost.store.access import accounts
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.connections import connect
-from fencepost.store.fleet import send_reports
-from fencepost.store.fleet.membership import COPIED
+from fencepost.store.fleet import report_changes_to_owner
+from fencepost.store.fleet.membership import REPLICATED_TABLES
 from fencepost.store.sending import bulk
-from fencepost.worker.fleet import Report
+from fencepost.worker.fleet import ReportToOwnerStep
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands
@@ -32,7 +32,7 @@ def admin(servers, environ):
 def report(node):
     db = StepConnection(node.url, name="test")
     try:
-        Report(db, url=node.url, schema="public")()
+        ReportToOwnerStep(db, url=node.url, schema="public")()
     finally:
         db.close()
 
@@ -41,7 +41,7 @@ def copies(node):
     own = "'{created_at,updated_at,tenant_since,erased_at,mark,marked_at}'::text[]"
     return {
         table: node.rows(f"SELECT to_jsonb(t) - {own} FROM {table} t ORDER BY 1")
-        for table in COPIED
+        for table in REPLICATED_TABLES
     }
 
 
@@ -162,7 +162,7 @@ def test_what_is_learned_during_a_report_is_reported_next(fleet, monkeypatch):
     fleet.b.rows(use)
     with connect(fleet.b.url, role="worker") as conn, connect(fleet.a.url, role="worker") as owner:
         monkeypatch.setattr(owner, "execute", lambda *_: fleet.b.rows(use))
-        send_reports(conn, owner)
+        report_changes_to_owner(conn, owner)
     assert len(fleet.b.rows("SELECT FROM webhook_reports")) == 1
 
 

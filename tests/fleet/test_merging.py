@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from fencepost.deliveries.filters import Page, Position
+from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.deliveries.merging import merge_pages
 
 
@@ -13,10 +13,10 @@ def read(rows, matching, key, *, limit, reach, is_backwards, is_oldest_first):
     sign = 1 if is_oldest_first is not is_backwards else -1
     ahead = [n for n in sorted(rows)[::sign] if key is None or (n - key.id) * sign > 0]
     found = [n for n in ahead[:reach] if n in matching]
-    stop = Position(ahead[reach - 1]) if len(ahead) >= reach else None
-    onwards = Position(found[limit - 1]) if len(found) > limit else stop
+    stop = KeysetPosition(ahead[reach - 1]) if len(ahead) >= reach else None
+    onwards = KeysetPosition(found[limit - 1]) if len(found) > limit else stop
     found = found[:limit]
-    back = Position(found[0]) if found and key else None
+    back = KeysetPosition(found[0]) if found and key else None
     return Page(found[::-1], back, onwards) if is_backwards else Page(found, onwards, back)
 
 
@@ -35,10 +35,10 @@ def test_cursors_pass_no_row_and_repeat_none(is_backwards, is_oldest_first):
         reach, key, seen = chance.randint(1, 30), None, []
         while True:
             pages = [read(rows, matching, key, reach=reach, **how) for rows in nodes]
-            page = merge_pages(pages, Position, **how)
+            page = merge_pages(pages, KeysetPosition, **how)
             assert len(page.rows) <= how["limit"]
             back = page.next if is_backwards else page.prev
-            assert back == (Position(page.rows[-is_backwards]) if key and page.rows else None)
+            assert back == (KeysetPosition(page.rows[-is_backwards]) if key and page.rows else None)
             seen = [*page.rows, *seen] if is_backwards else [*seen, *page.rows]
             if (key := page.prev if is_backwards else page.next) is None:
                 break

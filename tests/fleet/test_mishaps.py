@@ -29,7 +29,7 @@ def test_a_customers_page_goes_on_if_the_owner_dies_just_after_the_login_check(
     fleet, new_app, monkeypatch
 ):
     app, _, _ = dashboard(fleet, new_app)
-    customer, bind = portal_client(app, fleet.a.records, "globex"), auth.bind
+    customer, bind = portal_client(app, fleet.a.records, "globex"), auth.bind_request_to_tenant
     fleet.catch_up()
 
     def bind_then_crash(tenant):
@@ -37,7 +37,7 @@ def test_a_customers_page_goes_on_if_the_owner_dies_just_after_the_login_check(
         monkeypatch.undo()
         fleet.a.crash()
 
-    monkeypatch.setattr(auth, "bind", bind_then_crash)
+    monkeypatch.setattr(auth, "bind_request_to_tenant", bind_then_crash)
     assert customer.get("/portal/deliveries").status_code == 200
 
 

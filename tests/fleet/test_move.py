@@ -15,7 +15,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError, DatabaseUnavailableError, WrongNodeError
 from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
-from fencepost.store.connections import confine, connect
+from fencepost.store.connections import confine_to_tenant, connect
 from fencepost.store.fleet import membership, moves
 from fencepost.store.fleet.moves import Phase
 from fencepost.store.history import deliveries, events, timelines
@@ -35,7 +35,7 @@ from support.workers import WorkerThread
 def moving(fleet, tenant, to):
     """Yield the steps of a move. Leaving the block is like killing the command."""
     with (
-        closing(moves.Mover(fleet.a.url, in_schema="public", actor="test")) as mover,
+        closing(moves.TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover,
         closing(mover.move(tenant, to)) as steps,
     ):
         yield steps
@@ -68,7 +68,7 @@ def has_parcel(node):
 
 
 def fan_out(node):
-    conn, sealed = node.records.conn, fanout.Sealed("k", b"sealed", None)
+    conn, sealed = node.records.conn, fanout.NewlySealedPayload("k", b"sealed", None)
     with conn.transaction():
         rows = [(row, row.payload and sealed) for row in fanout.read_outbox(conn, 1000)]
         fanout.fan_out(conn, rows, worker_id="worker-a")
@@ -103,7 +103,7 @@ def contents(node, tenant):
             " WHERE e.tenant = %s", tenant)],
     }  # fmt: skip
     found = {}
-    for table, part in moves.PARCEL.items():
+    for table, part in moves.EVENT_TABLE_RULES.items():
         local = ["written_in", "moved_in"] + ["id"] * (table.endswith(("outbox", "writes")))
         query = (
             f"SELECT to_jsonb(t) - %(local)s::text[] FROM {table} t WHERE {part.rows} ORDER BY 1"
@@ -268,7 +268,7 @@ def test_every_table_about_events_or_deliveries_moves(shared):
     )
     without_tenant = {"webhook_outbox", "webhook_idempotency_keys"}
     staying = {"webhook_replay_outcomes", "webhook_departures"}
-    assert {name for (name,) in tables} - without_tenant - staying <= set(moves.PARCEL)
+    assert {name for (name,) in tables} - without_tenant - staying <= set(moves.EVENT_TABLE_RULES)
 
 
 def test_a_move_that_is_interrupted_after_any_step_can_be_finished(shared, tenant):
@@ -353,7 +353,7 @@ def test_an_open_producer_stops_the_move_and_loses_nothing(shared, tenant, monke
     fill(shared, tenant, a)
     publish = "SELECT webhook_publish('a.b', '{}'::bytea, tenant => %s)"
     with psycopg.connect(a.url) as producer, monkeypatch.context() as patch:
-        patch.setattr(moves, "PATIENCE", timedelta(milliseconds=200))
+        patch.setattr(moves, "CUTOVER_WAIT_TIMEOUT", timedelta(milliseconds=200))
         producer.execute(publish, (tenant,))
         with pytest.raises(ConflictError, match="open transaction"):
             move(shared, tenant, "b")
@@ -374,7 +374,7 @@ def test_a_tenant_without_a_row_waits_for_older_transactions(shared, tenant, mon
     with psycopg.connect(a.url) as producer, monkeypatch.context() as patch:
         producer.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         producer.execute("SELECT FROM pg_class")
-        patch.setattr(moves, "_tries", lambda _: iter([True]))
+        patch.setattr(moves, "_poll_with_deadline", lambda _: iter([True]))
         with pytest.raises(ConflictError, match=f"process {producer.info.backend_pid}"):
             move(shared, tenant, "b")
         producer.execute("SELECT webhook_publish('a.b', '{}'::bytea, tenant => %s)", (tenant,))
@@ -488,7 +488,7 @@ def test_a_running_replay_or_a_backlog_without_tenant_stops_the_move(shared, ten
     assert not moves.list_moves(a.records.conn)
     assert state(a, tenant) == "here"
     with a.records.conn.transaction():
-        bulk.move(a.records.conn, type(draft), draft.id, "cancel", actor="test")
+        bulk.pause_resume_or_cancel(a.records.conn, type(draft), draft.id, "cancel", actor="test")
     move(shared, tenant, "b")
     assert factories.trail(a.records.conn, early)[-1] == "DELIVERED"
 
@@ -539,7 +539,7 @@ def test_commands_place_move_and_show_tenants(fleet, environ):
     assert set(nodes().values()) == {"b"}
     assert command.json("tenant", "show", "busy")["dead_letters"] == 1
     with connect(fleet.a.url, role="dashboard") as conn, conn.transaction():
-        confine(conn, "busy")
+        confine_to_tenant(conn, "busy")
         assert tenants.get_tenant(conn, "busy").node is None
 
     Commands(environ, fleet.b.url).run("tenant", "move", "--all-from", "b", "--to", "a")

@@ -8,8 +8,8 @@ import pytest
 import requests
 
 from fencepost.operations import publishing
-from fencepost.operations.subscriptions import TESTS_PER_MINUTE
-from fencepost.store.fleet import STALE_COPY
+from fencepost.operations.subscriptions import MAX_TEST_EVENTS_PER_MINUTE
+from fencepost.store.fleet import STALE_COPY_MESSAGE
 from support import dashboard
 from support.commands import Commands
 from support.dashboard import Api
@@ -96,15 +96,15 @@ def test_a_node_that_has_not_heard_of_its_tenant_is_not_taken_for_a_move(
 ):
     token = shared.a.records.token("admin")
     api = Api(new_app(shared.a).test_client(), {"admin": token})
-    monkeypatch.setattr(publishing, "MOVE_SECONDS", 0.1)
+    monkeypatch.setattr(publishing, "TENANT_MOVE_WAIT_SECONDS", 0.1)
     with shared.stalled():
         shared.a.rows("INSERT INTO webhook_tenants (id, node) VALUES ('unheard', 'b')")
         answer = api.call("POST", "/events/a.b?tenant=unheard", json={}, status=503).json
         command = Commands(environ, shared.a.url).run(
             "publish", "a.b", "--data", "{}", "--tenant", "unheard", status=1
         )
-    assert (answer["code"], answer["detail"]) == ("database_unavailable", STALE_COPY)
-    assert STALE_COPY in command.stderr
+    assert (answer["code"], answer["detail"]) == ("database_unavailable", STALE_COPY_MESSAGE)
+    assert STALE_COPY_MESSAGE in command.stderr
 
 
 def test_a_publisher_waits_for_a_moving_tenant_but_not_forever(shared, api, monkeypatch):
@@ -113,12 +113,12 @@ def test_a_publisher_waits_for_a_moving_tenant_but_not_forever(shared, api, monk
         "UPDATE webhook_residents SET state = 'leaving', peer = 'a' WHERE tenant = 'nomad'"
     )
     shared.a.rows("INSERT INTO webhook_residents VALUES ('nomad', 'arriving', 'b')")
-    monkeypatch.setattr(publishing, "MOVE_SECONDS", 0.1)
+    monkeypatch.setattr(publishing, "TENANT_MOVE_WAIT_SECONDS", 0.1)
     late = api.call("POST", "/events/moved", json={}, headers=theirs, status=503)
     assert (late.json["code"], late.headers["Retry-After"]) == ("tenant_moving", "5")
     assert "node" not in late.json["detail"]
 
-    monkeypatch.setattr(publishing, "MOVE_SECONDS", 60)
+    monkeypatch.setattr(publishing, "TENANT_MOVE_WAIT_SECONDS", 60)
     refused, find = threading.Event(), publishing._find_node  # noqa: SLF001
     monkeypatch.setattr(
         publishing, "_find_node", lambda ctx, n: (n == "a" and refused.set()) or find(ctx, n)
@@ -138,10 +138,10 @@ def test_a_new_endpoint_can_be_tested_immediately_and_its_node_counts_the_tests(
     path = (
         f"/subscriptions/{api.post('/subscriptions', json=new, headers=theirs, status=201)['id']}"
     )
-    for _ in range(TESTS_PER_MINUTE):
+    for _ in range(MAX_TEST_EVENTS_PER_MINUTE):
         api.post(f"{path}/test", headers=theirs, status=202)
     api.post(f"{path}/test", headers=theirs, status=429)
-    assert where(shared, "fencepost.test") == [[], ["globex"] * TESTS_PER_MINUTE]
+    assert where(shared, "fencepost.test") == [[], ["globex"] * MAX_TEST_EVENTS_PER_MINUTE]
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from fencepost.store.fleet.moves import Mover
+from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.relay.outbox import BATCH_ROWS, Outbox
 from support.relay import Application, Relaying
 from support.waiting import eventually
@@ -96,7 +96,7 @@ def test_during_a_move_each_row_is_one_event_in_its_order(
         if not is_deleted:
             patch.setattr(Outbox, "delete", lambda *_: None)
         eventually(lambda: ours.drain(relay) or waiting(fleet.b, "acme"))
-        with closing(Mover(fleet.a.url, in_schema="public", actor="test")) as mover:
+        with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
             for _ in mover.move("acme", "a"):
                 ids.append(app.insert(tenant="acme"))
                 others.append(app.insert(tenant="globex"))
@@ -114,7 +114,7 @@ def test_a_row_whose_event_is_still_on_the_former_node_is_recognised(fleet, app,
     id_ = app.insert(tenant="acme")
     settle(ours, app, relay)
     fleet.b.rows("DELETE FROM webhook_tenant_outbox")  # as its fan-out would, so that it is history
-    with closing(Mover(fleet.a.url, in_schema="public", actor="test")) as mover:
+    with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
         for _ in mover.move("acme", "a"):
             app.insert(tenant="acme", event_id=id_)
             ours.clock.skipped += 0.2

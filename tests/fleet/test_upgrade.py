@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from fencepost.local.postgres import DATA_FOLDER
+from fencepost.local.postgres import POSTGRES_DATA_FOLDER
 from fencepost.store.schema import migrate
 from fencepost.worker.worker import Worker
 from support.commands import Commands
@@ -25,7 +25,7 @@ def old_fleet(release, node_template, environ, endpoint_keyring, keyring, tmp_pa
     home.mkdir(mode=0o711)
     with new_server(home) as server:
         migrate_as(of_release(release, environ(server.url())), tmp_path / "migrate.log")
-    with Servers(home / DATA_FOLDER, (endpoint_keyring, keyring)) as servers:
+    with Servers(home / POSTGRES_DATA_FOLDER, (endpoint_keyring, keyring)) as servers:
         servers.start("a"), servers.start("b")
         servers.joined.append("b")
         yield servers

@@ -6,9 +6,9 @@ from contextlib import closing
 import pytest
 
 from fencepost.store.fleet import verify as verify_fleet
-from fencepost.store.fleet.moves import Mover
-from fencepost.store.fleet.verify import FLEET_RULES
-from fencepost.store.sending.settlements import pause_gone
+from fencepost.store.fleet.moves import TenantMover
+from fencepost.store.fleet.verify import FLEET_INVARIANTS
+from fencepost.store.sending.settlements import pause_after_410_gone
 from support.commands import Commands
 
 AS_REPLICATION = "SET session_replication_role = replica; {}; RESET session_replication_role"
@@ -35,7 +35,7 @@ def test_tenants_and_their_events_are_where_they_are_listed(fleet, broken, envir
     for node, tenant in ((fleet.b, "acme"), (fleet.a, "globex"), (fleet.a, "not created")):
         node.publish(tenant=tenant)
     printed = Commands(environ, fleet.a.url).run("verify").stdout
-    assert all(f"ok      {rule} " in printed for rule in FLEET_RULES)
+    assert all(f"ok      {rule} " in printed for rule in FLEET_INVARIANTS)
     assert printed.endswith("Checked all 0 deliveries and 3 events. Nodes: a, b.\n")
 
     fleet.a.rows("INSERT INTO webhook_residents (tenant) VALUES ('acme')")
@@ -60,7 +60,7 @@ def test_copies_equal_the_owners_rows_but_for_what_a_node_learns(fleet, broken, 
     fleet.b.rows("ALTER TABLE webhook_users ADD COLUMN upgraded boolean DEFAULT true")
     with fleet.b.records.conn.transaction():
         fleet.b.rows("SET LOCAL ROLE fencepost_worker")
-        pause_gone(fleet.b.records.conn, [paused], worker_id="w")
+        pause_after_410_gone(fleet.b.records.conn, [paused], worker_id="w")
     assert broken(status=0) == {}
 
     harm = (
@@ -74,7 +74,7 @@ def test_copies_equal_the_owners_rows_but_for_what_a_node_learns(fleet, broken, 
         ("b", "webhook_login_links", "missing"),
     ]
 
-    monkeypatch.setattr(verify_fleet, "COPY_SECONDS", 0.05)
+    monkeypatch.setattr(verify_fleet, "REPLICATION_WAIT_SECONDS", 0.05)
     with fleet.b.records.conn.transaction():
         fleet.b.rows("LOCK webhook_nodes IN SHARE MODE")
         assert broken() == {"copies": [{"node": "b", "copy": "gets no changes"}]}
@@ -97,7 +97,7 @@ def test_nothing_is_broken_at_any_step_of_a_move(fleet, broken):
     sub = fleet.a.records.subscription(tenant="acme")
     fleet.a.records.deliveries(sub.id, 2)
     fleet.a.publish(tenant="acme")
-    with closing(Mover(fleet.a.url, in_schema="public", actor="test")) as mover:
+    with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
         for _ in mover.move("acme", "b"):
             assert broken(status=0) == {}
     assert fleet.a.value("SELECT count(*) FROM webhook_departures") == 2

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from support.fleet import CONFIGURATION
 from support.host import Guest, as_login, run, tool
 from support.receiver import Receiver
@@ -69,7 +69,9 @@ def start_server(folder):
     with ExitStack() as stack:
 
         def start(name, bin_dir=None, **configuration):
-            server = Embedded(folder / name, bin_dir, configuration=CONFIGURATION | configuration)
+            server = EmbeddedServer(
+                folder / name, bin_dir, configuration=CONFIGURATION | configuration
+            )
             return stack.enter_context(server)
 
         yield start

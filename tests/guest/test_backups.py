@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from fencepost.local.postgres import packaged_bin_dir, server_user
-from fencepost.local.postgres_watch import run_as
-from fencepost.settings.secrets import DATA_FOLDER
+from fencepost.local.postgres_watch import run_as_user
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from support.host import Application, as_login, run
 from support.postgres import data_folder, following, halt
 from support.waiting import eventually
@@ -33,7 +33,7 @@ def servers_folder(path):
 def as_server(folder, name, *arguments):
     user = server_user(folder)
     command = shlex.join(map(str, [packaged_bin_dir() / name, *arguments]))
-    done = run_as(["sh", "-c", f"cd {folder} && {command}"], user.uid, user.gid)
+    done = run_as_user(["sh", "-c", f"cd {folder} && {command}"], user.uid, user.gid)
     assert done.returncode == 0, done.stdout
 
 
@@ -75,7 +75,7 @@ def test_a_restore_to_an_earlier_time_sends_again_what_was_waiting_then(
     first = start_server("first", archive_mode="on", archive_command=f"cp %p {archive}/%f")
     admin = first.superuser_url()
     guest.move_in(first.url())
-    backup = servers_folder(folder / "restored" / DATA_FOLDER)
+    backup = servers_folder(folder / "restored" / POSTGRES_DATA_FOLDER)
     with guest.serving(first.url()):
         as_server(backup, "pg_basebackup", "-D", backup, "-d", admin, "-c", "fast", "--no-sync")
     finished = set(guest.arrived())
@@ -127,7 +127,7 @@ def test_pg_upgrade_from_15_to_18(guest, start_server, folder):
         application.goes_on()
     old.stop()
 
-    data = servers_folder(folder / "new" / DATA_FOLDER)
+    data = servers_folder(folder / "new" / POSTGRES_DATA_FOLDER)
     like_old = ("--locale=C", "--encoding=UTF8", "--no-data-checksums")
     as_server(data, "initdb", "-D", data, "-U", "postgres", "--no-sync", *like_old)
     places = ("-b", PG15_BIN, "-d", old_data, "-D", data)

@@ -35,20 +35,20 @@ def wait_until_quiet(thread):
 
 @pytest.fixture
 def _without_safety_nets(monkeypatch):
-    monkeypatch.setattr(idle, "AFTER_SECONDS", 1)
-    monkeypatch.setattr(idle, "CHECK_SECONDS", 1)
-    monkeypatch.setattr(worker, "CHECK_SECONDS", NEVER)
-    monkeypatch.setattr(fan_out_step, "QUIET_SECONDS", NEVER)
-    monkeypatch.setattr(fan_out_step, "SLEEPING_SECONDS", NEVER)
-    monkeypatch.setattr(fan_out_step, "MARK_SECONDS", NEVER)
-    monkeypatch.setattr(fan_out_step, "PROOF_SECONDS", NEVER)
+    monkeypatch.setattr(idle, "IDLE_AFTER_SECONDS", 1)
+    monkeypatch.setattr(idle, "IDLE_WORK_POLL_SECONDS", 1)
+    monkeypatch.setattr(worker, "IDLE_WORK_POLL_SECONDS", NEVER)
+    monkeypatch.setattr(fan_out_step, "LONG_IDLE_POLL_SECONDS", NEVER)
+    monkeypatch.setattr(fan_out_step, "FALLBACK_POLL_SECONDS", NEVER)
+    monkeypatch.setattr(fan_out_step, "NOTIFY_REQUEST_TTL_SECONDS", NEVER)
+    monkeypatch.setattr(fan_out_step, "NOTIFY_SELF_TEST_SECONDS", NEVER)
 
 
 def test_producers_wait_for_a_standby_together(guest, servers):
     """A standby that never answers is the slowest flush there is."""
     node = servers.start("a")
     guest.move_in(node.url)
-    fanout.fall_asleep(node.records.conn, seconds=NEVER)
+    fanout.request_notifications(node.records.conn, seconds=NEVER)
 
     def wait_for_standby(name):
         node.rows(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
@@ -87,7 +87,7 @@ def test_a_transaction_that_publishes_can_be_prepared(guest, start_server):
     url = start_server("two-phase", max_prepared_transactions="2").url()
     guest.move_in(url)
     with guest.worker(url), psycopg.connect(url) as conn:
-        eventually(lambda: fanout.look(conn).is_marked)
+        eventually(lambda: fanout.poll_outbox(conn).is_marked)
         conn.rollback()
         conn.tpc_begin("payment")
         conn.execute(PAY, (uuid.uuid4(),))

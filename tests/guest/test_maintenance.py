@@ -13,7 +13,7 @@ from fencepost.store import repairs
 from fencepost.store.health import alerts
 from fencepost.store.installation import ddl
 from fencepost.store.repairs import list_partitions
-from fencepost.store.schema import head, migrate
+from fencepost.store.schema import head_revision, migrate
 from fencepost.store.sending import fanout
 from fencepost.worker import loop
 from support.factories import pass_time
@@ -41,7 +41,7 @@ def test_vacuum_full_and_reindex(guest, url):
 
 def test_the_fan_out_gives_way_to_a_reindex_that_waits_for_it(db_url):
     with ThreadPoolExecutor() as pool, psycopg.connect(db_url) as conn:
-        fanout.take_fan_out(conn)
+        fanout.try_lock_fan_out(conn)
         conn.execute("SELECT FROM webhook_outbox WHERE id = 1")
         patient = "SET deadlock_timeout = '1min'; REINDEX TABLE webhook_outbox"
         reindex = pool.submit(run, as_login(db_url, "postgres"), patient)
@@ -65,7 +65,7 @@ def test_a_transaction_that_has_published_and_stays_open_for_hours(guest, url):
 def test_an_upgrade_gives_way_and_retention_ends_the_daily_partitions(
     guest, empty_url, environ, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(repairs, "FEW_ROWS", 1)
+    monkeypatch.setattr(repairs, "MAX_TRAIL_ROWS_TO_COPY", 1)
     url = empty_url
     previous = of_release(PREVIOUS, environ(url))
     migrate_as(previous, tmp_path / "log")
@@ -80,7 +80,7 @@ def test_an_upgrade_gives_way_and_retention_ends_the_daily_partitions(
                 migrate(url, patience=timedelta(seconds=2))
             migrating = pool.submit(migrate, url)
             long.commit()
-            assert migrating.result() == head()
+            assert migrating.result() == head_revision()
         guest.wait_until_delivered(url)
 
     move_clock(url, 40 * 24)
@@ -102,12 +102,14 @@ def test_a_schema_change_gets_past_a_slow_autovacuum(guest, start_server):
     is_locked = "SELECT 1 FROM pg_locks WHERE relation = 'webhook_outbox'::regclass"
     eventually(lambda: run(url, is_locked))
     with psycopg.connect(url, autocommit=True) as conn:
-        ddl.change(conn, partial(conn.execute, "LOCK webhook_outbox"), timedelta(seconds=20))
+        ddl.run_with_lock_retries(
+            conn, partial(conn.execute, "LOCK webhook_outbox"), timedelta(seconds=20)
+        )
 
 
 def test_a_job_that_keeps_failing_shows_in_doctor_and_alerts(guest, url, monkeypatch):
-    monkeypatch.setattr(loop, "ASIDE_SECONDS", 0.1)
-    monkeypatch.setattr(alerts, "INTERVAL", timedelta(seconds=0.5))
+    monkeypatch.setattr(loop, "SKIP_FAILED_STEP_SECONDS", 0.1)
+    monkeypatch.setattr(alerts, "EVALUATION_INTERVAL", timedelta(seconds=0.5))
     run(url, "REVOKE EXECUTE ON FUNCTION webhook_expire_events FROM fencepost_worker")
     noted = "SELECT note FROM webhook_alerts WHERE kind = 'job.failing'"
     with guest.worker(url):

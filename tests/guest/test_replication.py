@@ -65,7 +65,7 @@ def test_it_goes_on_for_weeks_and_the_subscriber_takes_over(guest, servers, rest
     assert shape(blue.url) == first_day
 
     with monkeypatch.context() as patch:
-        patch.setattr(schema, "head", lambda: "9999")
+        patch.setattr(schema, "head_revision", lambda: "9999")
         assert "(upgrade)" in guest.command(blue.url, "migrate", status=1).stderr
 
     with Application(blue.url) as application:  # these wait through the switch

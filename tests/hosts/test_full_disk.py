@@ -13,7 +13,7 @@ import pytest
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.schema import migrate
 from support.factories import subscribe
 from support.invariants import check
@@ -47,7 +47,7 @@ def fill(folder: Path) -> Path:
 def test_what_was_acknowledged_before_a_disk_was_full_arrives(
     small_disk: Path, environ: Any, endpoint_keyring: Keyring, tmp_path: Path
 ) -> None:
-    with Embedded(small_disk / "home", configuration=WAL) as server, Receiver() as receiver:
+    with EmbeddedServer(small_disk / "home", configuration=WAL) as server, Receiver() as receiver:
         url = server.url()
         migrate(url)
         with psycopg.connect(server.superuser_url(), autocommit=True) as conn:

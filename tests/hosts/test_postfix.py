@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.cli.doctor import check_mail
+from fencepost.cli.doctor import check_unsent_mail
 from fencepost.store.configuration import tenants
-from fencepost.store.sending.settlements import pause_gone
+from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.factories import make_subscription
@@ -111,10 +111,10 @@ def test_mail_that_it_would_not_relay_leaves_after_the_repair(
     db, fencepost = records.conn, Commands(environ, db_url)
     with db.transaction():
         tenants.create_tenant(db, "acme", {"contacts": ["ops@acme.test"]}, actor="test")
-    pause_gone(db, [make_subscription(db, tenant="acme", name="erp")], worker_id="a")
+    pause_after_410_gone(db, [make_subscription(db, tenant="acme", name="erp")], worker_id="a")
     url = f"smtp://127.0.0.1:{postfix.port}?tls=off"
     with WorkerThread(Worker(settings(db_url, smtp_url=url, mail_from="hooks@shop.test"))):
-        (finding,) = eventually(lambda: list(check_mail(db)))
+        (finding,) = eventually(lambda: list(check_unsent_mail(db)))
         assert "554 5.7.1 <ops@acme.test>: Relay access denied" in finding.message
         assert "5.1.1" in fencepost.run("mail", "test", "nobody@shop.test", status=1).stderr
 
@@ -126,4 +126,4 @@ def test_mail_that_it_would_not_relay_leaves_after_the_repair(
         assert "has taken" in fencepost.run("mail", "test", "me@shop.test").stdout
         expected = ["This is a test message", "[acme] Your webhook endpoint erp was paused"]
         eventually(lambda: postfix.subjects() == expected)
-    assert not list(check_mail(db))
+    assert not list(check_unsent_mail(db))

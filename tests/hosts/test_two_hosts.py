@@ -19,7 +19,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.schema import migrate
 from support.factories import publish, subscribe
 from support.invariants import check
@@ -101,7 +101,7 @@ def two(environ: Any, endpoint_keyring: Keyring, tmp_path: Path) -> Iterator[Two
             Cable(centre, host, name=f"net-{name}", to=RECEIVER_ADDRESS, net=f"198.19.{number}")
         with centre.inside():
             parameters = {"fsync": "off", "listen_addresses": DATABASE_ADDRESS}
-            server = enter(Embedded(tmp_path / "server", configuration=parameters))
+            server = enter(EmbeddedServer(tmp_path / "server", configuration=parameters))
             script = Script()
             receiver = enter(Receiver(script, address=RECEIVER_ADDRESS))
             migrate(server.url())

@@ -66,7 +66,7 @@ def test_the_first_key_and_a_rotated_one_are_fetched_outside_transactions(site):
 
 
 def test_after_a_failure_nothing_waits_long_and_the_key_is_fetched_again(site, kms, monkeypatch):
-    monkeypatch.setattr(wrapping, "_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(wrapping, "_FAILURE_BACKOFF_SECONDS", 0)
     site.api.get("/deliveries")
     path = site.add_under_new_key()
     kms.fault = "KMSInternalException"
@@ -84,7 +84,7 @@ def test_after_a_failure_nothing_waits_long_and_the_key_is_fetched_again(site, k
 
 
 def test_a_refused_key_is_asked_for_again_only_if_something_needs_it(site, kms, monkeypatch):
-    monkeypatch.setattr(wrapping, "_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(wrapping, "_FAILURE_BACKOFF_SECONDS", 0)
     monkeypatch.setattr(wrapping, "_RETRY_WAIT_SECONDS", 30)
     site.api.get("/deliveries")
     path = site.add_under_new_key()

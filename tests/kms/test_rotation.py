@@ -11,8 +11,8 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.configuration.keys import KINDS, DatabaseKeyStore, rewrap
-from fencepost.store.history.deliveries import find
+from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, DatabaseKeyStore, rewrap
+from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.history.events import index_refs, read_refs
 from support.commands import Commands
 from support.factories import subscribe
@@ -92,7 +92,9 @@ def test_a_rotation_that_was_killed_goes_on_with_its_key(
     (old,) = open_payloads(db, ring)
     assert ring.wrapped is not None
     new = ring.wrapped.renew()
-    assert next(rewrap(db, ring, KINDS[0], batch=2)).done == 2  # and there it was killed
+    assert (
+        next(rewrap(db, ring, REWRAPPABLE_DATA_KINDS[0], batch=2)).done == 2
+    )  # and there it was killed
     assert open_payloads(db, start(ONE)[0]) == {old, new}
     assert rotate(fencepost, ONE)["payloads"] == 3
     assert open_payloads(db, start(ONE)[0]) == {new}
@@ -144,4 +146,6 @@ def test_references_are_found_after_the_old_key_is_retired(fencepost, db, start,
     assert (done["references"], done["reference hash keys"]) == (1, 1)
     ring, _ = start(new)
     assert read_refs(db, ring, event) == {"order": "4711"}
-    assert [hit.id for hit in find(db, "order:4711", keyring=ring).hits] == [str(event)]
+    assert [hit.id for hit in search_exact_or_prefix(db, "order:4711", keyring=ring).hits] == [
+        str(event)
+    ]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.local.postgres import Embedded, packaged_bin_dir
+from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 from fencepost.store.schema import migrate
 from support import host
 from support.manual import guide
@@ -28,7 +28,7 @@ def blocks(heading):
 def plain_server():
     with (
         tempfile.TemporaryDirectory(prefix="fencepost-test-") as folder,
-        Embedded(Path(folder) / "home", configuration={"fsync": "off"}) as server,
+        EmbeddedServer(Path(folder) / "home", configuration={"fsync": "off"}) as server,
     ):
         host.run(server.superuser_url("postgres"), "CREATE ROLE shop LOGIN CREATEDB")
         yield server

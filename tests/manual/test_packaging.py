@@ -32,8 +32,8 @@ print(*sorted({name.partition('.')[0] for name in set(sys.modules) - before}))
 
 RESOURCES = """
 import json
-from fencepost.resources import resource
-print(json.dumps([str(resource(name)) for name in ("templates", "static", "migrations")]))
+from fencepost.resources import resource_path
+print(json.dumps([str(resource_path(name)) for name in ("templates", "static", "migrations")]))
 """
 
 

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 import requests
 
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from support.commands import Terminal
 from support.manual import OUTSIDE, guide
 from support.openid import run_provider
@@ -32,7 +32,7 @@ def test_the_guides_lead_to_a_delivery_a_login_and_an_upgrade(wheel, place):
     (root / "bin").mkdir(parents=True)
     environ = OUTSIDE | {"ROOT": str(root), "PATH": f"{root}/bin:{OUTSIDE['PATH']}"}
     with (
-        Embedded(place / "database") as server,
+        EmbeddedServer(place / "database") as server,
         psycopg.connect(server.superuser_url("fencepost"), autocommit=True) as admin,
         Receiver() as receiver,
         run_provider() as provider,

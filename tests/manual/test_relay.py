@@ -11,7 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from fencepost.local.postgres import Embedded, packaged_bin_dir
+from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 from fencepost.store.schema import migrate
 from support.commands import Commands, Terminal, steps
 from support.factories import subscribe
@@ -37,7 +37,9 @@ def servers(place, request):
     """The application's server, and another for Fencepost. Both databases are empty."""
     with ExitStack() as stack:
         homes = (place / f"{request.node.name[-8:]}-{name}" for name in ("old", "new"))
-        yield [stack.enter_context(Embedded(at, configuration={"fsync": "off"})) for at in homes]
+        yield [
+            stack.enter_context(EmbeddedServer(at, configuration={"fsync": "off"})) for at in homes
+        ]
 
 
 def test_a_source_is_added_and_its_row_arrives(servers, environ, tmp_path):

@@ -22,9 +22,9 @@ from typing import Final
 
 import psycopg
 
-from fencepost.local.postgres import Embedded
-from fencepost.settings.secrets import DATA_FOLDER
-from fencepost.store.schema import head, migrate
+from fencepost.local.postgres import EmbeddedServer
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
+from fencepost.store.schema import head_revision, migrate
 from mutants import faults, guards
 from mutants.mutant import Mutant
 from mutants.tree import Told, Tree
@@ -66,10 +66,10 @@ def all_mutants(home: Path) -> Iterator[Mutant]:
     yield from faults.mutants(ROOT)
     yield from guards.of_statements(ROOT)
     yield from guards.of_moves(ROOT)
-    with Embedded(home, configuration={"fsync": "off"}) as server:
+    with EmbeddedServer(home, configuration={"fsync": "off"}) as server:
         migrate(server.url())
         with psycopg.connect(server.superuser_url()) as conn:
-            yield from guards.of_database(conn, head())
+            yield from guards.of_database(conn, head_revision())
         with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
             conn.execute("ALTER DATABASE fencepost RENAME TO fencepost_template")
             conn.execute("CREATE DATABASE fencepost OWNER fencepost STRATEGY FILE_COPY")
@@ -133,7 +133,9 @@ def main() -> int:
             print(*(mutant.name for mutant in found), sep="\n")
             return 0
         jobs = min(chosen.jobs, len(found))
-        trees = [Tree(ROOT, KEPT / f"tree{job}", home / DATA_FOLDER) for job in range(jobs)]
+        trees = [
+            Tree(ROOT, KEPT / f"tree{job}", home / POSTGRES_DATA_FOLDER) for job in range(jobs)
+        ]
         return report(try_all(found, trees))
 
 

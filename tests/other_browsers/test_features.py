@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 
 FOR_PHONES = {"-webkit-text-size-adjust"}
 FOR_OLDER_SAFARI = "::-webkit-details-marker"
@@ -22,7 +22,7 @@ MEMBERS = """Object.getOwnPropertyNames(window).flatMap((name) => {
 
 
 def sources(pattern):
-    return [path.read_text() for path in sorted(resource("static").glob(pattern))]
+    return [path.read_text() for path in sorted(resource_path("static").glob(pattern))]
 
 
 def styles():

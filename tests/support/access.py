@@ -9,7 +9,13 @@ from typing import Final, Literal
 
 from flask import Flask
 
-from fencepost.dashboard.auth import PUBLIC, Role, declared_role, is_in_portal, is_only_in_portal
+from fencepost.dashboard.auth import (
+    PUBLIC_ROLE,
+    Role,
+    declared_role,
+    is_in_portal,
+    is_only_in_portal,
+)
 
 _IMPLICIT_METHODS: Final = frozenset({"HEAD", "OPTIONS"})
 _CONVERTER: Final = re.compile(r"<(?:any\((?P<words>.*?)\):|\w+:)?(?P<name>\w+)>")
@@ -27,7 +33,7 @@ class Route:
 
     def is_open_to(self, role: Role | None) -> bool:
         """Return whether ``role`` may use this route. None means an anonymous user."""
-        if self.needs == PUBLIC:
+        if self.needs == PUBLIC_ROLE:
             return True
         return role is not None and isinstance(self.needs, Role) and role.may(self.needs)
 

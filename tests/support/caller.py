@@ -9,12 +9,12 @@ from uuid import uuid4
 from flask import Request
 from werkzeug.datastructures import ImmutableMultiDict
 
-from fencepost.dashboard.api.requests import parameters_of
-from fencepost.dashboard.auth import PUBLIC
-from fencepost.deliveries.filters import AUDIT_NAMES, NAMES, DeliveryFilter
+from fencepost.dashboard.api.requests import declared_query_parameters
+from fencepost.dashboard.auth import PUBLIC_ROLE
+from fencepost.deliveries.filters import AUDIT_FILTER_NAMES, PARAMETER_NAMES, DeliveryFilter
 from fencepost.publish import publish
 from fencepost.store.access import accounts
-from fencepost.store.connections import confine
+from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import events
 from fencepost.store.sending import bulk, fanout
 from fencepost.store.statistics import backlog
@@ -70,7 +70,7 @@ class Caller:
         self.routes = [
             route
             for route in routes(app)
-            if route.needs != PUBLIC
+            if route.needs != PUBLIC_ROLE
             and (not route.only_in_portal if by == "token" else route.in_portal)
         ]
 
@@ -83,17 +83,17 @@ class Caller:
             view = self.view(route, ids)
             fields = getattr(getattr(view, "body_shape", None), "__annotations__", {})
             return {
-                *parameters_of(view),
-                *(NAMES if "filter" in fields else fields.keys() & KINDS),
+                *declared_query_parameters(view),
+                *(PARAMETER_NAMES if "filter" in fields else fields.keys() & KINDS),
             }
         if route.method != "GET":
             if route.path in {"/replays", "/discards"}:
-                return {*NAMES, "pick"}
+                return {*PARAMETER_NAMES, "pick"}
             takes_none = "<" in route.path or route.path in {"/settings", "/tokens"}
             return set() if takes_none else {"tenant"}
         self.read.clear()
         self.ask(route, ids)
-        whole = AUDIT_NAMES if route.path == "/audit" else NAMES
+        whole = AUDIT_FILTER_NAMES if route.path == "/audit" else PARAMETER_NAMES
         return self.read - {...} | set(whole if ... in self.read else ())
 
     def ask(self, route, ids, /, **given):
@@ -154,10 +154,10 @@ def furnish(app, records, word, tenant):
     add_minute(records, sub, minute, received=7, attempts=7, ended=7, failed=7, dead=7)
     with conn.transaction():
         conn.execute("UPDATE webhook_dead_groups_counted SET due_at = 'epoch'")
-        backlog.recount(conn)
+        backlog.recount_dead_letters(conn)
     with conn.transaction():
         if bound:
-            confine(conn, bound)
+            confine_to_tenant(conn, bound)
         scope, by = DeliveryFilter(sub=(sub,)), {"actor": word, "reason": word}
         replay = bulk.start_replay(conn, bulk.draft_replay(conn, scope, **by).id, **by)
         discard = bulk.draft_discard(conn, scope, **by)

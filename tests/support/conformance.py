@@ -22,7 +22,7 @@ from schemathesis.openapi.checks import (
     UseAfterFree,
 )
 
-from fencepost.deliveries.filters import AGO, PARAMETERS
+from fencepost.deliveries.filters import PARAMETERS, RELATIVE_TIME_PATTERN
 
 RELATED: Final = frozenset(
     {
@@ -94,7 +94,9 @@ gc.set_threshold(20_000)
 schemathesis.openapi.format("line", LINES)
 schemathesis.openapi.format("tenant", LINES.filter(lambda text: text != "*"))
 schemathesis.openapi.format("date-time", MOMENTS)
-schemathesis.openapi.format("time-or-ago", MOMENTS | st.from_regex(AGO, fullmatch=True))
+schemathesis.openapi.format(
+    "time-or-ago", MOMENTS | st.from_regex(RELATIVE_TIME_PATTERN, fullmatch=True)
+)
 schemathesis.openapi.media_type(
     "application/x-ndjson",
     BATCHES.map(lambda lines: "\n".join(lines).encode()),

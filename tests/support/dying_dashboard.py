@@ -8,7 +8,7 @@ from pathlib import Path
 
 from flask import Flask, Response, request
 
-from fencepost.dashboard.__main__ import Plan, Server
+from fencepost.dashboard.__main__ import Server, StartupSettings
 from fencepost.settings import Settings
 
 
@@ -17,7 +17,7 @@ class DyingServer(Server):
 
     def __init__(self, settings: Settings, grave: Path) -> None:
         self._grave = grave
-        super().__init__(Plan.of(settings))
+        super().__init__(StartupSettings.of(settings))
 
     def load(self) -> Flask:
         app = super().load()

@@ -15,9 +15,9 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.models import User
 from fencepost.store.access import accounts as people
 from fencepost.store.access import logins
-from fencepost.store.access.logins import Client
+from fencepost.store.access.logins import ClientInfo
 from fencepost.store.sending import fanout
-from fencepost.store.sending.workers import Beat, beat
+from fencepost.store.sending.workers import Beat, record_heartbeat
 from fencepost.subscriptions.signing import generate_secret
 
 DUE = "fencepost_now()"
@@ -31,7 +31,7 @@ def report_worker(
     if endpoint_keyring is not None:
         checks += endpoint_keyring.checks("endpoints")
     worker = Beat("w", "node", "1", "requests", 64, 0, "running", 0, None, None, 0, checks)
-    beat(conn, worker)
+    record_heartbeat(conn, worker)
 
 
 def make_subscription(conn: Connection[Any], **columns: object) -> UUID:
@@ -114,7 +114,7 @@ def publish(conn: Connection[Any], event_type: str, count: int = 1) -> list[UUID
 
 def fan_out(conn: Connection[Any], *, worker: str = "a") -> None:
     """Fan out all published events. Their payloads cannot be decrypted."""
-    sealed = fanout.Sealed("k", b"sealed", None)
+    sealed = fanout.NewlySealedPayload("k", b"sealed", None)
     while rows := fanout.read_outbox(conn, 1000):
         fanout.fan_out(conn, [(row, sealed) for row in rows], worker_id=worker)
 
@@ -224,14 +224,14 @@ def log_in(
     password: str = PASSWORD,
     *,
     address: str | None = HERE,
-    device: logins.Device | None = None,
-) -> logins.Login:
+    device: logins.KnownBrowser | None = None,
+) -> logins.LoginResult:
     """Log in, inside the test's own transaction."""
 
     def transactions() -> AbstractContextManager[Connection[Any]]:
         return nullcontext(db)
 
-    return logins.log_in(transactions, name, password, client=Client(address), device=device)
+    return logins.log_in(transactions, name, password, client=ClientInfo(address), device=device)
 
 
 def describe(

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import psycopg
 
-from fencepost.local.postgres import Embedded
-from fencepost.settings.secrets import DATA_FOLDER
+from fencepost.local.postgres import EmbeddedServer
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from fencepost.store import fleet
 from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
@@ -34,14 +34,14 @@ CONFIGURATION = {
 
 def new_server(home, configuration=CONFIGURATION):
     bin_dir = os.environ.get("TEST_PG_BIN")
-    return Embedded(home, Path(bin_dir) if bin_dir else None, configuration=configuration)
+    return EmbeddedServer(home, Path(bin_dir) if bin_dir else None, configuration=configuration)
 
 
 def make_template(home):
     """Return a stopped data folder with a migrated database."""
     with new_server(home) as server:
         migrate(server.url())
-    return home / DATA_FOLDER
+    return home / POSTGRES_DATA_FOLDER
 
 
 class Node:
@@ -135,7 +135,7 @@ class Servers:
         """Start a migrated server that is not in the fleet yet."""
         home = self._folder / name
         home.mkdir(mode=0o711)
-        subprocess.run(["cp", "-a", self._template, home / DATA_FOLDER], check=True)
+        subprocess.run(["cp", "-a", self._template, home / POSTGRES_DATA_FOLDER], check=True)
         chosen = CONFIGURATION | configuration
         server = new_server(home, {key: value for key, value in chosen.items() if value})
         self.nodes[name] = Node(name, server, self._keyrings)
@@ -148,16 +148,16 @@ class Servers:
                 self.start(name)
         owner = self.a.superuser_url
         for name in names:
-            new = membership.Joining(name, self.nodes[name].superuser_url, owner, owner, "a")
+            new = membership.JoiningNode(name, self.nodes[name].superuser_url, owner, owner, "a")
             membership.join(new, in_schema="public", actor="test")
             self.joined.append(name)
         return self
 
     def catch_up(self, *names):
         """Wait until these nodes, or all, have what was committed on the owner."""
-        mark = fleet.mark_copies(self.a.records.conn)
+        mark = fleet.write_replication_mark(self.a.records.conn)
         for name in names or self.joined:
-            assert fleet.wait_for_mark(self.nodes[name].records.conn, mark, seconds=LIMIT)
+            assert fleet.wait_for_replication(self.nodes[name].records.conn, mark, seconds=LIMIT)
 
     @contextmanager
     def stalled(self, name="b"):

@@ -11,8 +11,8 @@ from typing import Final
 
 import requests
 
-from fencepost.local.postgres import Embedded, packaged_bin_dir
-from fencepost.settings.secrets import DATA_FOLDER
+from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from support.installation import Fencepost, HttpApi
 
 STEM = "Xq7marked9Zk"
@@ -67,7 +67,7 @@ CLEAR: Final[Mapping[str, tuple[str, ...]]] = {
 
 
 def look(
-    server: Embedded, home: Path, fencepost: Fencepost, api: HttpApi
+    server: EmbeddedServer, home: Path, fencepost: Fencepost, api: HttpApi
 ) -> Iterator[tuple[str, tuple[bytes, bytes]]]:
     """Yield the contents of each place a secret could leak to, with a control string it must have.
 
@@ -80,7 +80,7 @@ def look(
         f"--dbname={server.superuser_url()}",
     ]
     yield "pg_dump", (subprocess.check_output(dump), b"cleartype")
-    data = home / DATA_FOLDER
+    data = home / POSTGRES_DATA_FOLDER
     files = [path for path in data.rglob("*") if path.is_file()]
     for name, control in (("pg_wal", b"cleartype"), ("log", b"clearliteral"), ("", b"cleartype")):
         here = [path for path in files if path.is_relative_to(data / name)]

@@ -10,7 +10,7 @@ import pytest
 from psycopg import sql
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from support.browser import ELSEWHERE
 from support.dashboard import Site, start, stop
 from support.ports import free_port
@@ -19,7 +19,7 @@ from support.records import Records
 
 @pytest.fixture(scope="session")
 def make_site(
-    server: Embedded, template: str, tmp_path_factory: pytest.TempPathFactory
+    server: EmbeddedServer, template: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Callable[..., Site]]:
     """Dashboards as they are shipped: gunicorn with its threads and pool.
 

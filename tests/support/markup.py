@@ -11,6 +11,7 @@ _BLOCKS = (
 )
 _PREFORMATTED = re.compile(r"(<pre\b.*?</pre>|<textarea\b.*?</textarea>)", re.DOTALL)
 _AROUND_BLOCK = re.compile(rf" ?(</?(?:{_BLOCKS})\b[^<>]*>) ?")
+_INSIDE_INLINE = re.compile(r"(<(?:a|small|span)\b[^<>]*>) | (</(?:a|small|span)>)")
 
 
 def compact(html):
@@ -18,6 +19,7 @@ def compact(html):
     for place in range(0, len(parts), 2):
         text = re.sub(r" {2,}", " ", parts[place])
         text = text.replace(" >", ">").replace(" />", "/>")
+        text = _INSIDE_INLINE.sub(r"\1\2", text)
         parts[place] = _AROUND_BLOCK.sub(r"\1", text)
     return "".join(parts)
 

@@ -16,18 +16,23 @@ from psycopg.rows import dict_row
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
-from fencepost.health.incidents import MANY
+from fencepost.health.incidents import FAILURES_TO_OPEN
 from fencepost.models import ErrorClass, Lease, Replay
 from fencepost.store.health import alerts, tracking
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery
 from fencepost.store.sending import bulk
-from fencepost.store.sending.leases import Claimed, Room, attempt_many, claim_due
-from fencepost.store.sending.settlements import Settlement, settle_many
-from fencepost.store.statistics.rollups import Rolled, roll_up, take_rollup
+from fencepost.store.sending.leases import (
+    ClaimedDelivery,
+    FreeCapacity,
+    claim_due_deliveries,
+    record_attempt_starts,
+)
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
+from fencepost.store.statistics.rollups import RollupResult, roll_up, try_lock_rollups
 from fencepost.worker.bulk import ReplayStep
 from fencepost.worker.claim import ReplayThrottle
-from fencepost.worker.health import Incidents
+from fencepost.worker.health import TrackIncidentsStep
 from fencepost.worker.loop import StepConnection
 from support.factories import pass_time
 from support.waiting import eventually
@@ -46,8 +51,8 @@ def acting_as(conn: Connection[Any], role: str) -> Iterator[None]:
 
 def lease(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
     """Claim these deliveries, which must be the only ones due."""
-    room = Room(slots=1000, share=1000)
-    claimed = claim_due(conn, worker_id=WORKER, lease=LEASE, room=room).claimed
+    room = FreeCapacity(slots=1000, share=1000)
+    claimed = claim_due_deliveries(conn, worker_id=WORKER, lease=LEASE, room=room).claimed
     assert {one.lease.delivery_id for one in claimed} == set(ids)
     return [one.lease for one in claimed]
 
@@ -55,7 +60,9 @@ def lease(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
 def attempt(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
     """Claim deliveries and mark them ATTEMPTED."""
     leases = lease(conn, ids)
-    attempt_many(conn, [(one, "http://r/", 1) for one in leases], worker_id=WORKER, lease=LEASE)
+    record_attempt_starts(
+        conn, [(one, "http://r/", 1) for one in leases], worker_id=WORKER, lease=LEASE
+    )
     return leases
 
 
@@ -86,8 +93,8 @@ _FAILED: dict[str, Any] = {
 
 
 def _settle(conn: Connection[Any], leases: Sequence[Lease], cause: Cause, **more: Any) -> None:
-    settlements = [Settlement(one, State.ATTEMPTED, cause, **more) for one in leases]
-    settled = settle_many(conn, settlements, worker_id=WORKER)
+    settlements = [LeaseOutcome(one, State.ATTEMPTED, cause, **more) for one in leases]
+    settled = record_lease_outcomes(conn, settlements, worker_id=WORKER)
     assert all(one.settled for one in settled)
 
 
@@ -96,14 +103,14 @@ def _settle(conn: Connection[Any], leases: Sequence[Lease], cause: Cause, **more
 
 def claim(
     db: Connection[Any], worker: str = "a", *, slots: int = 100, share: int = 100, **more: Any
-) -> tuple[Claimed, ...]:
-    room = Room(slots=slots, share=share, **more)
-    return claim_due(db, worker_id=worker, lease=LEASE, room=room).claimed
+) -> tuple[ClaimedDelivery, ...]:
+    room = FreeCapacity(slots=slots, share=share, **more)
+    return claim_due_deliveries(db, worker_id=worker, lease=LEASE, room=room).claimed
 
 
-def attempt_claimed(db: Connection[Any], *claims: Claimed) -> dict[UUID, Any]:
+def attempt_claimed(db: Connection[Any], *claims: ClaimedDelivery) -> dict[UUID, Any]:
     worker = claims[0].lease.worker_id
-    return attempt_many(
+    return record_attempt_starts(
         db, [(one.lease, "http://r/…", 1) for one in claims], worker_id=worker, lease=LEASE
     )
 
@@ -114,7 +121,9 @@ def settle(db: Connection[Any], lease: Lease, cause: Cause, **more: Any) -> tupl
         more.setdefault("delay", timedelta(seconds=15))
     if cause in (Cause.EXHAUST, Cause.REJECT, Cause.REFUSE):
         more.setdefault("reason", "test")
-    (row,) = settle_many(db, [Settlement(lease, state, cause, **more)], worker_id=lease.worker_id)
+    (row,) = record_lease_outcomes(
+        db, [LeaseOutcome(lease, state, cause, **more)], worker_id=lease.worker_id
+    )
     return row.settled, row.fenced
 
 
@@ -176,7 +185,7 @@ def finish(db: Connection[Any], step: ReplayStep, found: Replay) -> Replay:
     now = found
     for _ in range(50):
         step()
-        now = bulk.get(db, Replay, found.id)
+        now = bulk.get_action(db, Replay, found.id)
         if now.state == "DONE":
             return now
     raise AssertionError(now)
@@ -218,20 +227,20 @@ ALL_TRANSACTIONS = 1 << 40
 def track(conn: Connection[Any]) -> None:
     """Bring the incidents up to date, as a worker."""
     with conn.transaction(), acting_as(conn, "worker"):
-        assert tracking.take_incidents(conn)
-        while not tracking.track(conn, worker_id=WORKER).is_caught_up:
+        assert tracking.try_lock_incidents(conn)
+        while not tracking.update_incidents(conn, worker_id=WORKER).is_caught_up:
             pass
 
 
-def tracker(link: StepConnection) -> Incidents:
+def tracker(link: StepConnection) -> TrackIncidentsStep:
     """Return the step that alerts and notices begin with."""
-    return Incidents(link, worker_id=WORKER)
+    return TrackIncidentsStep(link, worker_id=WORKER)
 
 
 def make_failing(records: Any, sub: UUID) -> UUID:
     """Open an incident by ten failures of one delivery, whose retry is far off. Return its id."""
-    (id_,) = records.deliveries(sub, max_attempts=2 * MANY)
-    for _ in range(MANY):
+    (id_,) = records.deliveries(sub, max_attempts=2 * FAILURES_TO_OPEN)
+    for _ in range(FAILURES_TO_OPEN):
         held = records.claim(id_)
         records.attempt(held)
         records.settle(held, 503, delay=9e6)
@@ -249,12 +258,12 @@ def open_incident(conn: Connection[Any], sub: UUID | str) -> UUID:
     return id_
 
 
-def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> Rolled:
+def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> RollupResult:
     """Bring incidents and rollups up to date, on an autocommit connection of a superuser."""
     track(conn)
     with conn.transaction():
         conn.execute("SET LOCAL ROLE fencepost_worker")
-        assert take_rollup(conn)
+        assert try_lock_rollups(conn)
         return roll_up(conn, transactions=transactions)
 
 
@@ -264,4 +273,4 @@ def follow_alerts(conn: Connection[Any], seconds: float) -> None:
         pass_time(conn, seconds + later)
         track(conn)
         with conn.transaction():
-            alerts.follow(conn, alerts.read_wrong(conn))
+            alerts.open_and_close_alerts(conn, alerts.read_threshold_breaches(conn))

@@ -9,10 +9,10 @@ from uuid import UUID
 
 import trustme
 
-from fencepost.expressions.sandbox import Body
+from fencepost.expressions.sandbox import TransformedBody
 from fencepost.models import ErrorClass
 from fencepost.store.sending.bodies import store_bodies
-from fencepost.store.sending.settlements import settle_many
+from fencepost.store.sending.settlements import record_lease_outcomes
 from fencepost.worker import prepare
 from support.records import Records
 
@@ -62,12 +62,14 @@ def play(records: Records, sub: UUID) -> dict[str, UUID]:
         SimpleNamespace(lease=records.claim(id_)) for id_ in ids.values()
     )
     ends = [
-        prepare.refusal(failed, ErrorClass.FILTER_FAILED, "there is no field total"),
-        prepare.filtered(filtered, CONDITION),
-        prepare.release(tokenless, "token_unavailable", "it answered 503", timedelta(hours=1)),
+        prepare.unsendable_settlement(failed, ErrorClass.FILTER_FAILED, "there is no field total"),
+        prepare.filtered_out_settlement(filtered, CONDITION),
+        prepare.release_settlement(
+            tokenless, "token_unavailable", "it answered 503", timedelta(hours=1)
+        ),
     ]
-    settle_many(records.conn, ends, worker_id="worker-a")
-    body = Body("application/json", b'{"text":"Invoice in_7 paid"}')
+    record_lease_outcomes(records.conn, ends, worker_id="worker-a")
+    body = TransformedBody("application/json", b'{"text":"Invoice in_7 paid"}')
     store_bodies(records.conn, records._keyring, [(transformed, body)])  # noqa: SLF001
     records.attempt(transformed.lease)
     records.settle(transformed.lease, 200)

@@ -24,14 +24,14 @@ import pytest
 from psycopg import Connection
 
 from fencepost.local.postgres import (
-    LOGIN,
+    OWNER_ROLE_NAME,
     Cluster,
-    Embedded,
+    EmbeddedServer,
     SocketFolder,
-    open_the_way,
+    make_parents_traversable,
     server_user,
 )
-from fencepost.local.postgres_watch import run_as
+from fencepost.local.postgres_watch import run_as_user
 from support.waiting import eventually
 
 
@@ -69,7 +69,7 @@ class Producer:
         self.stop()
 
 
-def data_folder(server: Embedded) -> Path:
+def data_folder(server: EmbeddedServer) -> Path:
     """Return the server's data directory."""
     with psycopg.connect(server.superuser_url()) as conn:
         row = conn.execute("SHOW data_directory").fetchone()
@@ -77,7 +77,7 @@ def data_folder(server: Embedded) -> Path:
     return Path(row[0])
 
 
-def halt(server: Embedded, mode: signal.Signals) -> None:
+def halt(server: EmbeddedServer, mode: signal.Signals) -> None:
     """Stop the server and wait for it to exit. ``server.start()`` restarts it.
 
     SIGINT is a clean shutdown. SIGQUIT is like a power failure, except that the disk cache
@@ -96,7 +96,7 @@ NAME: Final = "second"
 class Standby:
     """A standby that follows its primary until it is promoted."""
 
-    def __init__(self, cluster: Cluster, primary: Embedded) -> None:
+    def __init__(self, cluster: Cluster, primary: EmbeddedServer) -> None:
         self._cluster = cluster
         self._primary = primary
 
@@ -112,13 +112,13 @@ class Standby:
     def url(self) -> str:
         """Return the standby's URL, for read-only use."""
         host = quote(str(self._cluster.socket.path), safe="")
-        return f"postgresql://{LOGIN}@/fencepost?host={host}"
+        return f"postgresql://{OWNER_ROLE_NAME}@/fencepost?host={host}"
 
     def url_of_both(self) -> str:
         """Return a URL that selects whichever server accepts writes."""
         first = psycopg.conninfo.conninfo_to_dict(self._primary.url())["host"]
         hosts = quote(f"{first},{self._cluster.socket.path}", safe="")
-        return f"postgresql://{LOGIN}@/fencepost?host={hosts}&target_session_attrs=read-write"
+        return f"postgresql://{OWNER_ROLE_NAME}@/fencepost?host={hosts}&target_session_attrs=read-write"
 
     def fall_behind(self) -> None:
         """Catch up, then stop replicating."""
@@ -137,7 +137,7 @@ class Standby:
 
     def stop(self) -> None:
         """Stop the server if it is running."""
-        run_as(self._cluster.stop_command, self._cluster.user.uid, self._cluster.user.gid)
+        run_as_user(self._cluster.stop_command, self._cluster.user.uid, self._cluster.user.gid)
 
     def promote(self) -> None:
         """Promote the standby. The old primary must be stopped."""
@@ -146,7 +146,7 @@ class Standby:
 
 
 @contextmanager
-def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
+def following(primary: EmbeddedServer, folder: Path) -> Iterator[Standby]:
     """Start a standby from a copy of a running server."""
     host = str(psycopg.conninfo.conninfo_to_dict(primary.superuser_url())["host"])
     data = data_folder(primary)
@@ -155,9 +155,9 @@ def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
     folder.mkdir(mode=0o711)
     copy, user = folder / "data", server_user(data)
     os.chown(folder, user.uid, user.gid)
-    open_the_way(copy, user)
+    make_parents_traversable(copy, user)
     command = [str(programs / "pg_basebackup"), "-D", str(copy), "-h", host, "-U", "postgres"]
-    done = run_as([*command, "--checkpoint=fast"], user.uid, user.gid)
+    done = run_as_user([*command, "--checkpoint=fast"], user.uid, user.gid)
     assert done.returncode == 0, done.stdout
     (copy / "standby.signal").touch()
     cluster = Cluster(
@@ -170,7 +170,7 @@ def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
             "synchronous_standby_names": "",  # it has no standby after promotion
         },
     )
-    cluster.prepare(cluster.program_version())
+    cluster.prepare(cluster.binaries_major_version())
     cluster.start()
     standby = Standby(cluster, primary)
     try:
@@ -183,7 +183,7 @@ def following(primary: Embedded, folder: Path) -> Iterator[Standby]:
 # Dump and restore
 
 
-def restore_dump(url: str, server: Embedded) -> None:
+def restore_dump(url: str, server: EmbeddedServer) -> None:
     """Copy the database and roles at the superuser ``url`` into ``server``'s empty database."""
     source = psycopg.conninfo.conninfo_to_dict(url)
     data = data_folder(server)
@@ -198,11 +198,11 @@ def restore_dump(url: str, server: Embedded) -> None:
     user = server_user(data)
     # Creating the two roles that every embedded server already has will fail.
     command = f"set -o pipefail; {roles} | {into}; {dump} | {into} -v ON_ERROR_STOP=1"
-    done = run_as(["bash", "-c", command], user.uid, user.gid)
+    done = run_as_user(["bash", "-c", command], user.uid, user.gid)
     assert done.returncode == 0, done.stdout
 
 
-def use_transactions(server: Embedded, count: int) -> None:
+def use_transactions(server: EmbeddedServer, count: int) -> None:
     """Advance a server's transaction ids."""
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
         conn.execute(
@@ -211,7 +211,7 @@ def use_transactions(server: Embedded, count: int) -> None:
         )
 
 
-def _host(server: Embedded) -> str:
+def _host(server: EmbeddedServer) -> str:
     return str(psycopg.conninfo.conninfo_to_dict(server.superuser_url())["host"])
 
 

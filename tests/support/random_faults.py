@@ -13,7 +13,7 @@ from typing import Final, Self
 
 import psycopg
 
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from support.postgres import halt
 from support.programs import Program, wait_for_workers
 
@@ -55,7 +55,7 @@ class RandomFaults:
     def __init__(
         self,
         environ: Mapping[str, str] | None,
-        server: Embedded,
+        server: EmbeddedServer,
         folder: Path,
         *,
         seed: int,

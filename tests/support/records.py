@@ -19,16 +19,21 @@ from fencepost.access.accounts import hash_password
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import ErrorClass, Lease, Subscription
-from fencepost.stats.figures import REASONS, WIDTH, Measure
+from fencepost.stats.figures import CELL_BY_DLQ_REASON, CELLS_PER_MEASURE, DurationKind
 from fencepost.stats.histograms import bucket_of
 from fencepost.store.access import accounts, logins
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import deliveries
-from fencepost.store.schema import head
+from fencepost.store.schema import head_revision
 from fencepost.store.sending import bulk
-from fencepost.store.sending.leases import Room, attempt_many, claim_due, reap_expired
-from fencepost.store.sending.settlements import Settlement, settle_many
-from fencepost.store.statistics.rollups import EVERYTHING
+from fencepost.store.sending.leases import (
+    FreeCapacity,
+    claim_due_deliveries,
+    reap_expired,
+    record_attempt_starts,
+)
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
+from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.spec import read_spec
 from support import factories
@@ -159,14 +164,18 @@ class Records:
         others = "SELECT id FROM webhook_deliveries WHERE id <> ALL(%s) FOR UPDATE"
         with psycopg.connect(self.url) as blocker:  # claims skip locked rows
             blocker.execute(others, (ids,))
-            room = Room(slots=5 * len(ids), share=5 * len(ids))  # of which replays get a fifth
-            claims = claim_due(self.conn, worker_id=worker, lease=_LEASE, room=room).claimed
+            room = FreeCapacity(
+                slots=5 * len(ids), share=5 * len(ids)
+            )  # of which replays get a fifth
+            claims = claim_due_deliveries(
+                self.conn, worker_id=worker, lease=_LEASE, room=room
+            ).claimed
         assert len(claims) == len(ids)
         return [claimed.lease for claimed in claims]
 
     def attempt(self, lease: Lease) -> None:
         """Record the start of an attempt."""
-        attempt_many(
+        record_attempt_starts(
             self.conn,
             [(lease, "https://hooks.example.test/in", 1)],
             worker_id=lease.worker_id,
@@ -176,10 +185,10 @@ class Records:
     def settle(self, lease: Lease, status: int, *, delay: float = 15) -> bool:
         """Record an outcome. Return False if fencing refused it."""
         cause = _OUTCOMES[status]
-        (row,) = settle_many(
+        (row,) = record_lease_outcomes(
             self.conn,
             [
-                Settlement(
+                LeaseOutcome(
                     lease,
                     State.ATTEMPTED,
                     cause,
@@ -214,16 +223,16 @@ class Records:
         ids = self.deliveries(subscription_id, count)
         leases = self._claim(ids, "worker-a")
         with self.conn.transaction():
-            attempt_many(
+            record_attempt_starts(
                 self.conn,
                 [(lease, "https://hooks.example.test/in", 1) for lease in leases],
                 worker_id="worker-a",
                 lease=_LEASE,
             )
-            settle_many(
+            record_lease_outcomes(
                 self.conn,
                 [
-                    Settlement(
+                    LeaseOutcome(
                         lease, State.ATTEMPTED, Cause.REJECT, status=404, latency_ms=9,
                         error=ErrorClass.HTTP_4XX, reason="not_retryable",
                     )
@@ -246,14 +255,14 @@ class Records:
     def requeue(self) -> None:
         """Run all active replays. Rate-limited ones advance by one second."""
         with self.conn.transaction():
-            while (found := bulk.take_due(self.conn)) is not None:
+            while (found := bulk.lock_due_replay(self.conn)) is not None:
                 bulk.requeue_batch(self.conn, found)
 
     def count_outcomes(self) -> None:
         """Count the outcomes of requeued deliveries, and pause replays that are failing."""
         with self.conn.transaction():
-            bulk.fold_outcomes(self.conn)
-            bulk.pause_failing(self.conn, worker_id="worker-a")
+            bulk.update_replay_counters(self.conn)
+            bulk.pause_failing_replays(self.conn, worker_id="worker-a")
 
     def beat(self, worker: str = "worker-a") -> None:
         """Record a worker's heartbeat."""
@@ -261,7 +270,7 @@ class Records:
             "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency,"
             " revision) VALUES (%s, 'node', '1', 'requests', 64, %s)"
             " ON CONFLICT (worker_id) DO UPDATE SET beat_at = fencepost_now()",
-            (worker, head()),
+            (worker, head_revision()),
         )
 
     def value(self, query: str, *params: object) -> Any:
@@ -283,9 +292,12 @@ _NAMES = (
     "lease_expiries", "dead", "replayed", "discarded", "fenced",
 )  # fmt: skip
 _TYPICAL = {
-    Measure.INGEST: 9, Measure.WAITING_WORKER: 40, Measure.PREPARING: 6, Measure.IN_FLIGHT: 118,
-    Measure.TOTAL: 260,
-}  # fmt: skip
+    DurationKind.INGEST: 9,
+    DurationKind.WAITING_WORKER: 40,
+    DurationKind.PREPARING: 6,
+    DurationKind.IN_FLIGHT: 118,
+    DurationKind.TOTAL: 260,
+}
 """Median durations in milliseconds."""
 
 
@@ -294,7 +306,7 @@ def add_minute(
 ) -> None:
     """Insert one minute of statistics for a subscription and for the total."""
     places = ", ".join(["%s"] * (len(_NAMES) + 5))
-    for whose in (sub, EVERYTHING):
+    for whose in (sub, ALL_SUBSCRIPTIONS_ID):
         records.conn.execute(
             f"INSERT INTO webhook_rollups VALUES ({places}) ON CONFLICT DO NOTHING",
             (
@@ -312,11 +324,11 @@ def add_hour(records: Records, sub: UUID) -> None:
         ended = chance.randrange(180, 260)
         failed = ended // 3 if 20 <= minute < 28 else ended // 50
         dead = failed // 12
-        cells = Counter({REASONS[ErrorClass.HTTP_5XX]: dead} if dead else {})
+        cells = Counter({CELL_BY_DLQ_REASON[ErrorClass.HTTP_5XX]: dead} if dead else {})
         for measure, middle in _TYPICAL.items():
             for _ in range(40):
                 took = middle * chance.lognormvariate(0, 0.7)
-                cells[measure * WIDTH + bucket_of(took)] += ended // 40
+                cells[measure * CELLS_PER_MEASURE + bucket_of(took)] += ended // 40
         add_minute(
             records, sub, now - timedelta(minutes=minute), cells=dict(cells),
             received=ended, attempts=ended, ended=ended, retries=failed, failed=failed, dead=dead,

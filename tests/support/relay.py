@@ -16,10 +16,10 @@ from fencepost.relay.sources import SourceSpec
 from fencepost.store.connections import connect
 from fencepost.store.history import events
 from fencepost.store.relay import refusals, sources
-from fencepost.store.relay.outbox import table_sql
+from fencepost.store.relay.outbox import create_table_sql
 from fencepost.worker.fanout import FanOut, IdleWait
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.relay.intake import Installation
+from fencepost.worker.relay.intake import RelayContext
 from fencepost.worker.relay.relay import Relay
 
 LEASE = timedelta(hours=1)
@@ -35,7 +35,7 @@ class Application:
         self.url = url
         self.conn = psycopg.connect(url, autocommit=True, client_encoding="utf8")
         if create:
-            self.conn.execute(table_sql())
+            self.conn.execute(create_table_sql())
 
     def add_relay_login(self):
         """Create a login with rights on the table alone, and return its URL."""
@@ -146,7 +146,7 @@ class Relaying:
 
     def relay(self, worker_id="a", *, keyring=None, environment=None):
         """Take a lease, and return its step."""
-        at = Installation(
+        at = RelayContext(
             db=self.db,
             url=self.url,
             producer=Producer(keyring or self.keyring),
@@ -193,7 +193,7 @@ class Relaying:
     def decide(self, act, name="billing", **choice):
         with (conn := self.conn).transaction():
             source = sources.get_source(conn, name)
-            return act(conn, source, refusals.Choice(**choice), actor="test")
+            return act(conn, source, refusals.RowSelection(**choice), actor="test")
 
     def event_ids(self):
         """Return the events that wait for fan-out, in its order."""

@@ -4,11 +4,16 @@ from itertools import pairwise
 from uuid import UUID
 
 from fencepost.models import Lease
-from fencepost.worker.transport.call import MAX_BODY_READ, Call, Inspected, Upload
+from fencepost.worker.transport.call import (
+    MAX_BODY_READ_BYTES,
+    Call,
+    LongResponseRequest,
+    UploadProgress,
+)
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.framing import ResponseReader
 
-REQUEST = Inspected(Lease(UUID(int=0), "worker", 1), "http://a.test/", (), b"")
+REQUEST = LongResponseRequest(Lease(UUID(int=0), "worker", 1), "http://a.test/", (), b"")
 SAMPLES = [
     b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nKeep-Alive: timeout=5\r\n\r\nok",
     b"HTTP/1.0 202 \nConnection: keep-alive\nX-Folded: a\n b\n\nuntil the end",
@@ -24,7 +29,7 @@ SAMPLES = [
 def parse(pieces):
     """Return all that a transport learns from these reads, followed by the connection's end."""
     call = Call(REQUEST, done=None)
-    call.upload = Upload.ACKNOWLEDGED
+    call.upload = UploadProgress.ACKNOWLEDGED
     answer = ResponseReader(call)
     pieces = filter(None, pieces)
     error = None
@@ -49,6 +54,6 @@ def check(data, cuts):
     assert parse(data[start:end] for start, end in bounds) == whole
     reply = whole[0]
     assert (reply.status is None) != (reply.error is None)
-    assert len(reply.body) <= MAX_BODY_READ
+    assert len(reply.body) <= MAX_BODY_READ_BYTES
     assert all((name + value).isprintable() for name, value in reply.headers)
     assert (reply.message or "").isprintable()

@@ -8,7 +8,7 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import RULES, TRANSPORTS, Client
 from support.waiting import eventually
@@ -20,7 +20,7 @@ AT_THE_LIMIT = random.Random(1).randbytes(256 * 1024)
 
 @dataclass
 class Result:
-    reply: Reply
+    reply: AttemptResult
     digest: str
     report: Path
 
@@ -73,4 +73,4 @@ class Sender:
         done = subprocess.run(
             command, input=body, env=environment, capture_output=True, check=False
         )
-        return Reply(int(done.stdout) or None, message=done.stderr.decode() or None)
+        return AttemptResult(int(done.stdout) or None, message=done.stderr.decode() or None)

@@ -24,11 +24,11 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, DatabaseUnavailableError
-from fencepost.models import Discard, Outgoing, Replay, Reply
+from fencepost.models import AttemptResult, Discard, Outgoing, Replay
 from fencepost.receiver import verify
 from fencepost.settings import Settings
 from fencepost.store.configuration import keys, subscriptions
-from fencepost.store.configuration.subscriptions import revoke_secret, rotate_secret
+from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_secret
 from fencepost.store.connections import connect
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk
@@ -48,9 +48,9 @@ STATEMENTS: Final = {
     "heartbeat": "fencepost.worker.heartbeat.renew_many",
     "reaper": "fencepost.worker.heartbeat.reap_expired",
     "fanout": "fencepost.worker.fanout.fanout.fan_out",
-    "claim": "fencepost.worker.claim.claim_due",
-    "attempt": "fencepost.worker.start.attempt_many",
-    "settle": "fencepost.worker.settle.settle_many",
+    "claim": "fencepost.worker.claim.claim_due_deliveries",
+    "attempt": "fencepost.worker.start.record_attempt_starts",
+    "settle": "fencepost.worker.settle.record_lease_outcomes",
 }
 """The statements of the steps, where these find them; an attempt is part of the claim's step."""
 
@@ -143,7 +143,7 @@ class Simulation:
             assert row is not None
             self.witness.payloads[row[0]] = payload
 
-    def answer(self, which: int, reply: Reply) -> bool:
+    def answer(self, which: int, reply: AttemptResult) -> bool:
         """Answer one of the requests that are open; False: there is none."""
         there = [(worker.desk, lease) for worker in self.workers for lease in worker.desk.open]
         if there:
@@ -222,7 +222,7 @@ class Simulation:
         elif name == "claim" or (name == "attempt" and who):  # the fan-out's attempts fail too
             self.workers[who].fan_out_without_room()
         elif name == "settle":
-            self.answer(0, Reply(200))
+            self.answer(0, AttemptResult(200))
 
     def _meet(self, who: int, name: str, meet: Callable[[Callable[[], Any]], Any]) -> bool:
         worker, statement = self.workers[who], STATEMENTS[name]
@@ -258,7 +258,7 @@ class Simulation:
             return
         worker.begin_to_drain()
         for lease in list(worker.desk.open):
-            worker.desk.answer(lease, Reply(200))
+            worker.desk.answer(lease, AttemptResult(200))
         while not worker.in_flight.wait_empty(0):
             worker.steps["settle"]()
         worker.say_goodbye()
@@ -294,7 +294,7 @@ class Simulation:
             )
             for worker in self.workers:
                 self.work(worker)
-            while any(self.answer(0, Reply(200)) for _ in range(4)):
+            while any(self.answer(0, AttemptResult(200)) for _ in range(4)):
                 for worker in self.workers:
                     worker.steps["settle"]()
                     worker.steps["claim"]()
@@ -368,7 +368,7 @@ def rotate(simulation: Simulation, which: int) -> None:
 
 
 def revoke(simulation: Simulation, which: int) -> None:
-    revoke_secret(simulation.people, _subscription(simulation, which), actor="dana")
+    revoke_old_secrets(simulation.people, _subscription(simulation, which), actor="dana")
 
 
 def change_keys(simulation: Simulation, which: int) -> None:
@@ -376,7 +376,7 @@ def change_keys(simulation: Simulation, which: int) -> None:
     del which
     simulation.keys.reverse()
     ring = Keyring.parse(",".join(simulation.keys))
-    (payloads, *_) = keys.KINDS
+    (payloads, *_) = keys.REWRAPPABLE_DATA_KINDS
     for _ in keys.rewrap(simulation.root, ring, payloads):
         pass
 

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import psycopg
 
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.publish import Producer, publish
 from fencepost.worker.loop import StepConnection
 from support.factories import subscribe
@@ -50,7 +50,7 @@ class Site:
 
     def answer(self, maximum=None):
         for lease in list(self.worker.desk.open)[:maximum]:
-            self.worker.desk.answer(lease, Reply(200))
+            self.worker.desk.answer(lease, AttemptResult(200))
         self.worker.steps["settle"]()
 
     def states(self):
@@ -64,7 +64,7 @@ class Site:
 @contextmanager
 def open_site(url, settings, keyring, endpoint_keyring):
     with (
-        patch("fencepost.worker.settle.IDLE_SECONDS", 0),
+        patch("fencepost.worker.settle.IDLE_WAIT_SECONDS", 0),
         psycopg.connect(url, autocommit=True) as db,
         closing(StepConnection(url, name="test")) as link,
     ):

@@ -14,7 +14,7 @@ from fencepost.deliveries.states import State
 from fencepost.models import Discard, Replay
 from fencepost.store.access import accounts
 from fencepost.store.configuration import subscriptions
-from fencepost.store.connections import confine
+from fencepost.store.connections import confine_to_tenant
 from fencepost.store.health import mail
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk
@@ -72,7 +72,7 @@ def tour(records: Records) -> Tour:
     running = _start(records, _draft(records, sub.id))
     cancelled = _start(records, _draft(records, sub.id))
     with records.conn.transaction():
-        bulk.move(records.conn, Replay, cancelled.id, "cancel", actor="test")
+        bulk.pause_resume_or_cancel(records.conn, Replay, cancelled.id, "cancel", actor="test")
     unsure, giving_up, gave_up = (_discard(records, sub.id, state) for state in _DISCARDS)
     records.token("operator", scopes=["events"])
     records.user("a colleague")
@@ -87,7 +87,7 @@ def tour(records: Records) -> Tour:
     )
     _describe(records)
     going_on, settled = play_incidents(records, TENANT)
-    test_mail = mail.add_test(records.conn, "ops@example.com")
+    test_mail = mail.queue_test_message(records.conn, "ops@example.com")
     play_sources(records)
     tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
@@ -215,7 +215,7 @@ def portal_tour(records: Records) -> Tour:
             "INSERT INTO webhook_event_types (name, internal) VALUES (%s, true)", (INSIDE,)
         )
         records.conn.execute("SELECT webhook_publish(%s, '{}', tenant => 'acme')", (INSIDE,))
-        confine(records.conn, "acme")
+        confine_to_tenant(records.conn, "acme")
         draft, running = _draft(records, sub), _start(records, _draft(records, sub))
     event = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", failed)
     shown = f"/subscriptions/{sub}"
@@ -319,7 +319,7 @@ def _discard(records: Records, sub: UUID, state: str) -> UUID:
         if state != "DRAFT":
             bulk.start(records.conn, Discard, found.id, actor="test")
         if state == "CANCELLED":
-            bulk.move(records.conn, Discard, found.id, "cancel", actor="test")
+            bulk.pause_resume_or_cancel(records.conn, Discard, found.id, "cancel", actor="test")
     return found.id
 
 

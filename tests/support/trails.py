@@ -18,9 +18,15 @@ from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.explanation import DeliveryContext
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, Fact, State
-from fencepost.deliveries.timeline import Excerpt, Timeline, WaitedFor, build, divide
+from fencepost.deliveries.timeline import (
+    Timeline,
+    TrailPagePosition,
+    WaitReason,
+    build,
+    split_into_spans,
+)
 from fencepost.models import Delivery, ErrorClass, FencedWrite, Subscription, TrailRow
-from fencepost.stats.figures import Window
+from fencepost.stats.figures import TimeWindow
 from fencepost.store.history.deliveries import read_trail
 
 ORIGIN = datetime(2026, 11, 30, 16, 53, 20, 1000, tzinfo=UTC)
@@ -74,7 +80,7 @@ class Trail:
     def part(self, first: int, last: int, *, attempts: int, now: float = 10**9) -> Timeline:
         """Build from only the rows ``first`` to ``last``."""
         rows = self.rows[first - 1 : last]
-        excerpt = Excerpt(ORIGIN, attempts, is_last=last == len(self.rows))
+        excerpt = TrailPagePosition(ORIGIN, attempts, is_last=last == len(self.rows))
         return build(rows, delivery=delivery(self.rows), fenced=(), now=at(now), excerpt=excerpt)
 
 
@@ -196,7 +202,7 @@ class Walker:
 
     def _detail(self, state: State | Fact, cause: Cause) -> dict[str, Any]:
         if state is State.LEASED:
-            return {"waited_for": self.chance.choice(list(WaitedFor))}
+            return {"waited_for": self.chance.choice(list(WaitReason))}
         if state is State.ATTEMPTED:
             return {"attempt": self.attempts}
         if state is State.RETRIED:
@@ -230,7 +236,7 @@ class Told:
     counts: Counter[str] = field(default_factory=Counter)
     dead: Counter[str] = field(default_factory=Counter)
 
-    def add(self, trail: Sequence[TrailRow], within: Window | None = None) -> None:
+    def add(self, trail: Sequence[TrailRow], within: TimeWindow | None = None) -> None:
         """Count a trail, or the rows of it that were written in a window."""
         is_replay = False  # of the attempt that is under way, or else of the next
         for before, after in pairwise(trail):
@@ -274,7 +280,7 @@ class Told:
             return
         due = (before.detail or {}).get("due_at")
         waited_for = (after.detail or {}).get("waited_for")
-        for span in divide(
+        for span in split_into_spans(
             State(before.state),
             begin=before.created_at,
             end=after.created_at,

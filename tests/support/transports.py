@@ -15,7 +15,7 @@ from typing import Protocol, Self
 
 import trustme
 
-from fencepost.models import Lease, Outgoing, Reply
+from fencepost.models import AttemptResult, Lease, Outgoing
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.native import NativeTransport
@@ -40,10 +40,10 @@ class Sent:
 
     def __init__(self, outgoing: Outgoing) -> None:
         self.outgoing = outgoing
-        self._replies: list[Reply] = []
+        self._replies: list[AttemptResult] = []
         self._is_done = threading.Event()
 
-    def done(self, outgoing: Outgoing, reply: Reply) -> None:
+    def done(self, outgoing: Outgoing, reply: AttemptResult) -> None:
         assert outgoing is self.outgoing
         self._replies.append(reply)
         self._is_done.set()
@@ -52,7 +52,7 @@ class Sent:
     def is_done(self) -> bool:
         return self._is_done.is_set()
 
-    def reply(self) -> Reply:
+    def reply(self) -> AttemptResult:
         assert self._is_done.wait(PATIENCE), "no reply"
         (reply,) = self._replies
         return reply
@@ -84,7 +84,7 @@ class Client:
 
     def post(
         self, url: str, *, headers: Mapping[str, str] | None = None, body: bytes = b'{"a":1}'
-    ) -> Reply:
+    ) -> AttemptResult:
         return self.start(url, headers=headers, body=body).reply()
 
     def close(self) -> None:

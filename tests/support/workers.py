@@ -9,11 +9,11 @@ from datetime import timedelta
 from typing import Self
 from unittest.mock import patch
 
-from fencepost.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.models import AttemptResult, ErrorClass, Lease, Outgoing
 from fencepost.settings import Settings
 from fencepost.store.installation import environment
-from fencepost.store.sending.fanout import NO_LEASING
-from fencepost.store.sending.workers import beat
+from fencepost.store.sending.fanout import NO_LEASE_ALLOWANCE
+from fencepost.store.sending.workers import record_heartbeat
 from fencepost.worker.loop import Loop, Step, StepConnection
 from fencepost.worker.transport.call import Done
 from fencepost.worker.worker import Worker
@@ -76,13 +76,13 @@ class Desk:
         self._on_request(outgoing)
         self.open[outgoing.lease] = outgoing, done
 
-    def answer(self, lease: Lease, reply: Reply) -> None:
+    def answer(self, lease: Lease, reply: AttemptResult) -> None:
         outgoing, done = self.open.pop(lease)
         done(outgoing, reply)
 
     def abort(self, lease: Lease) -> None:
         if lease in self.open:
-            self.answer(lease, Reply(None, ErrorClass.RESET, "lease lost"))
+            self.answer(lease, AttemptResult(None, ErrorClass.RESET, "lease lost"))
 
     def close(self, *, wait: float) -> None:
         del wait
@@ -115,16 +115,16 @@ class SteppedWorker(Worker):
         self.desk = Desk(on_request)
         self.link = link
         with (
-            patch("fencepost.worker.worker.elapsed", clock),
+            patch("fencepost.worker.worker.monotonic_seconds", clock),
             patch("fencepost.worker.worker.random.SystemRandom", lambda: rng),
         ):
             super().__init__(settings, name=name, transport=self.desk)
         with link.use() as conn:
-            environment.join(conn, settings.environment)
+            environment.register_if_accepted(conn, settings.environment)
 
     @property
-    def wants_room(self) -> bool:
-        return self._claim.wants_room
+    def is_waiting_for_capacity(self) -> bool:
+        return self._claim.is_waiting_for_capacity
 
     def close(self) -> None:
         """End the evaluators that its steps have started."""
@@ -133,7 +133,7 @@ class SteppedWorker(Worker):
 
     def fan_out_without_room(self) -> None:
         """Fan out as a busy worker does, which leaves every delivery to a claim."""
-        with patch.object(self._claim, "_direct_room", lambda: NO_LEASING.room):
+        with patch.object(self._claim, "_direct_room", lambda: NO_LEASE_ALLOWANCE.room):
             self.steps["fanout"]()
 
     def stop_claiming(self) -> None:
@@ -150,7 +150,7 @@ class SteppedWorker(Worker):
         """Tell the registry that it holds nothing any more."""
         self._state = "stopped"
         with self.link.use() as conn:
-            beat(conn, self._describe())
+            record_heartbeat(conn, self._describe())
 
     def _loop(self, name: str, step: Step) -> Loop:
         self.steps[name] = step

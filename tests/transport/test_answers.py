@@ -8,11 +8,11 @@ import tracemalloc
 
 import pytest
 
-from fencepost.models import ErrorClass, Reply
+from fencepost.models import AttemptResult, ErrorClass
 from support.transports import OK, Client, MakeClient, Peer, Serve, answering, answering_once
 
 
-def answer_of(client: Client, serve: Serve, answer: bytes) -> Reply:
+def answer_of(client: Client, serve: Serve, answer: bytes) -> AttemptResult:
     server = serve(answering_once(answer))
     reply = client.post(server.url)
     assert len(server.requests) == 1

@@ -14,7 +14,7 @@ import trustme
 from fencepost.deliveries import customer_wording
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass, Lease, Outgoing
-from fencepost.subscriptions.credentials import read_certificate
+from fencepost.subscriptions.credentials import parse_client_certificate
 from fencepost.worker.transport import base, tls
 from support.sending import demanding, pem
 from support.transports import Sent, server_context
@@ -100,7 +100,7 @@ def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client,
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
     own = serve(naming(), tls=context)
-    assert "is self-signed" in customer_wording.hint(
+    assert "is self-signed" in customer_wording.suggest_fix(
         None, ErrorClass.TLS, post(client, own.url).message
     )
     assert post(client, own.url, authority=certificate.read_text()).status == 200
@@ -110,7 +110,7 @@ def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client,
         peer.read_request()
 
     reply = post(client, serve(plain_http).url.replace("http:", "https:"))
-    assert "plain HTTP" in customer_wording.hint(None, reply.error, reply.detail["summary"])
+    assert "plain HTTP" in customer_wording.suggest_fix(None, reply.error, reply.detail["summary"])
 
 
 @pytest.fixture
@@ -147,7 +147,7 @@ def test_a_long_wait_for_a_certificate_is_our_failure(
     server = serve(naming(), tls=demanding(authority))
     certificate = pem(authority.issue_cert("a.test"))
     with monkeypatch.context() as patched:
-        patched.setattr(base, "_LOAD_SECONDS", 0.05)
+        patched.setattr(base, "_TLS_CONTEXT_WAIT_SECONDS", 0.05)
         assert post(client, server.url, certificate).error is ErrorClass.LOCAL_ERROR
     may_load.set()
     assert post(client, server.url, certificate).status == 200
@@ -173,7 +173,9 @@ def test_a_client_certificate_changes_nothing_about_whom_we_trust(
         for each in authorities.values()
     ]
     assert [post(client, each.url, certificate).status for each in servers] == [200, 200, 200, None]
-    parsed = tls.tls_context(None, tls.Profile(certificate), legacy_ciphers=False).get_ca_certs()
+    parsed = tls.tls_context(
+        None, tls.ContextSettings(certificate), legacy_ciphers=False
+    ).get_ca_certs()
     assert len(parsed) == 2  # the directory's is read only when it is needed
 
 
@@ -183,7 +185,9 @@ def test_a_silent_hang_up_may_be_about_the_certificate(
     client = make_client(trust=trusted)
     url = serve(lambda peer: peer.close(), tls=valid).url
     reply = post(client, url, pem(authority.issue_cert("a.test")))
-    assert "client certificate" in customer_wording.hint(None, reply.error, reply.detail["summary"])
+    assert "client certificate" in customer_wording.suggest_fix(
+        None, reply.error, reply.detail["summary"]
+    )
     assert "certificate" not in post(client, url).message
 
 
@@ -200,11 +204,11 @@ def issued_by_openssl(authority, folder, *options):
 def test_a_certificate_that_can_be_saved_can_be_shown(
     make_client, serve, authority, trusted, tmp_path
 ):
-    saved = read_certificate(issued_by_openssl(authority, tmp_path, "-newkey", "rsa-pss"))
+    saved = parse_client_certificate(issued_by_openssl(authority, tmp_path, "-newkey", "rsa-pss"))
     url = serve(naming(), tls=demanding(authority)).url
     assert post(make_client(trust=trusted), url, (saved.certificate, saved.key)).body == b"a.test"
     with pytest.raises(InvalidInputError, match="TLS cannot use it"):
-        read_certificate(
+        parse_client_certificate(
             issued_by_openssl(
                 authority, tmp_path, "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-192"
             )

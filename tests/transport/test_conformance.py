@@ -14,7 +14,7 @@ import trustme
 from fencepost.client import Fencepost
 from fencepost.models import ErrorClass, Lease
 from fencepost.worker.transport import tls
-from fencepost.worker.transport.call import Inspected
+from fencepost.worker.transport.call import LongResponseRequest
 from fencepost.worker.transport.forwarding import forward
 from support.ports import free_port
 from support.sending import demanding, pem
@@ -40,7 +40,11 @@ def through(name):
             return forward(url, headers, b"body", deadline=deadline)
         transport = TRANSPORTS[name](resolving({}, LOOPBACK), LOOPBACK, deadline, deadline, 1)
         pairs = tuple(headers.items())
-        sent = Sent(Inspected(Lease(uuid4(), "w", 1), url, pairs, b"body", certificate=certificate))
+        sent = Sent(
+            LongResponseRequest(
+                Lease(uuid4(), "w", 1), url, pairs, b"body", certificate=certificate
+            )
+        )
         transport.send(sent.outgoing, sent.done)
         try:
             return sent.reply()

@@ -279,7 +279,7 @@ def test_no_more_requests_are_in_flight_than_allowed(make_client: MakeClient, se
 def test_idle_connections_to_many_hosts_are_few(
     make_client: MakeClient, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool, "MAX_IDLE", 2)
+    monkeypatch.setattr(pool, "MAX_IDLE_CONNECTIONS", 2)
     names = {f"host{number}.test": ["127.0.0.1"] for number in range(12)}
     client = make_client(names=names)
     server = serve(answering(OK))

@@ -8,14 +8,14 @@ import uuid
 
 import pytest
 
-from fencepost.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.models import AttemptResult, ErrorClass, Lease, Outgoing
 from support.transports import OK, Client, MakeClient, Peer, Serve, answering, resolving, swallowing
 from support.waiting import eventually
 
 LIMIT = 0.5
 
 
-def assert_ended_at_the_deadline(reply: Reply, error: ErrorClass | None) -> None:
+def assert_ended_at_the_deadline(reply: AttemptResult, error: ErrorClass | None) -> None:
     assert reply.error is error
     assert LIMIT * 1000 - 10 <= reply.latency_ms < LIMIT * 1000 + 700
     assert reply.message is not None

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from fencepost.deliveries import customer_wording
-from fencepost.models import CLOSED_EARLY, ErrorClass
+from fencepost.models import CLOSED_EARLY_REASON, ErrorClass
 from support.transports import OK
 from support.waiting import eventually
 
@@ -85,7 +85,7 @@ def test_a_receiver_that_hangs_up_after_its_success_is_named(client, receiver, b
 
     reply = client.post(receiver(play).url, body=body)
     assert (reply.status, reply.body, reply.body_truncated) == (200, b"ok", False)
-    assert reply.detail["reason"] == CLOSED_EARLY
+    assert reply.detail["reason"] == CLOSED_EARLY_REASON
     assert reply.message == "the receiver closed the connection without reading the whole request"
 
 
@@ -95,7 +95,7 @@ def test_a_success_without_reading_or_hanging_up_is_a_timeout(client, receiver, 
     assert (reply.status, reply.error) == (None, ErrorClass.TIMEOUT)
     if body is QUEUED or client.transport.name == "native":  # requests reads only after writing
         assert "answered 200 but had not read the whole request" in reply.message
-        assert "to its end" in customer_wording.hint(None, reply.error, reply.message)
+        assert "to its end" in customer_wording.suggest_fix(None, reply.error, reply.message)
 
 
 @pytest.mark.parametrize("why", ["lease lost", "the worker stopped"])

@@ -11,9 +11,9 @@ from support.waiting import eventually
 
 @pytest.fixture(autouse=True)
 def _crowded(monkeypatch):
-    monkeypatch.setattr(pool, "CROWDED", 0)
-    monkeypatch.setattr(connection_queues, "EXPECTED_SECONDS", 600)
-    monkeypatch.setattr(connection_queues, "MAX_SECONDS", 600)
+    monkeypatch.setattr(pool, "CROWDED_IDLE_CONNECTIONS", 0)
+    monkeypatch.setattr(connection_queues, "MAX_EXPECTED_WAIT_SECONDS", 600)
+    monkeypatch.setattr(connection_queues, "MAX_WAIT_SECONDS", 600)
 
 
 @pytest.fixture
@@ -55,13 +55,13 @@ def test_a_burst_shares_a_connection(client, server, go):
 
 
 def test_nothing_waits_while_few_connections_are_idle(client, server, monkeypatch):
-    monkeypatch.setattr(pool, "CROWDED", 2)
+    monkeypatch.setattr(pool, "CROWDED_IDLE_CONNECTIONS", 2)
     first, (other,) = line_up(client, server, "/held", 1)
     assert (other.reply().status, first.is_done) == (200, False)
 
 
 def test_nothing_waits_long_for_a_request_that_hangs(client, server, monkeypatch):
-    monkeypatch.setattr(connection_queues, "MAX_SECONDS", 0.05)
+    monkeypatch.setattr(connection_queues, "MAX_WAIT_SECONDS", 0.05)
     first, others = line_up(client, server, "/held", 3)
     assert ([one.reply().status for one in others], first.is_done) == ([200] * 3, False)
 
@@ -97,7 +97,7 @@ def test_a_host_that_closes_every_connection_is_not_waited_for(client, serve):
 
 
 def test_a_line_is_as_long_as_the_host_is_quick(monkeypatch):
-    monkeypatch.setattr(connection_queues, "EXPECTED_SECONDS", 0.25)
+    monkeypatch.setattr(connection_queues, "MAX_EXPECTED_WAIT_SECONDS", 0.25)
     waiting = connection_queues.ConnectionQueues()
     for _ in range(4):
         waiting.start("host")

@@ -14,10 +14,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from fencepost.models import ErrorClass, Lease, Outgoing, Reply
+from fencepost.models import AttemptResult, ErrorClass, Lease, Outgoing
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.worker.transport import base, tls
-from fencepost.worker.transport.handshake_limit import HandshakePace
+from fencepost.worker.transport.handshake_limit import HandshakeRateLimiter
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
 from support.transports import (
@@ -69,7 +69,7 @@ def test_a_connection_is_closed_as_soon_as_the_other_side_does(serve: Serve) -> 
 def test_one_thread_does_it_all(serve: Serve) -> None:
     threads: set[str] = set()
 
-    def done(_: Outgoing, reply: Reply) -> None:
+    def done(_: Outgoing, reply: AttemptResult) -> None:
         threads.add(threading.current_thread().name)
         statuses.append(reply.status)
 
@@ -90,7 +90,7 @@ def test_a_request_sent_from_done_leaves_too(serve: Serve) -> None:
     client = made(resolving({}), concurrency=1)
     statuses: list[int | None] = []
 
-    def done(outgoing: Outgoing, reply: Reply) -> None:
+    def done(outgoing: Outgoing, reply: AttemptResult) -> None:
         statuses.append(reply.status)
         if len(statuses) < 10:
             client.transport.send(outgoing, done)
@@ -123,9 +123,9 @@ def test_a_connection_that_was_closed_before_the_loop_could_see_it_is_not_used(
 ) -> None:
     server = serve(answering_once(OK))
     client = made(resolving({}), concurrency=1)
-    replies: list[Reply] = []
+    replies: list[AttemptResult] = []
 
-    def done(_: Outgoing, reply: Reply) -> None:
+    def done(_: Outgoing, reply: AttemptResult) -> None:
         replies.append(reply)
         eventually(lambda: server.ended == len(replies))  # holds the loop up
 
@@ -165,7 +165,7 @@ def test_a_defect_in_the_loop_is_no_end_to_it(
 ) -> None:
     server = serve(answering(OK))
     client = made(resolving({}))
-    monkeypatch.setattr(base, "_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(base, "_PAUSE_AFTER_ERROR_SECONDS", 0.01)
     broken = [True]
     turn = NativeTransport._turn  # noqa: SLF001
 
@@ -255,7 +255,7 @@ def test_a_session_does_not_outlive_its_failure(serve, authority, trusted, failu
 def test_handshakes_are_timed_for_their_pace(serve, valid, trusted, monkeypatch):
     client = made(resolving({}), trust=trusted)
     noted = []
-    monkeypatch.setattr(HandshakePace, "note", lambda _, seconds: noted.append(seconds))
+    monkeypatch.setattr(HandshakeRateLimiter, "note", lambda _, seconds: noted.append(seconds))
     server = serve(answering(OK), tls=valid)
     replies = [client.post(server.url) for _ in range(2)]
     client.close()

@@ -33,7 +33,7 @@ def host(serve, valid, go):
 @pytest.fixture
 def client(make_client, trusted, monkeypatch):
     """A client that has just spent ten minutes on a handshake."""
-    monkeypatch.setattr(connection_queues, "MAX_SECONDS", 0.01)
+    monkeypatch.setattr(connection_queues, "MAX_WAIT_SECONDS", 0.01)
     monkeypatch.setattr(handshake_limit, "MAX_WAIT_SECONDS", 600)
     client = make_client(trust=trusted)
     client.transport.pace.note(600)
@@ -61,7 +61,7 @@ def test_a_waiting_request_connects_once_there_is_time(client, host):
     busy = host()
     held, waiting = hold(client, busy), client.start(busy.url)
     assert client.post(host().url).status == 200
-    client.transport.pace = handshake_limit.HandshakePace()
+    client.transport.pace = handshake_limit.HandshakeRateLimiter()
     assert (waiting.reply().status, held.is_done) == (200, False)
 
 
@@ -80,10 +80,10 @@ def test_plain_http_never_waits(client, host):
 
 @pytest.mark.parametrize("cost", [0.001, 0.01])
 def test_handshakes_get_their_share_of_the_time(cost):
-    bucket = handshake_limit.HandshakePace()
+    bucket = handshake_limit.HandshakeRateLimiter()
     for _ in range(200):
         bucket.note(cost)
     admitted = sum(bucket.admit(1 + tick / 10_000) for tick in range(100_000))
     assert admitted * cost == pytest.approx(
-        10 * handshake_limit.SHARE + handshake_limit.BURST_SECONDS, rel=0.01
+        10 * handshake_limit.MAX_THREAD_TIME_FRACTION + handshake_limit.BURST_SECONDS, rel=0.01
     )

@@ -74,7 +74,7 @@ def test_an_idle_connection_is_closed_in_time(client: Client, serve: Serve) -> N
 def test_a_moved_name_is_seen_though_its_connection_stays_busy(
     make_client: MakeClient, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(call, "MAX_AGE_SECONDS", 0.3)
+    monkeypatch.setattr(call, "MAX_CONNECTION_AGE_SECONDS", 0.3)
     old = serve(answering(OK))
     new = serve(answering(OK), address="127.0.0.2", port=old.port)
     answers = [["127.0.0.2"], ["127.0.0.1"]]

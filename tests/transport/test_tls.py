@@ -10,7 +10,7 @@ import pytest
 import trustme
 
 from fencepost.deliveries import customer_wording
-from fencepost.models import ErrorClass, Reply
+from fencepost.models import AttemptResult, ErrorClass
 from support.transports import (
     OK,
     Client,
@@ -32,7 +32,7 @@ def tls_client(make_client: MakeClient, trusted: Path) -> Client:
     return make_client(trust=trusted, names=names)
 
 
-def refused(reply: Reply) -> str:
+def refused(reply: AttemptResult) -> str:
     assert (reply.status, reply.error) == (None, ErrorClass.TLS)
     assert reply.message is not None
     return reply.message
@@ -252,5 +252,5 @@ def test_rsa_key_exchange_takes_a_setting_which_the_failure_names(
     assert "FENCEPOST_LEGACY_CIPHERS=1" in refused(reply)
     assert "certificate" not in reply.message
     assert "FENCEPOST" not in reply.detail["summary"]
-    assert "ECDHE" in customer_wording.hint(None, reply.error, reply.detail["summary"])
+    assert "ECDHE" in customer_wording.suggest_fix(None, reply.error, reply.detail["summary"])
     assert make_client(trust=trusted, legacy_ciphers=True).post(server.url).status == 200

@@ -79,7 +79,7 @@ def accepts(serve, settings, tmp_path, monkeypatch):
                 with Fencepost(url, "fp_a", retries=0) as client:
                     client.listen()
             case "single sign-on":
-                oidc.begin(replace(settings(), oidc_issuer=url), "https://a.test/")
+                oidc.begin_login(replace(settings(), oidc_issuer=url), "https://a.test/")
             case _:
                 client = Client(TRANSPORTS[kind](Resolver(RULES), RULES, 10, 10, 1))
                 client.post(url)
@@ -149,6 +149,6 @@ def test_an_underscore_matches_just_where_openssl_lets_a_hyphen(
 
 def test_the_common_name_counts_only_without_other_names():
     certificate = {"subject": ((("commonName", "my_app.test"),),)}
-    assert trust.is_valid_for(certificate, "my_app.test")
+    assert trust.certificate_matches_host(certificate, "my_app.test")
     certificate["subjectAltName"] = (("DNS", "other.test"),)
-    assert not trust.is_valid_for(certificate, "my_app.test")
+    assert not trust.certificate_matches_host(certificate, "my_app.test")

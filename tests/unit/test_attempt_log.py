@@ -14,9 +14,9 @@ import pytest
 from fencepost.deliveries.states import Cause, State
 from fencepost.logs import LineFormatter
 from fencepost.models import ErrorClass, Lease
-from fencepost.store.sending.leases import Attempted, Claimed
-from fencepost.store.sending.settlements import Settlement
-from fencepost.worker.prepare import Prepared
+from fencepost.store.sending.leases import AttemptStartResult, ClaimedDelivery
+from fencepost.store.sending.settlements import LeaseOutcome
+from fencepost.worker.prepare import PreparedDelivery
 from fencepost.worker.send import AttemptLog, SentRequest
 
 
@@ -36,16 +36,18 @@ def written() -> Iterator[io.StringIO]:
 
 def ended(
     token: int, cause: Cause, error: ErrorClass | None = None
-) -> tuple[SentRequest, Settlement]:
+) -> tuple[SentRequest, LeaseOutcome]:
     lease = Lease(uuid4(), "w", token)
-    claimed = Claimed(lease, uuid4(), "invoice.paid", uuid4(), 0, 0, 5, None, is_suspect=False)
+    claimed = ClaimedDelivery(
+        lease, uuid4(), "invoice.paid", uuid4(), 0, 0, 5, None, is_suspect=False
+    )
     now = datetime(2026, 1, 1, tzinfo=UTC)
     flight = SentRequest(
-        Prepared(claimed, mock.sentinel.endpoint, "application/json", b"secret"),
-        Attempted(lease.delivery_id, 1, now, now, is_repeat=False),
+        PreparedDelivery(claimed, mock.sentinel.endpoint, "application/json", b"secret"),
+        AttemptStartResult(lease.delivery_id, 1, now, now, is_repeat=False),
     )
     status = None if error else 204
-    return flight, Settlement(lease, State.ATTEMPTED, cause, status=status, error=error)
+    return flight, LeaseOutcome(lease, State.ATTEMPTED, cause, status=status, error=error)
 
 
 def test_each_attempt_is_a_line_with_its_own_time_and_level(written: io.StringIO) -> None:

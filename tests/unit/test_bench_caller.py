@@ -12,7 +12,7 @@ from compare import cells
 
 from fencepost.bench.caller import Caller, CallError
 from fencepost.bench.responder import split_messages
-from fencepost.bench.results import Plan, Waits
+from fencepost.bench.results import LatencyPercentiles, Plan
 
 ACCEPTED = b"HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}"
 
@@ -62,8 +62,8 @@ def test_an_incomplete_message_stays_in_the_buffer():
 
 
 def test_percentiles_are_by_nearest_rank():
-    assert Waits.of(range(200, 0, -1)) == Waits(p50=100, p95=190, p99=198)
-    assert Waits.of([7]) == Waits(p50=7, p95=7, p99=7)
+    assert LatencyPercentiles.of(range(200, 0, -1)) == LatencyPercentiles(p50=100, p95=190, p99=198)
+    assert LatencyPercentiles.of([7]) == LatencyPercentiles(p50=7, p95=7, p99=7)
 
 
 def test_a_ratio_is_the_median_of_the_ratios_of_neighbouring_runs():

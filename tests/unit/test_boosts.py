@@ -8,13 +8,13 @@ from uuid import uuid4
 import pytest
 
 from fencepost.models import Lease
-from fencepost.store.sending.leases import FIRST, Claimed, Claims
-from fencepost.store.sending.workers import Failure
+from fencepost.store.sending.leases import START_CURSOR, ClaimedDelivery, ClaimResult
+from fencepost.store.sending.workers import SlowdownCause
 from fencepost.worker.in_flight import (
-    BOOST_SECONDS,
-    CALM_SECONDS,
-    MAX_SHARE,
-    USUAL_SHARE,
+    BOOST_IDLE_EXPIRY_SECONDS,
+    MAX_BOOSTED_CONCURRENCY,
+    SLOWDOWN_EXPIRY_SECONDS,
+    USUAL_CONCURRENCY,
     InFlight,
 )
 
@@ -34,8 +34,12 @@ class Backlog:
         room = self.in_flight.room(due)
         count = min(room.slots, room.shares.get(sub, room.share) - room.held.get(sub, 0))
         leases = [Lease(uuid4(), "w", 1) for _ in range(count)]
-        rows = tuple(Claimed(one, sub, "a", sub, 0, 0, 5, None, is_suspect=False) for one in leases)
-        claims = Claims(rows, datetime.now(UTC), 1, FIRST, {}, None, None, behind=frozenset(behind))
+        rows = tuple(
+            ClaimedDelivery(one, sub, "a", sub, 0, 0, 5, None, is_suspect=False) for one in leases
+        )
+        claims = ClaimResult(
+            rows, datetime.now(UTC), 1, START_CURSOR, {}, None, None, behind=frozenset(behind)
+        )
         self.in_flight.take(claims, until=0)
         return leases
 
@@ -53,11 +57,13 @@ class Backlog:
 def test_a_share_grows_to_its_bound_while_latency_is_flat():
     sizes = Backlog().rounds()
     assert sizes[:7] == [2, 4, 8, 16, 32, 40, 50]
-    assert sizes[-2:] == [MAX_SHARE] * 2
+    assert sizes[-2:] == [MAX_BOOSTED_CONCURRENCY] * 2
     assert Backlog().rounds(9, lambda _: 5)[4:] == [32, 64, 128, 256, 400]
 
 
-@pytest.mark.parametrize(("ms_each", "maximum"), [(10, USUAL_SHARE), (1, 2 * USUAL_SHARE)])
+@pytest.mark.parametrize(
+    ("ms_each", "maximum"), [(10, USUAL_CONCURRENCY), (1, 2 * USUAL_CONCURRENCY)]
+)
 def test_a_receiver_that_queues_requests_is_not_flooded(ms_each, maximum):
     assert max(Backlog().rounds(latency=lambda crowd: crowd * ms_each)) <= maximum
 
@@ -78,7 +84,7 @@ def test_a_configured_share_is_reached_and_never_passed(share, latency):
 def test_a_share_that_is_not_used_does_not_grow():
     backlog = Backlog()
     backlog.rounds(due=20)
-    assert backlog.rounds(1) == [USUAL_SHARE]
+    assert backlog.rounds(1) == [USUAL_CONCURRENCY]
 
 
 @pytest.mark.parametrize(
@@ -95,18 +101,18 @@ def test_only_a_backlog_waits_until_half_its_share_is_free(behind, answered, cla
 def test_a_boost_lapses_without_traffic():
     backlog = Backlog()
     backlog.rounds()
-    backlog.now += BOOST_SECONDS + 1
-    assert backlog.rounds(1) == [USUAL_SHARE]
+    backlog.now += BOOST_IDLE_EXPIRY_SECONDS + 1
+    assert backlog.rounds(1) == [USUAL_CONCURRENCY]
 
 
 def test_a_failure_ends_a_boost_and_the_slowdown_ends_at_the_usual_share():
     backlog = Backlog()
     backlog.rounds()
-    backlog.in_flight.learn(SUB, Failure("http_4xx", 429, has_retry_after=False))
+    backlog.in_flight.learn(SUB, SlowdownCause("http_4xx", 429, has_retry_after=False))
     assert backlog.in_flight.slowdowns()[SUB].share == 16
     assert backlog.rounds(3) == [16, 32, 32]
     assert backlog.in_flight.slowdowns() == {}
-    backlog.now += CALM_SECONDS
+    backlog.now += SLOWDOWN_EXPIRY_SECONDS
     assert backlog.rounds(2) == [32, 40]
 
 
@@ -115,9 +121,9 @@ def test_boosted_receivers_that_hang_one_after_another_leave_room():
     for sub in (uuid4(), uuid4(), uuid4()):
         backlog.rounds(sub=sub)
         backlog.claim(sub)
-        backlog.now += BOOST_SECONDS + 1
-    assert backlog.in_flight.slots_used == 500 + USUAL_SHARE
+        backlog.now += BOOST_IDLE_EXPIRY_SECONDS + 1
+    assert backlog.in_flight.slots_used == 500 + USUAL_CONCURRENCY
 
 
 def test_a_worker_with_few_slots_boosts_nobody():
-    assert max(Backlog(concurrency=64).rounds()) == USUAL_SHARE
+    assert max(Backlog(concurrency=64).rounds()) == USUAL_CONCURRENCY

@@ -11,7 +11,7 @@ import pytest
 
 from fencepost.errors import InvalidInputError
 from fencepost.expressions.functions import FUNCTIONS
-from fencepost.expressions.sandbox import Failed, Job, Matched, Subject
+from fencepost.expressions.sandbox import Failed, InputEvent, Job, Matched
 from fencepost.expressions.signatures import SIGNATURES
 from fencepost.subscriptions.spec import read_expression
 
@@ -22,7 +22,7 @@ PAYLOAD = {
     "span": "1h SECRET", "tags": ["a", 1, True], "lines": [{"tax": {"rate": 1}}, {"tax": None}],
     "wei": WEI, "more": WEI + 1, "debt": -WEI, "unsigned": 2**64 - 1, "amounts": [WEI, 1],
 }  # fmt: skip
-EVENT = Subject(
+EVENT = InputEvent(
     UUID(int=7), "a.b", "acme", datetime(2026, 1, 2, tzinfo=UTC), json.dumps(PAYLOAD).encode()
 )
 

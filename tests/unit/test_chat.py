@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.subscriptions import chat
 
 DISCORD = "https://discord.com/api/webhooks/1/token"
@@ -33,12 +33,12 @@ DISCORD = "https://discord.com/api/webhooks/1/token"
     ],
 )
 def test_only_the_top_of_a_json_answer_says_whether_it_failed(body, is_failure):
-    assert chat.says_failed(json.dumps(body).encode()) is is_failure
+    assert chat.body_reports_failure(json.dumps(body).encode()) is is_failure
 
 
 @pytest.mark.parametrize("body", [b"<html>Sign in", b"{" * 60_000, b"\xff"])
 def test_what_no_service_says_is_a_failure(body):
-    assert chat.says_failed(body)
+    assert chat.body_reports_failure(body)
 
 
 @pytest.mark.parametrize(
@@ -60,8 +60,10 @@ def test_what_no_service_says_is_a_failure(body):
     ],
 )
 def test_discord_asks_to_wait_in_the_unit_of_its_version(url, transform, header, body, seconds):
-    reply = Reply(429, headers=(("Retry-After", header),), body=body)
-    assert chat.asked_wait(url, transform, reply) == (seconds and timedelta(seconds=seconds))
+    reply = AttemptResult(429, headers=(("Retry-After", header),), body=body)
+    assert chat.discord_retry_after(url, transform, reply) == (
+        seconds and timedelta(seconds=seconds)
+    )
 
 
 @pytest.mark.parametrize(
@@ -74,4 +76,4 @@ def test_discord_asks_to_wait_in_the_unit_of_its_version(url, transform, header,
     ],
 )
 def test_discord_is_asked_to_confirm_that_it_saved_the_message(url, added):
-    assert chat.confirming(url) == url + added
+    assert chat.with_discord_wait_param(url) == url + added

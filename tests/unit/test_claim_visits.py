@@ -6,19 +6,29 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fencepost.store.sending.leases import FIRST, Claims
-from fencepost.worker.claim import MIN_VISITS, VISITS, visits_after
+from fencepost.store.sending.leases import START_CURSOR, ClaimResult
+from fencepost.worker.claim import (
+    MIN_SUBSCRIPTIONS_PER_CLAIM,
+    SUBSCRIPTIONS_PER_CLAIM,
+    next_subscription_limit,
+)
 
 
 @pytest.mark.parametrize(
     ("needed", "visits"),
-    [(None, VISITS), (0, MIN_VISITS), (1, MIN_VISITS), (20, 40), (VISITS, VISITS)],
+    [
+        (None, SUBSCRIPTIONS_PER_CLAIM),
+        (0, MIN_SUBSCRIPTIONS_PER_CLAIM),
+        (1, MIN_SUBSCRIPTIONS_PER_CLAIM),
+        (20, 40),
+        (SUBSCRIPTIONS_PER_CLAIM, SUBSCRIPTIONS_PER_CLAIM),
+    ],
 )
 def test_a_claim_looks_at_twice_as_many_as_filled_all_slots_before(
     needed: int | None, visits: int
 ) -> None:
-    found = Claims(
-        (), datetime(2026, 12, 1, tzinfo=UTC), visited=VISITS, cursor=FIRST,
+    found = ClaimResult(
+        (), datetime(2026, 12, 1, tzinfo=UTC), visited=SUBSCRIPTIONS_PER_CLAIM, cursor=START_CURSOR,
         kept_back={}, ready_in=None, due_in=None, needed=needed,
     )  # fmt: skip
-    assert visits_after(found) == visits
+    assert next_subscription_limit(found) == visits

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fencepost.expressions.comparisons import decide
-from fencepost.expressions.sandbox import MATCHED, Job, Rejected, Subject
+from fencepost.expressions.comparisons import evaluate_simple_filter
+from fencepost.expressions.sandbox import MATCHED_RESULT, InputEvent, Job, Rejected
 
 VALUES = [
     0,
@@ -43,13 +43,13 @@ payloads = values | st.fixed_dictionaries(
 
 def job(text, payload=b"{}", *, event_type="invoice.paid", tenant="a"):
     at = datetime(2026, 1, 1, tzinfo=UTC)
-    return Job("filter", text, Subject(UUID(int=1), event_type, tenant, at, payload))
+    return Job("filter", text, InputEvent(UUID(int=1), event_type, tenant, at, payload))
 
 
 def disagreements(sandbox, jobs):
-    decided = [one for one in jobs if decide(one)]
+    decided = [one for one in jobs if evaluate_simple_filter(one)]
     pairs = zip(decided, sandbox.run(decided), strict=True)
-    return [(one, result) for one, result in pairs if result != decide(one)]
+    return [(one, result) for one, result in pairs if result != evaluate_simple_filter(one)]
 
 
 def test_every_comparison_agrees_with_the_evaluator(sandbox):
@@ -59,7 +59,7 @@ def test_every_comparison_agrees_with_the_evaluator(sandbox):
         for constant in CONSTANTS
         for value in VALUES
     ]
-    assert sum(bool(decide(one)) for one in jobs) > 150
+    assert sum(bool(evaluate_simple_filter(one)) for one in jobs) > 150
     assert disagreements(sandbox, jobs) == []
 
 
@@ -72,8 +72,10 @@ def test_conditions_together_agree_with_the_evaluator(sandbox, parts, bodies):
 
 def test_the_first_false_condition_is_named_as_it_was_written():
     text = 'event.type.startsWith("invoice.") && payload.b.a  >  1 && payload.a == 1'
-    assert decide(job(text, b'{"a": 2, "b": {"a": 1}}')) == Rejected("payload.b.a  >  1")
-    assert decide(job(text, b'{"a": 1, "b": {"a": 2}}')) == MATCHED
+    assert evaluate_simple_filter(job(text, b'{"a": 2, "b": {"a": 1}}')) == Rejected(
+        "payload.b.a  >  1"
+    )
+    assert evaluate_simple_filter(job(text, b'{"a": 1, "b": {"a": 2}}')) == MATCHED_RESULT
 
 
 @pytest.mark.parametrize(
@@ -91,11 +93,11 @@ def test_the_first_false_condition_is_named_as_it_was_written():
     ],
 )
 def test_anything_else_is_left_to_the_evaluator(text):
-    assert decide(job(text, b'{"a": 1}')) is None
+    assert evaluate_simple_filter(job(text, b'{"a": 1}')) is None
 
 
 @pytest.mark.parametrize(
     "payload", [b"", b"\xff", b'{"a": 1', b'{"a": %s1%s}' % (b"[" * 4000, b"]" * 4000)], ids=len
 )
 def test_a_payload_that_is_hard_to_read_is_left_to_the_evaluator(payload):
-    assert decide(job("payload.a == 2", payload)) is None
+    assert evaluate_simple_filter(job("payload.a == 2", payload)) is None

@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.filters import Cursors, Position
+from fencepost.deliveries.filters import CursorCodec, KeysetPosition
 from fencepost.errors import InvalidInputError
 
-CURSORS = Cursors(b"a secret of tests")
+CURSORS = CursorCodec(b"a secret of tests")
 
 positions = st.builds(
-    Position,
+    KeysetPosition,
     st.uuids() | st.integers(0, 2**63 - 1),
     st.none() | st.datetimes(timezones=st.just(UTC)),
 )
@@ -21,7 +21,7 @@ positions = st.builds(
 
 @pytest.mark.slow
 @given(positions, st.text(max_size=30))
-def test_a_position_comes_back_as_it_was_written(position: Position, scope: str) -> None:
+def test_a_position_comes_back_as_it_was_written(position: KeysetPosition, scope: str) -> None:
     text = CURSORS.write(position, scope=scope)
     assert CURSORS.read(text, scope=scope, field="after") == position
 
@@ -33,7 +33,7 @@ def test_no_position_is_no_text() -> None:
 
 @pytest.mark.bad_input(74)
 @given(positions, st.integers(0, 1000), st.integers(1, 255))
-def test_an_altered_cursor_is_refused(position: Position, place: int, change: int) -> None:
+def test_an_altered_cursor_is_refused(position: KeysetPosition, place: int, change: int) -> None:
     text = CURSORS.write(position, scope="s")
     assert text is not None
     place %= len(text)
@@ -44,11 +44,11 @@ def test_an_altered_cursor_is_refused(position: Position, place: int, change: in
 
 
 def test_a_cursor_of_another_filter_or_installation_is_refused() -> None:
-    text = CURSORS.write(Position(uuid4()), scope="one")
+    text = CURSORS.write(KeysetPosition(uuid4()), scope="one")
     with pytest.raises(InvalidInputError):
         CURSORS.read(text, scope="other", field="after")
     with pytest.raises(InvalidInputError):
-        Cursors(b"another secret").read(text, scope="one", field="after")
+        CursorCodec(b"another secret").read(text, scope="one", field="after")
 
 
 @pytest.mark.parametrize(
@@ -61,6 +61,6 @@ def test_garbage_is_refused(text: str) -> None:
 
 def test_a_position_keeps_its_microseconds_in_any_zone() -> None:
     at = datetime(2026, 11, 30, 18, 55, 1, 123457, tzinfo=timezone(timedelta(hours=2)))
-    text = CURSORS.write(Position(UUID(int=1), at), scope="s")
+    text = CURSORS.write(KeysetPosition(UUID(int=1), at), scope="s")
     found = CURSORS.read(text, scope="s", field="after")
-    assert found == Position(UUID(int=1), at.astimezone(UTC))
+    assert found == KeysetPosition(UUID(int=1), at.astimezone(UTC))

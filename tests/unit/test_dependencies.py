@@ -34,6 +34,6 @@ def test_the_dashboard_does_not_start_without_its_waiting_room(monkeypatch, caps
     monkeypatch.setattr(gunicorn, "version_info", (*Version(cap).release, 0))
     monkeypatch.setattr(dashboard.logs, "install", lambda _level: None)
     monkeypatch.setattr(dashboard.processes, "leave", lambda: None)
-    monkeypatch.setattr(dashboard, "read_plan", lambda: pytest.fail("it starts"))
+    monkeypatch.setattr(dashboard, "load_startup_settings", lambda: pytest.fail("it starts"))
     assert dashboard.main() == 2
     assert f"pip install 'gunicorn<{cap}'" in capsys.readouterr().err

@@ -15,17 +15,17 @@ import pytest
 from fencepost.errors import InvalidInputError
 from fencepost.expressions import sandbox as sandboxes
 from fencepost.expressions.sandbox import (
-    TOO_SLOW,
-    Body,
+    TOO_SLOW_RESULT,
     Failed,
+    InputEvent,
     Job,
     Matched,
     Postponed,
     Rejected,
     Sandbox,
-    Subject,
+    TransformedBody,
 )
-from fencepost.expressions.source import read_source
+from fencepost.expressions.source import find_fields_used
 from fencepost.subscriptions import chat
 from fencepost.subscriptions.spec import read_expression
 from support.waiting import eventually
@@ -37,7 +37,7 @@ NUMBERS = {"n": list(range(1000))}
 
 def subject(payload=INVOICE, event_type="invoice.paid"):
     raw = payload if isinstance(payload, bytes) else json.dumps(payload).encode()
-    return Subject(UUID(int=7), event_type, "acme", datetime(2026, 1, 2, tzinfo=UTC), raw)
+    return InputEvent(UUID(int=7), event_type, "acme", datetime(2026, 1, 2, tzinfo=UTC), raw)
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_a_filter_names_the_condition_that_decided(run, text, result):
     ],
 )
 def test_only_the_fields_that_an_expression_names_are_read(text, fields):
-    assert read_source(text).payload_fields == fields
+    assert find_fields_used(text).payload_fields == fields
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_a_payload_is_json_or_else_text_or_bytes(run, payload, text):
     ],
 )
 def test_a_transformation_gives_json_or_text(run, text, content_type, data):
-    assert run("transform", text) == Body(content_type, data)
+    assert run("transform", text) == TransformedBody(content_type, data)
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_an_expression_that_takes_too_much_fails_alone(sandbox):
 )
 def test_a_short_limit_stops_an_expression_and_the_loading_of_its_payload(sandbox, text, payload):
     jobs = [Job("filter", text, subject(payload)), Job("filter", "true", subject())]
-    assert sandbox.run_some(jobs, limit=0.002, spare=0.002) == [(TOO_SLOW, 0.002)]
+    assert sandbox.run_some(jobs, limit=0.002, spare=0.002) == [(TOO_SLOW_RESULT, 0.002)]
     assert sandbox.run(jobs[1:]) == [Matched()]
 
 
@@ -260,7 +260,8 @@ def test_without_its_process_nothing_fails_for_good(monkeypatch):
 @pytest.mark.parametrize("payload", [{"a": "``` <!channel> @everyone &"}, "x" * 50_000, b"\xff"])
 def test_chat_messages_keep_a_payload_as_text_within_each_service_s_limit(run, payload):
     slack, teams, discord = (
-        json.loads(run("transform", chat.expression(name), payload).data) for name in chat.TEMPLATES
+        json.loads(run("transform", chat.transform_expression(name), payload).data)
+        for name in chat.BODY_TEMPLATES
     )
     assert "<" not in slack["text"]
     assert slack["text"].count("```") == discord["content"].count("```") == 2
@@ -287,4 +288,4 @@ def test_chat_messages_keep_a_payload_as_text_within_each_service_s_limit(run, p
     ],
 )
 def test_a_chat_service_s_200_can_be_a_failure(body, is_failure):
-    assert chat.says_failed(body) is is_failure
+    assert chat.body_reports_failure(body) is is_failure

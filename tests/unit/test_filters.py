@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.filters import MAX_VALUES, NAMES, DeliveryFilter
+from fencepost.deliveries.filters import MAX_VALUES_PER_FILTER, PARAMETER_NAMES, DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass
@@ -52,12 +52,12 @@ def test_every_parameter_is_read_and_written_back() -> None:
         "discarded": ["0"],
     }
     found = DeliveryFilter.from_params(params)
-    assert set(params) == set(NAMES)
+    assert set(params) == set(PARAMETER_NAMES)
     assert found.sub == (UUID(SUB), UUID(OTHER))
     assert found.err == (ErrorClass.DNS, ErrorClass.TIMEOUT)
     assert found.until == timedelta(minutes=15)
     written = found.to_params()
-    assert list(written) == list(NAMES)
+    assert list(written) == list(PARAMETER_NAMES)
     assert {name: sorted(values) for name, values in written.items()} == {
         name: sorted(values) for name, values in params.items()
     }
@@ -131,7 +131,7 @@ def test_a_single_parameter_is_given_once(name: str) -> None:
 
 def test_a_repeatable_one_has_a_limit_too() -> None:
     with pytest.raises(InvalidInputError, match="too often"):
-        read(code=["503"] * (MAX_VALUES + 1))
+        read(code=["503"] * (MAX_VALUES_PER_FILTER + 1))
 
 
 def test_a_page_passes_over_what_it_does_not_know_and_what_is_empty() -> None:
@@ -192,13 +192,13 @@ def test_an_offset_counts_though_its_plus_became_a_space(text: str) -> None:
 
 def test_relative_bounds_are_pinned_to_a_clock() -> None:
     found = read(from_="-24h", to="-90s")
-    assert found.is_relative
+    assert found.has_relative_time
     pinned = found.pinned(NOW)
     assert (pinned.since, pinned.until) == (
         NOW - timedelta(days=1),
         NOW - timedelta(seconds=90),
     )
-    assert not pinned.is_relative
+    assert not pinned.has_relative_time
     assert found.to_params() == {"from": ["-1d"], "to": ["-90s"]}
 
 
@@ -209,8 +209,8 @@ def test_dead_letters_alone_are_listed_by_entry() -> None:
 
 
 def test_a_bulk_action_without_states_means_the_dlq() -> None:
-    assert read(sub=SUB).of_dead_letters().state == (State.DLQ,)
-    assert read(state="delivered").of_dead_letters().state == (State.DELIVERED,)
+    assert read(sub=SUB).with_dlq_as_default().state == (State.DLQ,)
+    assert read(state="delivered").with_dlq_as_default().state == (State.DELIVERED,)
 
 
 @pytest.mark.parametrize(
@@ -243,7 +243,9 @@ def test_a_filter_says_itself_in_words() -> None:
 
 
 @given(
-    st.dictionaries(st.sampled_from(NAMES) | st.text(max_size=5), st.lists(st.text(), max_size=3))
+    st.dictionaries(
+        st.sampled_from(PARAMETER_NAMES) | st.text(max_size=5), st.lists(st.text(), max_size=3)
+    )
 )
 def test_no_query_string_is_a_defect(params: dict[str, list[str]]) -> None:
     for known_only in (True, False):

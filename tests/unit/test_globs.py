@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_globs, to_like
+from fencepost.events import check_globs, glob_to_sql_like
 
 
 @pytest.mark.parametrize("glob", ["*", "invoice.paid", "invoice.*", "*.paid", "a_b.*c", "A9"])
@@ -53,12 +53,12 @@ def test_repetitions_are_dropped() -> None:
     [("*", "%"), ("a.*", "a.%"), ("a_b", r"a\_b"), ("**", "%"), ("*_*", r"%\_%")],
 )
 def test_a_glob_becomes_a_like_pattern(glob: str, pattern: str) -> None:
-    assert to_like(glob) == pattern
+    assert glob_to_sql_like(glob) == pattern
 
 
 @pytest.mark.bad_input(71)
 @given(st.text("ab_.*", min_size=1, max_size=20))
 def test_a_pattern_has_no_wildcard_that_its_glob_does_not_have(glob: str) -> None:
-    pattern = to_like(glob)
+    pattern = glob_to_sql_like(glob)
     assert ("%" in pattern) == ("*" in glob)
     assert pattern.count("_") == pattern.count(r"\_") == glob.count("_")

@@ -12,17 +12,17 @@ from fencepost.settings import values
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.conventions import Conventions
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.headers import is_value
-from fencepost.subscriptions.options import needed_revision
+from fencepost.subscriptions.headers import is_valid_value
+from fencepost.subscriptions.options import required_worker_revision
 from fencepost.subscriptions.spec import read_spec
 
 ID = UUID(int=1)
-SIGNER = templates.Signer(["new", "old"], b"BODY")
+SIGNER = templates.SigningInputs(["new", "old"], b"BODY")
 
 
 def value_of(text, *, signer=SIGNER, label=None, tenant=None, refs=None):
-    lines = templates.check([f"X-A: {text}"])
-    known = templates.values_of(
+    lines = templates.check_templates([f"X-A: {text}"])
+    known = templates.placeholder_values(
         lines, event_id=ID, event_type="a.b", label=label, tenant=tenant, refs=refs or {},
         delivery_id=ID,
     )  # fmt: skip
@@ -63,8 +63,10 @@ def test_a_request_that_is_shown_has_nothing_made_from_the_secret():
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1))
 def test_no_part_leaves_its_header(text):
     parts = "{event.label}{event.tenant}{event.refs.a}{secret}"
-    signer = templates.Signer([text], b"")
-    assert is_value(value_of(parts, signer=signer, label=text, tenant=text, refs={"a": text}) or "")
+    signer = templates.SigningInputs([text], b"")
+    assert is_valid_value(
+        value_of(parts, signer=signer, label=text, tenant=text, refs={"a": text}) or ""
+    )
 
 
 def test_a_part_is_never_read_as_a_template():
@@ -91,7 +93,7 @@ def test_a_part_is_never_read_as_a_template():
 )
 def test_a_template_that_is_wrong_says_why(lines, said):
     with pytest.raises(InvalidInputError) as raised:
-        templates.check(lines)
+        templates.check_templates(lines)
     assert said in str(raised.value)
 
 
@@ -124,10 +126,10 @@ def test_a_custom_header_stays_literal():
     "option", [{"header_templates": ["X-A: b"]}, {"http_method": "PUT"}, {"off_when_gone": True}]
 )
 def test_only_a_subscription_with_a_new_option_needs_a_new_worker(option):
-    assert needed_revision(spec_of().terms) is None
-    assert needed_revision(spec_of(**option).terms) > "0085"
+    assert required_worker_revision(spec_of().terms) is None
+    assert required_worker_revision(spec_of(**option).terms) > "0085"
 
 
 def test_the_setting_is_split_only_in_front_of_a_name():
     text = "X-A: t=1;v=2; X-B: b\r\n\nX-C: c;"
-    assert values.header_templates(text) == ("X-A: t=1;v=2", "X-B: b", "X-C: c")
+    assert values.parse_header_templates(text) == ("X-A: t=1;v=2", "X-B: b", "X-C: c")

@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.stats.histograms import (
-    LAST,
-    MIN_MS,
+    OVERFLOW_BUCKET,
     RELATIVE_ERROR,
+    ZERO_THRESHOLD_MS,
     Histogram,
+    bucket_duration_ms,
     bucket_of,
-    value_of,
 )
 
 TEN_YEARS = 10 * 365 * 86_400_000.0
@@ -34,7 +34,7 @@ def test_percentiles_are_within_the_stated_error(durations: list[float]) -> None
     for share in SHARES:
         exact = nearest_rank(durations, share)
         assert found.percentile(share) == pytest.approx(
-            exact, rel=RELATIVE_ERROR * (1 + 1e-9), abs=MIN_MS
+            exact, rel=RELATIVE_ERROR * (1 + 1e-9), abs=ZERO_THRESHOLD_MS
         )
 
 
@@ -53,12 +53,16 @@ def test_merged_histograms_are_as_one_that_saw_everything(
 @given(st.floats(0, TEN_YEARS), st.floats(0, TEN_YEARS))
 def test_longer_is_never_an_earlier_bucket(one: float, two: float) -> None:
     shorter, longer = sorted((one, two))
-    assert 0 <= bucket_of(shorter) <= bucket_of(longer) < LAST
+    assert 0 <= bucket_of(shorter) <= bucket_of(longer) < OVERFLOW_BUCKET
 
 
 def test_a_bucket_stands_for_itself() -> None:
-    assert [bucket_of(value_of(bucket)) for bucket in range(LAST + 1)] == list(range(LAST + 1))
-    assert all(one < two for one, two in pairwise(map(value_of, range(LAST + 1))))
+    assert [bucket_of(bucket_duration_ms(bucket)) for bucket in range(OVERFLOW_BUCKET + 1)] == list(
+        range(OVERFLOW_BUCKET + 1)
+    )
+    assert all(
+        one < two for one, two in pairwise(map(bucket_duration_ms, range(OVERFLOW_BUCKET + 1)))
+    )
 
 
 def test_nothing_has_no_percentiles() -> None:
@@ -68,8 +72,8 @@ def test_nothing_has_no_percentiles() -> None:
 
 
 def test_what_takes_no_time_is_no_time() -> None:
-    assert Histogram.of([-3, 0, MIN_MS]).percentile(1) == 0
-    assert bucket_of(MIN_MS * 1.001) == 1
+    assert Histogram.of([-3, 0, ZERO_THRESHOLD_MS]).percentile(1) == 0
+    assert bucket_of(ZERO_THRESHOLD_MS * 1.001) == 1
 
 
 @pytest.mark.parametrize("share", [0, -0.5, 1.01, 50])

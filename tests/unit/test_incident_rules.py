@@ -7,7 +7,13 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from fencepost.health.incidents import GONE, MAX_RELAPSE_STEPS, Endpoint, Outcome, follow
+from fencepost.health.incidents import (
+    GONE_PAUSE_REASON,
+    MAX_RELAPSE_STEPS,
+    AttemptOutcome,
+    Endpoint,
+    apply_attempt_outcomes,
+)
 
 START = datetime(2026, 12, 1, tzinfo=UTC)
 SUB = UUID(int=1)
@@ -19,16 +25,19 @@ def at(seconds):
 
 
 def failures(*times, is_dead=False):
-    return [Outcome(SUB, at(each), 1, uuid4(), "http_5xx", 503, is_dead=is_dead) for each in times]
+    return [
+        AttemptOutcome(SUB, at(each), 1, uuid4(), "http_5xx", 503, is_dead=is_dead)
+        for each in times
+    ]
 
 
 def successes(*times, count=1):
-    return [Outcome(SUB, at(each), count, None) for each in times]
+    return [AttemptOutcome(SUB, at(each), count, None) for each in times]
 
 
 def play(outcomes, now, endpoint=Endpoint(SUB), current=None):  # noqa: B008 - immutable
     ordered = sorted(outcomes, key=lambda each: each.at)
-    return follow(current, endpoint, ordered, now=at(now), new_id=lambda _: uuid4())
+    return apply_attempt_outcomes(current, endpoint, ordered, now=at(now), new_id=lambda _: uuid4())
 
 
 def incidents(outcomes, now):
@@ -89,7 +98,7 @@ def test_only_a_failure_after_five_days_without_a_success_pauses():
 
 
 def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
-    paused = Endpoint(SUB, paused_reason=GONE, paused_at=at(1))
+    paused = Endpoint(SUB, paused_reason=GONE_PAUSE_REASON, paused_at=at(1))
     (incident,) = play(failures(0, is_dead=True), 2, paused)
     assert (incident.stage, incident.pause_cause) == ("paused", "gone")
     resumed = Endpoint(SUB, paused_at=at(1), resumed_at=at(9 * DAY))

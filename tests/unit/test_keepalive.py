@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.worker.transport.head import idle_seconds
+from fencepost.worker.transport.head import parse_keep_alive_seconds
 from fencepost.worker.transport.pool import Pool
 
 
@@ -23,7 +23,7 @@ from fencepost.worker.transport.pool import Pool
 def test_a_connection_waits_less_than_its_receiver_does(
     keep_alive: str | None, seconds: float | None
 ) -> None:
-    assert idle_seconds(keep_alive) == seconds
+    assert parse_keep_alive_seconds(keep_alive) == seconds
 
 
 def pool_of(**since):
@@ -64,7 +64,7 @@ def test_a_connection_ends_as_announced_or_at_its_age():
 
 
 def survives(pool, pause, *, announced=None, at=100):
-    pool.take_all("host")
+    pool.take_host_connections("host")
     pool.add("next", "host", at, announced=announced, until=at + 120)
     return pool.find("host", at + pause) is not None
 
@@ -78,9 +78,9 @@ def test_a_close_that_was_seen_overrides_what_is_announced():
 
 def test_a_close_under_a_request_teaches_too_unless_there_was_no_pause():
     pool = Pool()
-    pool.note_close("host", 0.001)
+    pool.note_closed_by_host("host", 0.001)
     assert survives(pool, 3, announced=4)
-    pool.note_close("host", 1)
+    pool.note_closed_by_host("host", 1)
     assert [survives(pool, pause, announced=4) for pause in (0.4, 0.6)] == [True, False]
 
 
@@ -97,7 +97,7 @@ def test_a_short_pause_does_not_weaken_an_announcement():
 
 def test_after_silence_an_open_connection_proves_nothing_for_an_hour():
     pool = pool_of(forgotten_by_a_firewall=0)
-    pool.note_silence("host", 40, now=0)
+    pool.note_unanswered_reuse("host", 40, now=0)
     pool.remove("forgotten_by_a_firewall", 55)
     assert [survives(pool, pause) for pause in (19, 21)] == [True, False]
     assert survives(pool, 40, at=3600)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from fencepost.worker.prepare import MAX_KEY_DELAY, MIN_KEY_DELAY, KeyWaits
+from fencepost.worker.prepare import MAX_MISSING_KEY_DELAY, MIN_MISSING_KEY_DELAY, MissingKeyBackoff
 
 
 class Clock:
@@ -16,22 +16,22 @@ class Clock:
 
 def test_it_waits_longer_the_longer_a_key_is_missing() -> None:
     clock = Clock()
-    waits = KeyWaits(clock)
+    waits = MissingKeyBackoff(clock)
     looks = [waits.after("k1")]
-    while looks[-1] < MAX_KEY_DELAY:
+    while looks[-1] < MAX_MISSING_KEY_DELAY:
         clock.now += looks[-1].total_seconds()
         looks.append(waits.after("k1"))
-    assert looks[0] == MIN_KEY_DELAY
+    assert looks[0] == MIN_MISSING_KEY_DELAY
     assert looks == sorted(looks)
-    assert waits.after("k2") == MIN_KEY_DELAY, "another key, another wait"
+    assert waits.after("k2") == MIN_MISSING_KEY_DELAY, "another key, another wait"
     assert len(looks) < 20, "looks within the first hour"
 
 
 def test_a_key_that_was_back_is_looked_for_soon_again() -> None:
     clock = Clock()
-    waits = KeyWaits(clock)
+    waits = MissingKeyBackoff(clock)
     waits.after("k1")
     clock.now += timedelta(minutes=19).total_seconds()
     assert waits.after("k1") == timedelta(minutes=4, seconds=45)
     clock.now += timedelta(minutes=21).total_seconds()
-    assert waits.after("k1") == MIN_KEY_DELAY
+    assert waits.after("k1") == MIN_MISSING_KEY_DELAY

@@ -41,7 +41,7 @@ def test_what_earlier_releases_sealed_opens_with_either_key_of_one_id(
     """They left no check value of the key in the nonce."""
     one = Keyring.parse(f"key1:{KEY}")
     with monkeypatch.context() as earlier:
-        earlier.setattr(sealing, "check_value", lambda _: bytes.fromhex("00112233"))
+        earlier.setattr(sealing, "key_check_value", lambda _: bytes.fromhex("00112233"))
         sealed = one.seal(b"x", context=("a",))
     assert one.open(sealed, context=("a",)) == b"x"
     both = Keyring.parse(f"key1:{OTHER_KEY},key1:{KEY}")
@@ -136,7 +136,7 @@ def test_a_cut_fingerprint_does_not_verify() -> None:
 def test_the_head_alone_is_enough_to_wrap_anew(lengths: tuple[int, int]) -> None:
     old, new = (letter * length for letter, length in zip("on", lengths, strict=True))
     sealed = Keyring.parse(f"{old}:{KEY}").seal(b"x" * 100, context=("a",))
-    assert sealing.HEAD_MAX == 98, "as in keys.sql"
+    assert sealing.MAX_HEADER_BYTES == 98, "as in keys.sql"
     both = Keyring.parse(f"{new}:{OTHER_KEY},{old}:{KEY}")
     anew = both.rewrap(sealed[:98], context=("a",)) + sealed[98:]
     assert Keyring.parse(f"{new}:{OTHER_KEY}").open(anew, context=("a",)) == b"x" * 100

@@ -15,7 +15,7 @@ from botocore.config import Config
 from botocore.exceptions import ConnectTimeoutError, NoRegionError, ReadTimeoutError
 from botocore.stub import Stubber
 
-from fencepost.encryption.kms import Kms, KmsAwayError, KmsRefusedError
+from fencepost.encryption.kms import Kms, KmsRefusedError, KmsUnavailableError
 from support.waiting import eventually
 
 ALIAS = "alias/fencepost"
@@ -100,7 +100,7 @@ def test_what_is_no_fault_of_a_key_is_waited_for(
     client: Any, answers: Stubber, code: str, mend: str
 ) -> None:
     answers.add_client_error("generate_data_key", code)
-    with pytest.raises(KmsAwayError, match=f"is unavailable .{code}.: .*{mend}"):
+    with pytest.raises(KmsUnavailableError, match=f"is unavailable .{code}.: .*{mend}"):
         Kms(lambda _: client).make(ALIAS, CONTEXT)
 
 
@@ -110,7 +110,7 @@ def test_a_timeout_is_waited_for(client: Any, fault: type[Exception]) -> None:
         raise fault(endpoint_url="https://kms")  # type: ignore[call-arg]  # botocore's
 
     client.meta.events.register("before-send.kms", fail)
-    with pytest.raises(KmsAwayError, match=f"{fault.__name__}.: .*timeout on endpoint URL"):
+    with pytest.raises(KmsUnavailableError, match=f"{fault.__name__}.: .*timeout on endpoint URL"):
         Kms(lambda _: client).make(ALIAS, CONTEXT)
 
 
@@ -118,7 +118,9 @@ def test_a_missing_region_is_told_as_a_setting() -> None:
     def make_client(_: str | None) -> Any:
         raise NoRegionError
 
-    with pytest.raises(KmsAwayError, match="set AWS_DEFAULT_REGION, or name the key by its ARN"):
+    with pytest.raises(
+        KmsUnavailableError, match="set AWS_DEFAULT_REGION, or name the key by its ARN"
+    ):
         Kms(make_client).make(ALIAS, CONTEXT)
 
 
@@ -143,7 +145,7 @@ def test_credentials_that_do_not_come_hold_nobody_up(
     (tmp_path / "token").write_text("token", encoding="utf-8")
     monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", f"{tmp_path}/token")
     monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/fencepost")
-    with pytest.raises(KmsAwayError, match="it took longer than"):
+    with pytest.raises(KmsUnavailableError, match="it took longer than"):
         Kms(limit=0.5).unwrap(ALIAS, b"wrapped", CONTEXT)
 
 
@@ -152,6 +154,6 @@ def test_a_token_with_a_line_end_is_not_quoted(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "s3cret")
     monkeypatch.setenv("AWS_SESSION_TOKEN", "s3cret\ntoken")
-    with pytest.raises(KmsAwayError, match="newlines in the AWS credentials") as told:
+    with pytest.raises(KmsUnavailableError, match="newlines in the AWS credentials") as told:
         Kms().unwrap(ALIAS, b"wrapped", CONTEXT)
     assert "s3cret" not in "".join(traceback.format_exception(told.value))

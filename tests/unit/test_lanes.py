@@ -7,10 +7,22 @@ from uuid import UUID
 
 import pytest
 
-from fencepost.expressions.lanes import DETOUR_SECONDS, QUICK_SECONDS, Lanes, Task
-from fencepost.expressions.sandbox import SECONDS, TOO_SLOW, Body, Job, Matched, Subject
+from fencepost.expressions.lanes import (
+    INLINE_BUDGET_SECONDS,
+    QUICK_JOB_MAX_SECONDS,
+    Lanes,
+    QueuedJob,
+)
+from fencepost.expressions.sandbox import (
+    MAX_CPU_SECONDS,
+    TOO_SLOW_RESULT,
+    InputEvent,
+    Job,
+    Matched,
+    TransformedBody,
+)
 
-EVENT = Subject(UUID(int=7), "a.b", None, datetime(2026, 1, 2, tzinfo=UTC), b"{}")
+EVENT = InputEvent(UUID(int=7), "a.b", None, datetime(2026, 1, 2, tzinfo=UTC), b"{}")
 LIGHT, MEDIUM, HEAVY, ENDLESS = 0.00005, 0.003, 0.05, 9.0
 
 
@@ -27,7 +39,7 @@ class Meter:
         self.is_open.set()
         self.is_entered = threading.Event()
 
-    def run_some(self, jobs, *, budget, limit=SECONDS, spare=None):
+    def run_some(self, jobs, *, budget, limit=MAX_CPU_SECONDS, spare=None):
         del spare
         self.is_entered.set()
         assert self.is_open.wait(60)
@@ -35,8 +47,8 @@ class Meter:
         for one in jobs:
             seconds = float(one.text.split()[0])
             self.spent += min(seconds, limit)
-            result = Body("", bytes(2**20)) if one.purpose == "transform" else Matched()
-            done.append((TOO_SLOW, limit) if seconds > limit else (result, seconds))
+            result = TransformedBody("", bytes(2**20)) if one.purpose == "transform" else Matched()
+            done.append((TOO_SLOW_RESULT, limit) if seconds > limit else (result, seconds))
             if seconds > limit or self.spent - began > budget:
                 break
         return done
@@ -59,29 +71,29 @@ def drain(lanes, *, is_slow):
 
 @pytest.mark.parametrize("seconds", [LIGHT, MEDIUM, HEAVY, ENDLESS])
 def test_a_light_expression_waits_for_no_backlog(lanes, meters, seconds):
-    lanes.submit(Task(job(f"t{n}", seconds)) for n in range(12) for _ in range(2000))
+    lanes.submit(QueuedJob(job(f"t{n}", seconds)) for n in range(12) for _ in range(2000))
     for _ in range(30):
         lanes.step(is_slow=False)
     for _ in range(10):
-        task, before = Task(job("small", LIGHT)), meters[False].spent
+        task, before = QueuedJob(job("small", LIGHT)), meters[False].spent
         lanes.submit([task])
         lanes.step(is_slow=False)
         assert task.result == Matched()
-        assert meters[False].spent - before < 2 * QUICK_SECONDS
+        assert meters[False].spent - before < 2 * QUICK_JOB_MAX_SECONDS
 
 
 def test_an_owner_s_new_expressions_are_stopped_in_the_quick_lane_only_once(lanes, meters):
-    tasks = [Task(job("a", HEAVY, n)) for n in range(100)]
+    tasks = [QueuedJob(job("a", HEAVY, n)) for n in range(100)]
     lanes.submit(tasks)
     drain(lanes, is_slow=False)
-    assert meters[False].spent == QUICK_SECONDS
+    assert meters[False].spent == QUICK_JOB_MAX_SECONDS
     drain(lanes, is_slow=True)
     assert {task.result for task in tasks} == {Matched()}
 
 
 def test_an_owner_s_light_expression_stays_quick_beside_its_heavy_one(lanes):
     lanes.run([job("a", LIGHT), job("a", HEAVY)])
-    lanes.submit([Task(job("a", LIGHT))])
+    lanes.submit([QueuedJob(job("a", LIGHT))])
     assert not lanes.has_tasks(is_slow=True)
 
 
@@ -89,26 +101,26 @@ def test_an_expression_returns_to_the_quick_lane_once_it_is_quick(lanes, meters,
     lanes.run([job("a", HEAVY)])
     monkeypatch.setattr(meters[True], "run_some", lambda *_, **__: [(Matched(), LIGHT)])
     lanes.run([job("a", HEAVY)] * 9)
-    lanes.submit([Task(job("a", HEAVY))])
+    lanes.submit([QueuedJob(job("a", HEAVY))])
     assert not lanes.has_tasks(is_slow=True)
 
 
 def test_a_large_body_counts_as_slow(lanes):
     large = job("a", LIGHT)._replace(purpose="transform")
     lanes.run([large])
-    lanes.submit([Task(large)])
+    lanes.submit([QueuedJob(large)])
     assert lanes.has_tasks(is_slow=True)
 
 
 def test_the_slow_lane_is_shared_by_processor_time(lanes):
     costs = {"endless": ENDLESS, "heavy": HEAVY, "modest": 0.01}
-    lanes.submit(Task(job(owner, cost)) for owner, cost in costs.items() for _ in range(500))
+    lanes.submit(QueuedJob(job(owner, cost)) for owner, cost in costs.items() for _ in range(500))
     drain(lanes, is_slow=False)
     used = Counter()
     while used.total() < 6:
         for task in lanes.step(is_slow=True):
-            used[task.job.owner] += min(SECONDS, costs[task.job.owner])
-    assert [used[owner] for owner in costs] == pytest.approx([2, 2, 2], abs=2 * SECONDS)
+            used[task.job.owner] += min(MAX_CPU_SECONDS, costs[task.job.owner])
+    assert [used[owner] for owner in costs] == pytest.approx([2, 2, 2], abs=2 * MAX_CPU_SECONDS)
 
 
 @pytest.mark.parametrize("seconds", [MEDIUM, HEAVY, ENDLESS])
@@ -118,10 +130,13 @@ def test_the_fan_out_spends_little_on_heavy_filters_and_still_gets_the_light(
     jobs = [job(f"t{n}", seconds) for n in range(12) for _ in range(50)] + [job("b", LIGHT)] * 500
     for _ in range(12):
         before = meters[False].spent
-        results = lanes.try_quickly(jobs)
-        assert meters[False].spent - before <= 500 * LIGHT + DETOUR_SECONDS + 2 * QUICK_SECONDS
+        results = lanes.evaluate_quick_jobs(jobs)
+        assert (
+            meters[False].spent - before
+            <= 500 * LIGHT + INLINE_BUDGET_SECONDS + 2 * QUICK_JOB_MAX_SECONDS
+        )
     assert results[-500:] == [Matched()] * 500
-    assert TOO_SLOW not in results
+    assert TOO_SLOW_RESULT not in results
     assert meters[True].spent == 0
 
 
@@ -140,4 +155,4 @@ def test_a_request_of_the_dashboard_does_not_wait_for_another_s_slow_expression(
     meters[True].is_open.set()
     for thread in threads:
         thread.join()
-    assert results == [TOO_SLOW] * 5
+    assert results == [TOO_SLOW_RESULT] * 5

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.worker.loop import MAX_PAUSE, Loop, pause_after
+from fencepost.worker.loop import MAX_BACKOFF_SECONDS, Loop, backoff_seconds
 
 LIMIT = 10.0
 
@@ -85,7 +85,7 @@ def test_a_call_to_hurry_does_not_make_a_failing_loop_spin() -> None:
 
 
 def test_pauses_grow_up_to_the_longest() -> None:
-    pauses = [pause_after(failures, random.Random(1)) for failures in (1, 2, 3, 60)]
+    pauses = [backoff_seconds(failures, random.Random(1)) for failures in (1, 2, 3, 60)]
     assert pauses == sorted(pauses)
-    assert MAX_PAUSE / 2 <= pauses[-1] <= MAX_PAUSE
-    assert pause_after(60, random.Random(1), longest=0.5) <= 0.5
+    assert MAX_BACKOFF_SECONDS / 2 <= pauses[-1] <= MAX_BACKOFF_SECONDS
+    assert backoff_seconds(60, random.Random(1), longest=0.5) <= 0.5

@@ -13,8 +13,8 @@ from fencepost.models import (
     Event,
     FencedWrite,
     Replay,
-    ReplayPart,
     Subscription,
+    SubscriptionReplayProgress,
     TrailRow,
 )
 from fencepost.shapes import convert
@@ -42,9 +42,9 @@ DELIVERY = Delivery(
 
 
 def test_a_moment_is_utc_to_the_microsecond() -> None:
-    assert convert.moment(AT) == "2026-11-30T16:55:01.123457Z"
-    assert convert.moment(AT.replace(microsecond=0)) == "2026-11-30T16:55:01.000000Z"
-    assert convert.moment(None) is None
+    assert convert.format_rfc3339(AT) == "2026-11-30T16:55:01.123457Z"
+    assert convert.format_rfc3339(AT.replace(microsecond=0)) == "2026-11-30T16:55:01.000000Z"
+    assert convert.format_rfc3339(None) is None
 
 
 def test_a_subscription_shows_no_secret_but_once() -> None:
@@ -103,7 +103,9 @@ def test_a_replay_shows_what_remains() -> None:
         not_eligible={"removed": 1}, requeued=5, delivered=2, failed=1, passed_on=1,
         first_failures=[ID], paused_reason=None,
     )  # fmt: skip
-    shown = convert.detailed_replay_json(replay, [ReplayPart(ID, "shop", 8, 5, is_done=False)])
+    shown = convert.detailed_replay_json(
+        replay, [SubscriptionReplayProgress(ID, "shop", 8, 5, is_done=False)]
+    )
     names = "id state matched eligible requeued delivered failed skipped remaining"
     assert set(names.split()) <= shown.keys()
     assert (shown["remaining"], shown["in_flight"]) == (2, 1)

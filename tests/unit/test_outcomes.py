@@ -4,26 +4,32 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.retry import Outcome, Verdict, classify, clean_bytes, clean_text
-from fencepost.models import ErrorClass, Reply
+from fencepost.deliveries.retry import (
+    Outcome,
+    Verdict,
+    bytes_to_printable_text,
+    classify_reply,
+    escape_and_truncate,
+)
+from fencepost.models import AttemptResult, ErrorClass
 
 DELIVERED, RETRY, REJECT = Verdict.DELIVERED, Verdict.RETRY, Verdict.REJECT
 
 
 def judged(status: int) -> tuple[Verdict, ErrorClass | None]:
-    outcome = classify(Reply(status))
+    outcome = classify_reply(AttemptResult(status))
     return outcome.verdict, outcome.error
 
 
 @pytest.mark.bad_input(93, 124)
 @pytest.mark.parametrize("status", [200, 201, 202, 204, 205, 206, 250, 299])
 def test_every_2xx_is_delivered(status: int) -> None:
-    assert classify(Reply(status)) == Outcome(DELIVERED, None, None, status)
+    assert classify_reply(AttemptResult(status)) == Outcome(DELIVERED, None, None, status)
 
 
 def test_a_2xx_is_delivered_whatever_its_body_did() -> None:
-    reply = Reply(200, message="the body was cut off", body=b"error")
-    assert classify(reply) == Outcome(DELIVERED, None, "the body was cut off", 200)
+    reply = AttemptResult(200, message="the body was cut off", body=b"error")
+    assert classify_reply(reply) == Outcome(DELIVERED, None, "the body was cut off", 200)
 
 
 @pytest.mark.bad_input(111)
@@ -62,67 +68,72 @@ def test_what_is_no_final_status_of_http_is_a_bad_response(status: int) -> None:
     "error", [error for error in ErrorClass if not error.startswith("invalid")]
 )
 def test_failures_without_a_status_are_tried_again(error: ErrorClass) -> None:
-    assert classify(Reply(None, error, "why")) == Outcome(RETRY, error, "why", None)
+    assert classify_reply(AttemptResult(None, error, "why")) == Outcome(RETRY, error, "why", None)
 
 
 @pytest.mark.parametrize("error", [ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER])
 def test_what_cannot_be_sent_as_written_is_not(error: ErrorClass) -> None:
-    assert classify(Reply(None, error, "why")) == Outcome(REJECT, error, "why", None)
+    assert classify_reply(AttemptResult(None, error, "why")) == Outcome(REJECT, error, "why", None)
 
 
 def test_a_subscription_overrides_the_lists() -> None:
-    assert classify(Reply(404), retry_statuses=[404]).verdict is RETRY
-    assert classify(Reply(302), retry_statuses=[302]).verdict is RETRY
-    assert classify(Reply(500), no_retry_statuses=[500]).verdict is REJECT
-    assert classify(Reply(999), no_retry_statuses=[999]).verdict is REJECT
-    assert classify(Reply(404), retry_statuses=[404], no_retry_statuses=[404]).verdict is REJECT
-    assert classify(Reply(200), no_retry_statuses=[200]).verdict is DELIVERED
+    assert classify_reply(AttemptResult(404), retry_statuses=[404]).verdict is RETRY
+    assert classify_reply(AttemptResult(302), retry_statuses=[302]).verdict is RETRY
+    assert classify_reply(AttemptResult(500), no_retry_statuses=[500]).verdict is REJECT
+    assert classify_reply(AttemptResult(999), no_retry_statuses=[999]).verdict is REJECT
+    assert (
+        classify_reply(AttemptResult(404), retry_statuses=[404], no_retry_statuses=[404]).verdict
+        is REJECT
+    )
+    assert classify_reply(AttemptResult(200), no_retry_statuses=[200]).verdict is DELIVERED
 
 
 @pytest.mark.bad_input(110)
 def test_410_pauses_unless_the_subscription_wants_it_tried_again() -> None:
-    gone = classify(Reply(410))
+    gone = classify_reply(AttemptResult(410))
     assert (gone.verdict, gone.pauses) == (REJECT, True)
-    kept = classify(Reply(410), retry_statuses=[410])
+    kept = classify_reply(AttemptResult(410), retry_statuses=[410])
     assert (kept.verdict, kept.pauses) == (RETRY, False)
-    assert not classify(Reply(404)).pauses
-    assert not classify(Reply(409)).pauses
-    assert not classify(Reply(411)).pauses
+    assert not classify_reply(AttemptResult(404)).pauses
+    assert not classify_reply(AttemptResult(409)).pauses
+    assert not classify_reply(AttemptResult(411)).pauses
 
 
 def test_the_standard_webhooks_preset_retries_everything_but_2xx_and_410() -> None:
     for status in (101, 301, 400, 401, 404, 422, 429, 500, 999):
-        assert classify(Reply(status), preset="standard-webhooks").verdict is RETRY
-    assert classify(Reply(204), preset="standard-webhooks").verdict is DELIVERED
-    gone = classify(Reply(410), preset="standard-webhooks")
+        assert classify_reply(AttemptResult(status), preset="standard-webhooks").verdict is RETRY
+    assert classify_reply(AttemptResult(204), preset="standard-webhooks").verdict is DELIVERED
+    gone = classify_reply(AttemptResult(410), preset="standard-webhooks")
     assert (gone.verdict, gone.pauses) == (REJECT, True)
-    own = classify(Reply(404), preset="standard-webhooks", no_retry_statuses=[404])
+    own = classify_reply(AttemptResult(404), preset="standard-webhooks", no_retry_statuses=[404])
     assert own.verdict is REJECT
-    assert classify(Reply(404), preset="three-days").verdict is REJECT
+    assert classify_reply(AttemptResult(404), preset="three-days").verdict is REJECT
 
 
 def test_retry_after_counts_on_every_status_that_is_retried() -> None:
     headers = (("x", "y"), ("RETRY-after", "120"))
     for status in (408, 425, 429, 500, 502, 503, 504, 999):
-        assert classify(Reply(status, headers=headers)).retry_after_raw == "120"
+        assert classify_reply(AttemptResult(status, headers=headers)).retry_after_raw == "120"
     for status in (200, 302, 404, 410):
-        assert classify(Reply(status, headers=headers)).retry_after_raw is None
-    own = classify(Reply(404, headers=headers), retry_statuses=[404])
+        assert classify_reply(AttemptResult(status, headers=headers)).retry_after_raw is None
+    own = classify_reply(AttemptResult(404, headers=headers), retry_statuses=[404])
     assert own.retry_after_raw == "120"
-    assert classify(Reply(429)).retry_after_raw is None
+    assert classify_reply(AttemptResult(429)).retry_after_raw is None
 
 
 def test_two_retry_after_headers_are_joined_and_so_unreadable() -> None:
     headers = (("Retry-After", "5"), ("retry-after", "500"))
-    assert classify(Reply(429, headers=headers)).retry_after_raw == "5, 500"
+    assert classify_reply(AttemptResult(429, headers=headers)).retry_after_raw == "5, 500"
 
 
 def test_a_failure_says_its_status_and_where_a_redirect_led() -> None:
-    assert classify(Reply(503)).message == "503 Service Unavailable"
-    assert classify(Reply(599)).message == "599"
-    redirect = classify(Reply(302, headers=(("Location", "https://other.example/a?key=s"),)))
+    assert classify_reply(AttemptResult(503)).message == "503 Service Unavailable"
+    assert classify_reply(AttemptResult(599)).message == "599"
+    redirect = classify_reply(
+        AttemptResult(302, headers=(("Location", "https://other.example/a?key=s"),))
+    )
     assert redirect.message == "302 Found to https://other.example/a?***, not followed"
-    assert classify(Reply(500, message="the body was cut off")).message == (
+    assert classify_reply(AttemptResult(500, message="the body was cut off")).message == (
         "500 Internal Server Error; the body was cut off"
     )
 
@@ -141,23 +152,23 @@ def test_a_failure_says_its_status_and_where_a_redirect_led() -> None:
     ],
 )
 def test_what_does_not_print_is_shown_escaped(text: str, cleaned: str) -> None:
-    assert clean_text(text) == cleaned
+    assert escape_and_truncate(text) == cleaned
 
 
 def test_long_text_is_cut_and_says_so() -> None:
-    assert clean_text("a" * 500) == "a" * 500
-    assert clean_text("a" * 501) == "a" * 499 + "…"
-    assert clean_text("\x00" * 10, limit=9) == r"\x00\x00…"
+    assert escape_and_truncate("a" * 500) == "a" * 500
+    assert escape_and_truncate("a" * 501) == "a" * 499 + "…"
+    assert escape_and_truncate("\x00" * 10, limit=9) == r"\x00\x00…"
 
 
 def test_bytes_are_shown_without_guessing_their_encoding() -> None:
-    assert clean_bytes(b"ok\x00\xff\xc3\xa9") == r"ok\x00\xff\xc3\xa9"
+    assert bytes_to_printable_text(b"ok\x00\xff\xc3\xa9") == r"ok\x00\xff\xc3\xa9"
 
 
 @given(st.text(), st.integers(2, 600))
 @example("\ud800\x00" * 400, 500)
 def test_clean_text_can_be_stored(text: str, limit: int) -> None:
-    cleaned = clean_text(text, limit=limit)
+    cleaned = escape_and_truncate(text, limit=limit)
     assert cleaned.isprintable()
     assert len(cleaned) <= limit
     cleaned.encode()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.worker.in_flight import SPAN_SECONDS, Throughput
+from fencepost.worker.in_flight import THROUGHPUT_WINDOW_SECONDS, Throughput
 from support.waiting import Clock
 
 
@@ -22,7 +22,7 @@ def test_a_young_worker_is_measured_by_the_time_it_has_had(clock: Clock) -> None
 def test_what_is_older_than_five_minutes_counts_no_more(clock: Clock) -> None:
     pace = Throughput(clock)
     pace.note([1_000.0] * 100)
-    clock.now += SPAN_SECONDS - 1
+    clock.now += THROUGHPUT_WINDOW_SECONDS - 1
     pace.note([10.0] * 50)
     per_minute, p95 = pace.read()
     assert per_minute == pytest.approx(150 * 60 / 299)

@@ -15,11 +15,11 @@ from support.factories import HASH, PASSWORD
 
 def test_a_password_is_kept_as_an_argon2id_hash_and_nothing_else() -> None:
     assert HASH.startswith("$argon2id$")
-    assert accounts.is_password(PASSWORD, HASH)
-    assert not accounts.is_password(PASSWORD + " ", HASH)
-    assert not accounts.is_password(PASSWORD, None)
-    assert not accounts.is_password("", None)
-    assert not accounts.is_password(PASSWORD, "not a hash")
+    assert accounts.password_matches(PASSWORD, HASH)
+    assert not accounts.password_matches(PASSWORD + " ", HASH)
+    assert not accounts.password_matches(PASSWORD, None)
+    assert not accounts.password_matches("", None)
+    assert not accounts.password_matches(PASSWORD, "not a hash")
 
 
 def test_a_hash_costs_what_rfc_9106_asks_for_where_memory_is_scarce() -> None:
@@ -35,12 +35,12 @@ def test_a_new_password_has_limits(password: str) -> None:
 
 
 def test_a_huge_or_odd_password_is_merely_wrong() -> None:
-    assert not accounts.is_password("x" * 1_000_000, HASH)
-    assert not accounts.is_password("\ud800" * 20, HASH)
+    assert not accounts.password_matches("x" * 1_000_000, HASH)
+    assert not accounts.password_matches("\ud800" * 20, HASH)
 
 
 def test_nobody_knows_the_password_of_an_account_entered_by_link() -> None:
-    assert accounts.hash_nothing() != accounts.hash_nothing()
+    assert accounts.hash_random_password() != accounts.hash_random_password()
 
 
 def test_few_passwords_are_hashed_at_once_and_few_more_wait(
@@ -60,13 +60,13 @@ def test_few_passwords_are_hashed_at_once_and_few_more_wait(
                 at_once[0] -= 1
             return True
 
-    assert accounts.is_password(PASSWORD, HASH)  # the decoy is made by now
+    assert accounts.password_matches(PASSWORD, HASH)  # the decoy is made by now
     monkeypatch.setattr(accounts, "_HASHER", Slow())
     refused: list[str] = []
 
     def check() -> None:
         try:
-            accounts.is_password(PASSWORD, HASH)
+            accounts.password_matches(PASSWORD, HASH)
         except OverloadedError as error:
             with lock:
                 refused.append(str(error))
@@ -82,4 +82,4 @@ def test_few_passwords_are_hashed_at_once_and_few_more_wait(
         thread.join(30)
     assert maximum == [2]
     assert len(refused) == 40 - 16
-    assert accounts.is_password(PASSWORD, HASH)  # all places are free again
+    assert accounts.password_matches(PASSWORD, HASH)  # all places are free again

@@ -287,4 +287,4 @@ def _matches(keyring: Keyring, mac: bytes, **event: object) -> bool:
     ],
 )
 def test_common_python_values_become_json(value, written):
-    assert events.encode([value], events.JSON) == b"[%s]" % written
+    assert events.encode([value], events.JSON_CONTENT_TYPE) == b"[%s]" % written

@@ -5,14 +5,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fencepost.bench import responder
-from fencepost.worker.transport.call import MAX_BODY_READ
+from fencepost.worker.transport.call import MAX_BODY_READ_BYTES
 from fencepost.worker.transport.head import (
     MAX_HEAD_BYTES,
+    MAX_HEADER_NAME_LENGTH,
+    MAX_HEADER_VALUE_LENGTH,
     MAX_HEADERS,
     MAX_LINE_BYTES,
-    MAX_NAME,
-    MAX_VALUE,
-    Head,
+    ResponseHead,
 )
 from support.responses import SAMPLES, check, parse
 
@@ -54,9 +54,9 @@ def test_any_split_gives_the_same_result(data, cuts):
 @pytest.mark.parametrize(
     ("before", "limit", "after"),
     [
-        (STATUS + b"\r\n", MAX_BODY_READ, b""),
-        (STATUS + b"Content-Length: 65537\r\n\r\n", MAX_BODY_READ, b""),
-        (CHUNKED + b"10000\r\n", MAX_BODY_READ, b"\r\n0\r\n\r\n"),
+        (STATUS + b"\r\n", MAX_BODY_READ_BYTES, b""),
+        (STATUS + b"Content-Length: 65537\r\n\r\n", MAX_BODY_READ_BYTES, b""),
+        (CHUNKED + b"10000\r\n", MAX_BODY_READ_BYTES, b"\r\n0\r\n\r\n"),
         (CHUNKED + b"0;", MAX_HEAD_BYTES, b"\r\n\r\n"),
         (STATUS + b"A:", MAX_LINE_BYTES, b"\r\n\r\n"),
         (b"", MAX_LINE_BYTES, b"\n"),
@@ -71,12 +71,18 @@ def test_a_split_at_a_limit_does_too(before, limit, after):
 @pytest.mark.parametrize(
     "headers",
     [
-        responder.HEADERS.encode(),
+        responder.RESPONSE_HEADERS.encode(),
         b"Content-Length: 0\r\nSet-Cookie: a\r\nVary: b\r\nset-cookie: c\r\n\r\n",
         b"A: b: c\r\nCONNECTION: Close\r\n\r\n",
         b"A:  b \r\nB:\r\nC:c\r\n\r\n",
-        *(b"A: %s\r\n\r\n" % (b"x" * size) for size in (MAX_VALUE, MAX_VALUE + 1)),
-        *(b"%s: x\r\n\r\n" % (b"A" * size) for size in (MAX_NAME, MAX_NAME + 1)),
+        *(
+            b"A: %s\r\n\r\n" % (b"x" * size)
+            for size in (MAX_HEADER_VALUE_LENGTH, MAX_HEADER_VALUE_LENGTH + 1)
+        ),
+        *(
+            b"%s: x\r\n\r\n" % (b"A" * size)
+            for size in (MAX_HEADER_NAME_LENGTH, MAX_HEADER_NAME_LENGTH + 1)
+        ),
         *(
             b"".join(b"A%d: x\r\n" % n for n in range(count)) + b"\r\n"
             for count in (MAX_HEADERS, MAX_HEADERS + 1)
@@ -89,4 +95,4 @@ def test_a_head_that_arrives_whole_is_read_as_it_is_line_by_line(headers):
 
 
 def test_a_usual_head_is_read_in_one_step():
-    assert len(Head.of_ordinary(responder.response()).pairs) == 12
+    assert len(ResponseHead.parse_if_well_formed(responder.build_response()).pairs) == 12

@@ -70,7 +70,7 @@ def test_the_standard_webhooks_preset_is_the_specification_s_schedule() -> None:
 @given(st.integers())
 def test_the_standard_webhooks_preset_lasts_its_whole_75_hours(seed: int) -> None:
     policy, random = RetryPolicy(max_attempts=10, preset="standard-webhooks"), Random(seed)
-    waits = [policy.next_attempt(attempt, NOW, NOW, random) for attempt in range(1, 10)]
+    waits = [policy.next_delay(attempt, NOW, NOW, random) for attempt in range(1, 10)]
     assert 75 * HOUR <= sum(filter(None, waits), timedelta()) <= 84 * HOUR
 
 
@@ -93,15 +93,15 @@ def test_attempts_are_counted_from_one() -> None:
 
 def test_a_budget_of_five_has_four_waits() -> None:
     policy, random = RetryPolicy(max_attempts=5), Random(1)
-    waits = [policy.next_attempt(attempt, NOW, NOW, random) for attempt in range(1, 7)]
+    waits = [policy.next_delay(attempt, NOW, NOW, random) for attempt in range(1, 7)]
     assert [wait is None for wait in waits] == [False, False, False, False, True, True]
-    assert RetryPolicy(max_attempts=1).next_attempt(1, NOW, NOW, random) is None
+    assert RetryPolicy(max_attempts=1).next_delay(1, NOW, NOW, random) is None
 
 
 def test_what_the_receiver_asks_for_is_a_floor() -> None:
     policy, random = RetryPolicy(), Random(1)
-    assert policy.next_attempt(1, NOW, NOW, random, seconds(120)) == seconds(120)
-    short = policy.next_attempt(1, NOW, NOW, random, seconds(1))
+    assert policy.next_delay(1, NOW, NOW, random, seconds(120)) == seconds(120)
+    short = policy.next_delay(1, NOW, NOW, random, seconds(1))
     assert short is not None
     assert short >= seconds(7.5)
 
@@ -110,10 +110,10 @@ def test_three_days_end_when_the_next_attempt_would_be_too_late() -> None:
     policy = RetryPolicy(max_attempts=24, preset="three-days")
     random = Random(1)
     late = NOW + timedelta(hours=72) - seconds(20)
-    assert policy.next_attempt(1, NOW, late, random) is not None
-    assert policy.next_attempt(1, NOW, late, random, seconds(20)) is not None
-    assert policy.next_attempt(1, NOW, late, random, seconds(21)) is None
-    assert RetryPolicy(max_attempts=24).next_attempt(1, NOW, late, random, HOUR) == HOUR
+    assert policy.next_delay(1, NOW, late, random) is not None
+    assert policy.next_delay(1, NOW, late, random, seconds(20)) is not None
+    assert policy.next_delay(1, NOW, late, random, seconds(21)) is None
+    assert RetryPolicy(max_attempts=24).next_delay(1, NOW, late, random, HOUR) == HOUR
 
 
 @given(st.integers())
@@ -125,7 +125,7 @@ def test_three_days_are_never_cut_short_by_the_number_of_attempts(seed: int) -> 
     )
     now = NOW
     for attempt in range(1, preset.max_attempts):
-        wait = policy.next_attempt(attempt, NOW, now, random)
+        wait = policy.next_delay(attempt, NOW, now, random)
         if wait is None:
             break
         now += wait

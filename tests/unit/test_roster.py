@@ -8,21 +8,28 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from fencepost.deliveries.crashes import ALONE_FROM
+from fencepost.deliveries.crashes import EXPIRIES_UNTIL_ISOLATED
 from fencepost.models import Lease
-from fencepost.store.sending.leases import FIRST, Claimed, Claims
-from fencepost.worker.in_flight import BUSY, LIMITED_SECONDS, SUSPECT_SECONDS, InFlight
+from fencepost.store.sending.leases import START_CURSOR, ClaimedDelivery, ClaimResult
+from fencepost.worker.in_flight import (
+    BUSY_OPEN_REQUESTS,
+    CRASH_SUSPECT_GAP_SECONDS,
+    RECENTLY_LIMITED_SECONDS,
+    InFlight,
+)
 
 NOW = datetime(2026, 11, 30, tzinfo=UTC)
 
 
-def make(subscription: UUID | None = None, *, is_suspect: bool = False) -> Claimed:
+def make(subscription: UUID | None = None, *, is_suspect: bool = False) -> ClaimedDelivery:
     lease = Lease(uuid4(), "w", 1)
-    return Claimed(lease, uuid4(), "a", subscription or uuid4(), 0, 0, 5, None, is_suspect)
+    return ClaimedDelivery(lease, uuid4(), "a", subscription or uuid4(), 0, 0, 5, None, is_suspect)
 
 
-def claims(*claimed: Claimed, now: datetime = NOW) -> Claims:
-    return Claims(claimed, now, visited=1, cursor=FIRST, kept_back={}, ready_in=None, due_in=None)
+def claims(*claimed: ClaimedDelivery, now: datetime = NOW) -> ClaimResult:
+    return ClaimResult(
+        claimed, now, visited=1, cursor=START_CURSOR, kept_back={}, ready_in=None, due_in=None
+    )
 
 
 def roster(now: float = 0.0) -> InFlight:
@@ -54,16 +61,16 @@ def test_a_lease_that_is_given_out_again_is_not_sent_twice_at_once() -> None:
     assert board.take(claims(one, other), until=9) == [other]
     assert board.slots_used == 2
     for held in (one, other):
-        board.hand_over(held.lease)
+        board.free_slot(held.lease)
     assert board.slots_used == 0
 
 
 def test_a_slot_comes_free_when_the_answer_is_there_and_the_row_when_it_is_written() -> None:
     board, one = roster(), make()
     board.take(claims(one), until=9)
-    assert board.hand_over(one.lease) is False
+    assert board.free_slot(one.lease) is False
     assert board.room(200).slots == 4
-    assert board.to_renew() == [one.lease]
+    assert board.leases_to_renew() == [one.lease]
     assert not board.wait_empty(0)
     board.drop([one.lease])
     assert board.wait_empty(0)
@@ -74,7 +81,7 @@ def test_results_that_pile_up_stop_the_claims() -> None:
     some = [make() for _ in range(4)]
     board.take(claims(*some), until=9)
     for one in some:
-        board.hand_over(one.lease)
+        board.free_slot(one.lease)
     assert board.room(200).slots == 0
     board.drop([some[0].lease])
     assert board.room(200).slots == 4
@@ -83,7 +90,7 @@ def test_results_that_pile_up_stop_the_claims() -> None:
 def test_one_suspect_at_a_time_until_it_is_settled() -> None:
     board, one = roster(), make(is_suspect=True)
     board.take(claims(one), until=9)
-    board.hand_over(one.lease)
+    board.free_slot(one.lease)
     assert not board.room(200).may_take_suspect
     board.drop([one.lease])
     assert board.room(200).may_take_suspect
@@ -92,10 +99,10 @@ def test_one_suspect_at_a_time_until_it_is_settled() -> None:
 def test_only_a_suspect_that_has_to_be_alone_keeps_others_out_while_it_hangs():
     now = [0.0]
     board = InFlight(concurrency=4, share=2, backlog=3, clock=lambda: now[0])
-    for expiries in (ALONE_FROM - 1, ALONE_FROM):
+    for expiries in (EXPIRIES_UNTIL_ISOLATED - 1, EXPIRIES_UNTIL_ISOLATED):
         board.take(claims(replace(make(is_suspect=True), expiries=expiries)), until=9)
-        now[0] += SUSPECT_SECONDS
-        assert board.room(200).may_take_suspect == (expiries < ALONE_FROM)
+        now[0] += CRASH_SUSPECT_GAP_SECONDS
+        assert board.room(200).may_take_suspect == (expiries < EXPIRIES_UNTIL_ISOLATED)
 
 
 def test_a_lost_lease_is_named_once_and_not_renewed() -> None:
@@ -103,21 +110,21 @@ def test_a_lost_lease_is_named_once_and_not_renewed() -> None:
     board.take(claims(one, other), until=9)
     assert board.lose([one.lease]) == [one.lease]
     assert board.lose([one.lease]) == []
-    assert board.to_renew() == [other.lease]
-    assert board.hand_over(one.lease) is True
+    assert board.leases_to_renew() == [other.lease]
+    assert board.free_slot(one.lease) is True
 
 
 def test_nothing_is_renewed_past_its_own_deadline() -> None:
     board, one = roster(now=9.5), make()
     board.take(claims(one), until=9)
-    assert board.to_renew() == []
+    assert board.leases_to_renew() == []
 
 
 def test_a_request_is_renewed_until_its_own_deadline_not_the_claims() -> None:
     board, one = roster(now=9.5), make()
     board.take(claims(one), until=9)
     board.extend(one.lease, until=20)
-    assert board.to_renew() == [one.lease]
+    assert board.leases_to_renew() == [one.lease]
 
 
 def test_it_forgets_who_was_full_long_ago() -> None:
@@ -143,9 +150,9 @@ def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_mos
     assert room.shares.get(sub, room.share) == at_most
 
 
-def busy_roster(now: list[float]) -> tuple[InFlight, list[Claimed]]:
+def busy_roster(now: list[float]) -> tuple[InFlight, list[ClaimedDelivery]]:
     board = InFlight(concurrency=100, share=100, backlog=100, clock=lambda: now[0])
-    held = [make() for _ in range(BUSY)]
+    held = [make() for _ in range(BUSY_OPEN_REQUESTS)]
     board.take(claims(*held), until=9)
     return board, held
 
@@ -153,9 +160,9 @@ def busy_roster(now: list[float]) -> tuple[InFlight, list[Claimed]]:
 def test_an_outcome_can_wait_for_others_while_much_is_in_flight() -> None:
     board, held = busy_roster([0.0])
     assert board.can_wait(held[0].lease)
-    board.hand_over(held[1].lease)
+    board.free_slot(held[1].lease)
     assert not board.can_wait(held[0].lease)
-    assert board.slots_used == BUSY - 1
+    assert board.slots_used == BUSY_OPEN_REQUESTS - 1
 
 
 def test_an_outcome_that_is_unknown_here_keeps_nothing_waiting() -> None:
@@ -175,7 +182,7 @@ def test_an_outcome_cannot_wait_where_a_limit_or_an_order_waits_for_it(
     board.take(replace(claims(), kept_back=kept_back), until=9)
     assert board.can_wait(held[0].lease) is can_wait
     assert board.can_wait(held[1].lease)
-    now[0] = LIMITED_SECONDS
+    now[0] = RECENTLY_LIMITED_SECONDS
     board.take(claims(), until=9)
     assert board.can_wait(held[0].lease)
 
@@ -184,8 +191,8 @@ def test_a_lone_success_can_wait_unless_an_order_or_the_next_claim_waits_for_it(
     board, free, ordered = roster(), make(), make()
     kept_back = {ordered.subscription_id: "order"}
     board.take(replace(claims(free, ordered), kept_back=kept_back), until=9)
-    board.hand_over(free.lease)
+    board.free_slot(free.lease)
     assert board.can_wait(free.lease, is_delivered=True)
     assert not board.can_wait(ordered.lease, is_delivered=True)
-    board.hand_over(ordered.lease)
+    board.free_slot(ordered.lease)
     assert not board.can_wait(free.lease, is_delivered=True)

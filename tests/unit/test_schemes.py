@@ -8,7 +8,7 @@ import time
 import pytest
 from standardwebhooks import Webhook
 
-from fencepost.dashboard.views.delivery import send_by_hand
+from fencepost.dashboard.views.delivery import manual_send_commands
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.receiver import Custom, NoMatchError, RefusedError, TooOldError, verify
 from fencepost.settings import Settings
@@ -87,7 +87,7 @@ def test_verify_accepts_a_request_and_no_forged_one(scheme):
 @pytest.mark.parametrize("how", CUSTOM, ids=str)
 def test_the_command_to_copy_signs_as_a_worker_does(how, secret):
     fields = custom_fields(how) | {"standard_signature": True}
-    command = send_by_hand(
+    command = manual_send_commands(
         url="u", signature=signing.read_signature(fields), message_id="m", headers=[],
         body=BODY.decode(), file_name="f",
     )  # fmt: skip

@@ -147,7 +147,7 @@ def test_a_secret_is_no_payload(keyring: Keyring) -> None:
 def test_the_form_is_the_documented_one() -> None:
     """Opens by hand, from the module's docstring, what ``seal`` made."""
     key = bytes(range(32))
-    place, aad = sealing.bind("place"), sealing.bind("aad")
+    place, aad = sealing.join_length_prefixed("place"), sealing.join_length_prefixed("aad")
     blob = sealing.seal(b"data", key=key, key_id="k1", place=place, aad=aad)
     assert blob[0] == 1
     assert blob[1:5] == zlib.crc32(b"\x01\x02k1").to_bytes(4, "big")
@@ -164,4 +164,6 @@ def test_the_form_is_the_documented_one() -> None:
 
 @given(left=st.lists(st.binary(max_size=9)), right=st.lists(st.binary(max_size=9)))
 def test_different_parts_never_bind_alike(left: list[bytes], right: list[bytes]) -> None:
-    assert (sealing.bind(*left) == sealing.bind(*right)) == (left == right)
+    assert (sealing.join_length_prefixed(*left) == sealing.join_length_prefixed(*right)) == (
+        left == right
+    )

@@ -10,33 +10,44 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.deliveries.states import WAITING, State
-from fencepost.deliveries.timeline import RULES, Part, Rule, SegmentKind, WaitedFor, divide
+from fencepost.deliveries.timeline import (
+    SEGMENT_RULES,
+    IntervalPart,
+    SegmentKind,
+    SegmentRule,
+    WaitReason,
+    split_into_spans,
+)
 
 BEGIN = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
 MOMENTS = st.integers(0, 10**9).map(lambda us: BEGIN + timedelta(microseconds=us))
 
 
 def test_every_state_has_its_rules() -> None:
-    assert {rule.state for rule in RULES} == set(State)
-    assert set(SegmentKind) - {rule.kind for rule in RULES} == {
+    assert {rule.state for rule in SEGMENT_RULES} == set(State)
+    assert set(SegmentKind) - {rule.kind for rule in SEGMENT_RULES} == {
         SegmentKind.HELD,  # what a wait becomes when the subscription was paused
         SegmentKind.FENCED,  # a worker's time, not the delivery's
     }
     for state in State:
-        parts = [rule.part for rule in RULES if rule.state is state]
-        assert parts == ([Part.UNTIL_DUE, Part.SINCE_DUE] if state in WAITING else [Part.WHOLE])
+        parts = [rule.part for rule in SEGMENT_RULES if rule.state is state]
+        assert parts == (
+            [IntervalPart.UNTIL_DUE, IntervalPart.SINCE_DUE]
+            if state in WAITING
+            else [IntervalPart.WHOLE]
+        )
 
 
 @given(
     state=st.sampled_from(State),
     end=MOMENTS,
     due=st.none() | MOMENTS,
-    waited_for=st.none() | st.sampled_from(WaitedFor),
+    waited_for=st.none() | st.sampled_from(WaitReason),
 )
 def test_the_parts_follow_each_other_and_fill_the_time(
-    state: State, end: datetime, due: datetime | None, waited_for: WaitedFor | None
+    state: State, end: datetime, due: datetime | None, waited_for: WaitReason | None
 ) -> None:
-    found = divide(state, begin=BEGIN, end=end, due=due, waited_for=waited_for)
+    found = split_into_spans(state, begin=BEGIN, end=end, due=due, waited_for=waited_for)
     assert (found[0].begin, found[-1].end) == (BEGIN, end)
     for before, after in pairwise(found):
         assert before.end == after.begin
@@ -45,7 +56,7 @@ def test_the_parts_follow_each_other_and_fill_the_time(
         slept = span.kind is SegmentKind.SLEEPING
         assert slept == (state in WAITING and due is not None and span.begin < due)
         if span.kind is SegmentKind.HELD:
-            assert waited_for is WaitedFor.PAUSED
+            assert waited_for is WaitReason.PAUSED
 
 
 @pytest.mark.parametrize(
@@ -65,8 +76,8 @@ def test_a_wait_begins_when_it_falls_due(
         return BEGIN + timedelta(seconds=seconds)
 
     due = None if due_after is None else later(due_after)
-    for waited_for in (None, WaitedFor.PAUSED):
-        found = divide(
+    for waited_for in (None, WaitReason.PAUSED):
+        found = split_into_spans(
             State.RETRIED, begin=BEGIN, end=later(end_after), due=due, waited_for=waited_for
         )
         wait = "held" if waited_for else "waiting"
@@ -75,6 +86,6 @@ def test_a_wait_begins_when_it_falls_due(
 
 def test_a_clock_that_went_backwards_leaves_one_stretch() -> None:
     end = BEGIN - timedelta(seconds=1)
-    found = divide(State.LEASED, begin=BEGIN, end=end, due=None, waited_for=None)
+    found = split_into_spans(State.LEASED, begin=BEGIN, end=end, due=None, waited_for=None)
     assert found == ((SegmentKind.PREPARING, BEGIN, end),)
-    assert Rule(State.LEASED, Part.WHOLE, SegmentKind.PREPARING) in RULES
+    assert SegmentRule(State.LEASED, IntervalPart.WHOLE, SegmentKind.PREPARING) in SEGMENT_RULES

@@ -14,9 +14,9 @@ import pytest
 from fencepost.access.accounts import ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SettingsError
-from fencepost.settings import SETTINGS, Settings, as_markdown
-from fencepost.settings.secrets import DATA_FOLDER, read_or_create
-from fencepost.settings.values import Address
+from fencepost.settings import SETTING_DEFINITIONS, Settings, as_markdown
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create
+from fencepost.settings.values import ListenAddress
 
 URL = "postgresql://fencepost:s3cret-word@db.example/fencepost"
 
@@ -35,7 +35,7 @@ def test_nothing_set_means_the_embedded_database_and_the_documented_defaults() -
     assert settings.allow_http
     assert (settings.concurrency, settings.deadline_seconds) == (1000, 15.0)
     assert settings.transport == "native"
-    assert settings.bind == Address("127.0.0.1", 8080)
+    assert settings.bind == ListenAddress("127.0.0.1", 8080)
     assert settings.worker_bind is None
     assert settings.heartbeat_seconds == pytest.approx(10)
 
@@ -111,7 +111,7 @@ def test_values_arrive_parsed() -> None:
         }
     )
     assert str(settings.bind) == "[::1]:0"
-    assert settings.worker_bind == Address("0.0.0.0", 9000)  # noqa: S104  # parsed, not bound
+    assert settings.worker_bind == ListenAddress("0.0.0.0", 9000)  # noqa: S104  # parsed, not bound
     assert settings.allow_networks == (
         ipaddress.ip_network("127.0.0.0/8"),
         ipaddress.ip_network("fd00::/8"),
@@ -157,8 +157,8 @@ def test_names_in_the_environment_that_are_not_ours_are_ignored_and_known_to_the
 
 def test_an_empty_value_is_no_value(tmp_path: Path) -> None:
     """Compose writes ``${X:-}`` for what is not set."""
-    names = ["FENCEPOST_CONFIG", *(setting.name for setting in SETTINGS)]
-    names += [setting.name + "_FILE" for setting in SETTINGS if setting.is_secret]
+    names = ["FENCEPOST_CONFIG", *(setting.name for setting in SETTING_DEFINITIONS)]
+    names += [setting.name + "_FILE" for setting in SETTING_DEFINITIONS if setting.is_secret]
     for empty in ("", " ", "\r"):
         assert Settings.load(dict.fromkeys(names, empty)) == Settings.load({})
     path = private_file(tmp_path / "c", "\n".join(f"{name}=" for name in names[1:]))
@@ -383,7 +383,7 @@ def test_a_file_in_another_encoding_is_named(tmp_path: Path) -> None:
 
 
 def test_with_the_embedded_database_missing_keys_are_made_once_and_kept(tmp_path: Path) -> None:
-    (tmp_path / DATA_FOLDER).mkdir()
+    (tmp_path / POSTGRES_DATA_FOLDER).mkdir()
     environ = {"FENCEPOST_HOME": str(tmp_path)}
     first = Settings.load(environ)
     assert first.keyring().key_ids == Settings.load(environ).keyring().key_ids
@@ -394,7 +394,7 @@ def test_with_the_embedded_database_missing_keys_are_made_once_and_kept(tmp_path
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "endpoint_keys",
         "keys",
-        DATA_FOLDER,
+        POSTGRES_DATA_FOLDER,
         "secret_key",
     ]
 
@@ -446,8 +446,8 @@ def test_a_kept_secret_that_others_can_read_is_refused(tmp_path: Path, mode: int
 
 
 def test_every_setting_is_described_and_its_default_is_legal() -> None:
-    assert len({setting.name for setting in SETTINGS}) == len(SETTINGS) == 76
-    for setting in SETTINGS:
+    assert len({setting.name for setting in SETTING_DEFINITIONS}) == len(SETTING_DEFINITIONS) == 76
+    for setting in SETTING_DEFINITIONS:
         assert setting.help
         if setting.default:
             setting.parse(setting.default)

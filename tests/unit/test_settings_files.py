@@ -14,7 +14,7 @@ import pytest
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, SettingsError
-from fencepost.settings import SETTINGS, Settings, values
+from fencepost.settings import SETTING_DEFINITIONS, Settings, values
 from fencepost.store.connections import connect
 
 URL = "postgresql://app@db.example/app"
@@ -76,7 +76,7 @@ def test_a_colour_is_no_comment(folder, rest):
 
 
 def test_every_flag_takes_the_usual_words():
-    flags = [each for each in SETTINGS if each.parse is values.flag]
+    flags = [each for each in SETTING_DEFINITIONS if each.parse is values.parse_bool]
     assert flags
     for value, words in ((True, "1 true True YES on"), (False, "0 false FALSE no Off")):
         for word in words.split():
@@ -101,7 +101,7 @@ def test_words_may_have_any_case():
     ],
 )
 def test_a_program_needs_only_the_files_that_it_uses(program, needs):
-    environ = {f"{each.name}_FILE": "/nowhere" for each in SETTINGS if each.is_secret}
+    environ = {f"{each.name}_FILE": "/nowhere" for each in SETTING_DEFINITIONS if each.is_secret}
     with pytest.raises(SettingsError) as caught:
         Settings.load(environ, program=program)
     named = {line.partition(":")[0] for line in str(caught.value).splitlines()}

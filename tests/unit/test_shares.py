@@ -21,7 +21,7 @@ def test_a_claim_carries_only_the_grown_shares_that_are_in_use():
     board.failed(failing, timed_out=False)
     for sub in (running, *others):
         board.succeeded(sub)
-    recent = dict.fromkeys(others[-in_flight.RECENT_SHARES :], 3)
+    recent = dict.fromkeys(others[-in_flight.MAX_IDLE_RAISED_LIMITS :], 3)
     assert board.all({running: 1}) == {failing: 1, running: 3, **recent}
 
 
@@ -72,8 +72,8 @@ def test_one_success_ends_the_suspicion_of_hanging() -> None:
 def test_memory_is_bounded() -> None:
     board, first = AdaptiveLimits(maximum=32, concurrency=64), uuid4()
     board.succeeded(first)
-    others = [uuid4() for _ in range(in_flight.MAX_REMEMBERED)]
+    others = [uuid4() for _ in range(in_flight.MAX_TRACKED_SUBSCRIPTIONS)]
     for sub in others:
         board.succeeded(sub)
     assert board.of(first) == 2
-    assert len(board.all(dict.fromkeys(others, 1))) == in_flight.MAX_REMEMBERED
+    assert len(board.all(dict.fromkeys(others, 1))) == in_flight.MAX_TRACKED_SUBSCRIPTIONS

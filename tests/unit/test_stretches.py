@@ -8,7 +8,16 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.stats.figures import DAY, HOUR, LENGTHS, ORIGIN, WEEK, Run, cover, floor
+from fencepost.stats.figures import (
+    DAY,
+    HOUR,
+    PERIOD_ALIGNMENT_EPOCH,
+    ROLLUP_PERIOD_LENGTHS,
+    WEEK,
+    PeriodRange,
+    floor,
+    split_into_periods,
+)
 
 HOURS = st.integers(0, 20 * 365 * 24).map(
     lambda hours: datetime(2020, 1, 1, tzinfo=UTC) + hours * HOUR
@@ -18,19 +27,19 @@ HOURS = st.integers(0, 20 * 365 * 24).map(
 @given(HOURS, HOURS)
 def test_it_is_made_up_without_a_gap_of_as_few_as_can_be(one: datetime, other: datetime) -> None:
     since, until = sorted((one, other))
-    runs = list(cover(since, until))
+    runs = list(split_into_periods(since, until))
     assert [since, *(run.until for run in runs)] == [*(run.since for run in runs), until]
     assert all(floor(at, run.length) == at for run in runs for at in run[1:])
-    for shorter, longer in pairwise(LENGTHS):
+    for shorter, longer in pairwise(ROLLUP_PERIOD_LENGTHS):
         rows = sum((run.until - run.since) // shorter for run in runs if run.length == shorter)
         assert rows <= 2 * (longer // shorter - 1)
 
 
 def test_weeks_begin_on_mondays() -> None:
     monday = datetime(2026, 11, 30, tzinfo=UTC)
-    assert list(cover(monday - DAY, monday + 9 * DAY)) == [
-        Run(DAY, monday - DAY, monday),
-        Run(WEEK, monday, monday + WEEK),
-        Run(DAY, monday + WEEK, monday + 9 * DAY),
+    assert list(split_into_periods(monday - DAY, monday + 9 * DAY)) == [
+        PeriodRange(DAY, monday - DAY, monday),
+        PeriodRange(WEEK, monday, monday + WEEK),
+        PeriodRange(DAY, monday + WEEK, monday + 9 * DAY),
     ]
-    assert floor(ORIGIN - HOUR, WEEK) == ORIGIN - WEEK
+    assert floor(PERIOD_ALIGNMENT_EPOCH - HOUR, WEEK) == PERIOD_ALIGNMENT_EPOCH - WEEK

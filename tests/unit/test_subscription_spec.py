@@ -14,10 +14,10 @@ from fencepost.models import Subscription
 from fencepost.shapes.convert import subscription_json
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.options import Terms
+from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.spec import (
-    FIELDS,
     MASK,
+    WRITABLE_FIELDS,
     SubscriptionChange,
     SubscriptionSpec,
     read_change,
@@ -59,9 +59,9 @@ def change(**fields: object) -> SubscriptionChange:
     return read_change(fields, CURRENT, EndpointRules())
 
 
-def terms(**fields: Any) -> Terms:
-    kept = {name: getattr(CURRENT, name) for name in Terms.__dataclass_fields__}
-    return Terms(**{**kept, **fields})
+def terms(**fields: Any) -> SubscriptionOptions:
+    kept = {name: getattr(CURRENT, name) for name in SubscriptionOptions.__dataclass_fields__}
+    return SubscriptionOptions(**{**kept, **fields})
 
 
 def fault(**fields: object) -> str:
@@ -72,7 +72,9 @@ def fault(**fields: object) -> str:
 
 def test_name_and_url_are_enough() -> None:
     found = spec()
-    assert found.terms == Terms(name="orders", retry_preset="three-days", max_attempts=24)
+    assert found.terms == SubscriptionOptions(
+        name="orders", retry_preset="three-days", max_attempts=24
+    )
     assert found.endpoint.masked == "https://example.com/hook"
     assert (found.headers, found.secret) == ({}, None)
     assert found.terms.event_types == ("*",)
@@ -309,7 +311,7 @@ def test_what_has_its_own_action_is_not_patched(field: str) -> None:
 
 def test_what_is_shown_can_be_sent_back() -> None:
     shown = subscription_json(CURRENT)
-    assert change(**{name: shown[name] for name in FIELDS}) == change()
+    assert change(**{name: shown[name] for name in WRITABLE_FIELDS}) == change()
 
 
 anything = st.recursive(
@@ -320,10 +322,10 @@ anything = st.recursive(
 
 
 @pytest.mark.slow
-@given(st.dictionaries(st.sampled_from((*FIELDS, "secret")), anything, max_size=4))
+@given(st.dictionaries(st.sampled_from((*WRITABLE_FIELDS, "secret")), anything, max_size=4))
 def test_no_body_is_a_defect(fields: dict[str, object]) -> None:
     for read in (lambda: spec(**fields), lambda: change(**fields)):
         try:
             read()
         except InvalidInputError as error:
-            assert error.field in {*FIELDS, "secret"}  # noqa: PT017 - either outcome is right
+            assert error.field in {*WRITABLE_FIELDS, "secret"}  # noqa: PT017 - either outcome is right

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.deliveries.explanation import (
-    as_text,
-    describe,
+    describe_trail_row,
     format_duration,
-    format_line,
     format_offset,
+    format_trail,
+    format_trail_row,
 )
 from fencepost.deliveries.states import Fact, State
 from fencepost.models import FencedWrite, TrailRow
@@ -60,7 +60,7 @@ def test_the_first_seeds_timeline() -> None:
         row(15_128, "ATTEMPTED", "wrk-109", 2, attempt=2, url=url),
         row(15_210, "DELIVERED", "wrk-109", 2, status=200, latency=82),
     ]
-    assert as_text(rows, ()) == [
+    assert format_trail(rows, ()) == [
         "[00:00.000] RECEIVED  - Payload received by node gw-us-east-1a",
         "[00:00.004] ENCRYPTED - Encrypted by its producer (key id: ...8f2a)",
         "[00:00.012] LEASED    - Worker wrk-402 claimed lease (30 s), token=1, waited for a worker",
@@ -80,20 +80,22 @@ def test_a_refused_write_stands_where_it_arrived() -> None:
     rows = [row(0, "RECEIVED", "n"), row(500, "DELIVERED", "b", 2, status=204, latency=3)]
     early = FencedWrite(UUID(int=1), "a", 1, "FAILED", ORIGIN + timedelta(seconds=0.2), None)
     after = FencedWrite(UUID(int=1), "c", 1, "heartbeat", ORIGIN + timedelta(seconds=9), None)
-    assert [line[12:].split(" - ", 1)[0].strip() for line in as_text(rows, (after, early))] == [
+    assert [
+        line[12:].split(" - ", 1)[0].strip() for line in format_trail(rows, (after, early))
+    ] == [
         "RECEIVED",
         "FENCED_OUT",
         "DELIVERED",
         "FENCED_OUT",
     ]
-    assert as_text(rows, (early,))[1] == (
+    assert format_trail(rows, (early,))[1] == (
         "[00:00.200] FENCED_OUT - Worker a was not allowed to write FAILED, stale token=1"
     )
-    assert "lost its lease" in as_text(rows, (after,))[2]
+    assert "lost its lease" in format_trail(rows, (after,))[2]
 
 
 def test_no_rows_are_no_story() -> None:
-    assert as_text((), ()) == []
+    assert format_trail((), ()) == []
 
 
 @pytest.mark.parametrize(
@@ -141,23 +143,23 @@ def test_no_rows_are_no_story() -> None:
     ],
 )
 def test_each_row_in_words(given_row: TrailRow, words: str) -> None:
-    assert describe(given_row, before=row(0, "FAILED")) == words
+    assert describe_trail_row(given_row, before=row(0, "FAILED")) == words
 
 
 def test_only_a_retry_after_a_failure_is_called_backoff() -> None:
     retried = row(0, "RETRIED", delay_ms=5_000)
-    assert describe(retried, before=row(0, "RELEASED")) == "Rescheduled for +5 s"
-    assert describe(retried) == "Rescheduled for +5 s"
+    assert describe_trail_row(retried, before=row(0, "RELEASED")) == "Rescheduled for +5 s"
+    assert describe_trail_row(retried) == "Rescheduled for +5 s"
 
 
 @pytest.mark.parametrize("state", [*State, *Fact])
 def test_every_state_has_words_even_without_detail(state: str) -> None:
-    assert describe(row(0, state))
+    assert describe_trail_row(row(0, state))
 
 
 @given(text=st.text())
 def test_nothing_in_a_row_breaks_its_line_or_drives_the_terminal(text: str) -> None:
-    line = format_line(row(0, "FAILED", text, error=text, failure=text), ORIGIN)
+    line = format_trail_row(row(0, "FAILED", text, error=text, failure=text), ORIGIN)
     assert line.splitlines() == [line]
     assert line.encode()
     assert not set(line) & set("\0\x1b\x7f\x9b\u202e\u2066")

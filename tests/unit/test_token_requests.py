@@ -8,11 +8,11 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 from uuid import uuid4
 
-from fencepost.models import ErrorClass, Lease, Reply
-from fencepost.store.sending.leases import Claimed
+from fencepost.models import AttemptResult, ErrorClass, Lease
+from fencepost.store.sending.leases import ClaimedDelivery
 from fencepost.subscriptions.credentials import OAuth2Client
-from fencepost.worker.oauth import Tokens
-from fencepost.worker.prepare import Endpoint, Prepared
+from fencepost.worker.oauth import TokenCache
+from fencepost.worker.prepare import DecryptedEndpoint, PreparedDelivery
 
 HOUR, DAY = 3600, 86_400
 CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
@@ -25,7 +25,7 @@ SEALED = SimpleNamespace(
     has_tenant=False,
     certificate_authority=None,
 )
-ENDPOINT = Endpoint(SEALED, "https://b.test/", (), (), CLIENT)
+ENDPOINT = DecryptedEndpoint(SEALED, "https://b.test/", (), (), CLIENT)
 
 
 class Worker:
@@ -35,20 +35,20 @@ class Worker:
 
     def __init__(self):
         self.now, self.asked, self.refusal = 0, [], None
-        self.tokens = Tokens(self, in_flight=Mock(), on_answer=Mock(), clock=lambda: self.now)
+        self.tokens = TokenCache(self, in_flight=Mock(), on_answer=Mock(), clock=lambda: self.now)
 
     def send(self, request, done):
         self.asked.append(self.now)
         body = json.dumps({"access_token": str(self.now), "expires_in": DAY}).encode()
-        done(request, self.refusal or Reply(200, body=body))
+        done(request, self.refusal or AttemptResult(200, body=body))
 
     def attempt(self, now, *, attempts=1, is_replay=False):
         self.now = now
         began = None if is_replay else datetime(2026, 1, 1, tzinfo=UTC)
-        claimed = Claimed(
+        claimed = ClaimedDelivery(
             Lease(SEALED.id, "w", 1), SEALED.id, "a", SEALED.id, attempts, 0, 24, began, False
         )
-        (one,) = self.tokens.admit([Prepared(claimed, ENDPOINT, "text/plain", b"")])
+        (one,) = self.tokens.admit([PreparedDelivery(claimed, ENDPOINT, "text/plain", b"")])
         return one
 
 
@@ -77,7 +77,7 @@ def test_tokens_that_die_early_are_always_replaced_at_once():
 
 def test_a_failing_server_is_asked_once_a_minute_but_sooner_for_a_last_attempt():
     worker = Worker()
-    worker.refusal = Reply(503)
+    worker.refusal = AttemptResult(503)
     for now in range(HOUR):
         assert worker.attempt(now).failure.error is ErrorClass.TOKEN_UNAVAILABLE
     assert len(worker.asked) < 85
@@ -88,7 +88,7 @@ def test_a_failing_server_is_asked_once_a_minute_but_sooner_for_a_last_attempt()
 
 def test_retry_after_of_the_token_server_is_obeyed():
     worker = Worker()
-    worker.refusal = Reply(429, headers=(("Retry-After", "600"),))
+    worker.refusal = AttemptResult(429, headers=(("Retry-After", "600"),))
     assert worker.tokens.drop(worker.attempt(0)).total_seconds() == 600
     worker.attempt(599, is_replay=True)
     worker.attempt(600)

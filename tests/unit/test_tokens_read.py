@@ -4,21 +4,29 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.subscriptions.credentials import OAuth2Client
-from fencepost.worker.oauth import MAX_LIFE, USUAL_LIFE, NoTokenError, read_token
+from fencepost.worker.oauth import (
+    DEFAULT_LIFETIME_SECONDS,
+    MAX_LIFETIME_SECONDS,
+    NoTokenError,
+    read_token,
+)
 
 CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
 
 
 @pytest.mark.parametrize(
     ("expires_in", "life"),
-    [("60", 60), ('"60"', 60), ("1e999", MAX_LIFE)]
-    + [(odd, USUAL_LIFE) for odd in ("0", "-1", "null", "NaN", '"soon"', "[]", "9" * 400)],
+    [("60", 60), ('"60"', 60), ("1e999", MAX_LIFETIME_SECONDS)]
+    + [
+        (odd, DEFAULT_LIFETIME_SECONDS)
+        for odd in ("0", "-1", "null", "NaN", '"soon"', "[]", "9" * 400)
+    ],
 )
 def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
     body = f'\ufeff{{"access_token": "t", "expires_in": {expires_in}}}'.encode()
-    assert read_token(Reply(200, body=body), CLIENT) == ("t", life)
+    assert read_token(AttemptResult(200, body=body), CLIENT) == ("t", life)
 
 
 @pytest.mark.parametrize(
@@ -47,11 +55,11 @@ def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
 )
 def test_a_bad_answer_gets_a_reason(status, body, why):
     with pytest.raises(NoTokenError, match=why) as raised:
-        read_token(Reply(status, body=body), CLIENT)
+        read_token(AttemptResult(status, body=body), CLIENT)
     assert "hush" not in str(raised.value)
 
 
 @pytest.mark.parametrize("kind", ["bearer", "BearerToken", "jwt-bearer", "JWT", "access_token", ""])
 def test_a_bearer_token_may_have_another_name(kind):
     body = f'{{"access_token": "t", "token_type": "{kind}"}}'.encode()
-    assert read_token(Reply(200, body=body), CLIENT)[0] == "t"
+    assert read_token(AttemptResult(200, body=body), CLIENT)[0] == "t"

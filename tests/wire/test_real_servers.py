@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from fencepost.deliveries import customer_wording
-from fencepost.models import CLOSED_EARLY, ErrorClass
+from fencepost.models import CLOSED_EARLY_REASON, ErrorClass
 from support.senders import AT_THE_LIMIT, NAMES, SMALL
 from support.slow_link import SlowLink
 from support.waiting import eventually
@@ -54,7 +54,7 @@ def assert_early_status(name, reply, status):
 
 def assert_written_whole_or_said(name, reply, link):
     is_written = link.carried > len(AT_THE_LIMIT)
-    is_said = reply.detail.get("reason") == CLOSED_EARLY
+    is_said = reply.detail.get("reason") == CLOSED_EARLY_REASON
     assert is_written or is_said or differs(name, "stops at an early success")
 
 
@@ -183,7 +183,8 @@ def test_a_response_with_150_headers(web_server, sender, name):
         reply = client.post(server).reply
     if differs(name, "takes 100 headers at most"):
         assert (
-            customer_wording.hint(None, reply.error, reply.message) == "Answer with fewer headers."
+            customer_wording.suggest_fix(None, reply.error, reply.message)
+            == "Answer with fewer headers."
         )
     else:
         assert reply.status == 200

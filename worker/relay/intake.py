@@ -17,20 +17,20 @@ from fencepost.connections import wrong_node
 from fencepost.errors import NodeAwayError
 from fencepost.publish import NewEvent, Producer
 from fencepost.relay import rows as rules
-from fencepost.relay.rows import Code, RefusedError, Row
+from fencepost.relay.rows import RefusalCode, RefusedError, Row
 from fencepost.store.connections import connect
 from fencepost.store.fleet import Fleet, Node, read_fleet
 from fencepost.store.relay import intake, refusals
-from fencepost.store.relay.intake import Accepted, Prepared
+from fencepost.store.relay.intake import AcceptedRow, BatchContext
 from fencepost.store.relay.sources import Lease
-from fencepost.store.sending.refused_rows import reason_of
+from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.relay.link import NodeLinks
+from fencepost.worker.relay.link import NodeConnections
 
 log = logging.getLogger(__name__)
 
-NODE_LIMIT: Final = timedelta(seconds=10)
-_MARGIN_SECONDS: Final = 2.0
+NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=10)
+_TIMEOUT_MARGIN_SECONDS: Final = 2.0
 _ROW_ERRORS: Final = (
     psycopg.DataError,
     psycopg.IntegrityError,
@@ -40,7 +40,7 @@ _ROW_ERRORS: Final = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Installation:
+class RelayContext:
     """The connection and settings that all relays of a worker share.
 
     Attributes:
@@ -56,12 +56,12 @@ class Installation:
     clock: Callable[[], float]
 
 
-class RewoundError(Exception):
+class NodeLostEventsError(Exception):
     """A node may have lost events, so relayed rows were requeued. Read the batch again."""
 
 
 @dataclass(slots=True)
-class Outcome:
+class BatchOutcome:
     """The result of writing a batch. A row that is not in ``done`` waits for its tenant's node.
 
     Attributes:
@@ -78,7 +78,7 @@ class Outcome:
         return [row for group in self.done.values() for row in group]
 
 
-class Intake:
+class SourceEventWriter:
     """Writes the events of one source, under one lease.
 
     Args:
@@ -93,28 +93,28 @@ class Intake:
     """
 
     def __init__(
-        self, at: Installation, lease: Lease, *, unmark: Callable[[datetime | None], bool]
+        self, at: RelayContext, lease: Lease, *, unmark: Callable[[datetime | None], bool]
     ) -> None:
         self.held: dict[str, str | None] = {}
         self.max_payload_bytes = 0
-        self.nodes = NodeLinks(self._connect, clock=at.clock)
+        self.nodes = NodeConnections(self._connect, clock=at.clock)
         self._at = at
         self._lease = lease
         self._unmark = unmark
         self._fleet = Fleet()
 
-    def check_nodes(self) -> datetime:
+    def check_lease_and_lost_events(self) -> datetime:
         """Check the lease, and whether a node has lost events. Return our database's time.
 
-        Raises LeaseLostError and RewoundError.
+        Raises LeaseLostError and NodeLostEventsError.
         """
-        prepared = self._prepare(())
+        prepared = self._prepare_batch(())
         self._read_fleet(prepared)
         others = [node.name for node in self._fleet if not node.is_here]
-        self.nodes.keep_only(set(others))
+        self.nodes.forget_nodes_except(set(others))
         for name in (None, *others):
             with suppress(NodeAwayError), self._connection(name) as conn:
-                is_ready = intake.is_ready(conn, self._lease)
+                is_ready = intake.node_accepts_lease(conn, self._lease)
             if name not in self.nodes.away and not is_ready:
                 with suppress(NodeAwayError):
                     self._fence_and_recover_node(name)
@@ -130,11 +130,11 @@ class Intake:
             del self.held[tenant]
         return bool(free)
 
-    def write(self, rows: Sequence[Row]) -> Outcome:
-        """Write each row as an event or a refusal, in order. Raises like ``check_nodes``."""
-        prepared = self._prepare(rows)
-        outcome = Outcome()
-        by_node: dict[str | None, list[Accepted]] = defaultdict(list)
+    def write(self, rows: Sequence[Row]) -> BatchOutcome:
+        """Write each row as an event or a refusal, in order. Raise on a lost lease or events."""
+        prepared = self._prepare_batch(rows)
+        outcome = BatchOutcome()
+        by_node: dict[str | None, list[AcceptedRow]] = defaultdict(list)
         seen = set(prepared.done)
         twins: list[Row] = []  # rows that have the same event id as an earlier row of the batch
         for row in rows:
@@ -155,7 +155,7 @@ class Intake:
         """Close the connections to other nodes."""
         self.nodes.close()
 
-    def _prepare(self, rows: Sequence[Row]) -> Prepared:
+    def _prepare_batch(self, rows: Sequence[Row]) -> BatchContext:
         with self._at.db.use() as conn:
             prepared = intake.prepare(conn, self._lease, rows, environment=self._at.environment)
         self.max_payload_bytes = prepared.rules.max_payload_bytes
@@ -163,18 +163,20 @@ class Intake:
             self._read_fleet(prepared)
         return prepared
 
-    def _read_fleet(self, prepared: Prepared) -> None:
+    def _read_fleet(self, prepared: BatchContext) -> None:
         if prepared.is_fleet or self._fleet:
             with self._at.db.use() as conn:
                 self._fleet = read_fleet(conn)
 
-    def _accept(self, row: Row, prepared: Prepared, outcome: Outcome) -> Accepted | None:
+    def _accept(
+        self, row: Row, prepared: BatchContext, outcome: BatchOutcome
+    ) -> AcceptedRow | None:
         """Validate and encrypt a row. If it is invalid, add it to ``outcome.refused`` instead."""
         producer = self._at.producer
         try:
             self._check_not_removed(row, prepared)
             row = rules.decrypt(row, producer.keyring)
-            content = rules.check(row, prepared.rules)
+            content = rules.validate_row(row, prepared.rules)
         except RefusedError as error:
             outcome.refused.append((row, error))
             return None
@@ -187,9 +189,9 @@ class Intake:
             content.refs,
             row.subscription,
         )
-        return Accepted(row, producer.seal(event, row.event_id), content.traceparent)
+        return AcceptedRow(row, producer.seal(event, row.event_id), content.traceparent)
 
-    def _check_not_removed(self, row: Row, prepared: Prepared) -> None:
+    def _check_not_removed(self, row: Row, prepared: BatchContext) -> None:
         """Refuse a row whose tenant is removed, or was created again after the row was published.
 
         An old row must not reach a new tenant that has the same id.
@@ -197,9 +199,11 @@ class Intake:
         if row.tenant is not None and row.tenant in prepared.removals:
             created_ago = prepared.removals[row.tenant]
             if created_ago is None or row.published < self._at.clock() - created_ago:
-                raise RefusedError(Code.TENANT_REMOVED, refusals.TENANT_REMOVED)
+                raise RefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
 
-    def _publish(self, name: str | None, batch: Sequence[Accepted], outcome: Outcome) -> None:
+    def _publish(
+        self, name: str | None, batch: Sequence[AcceptedRow], outcome: BatchOutcome
+    ) -> None:
         """Write a batch to one node. A rejected batch is halved until the faulty row is found."""
         batch = [each for each in batch if each.row.tenant not in self.held]
         if not batch:
@@ -218,7 +222,11 @@ class Intake:
             outcome.done[written.at] += [e.row for e in batch if e.row.event_id not in refused]
 
     def _bisect_rejected_batch(
-        self, name: str | None, batch: Sequence[Accepted], error: psycopg.Error, outcome: Outcome
+        self,
+        name: str | None,
+        batch: Sequence[AcceptedRow],
+        error: psycopg.Error,
+        outcome: BatchOutcome,
     ) -> None:
         """Retry each half of a rejected batch. Refuse a single row, unless its tenant has moved."""
         if len(batch) > 1:
@@ -227,12 +235,14 @@ class Intake:
         elif wrong_node(error) is not None:
             self.held[batch[0].row.tenant or ""] = name
         else:
-            outcome.refused.append((batch[0].row, RefusedError(Code.INVALID, reason_of(error))))
+            outcome.refused.append(
+                (batch[0].row, RefusedError(RefusalCode.INVALID, first_line_of_error(error)))
+            )
 
-    def _write_batch(self, name: str | None, batch: Sequence[Accepted]) -> intake.Written:
+    def _write_batch(self, name: str | None, batch: Sequence[AcceptedRow]) -> intake.CommittedBatch:
         while True:
             with self._connection(name) as conn:
-                written = intake.publish(
+                written = intake.publish_rows(
                     conn, self._lease, batch, producer=self._at.producer, now=self._at.clock()
                 )
             if written is not None:
@@ -245,21 +255,21 @@ class Intake:
         If the node has restarted or failed over, requeue the rows whose events it may have lost.
         """
         with self._connection(name) as conn:
-            mark = intake.raise_token(conn, self._lease)
+            mark = intake.store_fencing_token(conn, self._lease)
         if mark.is_intact:
             return
         has_unmarked = self._unmark(mark.relayed_at)
         with self._connection(name) as conn:
-            intake.confirm_server(conn, self._lease, mark)
+            intake.resume_accepting_events(conn, self._lease, mark)
         if has_unmarked:
             log.warning("source.rewound source=%s since=%s", self._lease.name, mark.relayed_at)
-            raise RewoundError
+            raise NodeLostEventsError
 
-    def _record_refusals(self, prepared: Prepared, outcome: Outcome) -> None:
+    def _record_refusals(self, prepared: BatchContext, outcome: BatchOutcome) -> None:
         if not outcome.refused:
             return
         with self._at.db.use() as conn:
-            refusals.record(
+            refusals.store_refused_rows(
                 conn,
                 self._lease,
                 outcome.refused,
@@ -288,12 +298,12 @@ class Intake:
         if link is None:
             raise NodeAwayError(self.nodes.away[name])
         try:
-            with link.use(NODE_LIMIT.total_seconds() + _MARGIN_SECONDS) as conn:
+            with link.use(NODE_STATEMENT_TIMEOUT.total_seconds() + _TIMEOUT_MARGIN_SECONDS) as conn:
                 yield conn
         except psycopg.Error as error:
             if wrong_node(error) or isinstance(error, _ROW_ERRORS):
                 raise
-            self.nodes.drop(name, reason_of(error))
+            self.nodes.drop(name, first_line_of_error(error))
             raise NodeAwayError(self.nodes.away[name]) from error
 
     def _connect(self, node: Node) -> Connection[Any]:
@@ -302,5 +312,5 @@ class Intake:
             role="worker",
             schema=self._at.producer.schema,
             name="fencepost worker relay",
-            statement_limit=NODE_LIMIT,
+            statement_limit=NODE_STATEMENT_TIMEOUT,
         )

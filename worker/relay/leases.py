@@ -13,19 +13,19 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.store.relay import sources
 from fencepost.store.relay.sources import Lease
 from fencepost.worker.loop import Loop, Step, StepConnection
-from fencepost.worker.relay.intake import Installation
+from fencepost.worker.relay.intake import RelayContext
 from fencepost.worker.relay.relay import Relay
 
 log = logging.getLogger(__name__)
 
-RENEW_SECONDS: Final = 2.0
-HAND_OVER_SECONDS: Final = 60.0
+RENEW_INTERVAL_SECONDS: Final = 2.0
+GIVE_UP_LEASE_AFTER_SECONDS: Final = 60.0
 """After failing for this long, a relay gives up its lease: another worker may reach the source."""
 
 _PAUSE_AFTER_LEASE_SECONDS: Final = (
     0.2  # pause after taking a lease, so that other workers get some sources
 )
-_STOP_SECONDS: Final = 2.0
+_STOP_TIMEOUT_SECONDS: Final = 2.0
 
 
 class SourceLeases:
@@ -40,7 +40,7 @@ class SourceLeases:
     def __init__(
         self,
         db: StepConnection,
-        at: Installation,
+        at: RelayContext,
         *,
         worker_id: str,
         lease: timedelta,
@@ -55,7 +55,7 @@ class SourceLeases:
         self._lease = lease
         self._endpoint_keyring = endpoint_keyring
         self._make_loop = make_loop
-        self._interval = min(RENEW_SECONDS, lease.total_seconds() / 3)
+        self._interval = min(RENEW_INTERVAL_SECONDS, lease.total_seconds() / 3)
         self._running: dict[Relay, Loop] = {}
         self._ending: dict[Relay, Loop] = {}
         self._handed_over: dict[UUID, float] = {}  # when this worker gave up each source's lease
@@ -64,12 +64,12 @@ class SourceLeases:
     def __call__(self) -> float:
         """Renew each lease and store its relay's report, then take another lease if one is free."""
         with self._lock:
-            self._close_ended()
+            self._close_stopped_relays()
             for relay in list(self._running):
                 self._renew(relay)
             with self._db.use() as conn:
-                self.has_sources = sources.any_active(conn)
-            is_taken = self.has_sources and self._take()
+                self.has_sources = sources.has_active_source(conn)
+            is_taken = self.has_sources and self._take_next_lease()
         return min(_PAUSE_AFTER_LEASE_SECONDS, self._interval) if is_taken else self._interval
 
     def stop(self) -> None:
@@ -82,20 +82,20 @@ class SourceLeases:
             for relay in relays:
                 self._end(relay)
             for relay, loop in self._ending.items():
-                if not loop.join(_STOP_SECONDS):
+                if not loop.join(_STOP_TIMEOUT_SECONDS):
                     for link in relay.links():
                         link.cut()
-                    loop.join(_STOP_SECONDS)
-            self._close_ended()
+                    loop.join(_STOP_TIMEOUT_SECONDS)
+            self._close_stopped_relays()
             for relay in relays:
                 self._release(relay)
 
     def _renew(self, relay: Relay) -> None:
         for link in relay.links():
-            link.cut_if_stuck()
+            link.cut_if_past_deadline()
         began = self._at.clock()
         failing_since = relay.failing_since
-        if failing_since is not None and began - failing_since >= HAND_OVER_SECONDS:
+        if failing_since is not None and began - failing_since >= GIVE_UP_LEASE_AFTER_SECONDS:
             self._end(relay)
             self._handed_over[relay.lease.source_id] = began
             self._release(relay)
@@ -108,7 +108,7 @@ class SourceLeases:
         log.info("source.lease_ended source=%s", relay.lease.name)
         self._end(relay)
 
-    def _take(self) -> bool:
+    def _take_next_lease(self) -> bool:
         began = self._at.clock()
         self._handed_over = {
             id_: at for id_, at in self._handed_over.items() if began < at + 2 * self._interval
@@ -140,10 +140,10 @@ class SourceLeases:
         with self._db.use() as conn:
             sources.renew_lease(conn, relay.lease, relay.report(), lease=timedelta())
 
-    def _close_ended(self) -> None:
+    def _close_stopped_relays(self) -> None:
         for relay, loop in list(self._ending.items()):
             if loop.join(0):
                 relay.close()
                 del self._ending[relay]
             for link in relay.links():
-                link.cut_if_stuck()
+                link.cut_if_past_deadline()

@@ -19,11 +19,11 @@ from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store.fleet import Node
 
 _CONNECT_WAIT_SECONDS: Final = 1.0
-_RECONNECT_SECONDS: Final = 1.0
+_RECONNECT_DELAY_SECONDS: Final = 1.0
 
 
-class Link:
-    """An open connection. One thread uses it, but any may call ``cut`` and ``cut_if_stuck``."""
+class AbortableConnection:
+    """An open connection. One thread uses it, but any thread may cut it."""
 
     def __init__(self, conn: Connection[Any], *, clock: Callable[[], float]) -> None:
         self.conn = conn
@@ -42,7 +42,7 @@ class Link:
         finally:
             self._deadline = None
 
-    def cut_if_stuck(self) -> None:
+    def cut_if_past_deadline(self) -> None:
         """Cut the connection if its work has passed its deadline."""
         deadline = self._deadline
         if deadline is not None and self._clock() > deadline:
@@ -61,7 +61,7 @@ class Link:
             self._socket.close()
 
 
-class NodeLinks:
+class NodeConnections:
     """Connections to the other nodes of a fleet. An unreachable node does not delay the rest.
 
     Attributes:
@@ -74,11 +74,11 @@ class NodeLinks:
         self.away: dict[str, str] = {}
         self._open = open_
         self._clock = clock
-        self._links: dict[str, Link] = {}
+        self._links: dict[str, AbortableConnection] = {}
         self._opening: dict[str, Future[Connection[Any]]] = {}
         self._failed_at: dict[str, float] = {}
 
-    def to(self, node: Node) -> Link | None:
+    def to(self, node: Node) -> AbortableConnection | None:
         """Return the link to a node, or None while the node is unreachable.
 
         Only the first attempt to connect is waited for. Retries run in the background.
@@ -87,15 +87,20 @@ class NodeLinks:
         if name in self._links:
             return self._links[name]
         if name not in self._opening:
-            if name in self.away and self._clock() < self._failed_at[name] + _RECONNECT_SECONDS:
+            if (
+                name in self.away
+                and self._clock() < self._failed_at[name] + _RECONNECT_DELAY_SECONDS
+            ):
                 return None
-            self._opening[name] = self._begin_opening(node)
+            self._opening[name] = self._connect_in_background(node)
         wait([self._opening[name]], 0 if name in self.away else _CONNECT_WAIT_SECONDS)
         if not self._opening[name].done():
             self.away.setdefault(name, "it does not answer")
             return None
         try:
-            self._links[name] = Link(self._opening.pop(name).result(), clock=self._clock)
+            self._links[name] = AbortableConnection(
+                self._opening.pop(name).result(), clock=self._clock
+            )
         except FencepostError as error:
             self.drop(name, str(error))
             return None
@@ -109,23 +114,23 @@ class NodeLinks:
         if link := self._links.pop(name, None):
             link.close()
 
-    def keep_only(self, names: set[str]) -> None:
+    def forget_nodes_except(self, names: set[str]) -> None:
         """Forget the nodes that have left the fleet."""
         for name in (self._links.keys() | self.away.keys()) - names:
             self.drop(name, "")
             del self.away[name]
 
-    def all(self) -> list[Link]:
+    def all(self) -> list[AbortableConnection]:
         """Return the open links."""
         return list(self._links.values())
 
     def close(self) -> None:
         """Close the links, also those that are still being opened."""
-        self.keep_only(set())
+        self.forget_nodes_except(set())
         while self._opening:
-            self._opening.popitem()[1].add_done_callback(_close_result)
+            self._opening.popitem()[1].add_done_callback(_close_future_connection)
 
-    def _begin_opening(self, node: Node) -> Future[Connection[Any]]:
+    def _connect_in_background(self, node: Node) -> Future[Connection[Any]]:
         future: Future[Connection[Any]] = Future()
 
         def open_() -> None:
@@ -140,6 +145,6 @@ class NodeLinks:
         return future
 
 
-def _close_result(future: Future[Connection[Any]]) -> None:
+def _close_future_connection(future: Future[Connection[Any]]) -> None:
     if future.exception() is None:
         future.result().close()

@@ -16,31 +16,36 @@ import psycopg
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, FencepostError
-from fencepost.relay.cursor import BEGINNING, Cursor
+from fencepost.relay.cursor import BEFORE_FIRST_ID, Cursor
 from fencepost.relay.rows import Row
-from fencepost.relay.times import Moment
+from fencepost.relay.times import ClockReadings
 from fencepost.store.relay import refusals
-from fencepost.store.relay.outbox import Read, Reading
-from fencepost.store.relay.sources import Lease, LeaseLostError, Report, open_url
-from fencepost.store.sending.refused_rows import reason_of
-from fencepost.worker.relay.intake import Installation, Intake, Outcome, RewoundError
-from fencepost.worker.relay.link import Link
+from fencepost.store.relay.outbox import ReadParams, ReadResult
+from fencepost.store.relay.sources import Lease, LeaseLostError, RelayStatus, decrypt_url
+from fencepost.store.sending.refused_rows import first_line_of_error
+from fencepost.worker.relay.intake import (
+    BatchOutcome,
+    NodeLostEventsError,
+    RelayContext,
+    SourceEventWriter,
+)
+from fencepost.worker.relay.link import AbortableConnection
 from fencepost.worker.relay.source import SourceConnection
 
 log = logging.getLogger(__name__)
 
 BUSY_POLL_SECONDS: Final = 0.03
 IDLE_POLL_SECONDS: Final = 0.2
-_BUSY_FOR_SECONDS: Final = 2.0  # how long after the last row the faster polling continues
+_BUSY_AFTER_ROW_SECONDS: Final = 2.0  # how long after the last row the faster polling continues
 _RETRY_SECONDS: Final = 1.0
 _MAINTENANCE_SECONDS: Final = 2.0
 _MEASURE_BACKLOG_SECONDS: Final = 1.0
-_MIN_RELEASE_INTERVAL_SECONDS: Final = 0.1
-_EXPIRY_PASS_SECONDS: Final = 30.0
+_MIN_HELD_RETRY_SECONDS: Final = 0.1
+_EXPIRY_RESTART_SECONDS: Final = 30.0
 
-MAX_COPIED_BYTES: Final = 8 * 1024**2
+MAX_COPIED_ROW_BYTES: Final = 8 * 1024**2
 """A row is left in its source if it exceeds both this size and the payload limit."""
-_OTHER_COLUMNS_BYTES: Final = 64 * 1024
+_ROW_OVERHEAD_BYTES: Final = 64 * 1024
 
 
 class Relay:
@@ -53,7 +58,7 @@ class Relay:
     """
 
     def __init__(
-        self, at: Installation, lease: Lease, endpoint_keyring: Keyring, *, valid_until: float
+        self, at: RelayContext, lease: Lease, endpoint_keyring: Keyring, *, valid_until: float
     ) -> None:
         self.lease = lease
         self.valid_until = valid_until
@@ -64,22 +69,24 @@ class Relay:
         self._at = at
         self._clock = at.clock
         self._source = SourceConnection(
-            lambda: open_url(endpoint_keyring, lease.source_id, lease.url_sealed),
+            lambda: decrypt_url(endpoint_keyring, lease.source_id, lease.url_sealed),
             lease.schema,
             on_connect=self._reset_cursor,
             clock=at.clock,
         )
-        self._intake = Intake(at, lease, unmark=self._unmark)
+        self._intake = SourceEventWriter(at, lease, unmark=self._requeue_relayed_rows)
         self._cursor = Cursor()
         self._problem = lease.problem
-        self._caught_up: Moment | None = None
+        self._caught_up: ClockReadings | None = None
         if lease.caught_up_ago is not None and lease.caught_up_by_source is not None:
-            self._caught_up = Moment(at.clock() - lease.caught_up_ago, lease.caught_up_by_source)
+            self._caught_up = ClockReadings(
+                at.clock() - lease.caught_up_ago, lease.caught_up_by_source
+            )
         # The number of waiting rows, their lag, and when both were measured.
         self._backlog: tuple[int, float, float] | None = None
         self._first_held: int | None = None
         # The id after which to look for expired rows; None once the source keeps no rows.
-        self._expired_after: int | None = BEGINNING
+        self._expired_after: int | None = BEFORE_FIRST_ID
         self._expiry_began_at = at.clock()
         self._is_new = True
         self._last_row_at = self._tidied_at = self._released_at = -math.inf
@@ -95,7 +102,7 @@ class Relay:
             self.is_lost = True
             self.on_change()
             return 0
-        except RewoundError:
+        except NodeLostEventsError:
             return 0
         except DatabaseUnavailableError:
             raise
@@ -103,7 +110,11 @@ class Relay:
             self._note_failure(str(error))
             return _RETRY_SECONDS
         except Exception as error:
-            why = reason_of(error) if isinstance(error, psycopg.Error) else type(error).__name__
+            why = (
+                first_line_of_error(error)
+                if isinstance(error, psycopg.Error)
+                else type(error).__name__
+            )
             self._note_failure(f"its events cannot be written: {why}")
             raise
         self.failing_since = None
@@ -112,12 +123,12 @@ class Relay:
         self._set_problem(f"some tenants' rows wait, because {away[0]}" if is_held_up else None)
         return pause
 
-    def report(self) -> Report:
+    def report(self) -> RelayStatus:
         """Return the source's current status and backlog. Any thread may call this."""
         now = self._clock()
         caught_up = self._caught_up
         backlog, lag, measured_at = self._backlog or (None, None, None)
-        return Report(
+        return RelayStatus(
             problem=self._problem,
             backlog=backlog,
             lag=lag,
@@ -126,7 +137,7 @@ class Relay:
             caught_up_by_source=None if caught_up is None else caught_up.theirs,
         )
 
-    def links(self) -> list[Link]:
+    def links(self) -> list[AbortableConnection]:
         """Return the connections that a frozen server could block. Any thread may call this."""
         return [*filter(None, [self._source.link]), *self._intake.nodes.all()]
 
@@ -138,23 +149,23 @@ class Relay:
     def _step(self) -> float:
         has_more = False
         if self._clock() >= self._tidied_at + _MAINTENANCE_SECONDS:
-            has_more = self._tidy()
+            has_more = self._run_maintenance()
             self._tidied_at = -math.inf if has_more else self._clock()
-        self._release_held()
-        read = self._relay_waiting()
+        self._resume_reachable_tenants()
+        read = self._relay_next_batch()
         if read.is_full or has_more:
             return 0
-        self._source.note_success()
-        is_busy = self._intake.held or self._clock() < self._last_row_at + _BUSY_FOR_SECONDS
+        self._source.reset_timeout()
+        is_busy = self._intake.held or self._clock() < self._last_row_at + _BUSY_AFTER_ROW_SECONDS
         return BUSY_POLL_SECONDS if is_busy else IDLE_POLL_SECONDS
 
-    def _relay_waiting(self) -> Read:
+    def _relay_next_batch(self) -> ReadResult:
         with self._source.use() as outbox:
-            read = outbox.read_waiting(self._cursor, self._read_options())
+            read = outbox.read_waiting(self._cursor, self._outbox_read_options())
         if read.rows:
             outcome = self._intake.write(read.rows)
-            self._remove(outcome, is_kept=self.lease.keep_seconds > 0)
-            self._note_held(read.rows, outcome)
+            self._remove_relayed_rows(outcome, is_kept=self.lease.keep_seconds > 0)
+            self._note_first_unrelayed_row(read.rows, outcome)
             self._last_row_at = self._clock()
         self._cursor.advance(
             [row.id for row in read.rows],
@@ -166,11 +177,13 @@ class Relay:
         self._note_backlog(read)
         return read
 
-    def _read_options(self) -> Reading:
-        limit = self._intake.max_payload_bytes + _OTHER_COLUMNS_BYTES
-        return Reading(list(self._intake.held), max(limit, MAX_COPIED_BYTES), self._caught_up)
+    def _outbox_read_options(self) -> ReadParams:
+        limit = self._intake.max_payload_bytes + _ROW_OVERHEAD_BYTES
+        return ReadParams(
+            list(self._intake.held), max(limit, MAX_COPIED_ROW_BYTES), self._caught_up
+        )
 
-    def _remove(self, outcome: Outcome, *, is_kept: bool) -> None:
+    def _remove_relayed_rows(self, outcome: BatchOutcome, *, is_kept: bool) -> None:
         """Delete the finished rows, or mark them as relayed if the source keeps rows.
 
         A row that was too large to copy is always marked and never deleted here.
@@ -187,19 +200,19 @@ class Relay:
 
     # Held tenants: their node is unreachable, or they are moving to another node
 
-    def _note_held(self, rows: Sequence[Row], outcome: Outcome) -> None:
+    def _note_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchOutcome) -> None:
         done = {row.id for row in outcome.rows}
         waiting = [row.id for row in rows if row.id not in done]
         if self._first_held is not None:
             waiting.append(self._first_held)
         self._first_held = min(waiting, default=None)
 
-    def _release_held(self) -> None:
+    def _resume_reachable_tenants(self) -> None:
         """Release the held tenants whose node is reachable, and reread the outbox from its start.
 
         The cursor has already passed their rows. The pause limits the time spent on such sweeps.
         """
-        pause = max(_MIN_RELEASE_INTERVAL_SECONDS, 5 * self._cursor.sweep_seconds)
+        pause = max(_MIN_HELD_RETRY_SECONDS, 5 * self._cursor.sweep_seconds)
         if not self._intake.held or self._clock() < self._released_at + pause:
             return
         self._released_at = self._clock()
@@ -210,15 +223,15 @@ class Relay:
 
     # The status report
 
-    def _note_backlog(self, read: Read) -> None:
+    def _note_backlog(self, read: ReadResult) -> None:
         is_first = self._backlog is None
         if not read.is_full and not self._intake.held:
-            self._caught_up = Moment(read.began, read.ended.theirs)
+            self._caught_up = ClockReadings(read.began, read.ended.theirs)
             self._backlog = (0, 0.0, read.began)
         elif self._backlog is None or self._clock() >= self._backlog[2] + _MEASURE_BACKLOG_SECONDS:
             firsts = [row.id for row in read.rows[-1:]] + [*filter(None, [self._first_held])]
             with self._source.use() as outbox:
-                count, lag = outbox.measure(min(firsts, default=BEGINNING), self._caught_up)
+                count, lag = outbox.measure(min(firsts, default=BEFORE_FIRST_ID), self._caught_up)
             self._backlog = (count, lag, self._clock())
         if is_first:
             self.on_change()
@@ -240,48 +253,48 @@ class Relay:
 
     # Maintenance that runs every few seconds
 
-    def _tidy(self) -> bool:
+    def _run_maintenance(self) -> bool:
         """Check the nodes, retry refused rows, delete expired ones. Return whether work remains."""
-        now = self._intake.check_nodes()
+        now = self._intake.check_lease_and_lost_events()
         if self._is_new:
             with self._at.db.use() as conn:
-                refusals.retry_keyless(conn, self.lease)
+                refusals.retry_missing_key_rows(conn, self.lease)
             self._is_new = False
-        has_retried = self._retry_refused()
+        has_retried = self._retry_refused_rows()
         with self._source.use() as outbox:
             # Repeat the check: row-level security, if turned on later, hides rows without any
             # error.
             outbox.check()
         self._resolve_oversized_rows()
-        return self._delete_expired(now) or has_retried
+        return self._delete_expired_rows(now) or has_retried
 
-    def _retry_refused(self) -> bool:
+    def _retry_refused_rows(self) -> bool:
         with self._at.db.use() as conn:
             keyring = self._at.producer.keyring
-            rows = refusals.read_retrying(conn, self.lease, keyring, self._clock())
+            rows = refusals.read_rows_to_retry(conn, self.lease, keyring, self._clock())
         done = self._intake.write(rows).rows if rows else []
         if done:
             with self._at.db.use() as conn:
-                refusals.forget_retried(conn, [row.event_id for row in done])
+                refusals.delete_retried_refusals(conn, [row.event_id for row in done])
         return bool(done)
 
     def _resolve_oversized_rows(self) -> None:
         """Apply retries and discards to the rows that were too large to copy out of the source."""
         with self._at.db.use() as conn:
-            left = refusals.list_left(conn, self.lease)
+            left = refusals.list_oversized_rows(conn, self.lease)
         if retrying := [each for each in left if each.is_retrying]:
             with self._source.use() as outbox:
-                outbox.retry_left([each.row_id for each in retrying])
+                outbox.requeue_oversized([each.row_id for each in retrying])
             self._cursor.sweep()
             with self._at.db.use() as conn:
-                refusals.forget_retried(conn, [each.id for each in retrying])
+                refusals.delete_retried_refusals(conn, [each.id for each in retrying])
         if discarded := [each for each in left if not each.is_retrying]:
             with self._source.use() as outbox:
-                outbox.delete_left([each.row_id for each in discarded])
+                outbox.delete_oversized([each.row_id for each in discarded])
             with self._at.db.use() as conn:
-                refusals.forget_left(conn, [each.id for each in discarded])
+                refusals.mark_oversized_deleted(conn, [each.id for each in discarded])
 
-    def _delete_expired(self, now: datetime) -> bool:
+    def _delete_expired_rows(self, now: datetime) -> bool:
         """Delete a batch of rows whose time to be kept is over. Return whether more may remain.
 
         The rows are relayed once more first, in case a node has lost their events.
@@ -292,31 +305,33 @@ class Relay:
         keep = timedelta(seconds=self.lease.keep_seconds)
         forgotten = now - self._at.retention
         with self._source.use() as outbox:
-            if outbox.delete_forgotten(after=after, forgotten=forgotten):
+            if outbox.delete_relayed_before(after=after, forgotten=forgotten):
                 return True
         with self._source.use() as outbox:
-            read = outbox.read_expired(self._read_options(), after=after, before=now - keep)
+            read = outbox.read_relayed_before(
+                self._outbox_read_options(), after=after, before=now - keep
+            )
         if read.rows:
-            self._remove(self._intake.write(read.rows), is_kept=False)
+            self._remove_relayed_rows(self._intake.write(read.rows), is_kept=False)
             self._expired_after = read.rows[-1].id
-        elif not keep and after == BEGINNING and not self._intake.held:
+        elif not keep and after == BEFORE_FIRST_ID and not self._intake.held:
             self._expired_after = None
         if self._expired_after is not None and not read.is_full:
-            self._restart_expiry()
+            self._restart_expiry_scan()
         return read.is_full
 
-    def _restart_expiry(self) -> None:
+    def _restart_expiry_scan(self) -> None:
         """Periodically restart expiry at the first id, for rows that were relayed out of order."""
-        if self._clock() >= self._expiry_began_at + _EXPIRY_PASS_SECONDS:
-            self._expired_after = BEGINNING
+        if self._clock() >= self._expiry_began_at + _EXPIRY_RESTART_SECONDS:
+            self._expired_after = BEFORE_FIRST_ID
             self._expiry_began_at = self._clock()
 
-    def _unmark(self, since: datetime | None) -> bool:
-        after: int | None = BEGINNING
+    def _requeue_relayed_rows(self, since: datetime | None) -> bool:
+        after: int | None = BEFORE_FIRST_ID
         total = 0
         while after is not None:
             with self._source.use() as outbox:
-                after, count = outbox.unmark(since, after=after)
+                after, count = outbox.requeue_relayed_since(since, after=after)
             total += count
         self._cursor.sweep()
         return total > 0

@@ -9,11 +9,11 @@ from typing import Final
 import psycopg
 
 from fencepost.store.connections import connect_to_source
-from fencepost.store.relay.outbox import TIMEOUT_SECONDS, Outbox, SourceError, explain
-from fencepost.worker.relay.link import Link
+from fencepost.store.relay.outbox import TIMEOUT_SECONDS, Outbox, SourceError, to_source_error
+from fencepost.worker.relay.link import AbortableConnection
 
 _MAX_TIMEOUT_SECONDS: Final = 160.0
-_MARGIN_SECONDS: Final = 2.0  # extra time for the server to report its own timeout
+_TIMEOUT_MARGIN_SECONDS: Final = 2.0  # extra time for the server to report its own timeout
 
 
 class SourceConnection:
@@ -31,7 +31,7 @@ class SourceConnection:
         on_connect: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:
-        self.link: Link | None = None
+        self.link: AbortableConnection | None = None
         self._read_url = read_url
         self._schema = schema
         self._on_connect = on_connect
@@ -44,8 +44,10 @@ class SourceConnection:
         """Yield the outbox table for one statement. On error, disconnect and raise SourceError."""
         try:
             if self.link is None:
-                self.link = Link(connect_to_source(self._read_url()), clock=self._clock)
-            with self.link.use(self._timeout + _MARGIN_SECONDS) as conn:
+                self.link = AbortableConnection(
+                    connect_to_source(self._read_url()), clock=self._clock
+                )
+            with self.link.use(self._timeout + _TIMEOUT_MARGIN_SECONDS) as conn:
                 if self._outbox is None:
                     self._outbox = Outbox(conn, self._schema, clock=self._clock)
                     self._outbox.check()
@@ -58,7 +60,7 @@ class SourceConnection:
         except psycopg.Error as error:
             raise self._fail(error) from error
 
-    def note_success(self) -> None:
+    def reset_timeout(self) -> None:
         """Return to the usual timeout."""
         self._timeout = TIMEOUT_SECONDS
 
@@ -75,4 +77,8 @@ class SourceConnection:
         waited = self._timeout
         if was_cut or isinstance(error, psycopg.errors.QueryCanceled):
             self._timeout = min(2 * waited, _MAX_TIMEOUT_SECONDS)
-        return SourceError(f"it has not answered for {waited:g} s") if was_cut else explain(error)
+        return (
+            SourceError(f"it has not answered for {waited:g} s")
+            if was_cut
+            else to_source_error(error)
+        )

@@ -24,19 +24,28 @@ from time import monotonic
 from typing import ClassVar, Final, cast
 
 from fencepost.errors import InvalidInputError
-from fencepost.models import ErrorClass, FailureCode, Lease, Outgoing, Reply
+from fencepost.models import AttemptResult, ErrorClass, FailureCode, Lease, Outgoing
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.headers import is_name, is_value
-from fencepost.subscriptions.urls import Endpoint, known_addresses
+from fencepost.subscriptions.headers import is_valid_name, is_valid_value
+from fencepost.subscriptions.urls import Endpoint, addresses_without_dns
 from fencepost.worker.transport import connection_queues, errors, handshake_limit, proxy
-from fencepost.worker.transport.call import Call, Client, Connection, Done, Key, Phase, Upload, Zone
-from fencepost.worker.transport.dial import Dial, interleave
+from fencepost.worker.transport.call import (
+    Call,
+    Client,
+    Connection,
+    Done,
+    EgressPolicy,
+    Key,
+    RequestPhase,
+    UploadProgress,
+)
+from fencepost.worker.transport.dial import HappyEyeballsDialer, interleave_ip_families
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import MAX_LINE_BYTES
-from fencepost.worker.transport.pool import Pool, idle_limit
+from fencepost.worker.transport.pool import Pool, idle_timeout_seconds
 from fencepost.worker.transport.proxy import Proxy
 from fencepost.worker.transport.resolver import Resolver
-from fencepost.worker.transport.tls import Context, Contexts, Profile
+from fencepost.worker.transport.tls import Context, ContextCache, ContextSettings
 
 log = logging.getLogger(__name__)
 
@@ -47,25 +56,25 @@ A fast receiver then needs few connections for a large batch, and its measured l
 include our work on the rest of the batch.
 """
 
-_TICK_SECONDS: Final = 0.01  # minimum time between two scans for timeouts
+_MIN_TIMEOUT_SCAN_SECONDS: Final = 0.01  # minimum time between two scans for timeouts
 # The longest wait for a TLS context. It must be less than the time for which a lease is renewed
 # past the request's deadline.
-_LOAD_SECONDS: Final = 5.0
+_TLS_CONTEXT_WAIT_SECONDS: Final = 5.0
 # How often to poll a socket's send queue: no event signals that it is empty.
 _SEND_QUEUE_POLL_SECONDS: Final = 0.02
-_PAUSE_SECONDS: Final = 0.1  # pause after an unexpected exception in the loop
+_PAUSE_AFTER_ERROR_SECONDS: Final = 0.1  # pause after an unexpected exception in the loop
 
 
 @lru_cache(maxsize=1024)
 def _count_valid_header_names(*names: str) -> int:
-    return len({name.lower() for name in names if is_name(name)})
+    return len({name.lower() for name in names if is_valid_name(name)})
 
 
 def _check_headers(headers: tuple[tuple[str, str], ...]) -> None:
     by_name = dict(headers)
     text = "".join(by_name.values())
     is_plain = text.isascii() and text.isprintable() and " " not in text
-    are_values = is_plain or all(map(is_value, by_name.values()))
+    are_values = is_plain or all(map(is_valid_value, by_name.values()))
     if not are_values or _count_valid_header_names(*by_name) < len(headers):
         raise InvalidInputError("headers", "a header is repeated or cannot be sent as it is")
 
@@ -87,17 +96,17 @@ class Transport(ABC):
     def __post_init__(self, concurrency: int) -> None:
         self.capacity = concurrency  # requests in flight; further ones are queued
         strict = self.rules.for_customers()
-        self._own_zone = Zone(self.rules, self.resolver)
-        self._tenant_zone = Zone(strict, replace(self.resolver, rules=strict))
-        self._proxy_answers = proxy.ProxyResponses(self.proxy)
+        self._own_zone = EgressPolicy(self.rules, self.resolver)
+        self._tenant_zone = EgressPolicy(strict, replace(self.resolver, rules=strict))
+        self._proxy_answers = proxy.ProxyResponseClassifier(self.proxy)
         self._queued: deque[Call] = deque()
         self._running: set[Call] = set()
-        self._dials: dict[Call, Dial] = {}
+        self._dials: dict[Call, HappyEyeballsDialer] = {}
         self._lost: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
         self._pool: Pool[Connection] = Pool()
         self._lines: connection_queues.ConnectionQueues[Call] = connection_queues.ConnectionQueues()
-        self.pace = handshake_limit.HandshakePace()
+        self.pace = handshake_limit.HandshakeRateLimiter()
         # The host of each finished request that other requests are queued behind.
         self._freed: deque[Key] = deque()
         self._scans_at = self._stops_at = inf
@@ -108,7 +117,7 @@ class Transport(ABC):
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._selector.register(self._wake_reader, EVENT_READ)
         self._make_client = self._set_up()
-        self._contexts = Contexts(self.trust, legacy_ciphers=self.legacy_ciphers)
+        self._contexts = ContextCache(self.trust, legacy_ciphers=self.legacy_ciphers)
 
     @abstractmethod
     def _set_up(self) -> Callable[[Connection, Endpoint], Client]:
@@ -132,7 +141,7 @@ class Transport(ABC):
                     self._wake()
                     return
         reason = "the transport is closed" if self._is_closed else "no thread could be started"
-        refuse = partial(_report, call, Reply(None, ErrorClass.LOCAL_ERROR, reason))
+        refuse = partial(_report, call, AttemptResult(None, ErrorClass.LOCAL_ERROR, reason))
         if not start_thread(self.name, refuse):
             refuse()
 
@@ -171,7 +180,7 @@ class Transport(ABC):
                 self._turn()
             except Exception:  # every request in flight depends on this thread
                 log.exception("transport.turn_failed")
-                threading.Event().wait(_PAUSE_SECONDS)
+                threading.Event().wait(_PAUSE_AFTER_ERROR_SECONDS)
         with self._lock:
             self._is_closed = True
         for call in [*self._queued, *self._running]:
@@ -189,7 +198,7 @@ class Transport(ABC):
             min(_MAX_STARTS_PER_ITERATION, len(self._queued), self.capacity - len(self._running))
         ):
             self._step(self._begin, self._queued.popleft())
-        longest = 60 if self._stops_at == inf else _TICK_SECONDS
+        longest = 60 if self._stops_at == inf else _MIN_TIMEOUT_SCAN_SECONDS
         wait = min(self._drive([]), self._scans_at - monotonic(), longest)
         may_begin = self._queued and len(self._running) < self.capacity
         self._drive(self._select(0 if may_begin or self._tasks or self._freed else wait))
@@ -211,7 +220,7 @@ class Transport(ABC):
                 self._discard(connection)
             elif connection.client is None:
                 self._step(self._dial_ready, connection.call, connection)
-            elif connection.call.phase is Phase.FLUSH:
+            elif connection.call.phase is RequestPhase.FLUSH:
                 self.skip_input(connection)
             else:
                 ready.append(connection)
@@ -232,23 +241,25 @@ class Transport(ABC):
         for connection in self._pool.expired(now):
             self._discard(connection)
         due = (min(call.ends_at, call.phase_ends_at) for call in self._running)
-        self._scans_at = max(now + _TICK_SECONDS, min(chain(due, [self._pool.next_expiry()])))
+        self._scans_at = max(
+            now + _MIN_TIMEOUT_SCAN_SECONDS, min(chain(due, [self._pool.next_expiry()]))
+        )
 
     def _on_timer(self, call: Call, now: float) -> None:
-        if call.phase is Phase.IN_LINE:
+        if call.phase is RequestPhase.IN_LINE:
             self._on_host_queue_timer(call, now)
         elif call.lookup:
             self._on_lookup_ended(call)
-        elif call.phase is Phase.LOAD:
+        elif call.phase is RequestPhase.LOAD:
             raise errors.LocalFaultError("this worker was still loading endpoints' certificates")
-        elif now >= call.ends_at and call.phase is Phase.PROXY:
+        elif now >= call.ends_at and call.phase is RequestPhase.PROXY:
             raise proxy.fault("could not be reached: no answer")
         elif now >= call.ends_at:
             raise errors.timeout(f"the total deadline passed while {call.phase}")
         elif dial := self._dials.get(call):
             dial.on_timer()
             self._set_phase_timer(call, dial.wakes_at)
-        elif call.phase is Phase.FLUSH:
+        elif call.phase is RequestPhase.FLUSH:
             self.end_exchange(call)
         else:
             raise errors.timeout(f"the time to connect passed while {call.phase}")
@@ -265,7 +276,7 @@ class Transport(ABC):
 
     def _begin(self, call: Call) -> None:
         self._running.add(call)
-        call.phase = Phase.SEND
+        call.phase = RequestPhase.SEND
         _check_headers(call.outgoing.headers)
         call.zone = self._tenant_zone if call.outgoing.is_to_tenant else self._own_zone
         call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
@@ -273,8 +284,8 @@ class Transport(ABC):
         request = call.outgoing
         call.key = call.zone, to.origin, to.host, request.certificate, request.authority
         if self._join_host_queue(call):
-            call.enter(Phase.IN_LINE)
-            self._set_phase_timer(call, call.phase_at + connection_queues.MAX_SECONDS)
+            call.enter(RequestPhase.IN_LINE)
+            self._set_phase_timer(call, call.phase_at + connection_queues.MAX_WAIT_SECONDS)
         else:
             self._find_connection(call)
 
@@ -283,7 +294,7 @@ class Transport(ABC):
         now = monotonic()
         if not self._lines.is_busy(call.key) or self._pool.find(call.key, now):
             return False
-        is_worth_waiting = self._pool.is_crowded and self._lines.is_short(call.key)
+        is_worth_waiting = self._pool.has_many_idle_connections and self._lines.is_short(call.key)
         if not is_worth_waiting and self._may_connect(call, now):
             return False
         self._lines.join(call.key, call)
@@ -296,7 +307,7 @@ class Transport(ABC):
         if self._may_connect(call, now) or now - call.phase_at >= handshake_limit.MAX_WAIT_SECONDS:
             self._leave_host_queue(call)
         else:
-            self._set_phase_timer(call, now + connection_queues.MAX_SECONDS)
+            self._set_phase_timer(call, now + connection_queues.MAX_WAIT_SECONDS)
 
     def _leave_host_queue(self, call: Call) -> None:
         self._lines.leave(call.key, call)
@@ -305,7 +316,7 @@ class Transport(ABC):
     def _find_connection(self, call: Call) -> None:
         """Start the request's deadline, and send it on an idle connection or else a new one."""
         self._lines.start(call.key)
-        call.enter(Phase.SEND)
+        call.enter(RequestPhase.SEND)
         self._start_deadline(call)
         while connection := self._pool.take(call.key, call.started_at):
             connection.idle_seconds = call.started_at - connection.idle_since
@@ -314,7 +325,7 @@ class Transport(ABC):
                 call.detail = {"reused": True, **connection.route}
                 connection.client.start(call)
                 return
-            self._pool.note_close(call.key, connection.idle_seconds)
+            self._pool.note_closed_by_host(call.key, connection.idle_seconds)
             self._discard(connection)
         self._open_connection(call)
 
@@ -328,8 +339,8 @@ class Transport(ABC):
         if call.endpoint.scheme == "https":
             context = self._tls_context(call)
             if isinstance(context, Future):
-                call.enter(Phase.LOAD)
-                self._set_phase_timer(call, call.phase_at + _LOAD_SECONDS)
+                call.enter(RequestPhase.LOAD)
+                self._set_phase_timer(call, call.phase_at + _TLS_CONTEXT_WAIT_SECONDS)
                 loaded = partial(self._step, self._context_loaded, call, context)
                 context.add_done_callback(lambda _: self.post(loaded))
                 return
@@ -339,23 +350,25 @@ class Transport(ABC):
     def _tls_context(self, call: Call) -> Context | Future[Context]:
         request = call.outgoing
         has_underscore = "_" in call.endpoint.host
-        return self._contexts.get(Profile(request.certificate, request.authority, has_underscore))
+        return self._contexts.get(
+            ContextSettings(request.certificate, request.authority, has_underscore)
+        )
 
     def _context_loaded(self, call: Call, context: Future[Context]) -> None:
         if call in self._running:
             call.tls = context.result()
-            call.enter(Phase.LOOK_UP)
+            call.enter(RequestPhase.LOOK_UP)
             # Restart the deadline: the receiver is not to blame for the time spent loading.
             self._start_deadline(call)
             self._resolve(call)
 
     def _resolve(self, call: Call) -> None:
-        call.enter(Phase.LOOK_UP)
+        call.enter(RequestPhase.LOOK_UP)
         host = call.endpoint.host
         if self.proxy and self.proxy.serves(host):
             call.proxy = self.proxy
             call.detail["proxy"] = True
-            if self.proxy.resolves and not known_addresses(host, call.zone.rules):
+            if self.proxy.resolves and not addresses_without_dns(host, call.zone.rules):
                 self._begin_to_connect(call, [host])
                 return
         self._look_up(call, host)
@@ -363,7 +376,7 @@ class Transport(ABC):
     def _look_up(self, call: Call, host: str) -> None:
         resolved = partial(self._step, self._on_lookup_signal, call)
         # A lookup of the proxy's own name counts against no tenant's quota.
-        tenant = call.outgoing.tenant if call.phase is Phase.LOOK_UP else None
+        tenant = call.outgoing.tenant if call.phase is RequestPhase.LOOK_UP else None
         call.lookup = call.zone.resolver.begin(host, partial(self.post, resolved), tenant=tenant)
         self._set_phase_timer(call, (call.lookup.started_at or monotonic()) + self.resolver.budget)
         resolved()
@@ -379,20 +392,22 @@ class Transport(ABC):
         if lookup is None:
             return
         resolver = call.zone.resolver
-        if call.phase is not Phase.PROXY:
+        if call.phase is not RequestPhase.PROXY:
             if lookup.has_hung:
                 call.detail["cause"] = ErrorClass.TIMEOUT
-            self._begin_to_connect(call, interleave(resolver.finish(lookup, call.endpoint.port)))
+            self._begin_to_connect(
+                call, interleave_ip_families(resolver.finish(lookup, call.endpoint.port))
+            )
             return
         try:
-            call.proxy_addresses = interleave(resolver.finish_unchecked(lookup))
+            call.proxy_addresses = interleave_ip_families(resolver.finish_lookup_unchecked(lookup))
         except TransportError as error:
             raise proxy.fault(f"could not be reached: {error}") from None
         self._dial(call)
 
     def _begin_to_connect(self, call: Call, addresses: list[str]) -> None:
         call.addresses = addresses
-        call.enter(Phase.PROXY if call.proxy else Phase.CONNECT, "dns_ms")
+        call.enter(RequestPhase.PROXY if call.proxy else RequestPhase.CONNECT, "dns_ms")
         if call.proxy:
             self._look_up(call, call.proxy.host)
         else:
@@ -401,21 +416,23 @@ class Transport(ABC):
     def _dial(self, call: Call) -> None:
         """Start connecting. The connect timeout covers TCP and TLS, but not DNS lookups."""
         seconds = min(self.connect, call.outgoing.deadline or inf)
-        dial = Dial(call, seconds, self.watch, self._discard, self._proxy_answers)
+        dial = HappyEyeballsDialer(call, seconds, self.watch, self._discard, self._proxy_answers)
         self._dials[call] = dial
         dial.start()
         self._set_phase_timer(call, dial.wakes_at)
 
     def _dial_ready(self, call: Call, connection: Connection) -> None:
         dial = self._dials[call]
-        if not dial.on_ready(connection):
+        if not dial.on_socket_ready(connection):
             self._set_phase_timer(call, dial.wakes_at)
             return
         del self._dials[call]
         call.connection = connection
         connection.route = call.route()
-        call.enter(Phase.TLS if call.endpoint.scheme == "https" else Phase.SEND, "connect_ms")
-        if call.phase is Phase.TLS:
+        call.enter(
+            RequestPhase.TLS if call.endpoint.scheme == "https" else RequestPhase.SEND, "connect_ms"
+        )
+        if call.phase is RequestPhase.TLS:
             self._set_phase_timer(call, dial.ends_at)
         connection.client = self._make_client(connection, call.endpoint)
         connection.client.start(call)
@@ -426,11 +443,15 @@ class Transport(ABC):
         After an early response, closing the socket could drop what is still in its send queue.
         """
         connection = call.connection
-        if not (connection and call.is_accepted and call.check_upload() is Upload.WRITTEN):
+        if not (
+            connection
+            and call.is_accepted
+            and call.refresh_upload_progress() is UploadProgress.WRITTEN
+        ):
             self.finish(call, call.error)
             return
-        if call.phase is not Phase.FLUSH:
-            call.phase = Phase.FLUSH
+        if call.phase is not RequestPhase.FLUSH:
+            call.phase = RequestPhase.FLUSH
             self.watch(connection, EVENT_READ)
         self._set_phase_timer(call, monotonic() + _SEND_QUEUE_POLL_SECONDS)
 
@@ -448,7 +469,7 @@ class Transport(ABC):
 
     def finish(self, call: Call, error: BaseException | None) -> None:
         """End a call and report its reply, unless it has already ended."""
-        calls = self._queued if call.phase is Phase.QUEUED else self._running
+        calls = self._queued if call.phase is RequestPhase.QUEUED else self._running
         if call not in calls:
             return
         if call.connection and isinstance(error, errors.NothingSentError):
@@ -461,16 +482,16 @@ class Transport(ABC):
             took = self._release(call, reply)
         finally:
             _report(call, reply)
-        if call.phase is Phase.IN_LINE:
+        if call.phase is RequestPhase.IN_LINE:
             self._lines.leave(call.key, call)
         elif call.ends_at < inf and self._lines.end(call.key, took):
             self._freed.append(call.key)
 
-    def _release(self, call: Call, reply: Reply) -> float | None:
+    def _release(self, call: Call, reply: AttemptResult) -> float | None:
         """Free a call's resources. If its connection is kept, return the seconds to first byte."""
         if connection := call.connection:
             is_clean = connection.is_reusable and not reply.message and call.keeps_connection()
-            if is_clean and call.check_upload() is Upload.ACKNOWLEDGED:
+            if is_clean and call.refresh_upload_progress() is UploadProgress.ACKNOWLEDGED:
                 self._keep(connection, call.head.idle_seconds)
                 return cast("float", call.detail["first_byte_ms"]) / 1000
             self._discard(connection)
@@ -483,15 +504,15 @@ class Transport(ABC):
             dial.close()
         return None
 
-    def _drop_idle(self, failed: Connection, reply: Reply) -> None:
+    def _drop_idle(self, failed: Connection, reply: AttemptResult) -> None:
         """Close a host's idle connections after one died: a failover silently kills all."""
         if reply.error is ErrorClass.TIMEOUT:
-            self._pool.note_silence(failed.key, failed.idle_seconds, monotonic())
+            self._pool.note_unanswered_reuse(failed.key, failed.idle_seconds, monotonic())
         elif reply.error is ErrorClass.RESET and reply.detail.get("code") != FailureCode.ABORTED:
-            self._pool.note_close(failed.key, failed.idle_seconds)
+            self._pool.note_closed_by_host(failed.key, failed.idle_seconds)
         else:
             return
-        for connection in self._pool.take_all(failed.key):
+        for connection in self._pool.take_host_connections(failed.key):
             self._discard(connection)
 
     def watch(self, connection: Connection, events: int) -> None:
@@ -511,7 +532,7 @@ class Transport(ABC):
         surplus = self._pool.add(
             connection, connection.key, now, announced=announced, until=connection.expires_at
         )
-        seconds = idle_limit(announced)
+        seconds = idle_timeout_seconds(announced)
         self._scans_at = min(self._scans_at, ceil(min(now + seconds, connection.expires_at)))
         if surplus:
             self._discard(surplus)
@@ -536,7 +557,7 @@ def start_thread(name: str, target: Callable[[], None]) -> threading.Thread | No
     return thread if thread.ident else None
 
 
-def _report(call: Call, reply: Reply) -> None:
+def _report(call: Call, reply: AttemptResult) -> None:
     try:
         call.done(call.outgoing, reply)
     except Exception:

@@ -12,31 +12,39 @@ from time import monotonic
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
-from fencepost.deliveries.customer_wording import MAYBE_OUR_CERTIFICATE, UNREAD
-from fencepost.deliveries.retry import SUCCESSES, clean_text
-from fencepost.models import CLOSED_EARLY, MAX_BODY_KEPT, ErrorClass, Outgoing, Reply
+from fencepost.deliveries.customer_wording import CLIENT_CERT_MESSAGE, REQUEST_UNREAD_MESSAGE
+from fencepost.deliveries.retry import SUCCESS_STATUSES, escape_and_truncate
+from fencepost.models import (
+    CLOSED_EARLY_REASON,
+    MAX_STORED_RESPONSE_BYTES,
+    AttemptResult,
+    ErrorClass,
+    Outgoing,
+)
 from fencepost.subscriptions.egress import EndpointRules
 from fencepost.subscriptions.urls import Endpoint, check_url
 from fencepost.worker.transport import errors, tcp
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.head import Head
+from fencepost.worker.transport.head import ResponseHead
 from fencepost.worker.transport.proxy import Proxy
 from fencepost.worker.transport.resolver import Lookup, Resolver
 from fencepost.worker.transport.tls import Context
 
-MAX_BODY_READ: Final = 64 * 1024
-MAX_AGE_SECONDS: Final = 120.0  # how long a connection is reused, so that DNS changes take effect
+MAX_BODY_READ_BYTES: Final = 64 * 1024
+MAX_CONNECTION_AGE_SECONDS: Final = (
+    120.0  # how long a connection is reused, so that DNS changes take effect
+)
 _CLOSED_EARLY_NOTE: Final = "the receiver closed the connection without reading the whole request"
-Done = Callable[[Outgoing, Reply], None]
+Done = Callable[[Outgoing, AttemptResult], None]
 
 
-class Inspected(Outgoing):
+class LongResponseRequest(Outgoing):
     """A request whose reply keeps the first 64 KiB of the response body, instead of 4 KiB."""
 
     __slots__ = ()
 
 
-class Phase(StrEnum):
+class RequestPhase(StrEnum):
     """How far a request has come, as worded in error messages."""
 
     QUEUED = "waiting for its turn"
@@ -53,7 +61,7 @@ class Phase(StrEnum):
     FLUSH = "sending the rest of the request"
 
 
-class Upload(Enum):
+class UploadProgress(Enum):
     """How much of a request has reached its receiver."""
 
     PARTIAL = auto()
@@ -62,7 +70,7 @@ class Upload(Enum):
     CLOSED_BY_RECEIVER = auto()
 
 
-class Zone:
+class EgressPolicy:
     """The address rules and resolver for either the operator's endpoints or the tenants'.
 
     The two zones share no cached URL check, DNS lookup or connection.
@@ -72,21 +80,21 @@ class Zone:
         self.rules = rules
         self.resolver = resolver
         self.parse_url: Callable[[str], tuple[Endpoint, str]] = lru_cache(maxsize=4096)(
-            lambda url: split_target(check_url(url, rules))
+            lambda url: endpoint_and_request_target(check_url(url, rules))
         )
 
 
-Key = tuple[Zone, str, str, tuple[str, str] | None, str | None]
+Key = tuple[EgressPolicy, str, str, tuple[str, str] | None, str | None]
 """What requests must share to use one connection: zone, origin, host, client certificate, CA."""
 
 
-_NO_HEAD: Final = Head()
+_EMPTY_RESPONSE_HEAD: Final = ResponseHead()
 
 
 class Call:
     """One request in flight, and what has arrived of its response."""
 
-    zone: Zone
+    zone: EgressPolicy
     endpoint: Endpoint
     target: str  # path and query
     addresses: list[str]  # the addresses not tried yet, or the host name if the proxy resolves it
@@ -95,25 +103,29 @@ class Call:
     proxy: Proxy | None = None
     proxy_addresses: list[str]  # the proxy's addresses not tried yet
     tls: Context  # set only if the call opens a new connection
-    upload = Upload.PARTIAL
+    upload = UploadProgress.PARTIAL
     error: BaseException | None = None  # an error that occurred after the status had arrived
 
     def __init__(self, outgoing: Outgoing, done: Done) -> None:
         self.outgoing = outgoing
         self.done = done
-        self.phase = Phase.QUEUED
+        self.phase = RequestPhase.QUEUED
         self.started_at = self.phase_at = monotonic()
         self.phase_ends_at = inf
         self.lookup: Lookup | None = None
         self.connection: Connection | None = None
         self.detail: dict[str, object] = {}
         self.status: int | None = None  # set once the final head is complete
-        self.head = _NO_HEAD
+        self.head = _EMPTY_RESPONSE_HEAD
         self.body = b""
         self.body_size = 0
-        self._max_kept = MAX_BODY_READ if isinstance(outgoing, Inspected) else MAX_BODY_KEPT
+        self._max_kept = (
+            MAX_BODY_READ_BYTES
+            if isinstance(outgoing, LongResponseRequest)
+            else MAX_STORED_RESPONSE_BYTES
+        )
 
-    def enter(self, phase: Phase, timing: str | None = None) -> None:
+    def enter(self, phase: RequestPhase, timing: str | None = None) -> None:
         """Begin a phase, and record the duration of the previous one as ``timing``."""
         now = monotonic()
         if timing:
@@ -125,41 +137,41 @@ class Call:
     @property
     def has_response(self) -> bool:
         """Whether a line of the response has arrived."""
-        return self.head is not _NO_HEAD
+        return self.head is not _EMPTY_RESPONSE_HEAD
 
-    def begin_response(self, head: Head) -> None:
+    def begin_response(self, head: ResponseHead) -> None:
         """Record the response's head, which may be complete already."""
-        self.enter(Phase.HEAD, "first_byte_ms")
+        self.enter(RequestPhase.HEAD, "first_byte_ms")
         self.head = head
         self._note_status()
 
-    def add_head(self, lines: list[bytes]) -> None:
+    def add_response_head_lines(self, lines: list[bytes]) -> None:
         """Record lines of the response head."""
         if not self.has_response:
-            self.begin_response(Head())
+            self.begin_response(ResponseHead())
         self.head.add(lines)
         self._note_status()
 
     def _note_status(self) -> None:
         if self.head.is_complete:
             self.status = self.head.status
-            self.phase = Phase.BODY
+            self.phase = RequestPhase.BODY
 
-    def add_body(self, data: bytes) -> bool:
+    def add_response_body(self, data: bytes) -> bool:
         """Record part of the response body. Return whether to read on."""
         self.body += data[: self._max_kept - len(self.body)]
         self.body_size += len(data)
         # Allow for a receiver that echoes the request: hanging up on it would stop it from reading
         # the rest.
-        return self.body_size <= MAX_BODY_READ + 2 * len(self.outgoing.body)
+        return self.body_size <= MAX_BODY_READ_BYTES + 2 * len(self.outgoing.body)
 
     def header(self, key: str) -> str:
-        """Return a response header, as ``Head.header`` does."""
+        """Return a response header, as ``ResponseHead.header`` does."""
         return self.head.header(key)
 
     def keeps_connection(self) -> bool:
         """Return whether the response allows reuse and leaves no doubt about where it ends."""
-        return self.head.allows_reuse and self.body_size < MAX_BODY_READ
+        return self.head.allows_reuse and self.body_size < MAX_BODY_READ_BYTES
 
     def route(self) -> dict[str, object]:
         """Return the details that are the same for every request on this call's connection."""
@@ -168,19 +180,21 @@ class Call:
     @property
     def is_accepted(self) -> bool:
         """Whether a status has arrived that can count as delivered."""
-        return self.status in SUCCESSES or self.status in self.outgoing.success_statuses
+        return self.status in SUCCESS_STATUSES or self.status in self.outgoing.success_statuses
 
-    def check_upload(self) -> Upload:
+    def refresh_upload_progress(self) -> UploadProgress:
         """Update ``upload`` from the state of the socket, and return it."""
-        if self.upload is not Upload.ACKNOWLEDGED and self.connection:
-            if self.upload is Upload.WRITTEN and tcp.is_acknowledged(self.connection.socket):
-                self.upload = Upload.ACKNOWLEDGED
+        if self.upload is not UploadProgress.ACKNOWLEDGED and self.connection:
+            if self.upload is UploadProgress.WRITTEN and tcp.are_all_bytes_acknowledged(
+                self.connection.socket
+            ):
+                self.upload = UploadProgress.ACKNOWLEDGED
             elif tcp.is_reset(self.connection.socket):
-                self.upload = Upload.CLOSED_BY_RECEIVER
+                self.upload = UploadProgress.CLOSED_BY_RECEIVER
         return self.upload
 
-    def reply(self, error: BaseException | None) -> Reply:
-        """Build the call's ``Reply``.
+    def reply(self, error: BaseException | None) -> AttemptResult:
+        """Build the call's ``AttemptResult``.
 
         Once the head is complete, its status counts despite any error. But a success counts only
         if the receiver has the whole request, or has itself closed the connection.
@@ -191,24 +205,28 @@ class Call:
             said = f" (the status line said {self.head.status})" if self.head.status else ""
             return self._failure(error, said, latency)
         detail = self.detail.copy()
-        message = clean_text(str(self._explain(error))) if error else None
-        if self.is_accepted and self.check_upload() is not Upload.ACKNOWLEDGED:
-            if self.upload is not Upload.CLOSED_BY_RECEIVER:
-                return self._failure(error, f" (the server answered {status} {UNREAD})", latency)
-            detail["reason"] = CLOSED_EARLY
+        message = escape_and_truncate(str(self._to_transport_error(error))) if error else None
+        if self.is_accepted and self.refresh_upload_progress() is not UploadProgress.ACKNOWLEDGED:
+            if self.upload is not UploadProgress.CLOSED_BY_RECEIVER:
+                return self._failure(
+                    error, f" (the server answered {status} {REQUEST_UNREAD_MESSAGE})", latency
+                )
+            detail["reason"] = CLOSED_EARLY_REASON
             message = _CLOSED_EARLY_NOTE
         headers = self.head.pairs
         is_truncated = error is not None or self.body_size > self._max_kept
-        return Reply(status, None, message, headers, self.body, is_truncated, latency, detail)
+        return AttemptResult(
+            status, None, message, headers, self.body, is_truncated, latency, detail
+        )
 
-    def _failure(self, error: BaseException | None, remark: str, latency: int) -> Reply:
-        failure = self._explain(error or TransportError("the connection was lost"))
-        message = clean_text(str(failure)) + remark
+    def _failure(self, error: BaseException | None, remark: str, latency: int) -> AttemptResult:
+        failure = self._to_transport_error(error or TransportError("the connection was lost"))
+        message = escape_and_truncate(str(failure)) + remark
         detail = self.detail | failure.detail
         if self._may_be_certificate_rejection(failure):
-            message += f"; {MAYBE_OUR_CERTIFICATE}"
-            detail["summary"] = MAYBE_OUR_CERTIFICATE
-        return Reply(None, failure.error_class, message, latency_ms=latency, detail=detail)
+            message += f"; {CLIENT_CERT_MESSAGE}"
+            detail["summary"] = CLIENT_CERT_MESSAGE
+        return AttemptResult(None, failure.error_class, message, latency_ms=latency, detail=detail)
 
     def _may_be_certificate_rejection(self, failure: TransportError) -> bool:
         """Return whether the server may have rejected our client certificate.
@@ -219,16 +237,16 @@ class Call:
         follows_handshake = "tls_ms" in self.detail and not self.has_response
         return is_hang_up and follows_handshake and bool(self.outgoing.certificate)
 
-    def _explain(self, error: BaseException) -> TransportError:
-        return errors.explain(
+    def _to_transport_error(self, error: BaseException) -> TransportError:
+        return errors.to_transport_error(
             error,
             self.phase,
-            in_handshake=self.phase is Phase.TLS,
+            in_handshake=self.phase is RequestPhase.TLS,
             has_certificate=bool(self.outgoing.certificate),
         )
 
 
-def split_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
+def endpoint_and_request_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
     """Return an endpoint with the path and query of its request line."""
     parts = urlsplit(endpoint.url)
     return endpoint, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
@@ -259,7 +277,7 @@ class Connection:
         self.is_reusable = True
         self.idle_since = 0.0
         self.idle_seconds = 0.0  # before its current request
-        self.expires_at = monotonic() + MAX_AGE_SECONDS
+        self.expires_at = monotonic() + MAX_CONNECTION_AGE_SECONDS
         self.call: Call | None = call
         self.client: Client | None = None
         self.events = 0  # what the selector watches for

@@ -12,11 +12,15 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Generic, TypeVar
 
-from fencepost.caches import remember
+from fencepost.caches import put_with_eviction
 
-EXPECTED_SECONDS: Final = 0.25  # with a longer expected wait, a request opens a new connection
-MAX_SECONDS: Final = 0.4  # after this long in the queue, a request tries to open a new connection
-_DECAY: Final = 0.9
+MAX_EXPECTED_WAIT_SECONDS: Final = (
+    0.25  # with a longer expected wait, a request opens a new connection
+)
+MAX_WAIT_SECONDS: Final = (
+    0.4  # after this long in the queue, a request tries to open a new connection
+)
+_REQUEST_TIME_DECAY_FACTOR: Final = 0.9
 _MAX_HOSTS: Final = 20_000
 
 _R = TypeVar("_R")
@@ -42,7 +46,7 @@ class ConnectionQueues(Generic[_R]):
     def is_short(self, host: Hashable) -> bool:
         """Return whether a request queued for this busy host would get a connection soon."""
         rounds = len(self._waiting.get(host, ())) // self._running[host] + 1
-        return rounds * self._took.get(host, inf) <= EXPECTED_SECONDS
+        return rounds * self._took.get(host, inf) <= MAX_EXPECTED_WAIT_SECONDS
 
     def join(self, host: Hashable, request: _R) -> None:
         """Queue a request for a busy host."""
@@ -63,7 +67,9 @@ class ConnectionQueues(Generic[_R]):
             self._running[host] = left
         before = self._took.pop(host, 0)
         if took is not None:
-            remember(self._took, host, max(took, _DECAY * before), limit=_MAX_HOSTS)
+            put_with_eviction(
+                self._took, host, max(took, _REQUEST_TIME_DECAY_FACTOR * before), limit=_MAX_HOSTS
+            )
         return host in self._waiting
 
     def first(self, host: Hashable) -> _R | None:

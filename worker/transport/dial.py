@@ -14,22 +14,22 @@ from selectors import EVENT_READ, EVENT_WRITE
 from time import monotonic
 from typing import Final
 
-from fencepost.deliveries.retry import clean_text
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.models import ErrorClass
 from fencepost.subscriptions.egress import read_address
 from fencepost.worker.transport import errors, proxy
-from fencepost.worker.transport.call import Call, Connection, Phase
+from fencepost.worker.transport.call import Call, Connection, RequestPhase
 from fencepost.worker.transport.errors import TransportError
-from fencepost.worker.transport.head import MAX_LINE_BYTES, Head
-from fencepost.worker.transport.proxy import Proxy, Refusal
+from fencepost.worker.transport.head import MAX_LINE_BYTES, ResponseHead
+from fencepost.worker.transport.proxy import ConnectFailure, Proxy
 
 MAX_ADDRESSES: Final = 4  # tried per host
 # How long an address is tried alone before the next one is tried too.
-HEAD_START_SECONDS: Final = 0.25
-_NO_RESPONSE: Final = Refusal("no answer", ErrorClass.TIMEOUT)
+NEXT_ADDRESS_DELAY_SECONDS: Final = 0.25
+_CONNECT_TIMEOUT_FAILURE: Final = ConnectFailure("no answer", ErrorClass.TIMEOUT)
 
 
-def interleave(ips: tuple[str, ...]) -> list[str]:
+def interleave_ip_families(ips: tuple[str, ...]) -> list[str]:
     """Return the addresses to try, alternating between IPv6 and IPv4: either may be broken."""
     preferred = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
     pairs = zip_longest(preferred, [ip for ip in ips if (":" in ip) != (":" in ips[0])])
@@ -37,7 +37,7 @@ def interleave(ips: tuple[str, ...]) -> list[str]:
 
 
 @dataclass(eq=False)
-class Dial:
+class HappyEyeballsDialer:
     """The race for one call's connection. Its methods raise TransportError if all addresses fail.
 
     With a proxy there are two races: among the proxy's addresses, and then among tunnels from the
@@ -48,7 +48,7 @@ class Dial:
     seconds: float  # for TCP and TLS together
     watch: Callable[[Connection, int], None]
     discard: Callable[[Connection], None]
-    proxy_answers: proxy.ProxyResponses
+    proxy_answers: proxy.ProxyResponseClassifier
     ends_at: float = inf
     wakes_at: float = inf  # when to call ``on_timer``
     # The address that each connection is trying.
@@ -57,27 +57,29 @@ class Dial:
     _tunnels: dict[Connection, bytes] = field(default_factory=dict)
     _proxy_ip: str | None = None
     # An explicit refusal, which is reported in preference to another address's timeout.
-    _refused: tuple[str, Refusal] | None = None
+    _refused: tuple[str, ConnectFailure] | None = None
 
     def start(self) -> None:
         """Connect to the first address."""
         self.ends_at = monotonic() + self.seconds
-        self._try_next()
+        self._try_next_address()
 
     def on_timer(self) -> None:
         """Add the next address to the race, or give up if the time is over."""
         if not self._untried_addresses:
-            raise self._error(next(iter(self._racing.values())), _NO_RESPONSE)
-        self._try_next()
+            raise self._build_connect_error(
+                next(iter(self._racing.values())), _CONNECT_TIMEOUT_FAILURE
+            )
+        self._try_next_address()
 
-    def on_ready(self, connection: Connection) -> bool:
+    def on_socket_ready(self, connection: Connection) -> bool:
         """Handle a socket event. Return whether this connection won and reaches the endpoint."""
         if connection in self._tunnels:
             has_won = self._read_tunnel_response(connection)
         else:
-            has_won = self._connected(connection)
+            has_won = self._finish_connect(connection)
         if has_won:
-            self._note_address(self._racing.pop(connection))
+            self._record_ip_on_call(self._racing.pop(connection))
             self.close()
         return has_won
 
@@ -88,27 +90,31 @@ class Dial:
 
     @property
     def _untried_addresses(self) -> list[str]:
-        return self.call.proxy_addresses if self.call.phase is Phase.PROXY else self.call.addresses
+        return (
+            self.call.proxy_addresses
+            if self.call.phase is RequestPhase.PROXY
+            else self.call.addresses
+        )
 
-    def _take_address(self) -> str:
+    def _take_next_address(self) -> str:
         """Return the next address, checked, and set the timer for the one after it."""
         call = self.call
         address = self._untried_addresses.pop(0)
-        if call.phase is not Phase.PROXY and not self._is_host_name(address):
-            self._note_address(address)
+        if call.phase is not RequestPhase.PROXY and not self._is_host_name(address):
+            self._record_ip_on_call(address)
             if reason := call.zone.rules.refusal(address, call.endpoint.port):
                 in_full = f"{address} is {reason}"
-                raise errors.forbidden(call.zone.rules, call.endpoint.host, in_full)
+                raise errors.forbidden_address_error(call.zone.rules, call.endpoint.host, in_full)
         self.wakes_at = self.ends_at
         if self._untried_addresses:
             now = monotonic()
             share = (self.ends_at - now) / (len(self._untried_addresses) + 1)
-            self.wakes_at = now + min(HEAD_START_SECONDS, share)
+            self.wakes_at = now + min(NEXT_ADDRESS_DELAY_SECONDS, share)
         return address
 
-    def _try_next(self) -> None:
+    def _try_next_address(self) -> None:
         call = self.call
-        address = self._take_address()
+        address = self._take_next_address()
         ip = self._proxy_ip or address
         port = call.proxy.port if call.proxy else call.endpoint.port
         try:
@@ -118,13 +124,13 @@ class Dial:
                 connection.socket.connect((ip, port))
             self.watch(connection, EVENT_WRITE)
         except OSError as error:
-            if errors.is_local_fault(error):
+            if errors.is_out_of_local_resources(error):
                 raise
-            self._connect_failed(address, error.errno or errno.EIO)
+            self._on_connect_failed(address, error.errno or errno.EIO)
 
-    def _connected(self, connection: Connection) -> bool:
+    def _finish_connect(self, connection: Connection) -> bool:
         if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-            self._connect_failed(self._racing[connection], code)
+            self._on_connect_failed(self._racing[connection], code)
             return False
         if self.call.proxy:
             self._request_tunnel(connection, self.call.proxy)
@@ -132,8 +138,8 @@ class Dial:
         return True
 
     def _request_tunnel(self, connection: Connection, through: Proxy) -> None:
-        if self.call.phase is Phase.PROXY:
-            self._end_race_to_proxy(connection)
+        if self.call.phase is RequestPhase.PROXY:
+            self._choose_proxy_connection(connection)
         address = self._racing[connection]
         if self._is_host_name(address):
             # The proxy does the DNS lookup, which only the total deadline limits.
@@ -143,11 +149,11 @@ class Dial:
         self._tunnels[connection] = b""
         self.watch(connection, EVENT_READ)
 
-    def _end_race_to_proxy(self, winner: Connection) -> None:
+    def _choose_proxy_connection(self, winner: Connection) -> None:
         self._proxy_ip = winner.ip
         self._refused = None
-        self.call.phase = Phase.TUNNEL
-        address = self._take_address()
+        self.call.phase = RequestPhase.TUNNEL
+        address = self._take_next_address()
         del self._racing[winner]
         self.close()
         self._racing[winner] = address
@@ -158,7 +164,7 @@ class Dial:
             data = connection.socket.recv(MAX_LINE_BYTES)
         self._tunnels[connection] += data
         raw = self._tunnels[connection]
-        head = Head()
+        head = ResponseHead()
         with suppress(TransportError):
             head.add([line + b"\n" for line in raw.split(b"\n")[:-1]])
             if data and not head.is_complete and len(raw) < MAX_LINE_BYTES:
@@ -175,38 +181,42 @@ class Dial:
             self.ends_at = monotonic() + self.seconds
         return True
 
-    def _connect_failed(self, address: str, code: int) -> None:
-        failure = _NO_RESPONSE if code == errno.ETIMEDOUT else Refusal(os.strerror(code))
+    def _on_connect_failed(self, address: str, code: int) -> None:
+        failure = (
+            _CONNECT_TIMEOUT_FAILURE
+            if code == errno.ETIMEDOUT
+            else ConnectFailure(os.strerror(code))
+        )
         if self._proxy_ip:
             raise proxy.fault(f"could not be reached: {failure.reason}")
         if code == errno.ECONNREFUSED:
             self._refused = address, failure
         self._abandon_address(address, failure)
 
-    def _abandon_address(self, address: str, failure: Refusal) -> None:
+    def _abandon_address(self, address: str, failure: ConnectFailure) -> None:
         for connection in [each for each, its in self._racing.items() if its == address]:
             del self._racing[connection]
             self.discard(connection)
         if self._untried_addresses:
-            self._try_next()
+            self._try_next_address()
         elif not self._racing:
-            raise self._error(address, failure)
+            raise self._build_connect_error(address, failure)
 
-    def _error(self, address: str, failure: Refusal) -> TransportError:
+    def _build_connect_error(self, address: str, failure: ConnectFailure) -> TransportError:
         call = self.call
         address, failure = self._refused or (address, failure)
         reason = failure.reason
-        if call.phase is Phase.PROXY:
+        if call.phase is RequestPhase.PROXY:
             return proxy.fault(f"could not be reached: {reason}")
-        self._note_address(address)
+        self._record_ip_on_call(address)
         if failure.says and not call.zone.rules.is_discreet:
             reason += f": {failure.says}"
         message = f"{address} port {call.endpoint.port}: {reason}"
         if failure.error_class is ErrorClass.CONNECT:
-            return TransportError(message, failure.error_class, summary=clean_text(reason))
+            return TransportError(message, failure.error_class, summary=escape_and_truncate(reason))
         return TransportError(message, failure.error_class)
 
-    def _note_address(self, address: str) -> None:
+    def _record_ip_on_call(self, address: str) -> None:
         if not self._is_host_name(address):
             self.call.detail["ip"] = address
 

@@ -9,19 +9,23 @@ import traceback
 from functools import partial
 from typing import Final
 
-from fencepost.deliveries.customer_wording import NO_CIPHER, NO_TLS, OLD_TLS
+from fencepost.deliveries.customer_wording import NO_CIPHER_MESSAGE, NO_TLS_MESSAGE, OLD_TLS_MESSAGE
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.models import ErrorClass, FailureCode
-from fencepost.subscriptions.egress import NOT_PUBLIC, EndpointRules
+from fencepost.subscriptions.egress import NOT_PUBLIC_MESSAGE, EndpointRules
 
 log = logging.getLogger(__name__)
 
-_LOCAL_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
-_NOT_TLS: Final = re.compile("wrong version number|record layer failure|packet length too long")
-_OLD_TLS_VERSION: Final = re.compile("unsupported protocol|alert protocol version")
-_VAGUE_HANDSHAKE_ALERT: Final = re.compile("handshake failure|insufficient security")
-HANG_UPS: Final = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
-_CERTIFICATE_ALERT: Final = re.compile(
+_OUT_OF_RESOURCES_ERRNOS: Final = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
+)
+_NOT_TLS_ERROR_PATTERN: Final = re.compile(
+    "wrong version number|record layer failure|packet length too long"
+)
+_OLD_TLS_VERSION_PATTERN: Final = re.compile("unsupported protocol|alert protocol version")
+_VAGUE_TLS_ALERT_PATTERN: Final = re.compile("handshake failure|insufficient security")
+DISCONNECT_ERRORS: Final = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+_CERTIFICATE_ALERT_PATTERN: Final = re.compile(
     r"alert ((?:bad |unsupported )?certificate[a-z ]*|unknown ca|access denied)"
 )
 
@@ -63,69 +67,75 @@ timeout = partial(TransportError, error_class=ErrorClass.TIMEOUT, code=FailureCo
 aborted = partial(TransportError, code=FailureCode.ABORTED)
 
 
-def forbidden(rules: EndpointRules, host: str, in_full: str) -> AddressForbiddenError:
+def forbidden_address_error(rules: EndpointRules, host: str, in_full: str) -> AddressForbiddenError:
     """Create the error for a blocked address. A tenant is not told what the name resolves to."""
-    return AddressForbiddenError(NOT_PUBLIC.format(host=host) if rules.is_discreet else in_full)
+    return AddressForbiddenError(
+        NOT_PUBLIC_MESSAGE.format(host=host) if rules.is_discreet else in_full
+    )
 
 
-def bad_response(reason: str) -> TransportError:
+def bad_response_error(reason: str) -> TransportError:
     """Create the error for a malformed response. The reason must not quote the receiver."""
     return TransportError(
         f"not an HTTP answer: {reason}", ErrorClass.BAD_RESPONSE, code=FailureCode.NOT_HTTP
     )
 
 
-def invalid_certificate(reason: str) -> TransportError:
+def invalid_certificate_error(reason: str) -> TransportError:
     """Create the error for a server's certificate that fails verification."""
     message = f"the certificate is not valid: {reason}"
     return TransportError(message, ErrorClass.TLS, code=FailureCode.CERTIFICATE_INVALID)
 
 
-def explain(
+def to_transport_error(
     error: BaseException, phase: str, *, in_handshake: bool, has_certificate: bool
 ) -> TransportError:
     """Translate an exception that was raised during ``phase``."""
     if isinstance(error, TransportError):
         return error
     if isinstance(error, ssl.SSLCertVerificationError):
-        return invalid_certificate(error.verify_message)
-    kind, message = _describe(error, phase, in_handshake=in_handshake)
+        return invalid_certificate_error(error.verify_message)
+    kind, message = _error_class_and_message(error, phase, in_handshake=in_handshake)
     if isinstance(error, ssl.SSLError) and kind is ErrorClass.TLS:
-        return with_advice(message, has_certificate=has_certificate)
+        return tls_error_with_advice(message, has_certificate=has_certificate)
     return TransportError(message, kind)
 
 
-def with_advice(message: str, *, has_certificate: bool) -> TransportError:
+def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportError:
     """Create a TLS error, reworded if it is about the client certificate."""
-    if alert := _CERTIFICATE_ALERT.search(message.partition(" while ")[0].lower()):
+    if alert := _CERTIFICATE_ALERT_PATTERN.search(message.partition(" while ")[0].lower()):
         message = "the server requires a client certificate; set client_certificate"
         if has_certificate:
             message = f"the server rejected the client certificate: {alert[1].strip()}"
         return TransportError(message, ErrorClass.TLS, code=FailureCode.CLIENT_CERTIFICATE)
-    if _NOT_TLS.search(message):
-        return TransportError(f"{message}; {NO_TLS}", ErrorClass.TLS, summary=NO_TLS)
-    if _OLD_TLS_VERSION.search(message):
-        return TransportError(f"{message}; {OLD_TLS}", ErrorClass.TLS, summary=OLD_TLS)
+    if _NOT_TLS_ERROR_PATTERN.search(message):
+        return TransportError(
+            f"{message}; {NO_TLS_MESSAGE}", ErrorClass.TLS, summary=NO_TLS_MESSAGE
+        )
+    if _OLD_TLS_VERSION_PATTERN.search(message):
+        return TransportError(
+            f"{message}; {OLD_TLS_MESSAGE}", ErrorClass.TLS, summary=OLD_TLS_MESSAGE
+        )
     # TLS 1.2 gives only this vague alert when a client certificate is missing.
-    if _VAGUE_HANDSHAKE_ALERT.search(message):
+    if _VAGUE_TLS_ALERT_PATTERN.search(message):
         which = "another" if has_certificate else "a"
         message = f"{message}; the server may require {which} client certificate"
     return TransportError(message, ErrorClass.TLS)
 
 
-def failed_handshake(error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: bool) -> Exception:
+def handshake_error(error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: bool) -> Exception:
     """Return the error for a failed handshake, with advice if no cipher was agreed.
 
     A server asks for a client certificate only after choosing a cipher, so the certificate cannot
     be the cause in that case.
     """
-    kind, message = _describe(error, "", in_handshake=True)
+    kind, message = _error_class_and_message(error, "", in_handshake=True)
     if socket.cipher() or kind is not ErrorClass.TLS:
         return error
-    if _VAGUE_HANDSHAKE_ALERT.search(message):
-        summary = f"the server accepts {NO_CIPHER}, or does not serve this name"
-    elif isinstance(error, HANG_UPS):  # Windows sends no alert
-        summary = f"the server hung up; it may be down, or accept {NO_CIPHER}"
+    if _VAGUE_TLS_ALERT_PATTERN.search(message):
+        summary = f"the server accepts {NO_CIPHER_MESSAGE}, or does not serve this name"
+    elif isinstance(error, DISCONNECT_ERRORS):  # Windows sends no alert
+        summary = f"the server hung up; it may be down, or accept {NO_CIPHER_MESSAGE}"
     else:
         return error
     message = f"{message}; {summary}"
@@ -134,12 +144,16 @@ def failed_handshake(error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: b
     return TransportError(message, ErrorClass.TLS, summary=summary)
 
 
-def is_local_fault(error: BaseException) -> bool:
+def is_out_of_local_resources(error: BaseException) -> bool:
     """Return whether this machine's limits caused the error."""
-    return isinstance(error, MemoryError) or getattr(error, "errno", None) in _LOCAL_ERRNOS
+    return (
+        isinstance(error, MemoryError) or getattr(error, "errno", None) in _OUT_OF_RESOURCES_ERRNOS
+    )
 
 
-def _describe(error: BaseException, phase: str, *, in_handshake: bool) -> tuple[ErrorClass, str]:
+def _error_class_and_message(
+    error: BaseException, phase: str, *, in_handshake: bool
+) -> tuple[ErrorClass, str]:
     """Return the error class and message for an exception raised during ``phase``."""
     reason = getattr(error, "strerror", None) or type(error).__name__
     if isinstance(error, ssl.SSLError) and getattr(error, "reason", None):
@@ -150,7 +164,7 @@ def _describe(error: BaseException, phase: str, *, in_handshake: bool) -> tuple[
         case InvalidInputError():
             is_header = error.field == "headers"
             return ErrorClass.INVALID_HEADER if is_header else ErrorClass.INVALID_URL, str(error)
-        case _ if is_local_fault(error):
+        case _ if is_out_of_local_resources(error):
             return ErrorClass.LOCAL_ERROR, f"this machine is out of resources: {reason}"
         case OSError() if in_handshake:
             return ErrorClass.TLS, f"no TLS connection: {reason}"

@@ -11,13 +11,13 @@ from queue import SimpleQueue
 from urllib.parse import unquote, urlsplit
 from uuid import uuid4
 
-from fencepost.models import Lease, Reply
+from fencepost.models import AttemptResult, Lease
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import read_own_url
-from fencepost.worker.transport.call import Call, Inspected, split_target
+from fencepost.subscriptions.urls import parse_developer_url
+from fencepost.worker.transport.call import Call, LongResponseRequest, endpoint_and_request_target
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.resolver import Resolver
-from fencepost.worker.transport.tls import Context, Profile, tls_context
+from fencepost.worker.transport.tls import Context, ContextSettings, tls_context
 
 
 class _AllowAnyAddress(EndpointRules):
@@ -33,10 +33,10 @@ class _ForwardingTransport(NativeTransport):
 
     def __post_init__(self, concurrency: int) -> None:
         super().__post_init__(concurrency)
-        self._own_zone.parse_url = lambda url: split_target(read_own_url(url))
+        self._own_zone.parse_url = lambda url: endpoint_and_request_target(parse_developer_url(url))
 
     def _tls_context(self, call: Call) -> Context:
-        profile = Profile(has_underscore=self.verifies and "_" in call.endpoint.host)
+        profile = ContextSettings(has_underscore=self.verifies and "_" in call.endpoint.host)
         context = tls_context(self.trust, profile, legacy_ciphers=self.legacy_ciphers)
         if not self.verifies:
             context.check_hostname = False
@@ -53,18 +53,20 @@ def forward(
     verify: bool = True,
     success_statuses: Collection[int] = (),
     method: str = "POST",
-) -> Reply:
+) -> AttemptResult:
     """Send once, on a new connection, without a proxy and without the address guard."""
     loopback = ip_network("127.0.0.0/8"), ip_network("::1")
     rules = _AllowAnyAddress(allow_http=True, allow_networks=loopback)
     transport = _ForwardingTransport(
         Resolver(rules), rules, deadline, deadline, 1, legacy_ciphers=True, verifies=verify
     )
-    by_name = {name.lower(): (name, value) for name, value in (*_login(url), *headers.items())}
-    request = Inspected(Lease(uuid4(), "", 0), url, tuple(by_name.values()), body)
+    by_name = {
+        name.lower(): (name, value) for name, value in (*_basic_auth_headers(url), *headers.items())
+    }
+    request = LongResponseRequest(Lease(uuid4(), "", 0), url, tuple(by_name.values()), body)
     request.success_statuses = success_statuses
     request.method = method
-    replies: SimpleQueue[Reply] = SimpleQueue()
+    replies: SimpleQueue[AttemptResult] = SimpleQueue()
     try:
         transport.send(request, lambda _, reply: replies.put(reply))
         return replies.get()
@@ -72,7 +74,7 @@ def forward(
         transport.close(wait=0)
 
 
-def _login(url: str) -> list[tuple[str, str]]:
+def _basic_auth_headers(url: str) -> list[tuple[str, str]]:
     parts = urlsplit(url)
     if parts.username is None:
         return []

@@ -7,16 +7,16 @@ from typing import Final
 
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.call import Call
-from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_LINE_BYTES, Head
+from fencepost.worker.transport.head import MAX_HEAD_BYTES, MAX_LINE_BYTES, ResponseHead
 
-_LINE: Final = re.compile(rb"[^\n]*\n")
-_BLANK_LINE: Final = re.compile(rb"(?:^|\n)\r?\n")
-_CHUNK_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?\r?\n")
-_LENGTH: Final = re.compile(r"[0-9]{1,18}")
+_LINE_PATTERN: Final = re.compile(rb"[^\n]*\n")
+_BLANK_LINE_PATTERN: Final = re.compile(rb"(?:^|\n)\r?\n")
+_CHUNK_SIZE_LINE_PATTERN: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?\r?\n")
+_CONTENT_LENGTH_PATTERN: Final = re.compile(r"[0-9]{1,18}")
 _STATUSES_WITHOUT_BODY: Final = frozenset({101, 204, 304})
 
 
-def cut_off() -> errors.TransportError:
+def truncated_body_error() -> errors.TransportError:
     """Create the error for a body that ends early, or whose chunked encoding is malformed."""
     return errors.TransportError("the answer was cut off")
 
@@ -37,7 +37,7 @@ class ResponseReader:
         if self._call.status is None:
             raise send_error or errors.TransportError("the connection was closed without an answer")
         if self._left is not None:
-            raise cut_off()
+            raise truncated_body_error()
 
     def add(self, data: bytes) -> bool:
         """Parse more bytes. Return whether the response is complete or has hit the size limit."""
@@ -55,20 +55,20 @@ class ResponseReader:
 
     def _read_head(self) -> bool:
         call = self._call
-        if not call.has_response and (head := Head.of_ordinary(self.unread)):
+        if not call.has_response and (head := ResponseHead.parse_if_well_formed(self.unread)):
             self.unread = self.unread[head.size :]
             call.begin_response(head)
         while call.status is None:
             end = self.unread.rfind(b"\n") + 1
             if not end:
                 if len(self.unread) > MAX_LINE_BYTES:
-                    raise errors.bad_response("its head is too long")
+                    raise errors.bad_response_error("its head is too long")
                 return False
-            if blank := _BLANK_LINE.search(self.unread):
+            if blank := _BLANK_LINE_PATTERN.search(self.unread):
                 end = blank.end()
-            lines = _LINE.findall(self.unread, 0, end)
+            lines = _LINE_PATTERN.findall(self.unread, 0, end)
             self.unread = self.unread[end:]
-            call.add_head(lines)
+            call.add_response_head_lines(lines)
         self._choose_framing()
         return True
 
@@ -84,8 +84,8 @@ class ResponseReader:
             length, *others = {each.strip() for each in call.header("content-length").split(",")}
             if others:
                 call.status = None
-                raise errors.bad_response("it has conflicting lengths")
-            self._left = int(length) if _LENGTH.fullmatch(length) else None
+                raise errors.bad_response_error("it has conflicting lengths")
+            self._left = int(length) if _CONTENT_LENGTH_PATTERN.fullmatch(length) else None
 
     def _read_body(self) -> bool:
         """Pass the buffered bytes of the body or chunk to the call. Return whether to read on."""
@@ -93,13 +93,13 @@ class ResponseReader:
         self.unread = self.unread[len(data) :]
         if self._left:
             self._left -= len(data)
-        return not data or self._call.add_body(data)
+        return not data or self._call.add_response_body(data)
 
     def _take_line(self) -> bytes | None:
         end = self.unread.find(b"\n") + 1
         self._framing_bytes += end
         if self._framing_bytes + (0 if end else len(self.unread)) > MAX_HEAD_BYTES:
-            raise cut_off()
+            raise truncated_body_error()
         line = self.unread[:end]
         self.unread = self.unread[end:]
         return line or None
@@ -109,8 +109,8 @@ class ResponseReader:
         if line in {b"\r\n", b"\n"}:
             return self._in_trailers
         if not self._in_trailers:
-            if not (size := _CHUNK_SIZE.fullmatch(line)):
-                raise cut_off()
+            if not (size := _CHUNK_SIZE_LINE_PATTERN.fullmatch(line)):
+                raise truncated_body_error()
             self._left = int(size[1], 16)
             self._in_trailers = not self._left
         return False

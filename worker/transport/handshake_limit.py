@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-SHARE: Final = 0.25
+MAX_THREAD_TIME_FRACTION: Final = 0.25
 BURST_SECONDS: Final = 0.1  # total handshake time that may be started at once
 # The longest wait for a handshake. It is well below the time for which a lease is renewed past the
 # request's deadline.
@@ -19,8 +19,8 @@ _MOVING_AVERAGE_WEIGHT: Final = 0.05  # weight of the latest handshake in the mo
 
 
 @dataclass(slots=True)
-class HandshakePace:
-    """A leaky bucket that limits handshakes to ``SHARE`` of the sending thread's time.
+class HandshakeRateLimiter:
+    """A leaky bucket that limits handshakes to a fraction of the sending thread's time.
 
     It measures wall-clock time, so handshakes become rarer while other work competes for the CPU.
     """
@@ -34,7 +34,7 @@ class HandshakePace:
 
     def admit(self, now: float) -> bool:
         """Return whether another handshake may start, and if so count it."""
-        if (self._empty_at - now) * SHARE > BURST_SECONDS:
+        if (self._empty_at - now) * MAX_THREAD_TIME_FRACTION > BURST_SECONDS:
             return False
-        self._empty_at = max(self._empty_at, now) + self._cost / SHARE
+        self._empty_at = max(self._empty_at, now) + self._cost / MAX_THREAD_TIME_FRACTION
         return True

@@ -14,17 +14,17 @@ from typing import Final, cast
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import Call, Connection, Phase, Upload
+from fencepost.worker.transport.call import Call, Connection, RequestPhase, UploadProgress
 from fencepost.worker.transport.framing import ResponseReader
 
-_READ_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
+_RECV_BUFFER_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
 # A body up to this size is joined to the head, and sent in one write.
-_MAX_JOINED_BODY_BYTES: Final = 16 * 1024
+_MAX_ONE_WRITE_BODY_BYTES: Final = 16 * 1024
 _DEFAULT_HEADERS: Final = (
     ("accept", ("Accept", "*/*")),  # firewalls with the OWASP core rules require this header
     ("accept-encoding", ("Accept-Encoding", "identity")),
 )
-_WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_WOULD_BLOCK_ERRORS: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _IDENTITY_REFUSED_STATUSES: Final = frozenset({400, 401, 403, 421})
 """Statuses that may reject our TLS identity. A resumed session would be rejected again."""
 
@@ -40,7 +40,7 @@ class NativeTransport(Transport):
     def _drive(self, ready: list[Connection], /) -> float:
         for connection in ready:
             if connection.call:
-                self._step(cast("_Client", connection.client).go_on, connection.call)
+                self._step(cast("_Client", connection.client).on_socket_ready, connection.call)
         return inf
 
 
@@ -62,18 +62,18 @@ class _Client:
     def start(self, call: Call) -> None:
         body = call.outgoing.body
         head = self._head(call)
-        parts = [head + body] if len(body) <= _MAX_JOINED_BODY_BYTES else [head, body]
+        parts = [head + body] if len(body) <= _MAX_ONE_WRITE_BODY_BYTES else [head, body]
         self._unsent = [memoryview(part) for part in parts]
         self._answer = ResponseReader(call)
-        if call.phase is Phase.TLS:
-            self._wrap(call)
-            self.go_on(call)
+        if call.phase is RequestPhase.TLS:
+            self._wrap_socket_in_tls(call)
+            self.on_socket_ready(call)
         else:
             self._write(call, may_be_stale=bool(call.detail["reused"]))
 
-    def go_on(self, call: Call) -> None:
+    def on_socket_ready(self, call: Call) -> None:
         """Continue the handshake, write or read, now that the socket is ready."""
-        if call.phase is Phase.TLS:
+        if call.phase is RequestPhase.TLS:
             if self._handshake(call):
                 self._write(call)
             return
@@ -87,7 +87,7 @@ class _Client:
             return
         # Keep sending: a receiver may respond before it has read the whole request.
         if self._unsent and call.is_accepted:
-            call.phase = Phase.SEND
+            call.phase = RequestPhase.SEND
             return
         self._transport.end_exchange(call)
 
@@ -100,7 +100,7 @@ class _Client:
         start = f"{call.outgoing.method} {call.target} HTTP/1.1"
         return f"{start}\r\n{lines}Content-Length: {length}\r\n\r\n".encode()
 
-    def _wrap(self, call: Call) -> None:
+    def _wrap_socket_in_tls(self, call: Call) -> None:
         session = call.tls.session(call.key)
         self._offered_session = session is not None
         self._is_session_unproven = True
@@ -119,16 +119,16 @@ class _Client:
             tls.do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as wanted:
             self._handshake_seconds += monotonic() - began
-            self._watch(writes=isinstance(wanted, ssl.SSLWantWriteError))
+            self._watch_socket(writes=isinstance(wanted, ssl.SSLWantWriteError))
             return False
         except OSError as error:
             if self._offered_session:
-                call.tls.stop_resuming(call.key)
+                call.tls.suspend_session_resumption(call.key)
                 raise errors.NothingSentError("the TLS session was refused") from None
             legacy = self._transport.legacy_ciphers
-            raise errors.failed_handshake(error, tls, legacy_ciphers=legacy) from None
+            raise errors.handshake_error(error, tls, legacy_ciphers=legacy) from None
         self._transport.pace.note(self._handshake_seconds + monotonic() - began)
-        call.enter(Phase.SEND, "tls_ms")
+        call.enter(RequestPhase.SEND, "tls_ms")
         return True
 
     def _write(self, call: Call, *, may_be_stale: bool = False) -> None:
@@ -144,35 +144,35 @@ class _Client:
                 unsent[0] = unsent[0][sent:]
                 if not unsent[0]:
                     del unsent[0]
-            call.upload = Upload.WRITTEN
-            if call.phase is Phase.SEND:
-                call.phase = Phase.HEAD
-        except _WOULD_BLOCK:
+            call.upload = UploadProgress.WRITTEN
+            if call.phase is RequestPhase.SEND:
+                call.phase = RequestPhase.HEAD
+        except _WOULD_BLOCK_ERRORS:
             pass
         except OSError as error:
             if may_be_stale:
                 raise errors.NothingSentError("the connection was closed") from None
-            if errors.is_local_fault(error):
+            if errors.is_out_of_local_resources(error):
                 raise
             self._send_error = error
             unsent.clear()
         if self._answer:
-            self._watch(writes=bool(unsent))
+            self._watch_socket(writes=bool(unsent))
 
-    def _watch(self, *, writes: bool) -> None:
+    def _watch_socket(self, *, writes: bool) -> None:
         events = EVENT_READ | EVENT_WRITE if writes else EVENT_READ
         self._transport.watch(self._connection, events)
 
     def _read(self, call: Call, answer: ResponseReader) -> None:
         """Read only once per call, so that an endless response cannot starve other requests."""
         try:
-            data = self._socket.recv(_READ_BYTES)
+            data = self._socket.recv(_RECV_BUFFER_BYTES)
             if not data:
                 self._connection.is_reusable = False
                 answer.end(self._send_error)
             elif not answer.add(data):
                 return
-        except _WOULD_BLOCK:
+        except _WOULD_BLOCK_ERRORS:
             return
         except (OSError, errors.TransportError) as error:
             if call.status is None:

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from math import ceil, inf
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from fencepost.caches import remember
+from fencepost.caches import put_with_eviction
 
-MAX_IDLE = 800
-CROWDED = 200
+MAX_IDLE_CONNECTIONS = 800
+CROWDED_IDLE_CONNECTIONS = 200
 # Many proxies close after 60 s, and firewalls drop idle connections silently.
 MAX_IDLE_SECONDS: Final = 55.0
 # The keep-alive timeout assumed for an unknown host, which allows reuse for 1.5 s. Of common
@@ -32,12 +32,12 @@ _MAX_HOSTS: Final = 20_000
 _C = TypeVar("_C")
 
 
-def with_margin(seconds: float) -> float:
+def safe_idle_seconds(seconds: float) -> float:
     """Return the safe idle time for a connection that its host closes after ``seconds``."""
     return max(seconds - 1, seconds / 2)
 
 
-def idle_limit(announced: float | None) -> float:
+def idle_timeout_seconds(announced: float | None) -> float:
     """Return how long an idle connection stays open."""
     return MAX_IDLE_SECONDS if announced is None else min(announced, MAX_IDLE_SECONDS)
 
@@ -63,17 +63,17 @@ class Pool(Generic[_C]):
         self, connection: _C, host: Hashable, now: float, *, announced: float | None, until: float
     ) -> _C | None:
         """Keep a connection up to ``until``. Return the oldest one if there are too many."""
-        assumed = with_margin(_ASSUMED_KEEP_ALIVE_SECONDS) if announced is None else announced
+        assumed = safe_idle_seconds(_ASSUMED_KEEP_ALIVE_SECONDS) if announced is None else announced
         self._idle[connection] = _IdleEntry(
-            host, now, min(now + idle_limit(announced), until), assumed
+            host, now, min(now + idle_timeout_seconds(announced), until), assumed
         )
         self._by_host.setdefault(host, {})[connection] = None
-        return next(iter(self._idle)) if len(self._idle) > MAX_IDLE else None
+        return next(iter(self._idle)) if len(self._idle) > MAX_IDLE_CONNECTIONS else None
 
     @property
-    def is_crowded(self) -> bool:
+    def has_many_idle_connections(self) -> bool:
         """Whether so many connections are idle that new ones should be opened sparingly."""
-        return len(self._idle) >= CROWDED
+        return len(self._idle) >= CROWDED_IDLE_CONNECTIONS
 
     def take(self, host: Hashable, now: float) -> _C | None:
         """Like ``find``, but also remove the connection from the pool."""
@@ -86,7 +86,7 @@ class Pool(Generic[_C]):
         if not (connections := self._by_host.get(host)):
             return None
         oldest = self._idle[next(iter(connections))]
-        outlasted = with_margin(now - oldest.since)
+        outlasted = safe_idle_seconds(now - oldest.since)
         safe = max(outlasted, self._safe_pause.get(host, oldest.assumed_pause))
         cap, expires_at = self._pause_cap.get(host, (inf, 0))
         if now < expires_at:
@@ -107,30 +107,30 @@ class Pool(Generic[_C]):
         del others[connection]
         if not others:
             del self._by_host[idle.host]
-        pause = with_margin(now - idle.since)
+        pause = safe_idle_seconds(now - idle.since)
         if by_host or pause > self._safe_pause.get(idle.host, idle.assumed_pause):
-            remember(self._safe_pause, idle.host, pause, limit=_MAX_HOSTS)
+            put_with_eviction(self._safe_pause, idle.host, pause, limit=_MAX_HOSTS)
 
-    def take_all(self, host: Hashable) -> list[_C]:
+    def take_host_connections(self, host: Hashable) -> list[_C]:
         """Remove and return a host's connections, without updating its safe idle time."""
         connections = list(self._by_host.pop(host, ()))
         for connection in connections:
             del self._idle[connection]
         return connections
 
-    def note_close(self, host: Hashable, pause: float) -> None:
+    def note_closed_by_host(self, host: Hashable, pause: float) -> None:
         """Set a host's safe idle time after it closed a connection that idled for ``pause``."""
         if pause >= _MIN_KEEP_ALIVE_SECONDS:
-            remember(self._safe_pause, host, with_margin(pause), limit=_MAX_HOSTS)
+            put_with_eviction(self._safe_pause, host, safe_idle_seconds(pause), limit=_MAX_HOSTS)
 
-    def note_silence(self, host: Hashable, pause: float, now: float) -> None:
+    def note_unanswered_reuse(self, host: Hashable, pause: float, now: float) -> None:
         """Cap a host's idle time after a connection that idled for ``pause`` got no response.
 
         A firewall may have dropped the connection silently, which watching idle ones cannot detect.
         """
         if pause > _ASSUMED_KEEP_ALIVE_SECONDS:
             cap = pause / 2, now + _IDLE_CAP_LIFETIME_SECONDS
-            remember(self._pause_cap, host, cap, limit=_MAX_HOSTS)
+            put_with_eviction(self._pause_cap, host, cap, limit=_MAX_HOSTS)
 
     def expired(self, now: float) -> list[_C]:
         """Return the connections that have reached their idle limit or maximum age."""

@@ -10,14 +10,14 @@ from http import HTTPStatus
 from typing import Final, Self
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from fencepost.caches import remember
-from fencepost.deliveries.retry import SUCCESSES
+from fencepost.caches import put_with_eviction
+from fencepost.deliveries.retry import SUCCESS_STATUSES
 from fencepost.models import ErrorClass
 from fencepost.worker.transport.errors import LocalFaultError
 
-_MAX_REMEMBERED: Final = 4096
+_MAX_TRACKED_TARGETS: Final = 4096
 _ERROR_HEADERS: Final = ("x-smokescreen-error", "x-squid-error", "proxy-status")  # RFC 9209
-_NO_NAME: Final = re.compile(r"failed to resolve|no such host|err_dns_fail|error=dns_")
+_DNS_FAILURE_PATTERN: Final = re.compile(r"failed to resolve|no such host|err_dns_fail|error=dns_")
 # Smokescreen's error for an unknown client.
 _SMOKESCREEN_UNKNOWN_CLIENT: Final = "client role cannot be determined"
 # Tinyproxy's response to a client that it does not allow.
@@ -66,7 +66,7 @@ def fault(what: str) -> LocalFaultError:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class ConnectFailure:
     """Why one address could not be reached, directly or by the proxy."""
 
     reason: str
@@ -74,7 +74,7 @@ class Refusal:
     says: str = ""  # the proxy's own error text, which may name internal addresses
 
 
-class ProxyResponses:
+class ProxyResponseClassifier:
     """Decides whether a failed CONNECT is the fault of the endpoint or of the proxy.
 
     The endpoint's fault uses an attempt. The proxy's is a local error, which only delays the
@@ -89,7 +89,7 @@ class ProxyResponses:
 
     def judge(
         self, target: str, status: int | None, header: Callable[[str], str], raw: bytes
-    ) -> Refusal | None:
+    ) -> ConnectFailure | None:
         """Return None if the tunnel is open, or else why the target could not be reached.
 
         ``status`` is None if the proxy's response was not HTTP.
@@ -101,7 +101,7 @@ class ProxyResponses:
             return self._judge_ambiguous_response(
                 target, "gave no HTTP answer to CONNECT", "it closed the connection"
             )
-        if status in SUCCESSES:
+        if status in SUCCESS_STATUSES:
             self._tunnels += 1
             self._doubted.pop(target, None)
             return None
@@ -112,30 +112,32 @@ class ProxyResponses:
             _TINYPROXY_CLIENT_DENIED.match(raw) and "tinyproxy" in header("server")
         ):
             raise fault(f"does not serve this worker ({status})")
-        if self._wants_login(status, header):
+        if self._requires_authentication(status, header):
             return self._judge_ambiguous_response(
                 target, f"wants a valid user and password ({status})", status
             )
-        if _NO_NAME.search(says):
-            return Refusal(f"the proxy could not resolve it ({status})", ErrorClass.DNS, says)
+        if _DNS_FAILURE_PATTERN.search(says):
+            return ConnectFailure(
+                f"the proxy could not resolve it ({status})", ErrorClass.DNS, says
+            )
         verb = "could not reach" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "refuses"
-        return Refusal(f"the proxy {verb} it ({status})", says=says)
+        return ConnectFailure(f"the proxy {verb} it ({status})", says=says)
 
-    def _wants_login(self, status: int, header: Callable[[str], str]) -> bool:
+    def _requires_authentication(self, status: int, header: Callable[[str], str]) -> bool:
         if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
             return status == HTTPStatus.UNAUTHORIZED  # tinyproxy's response to a wrong password
         if header("x-smokescreen-error"):  # Smokescreen denies targets with 407
             return False
         return self._has_login or bool(header("proxy-authenticate"))
 
-    def _judge_ambiguous_response(self, target: str, what: str, sign: object) -> Refusal:
+    def _judge_ambiguous_response(self, target: str, what: str, sign: object) -> ConnectFailure:
         """Handle a response that may be the proxy's fault or a denial of this target.
 
         Squid can deny a target by asking for a password again, or by hanging up. The proxy is
         blamed, unless it has opened another tunnel since this target last got such a response.
         """
         before = self._doubted.get(target, self._tunnels)
-        remember(self._doubted, target, self._tunnels, limit=_MAX_REMEMBERED)
+        put_with_eviction(self._doubted, target, self._tunnels, limit=_MAX_TRACKED_TARGETS)
         if before == self._tunnels:
             raise fault(what)
-        return Refusal(f"the proxy refuses it ({sign})")
+        return ConnectFailure(f"the proxy refuses it ({sign})")

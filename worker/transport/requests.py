@@ -18,7 +18,7 @@ from requests.adapters import HTTPAdapter
 
 from fencepost.subscriptions.urls import Endpoint
 from fencepost.worker.transport import base, errors
-from fencepost.worker.transport.call import Call, Connection, Phase, Upload
+from fencepost.worker.transport.call import Call, Connection, RequestPhase, UploadProgress
 from fencepost.worker.transport.head import MAX_LINE_BYTES
 
 
@@ -45,19 +45,23 @@ class RequestsTransport(base.Transport):
     def submit(self, adapter: _Adapter) -> None:
         """Run an adapter's exchange in a free thread."""
         if len(self._threads) < min(len(self.busy) + 1, self.capacity):
-            if not (thread := base.start_thread(f"send {len(self._threads)}", self._run_exchanges)):
+            if not (
+                thread := base.start_thread(
+                    f"send {len(self._threads)}", self._send_queued_requests
+                )
+            ):
                 raise errors.LocalFaultError("no thread could be started")
             self._threads.append(thread)
         self.busy.add(adapter)
         self._jobs.put(adapter)
 
-    def _run_exchanges(self) -> None:
+    def _send_queued_requests(self) -> None:
         while adapter := self._jobs.get():
             try:
                 adapter.exchange()
                 self.post(partial(self._done, adapter, None))
             except Exception as error:  # noqa: BLE001 - becomes the reply
-                self.post(partial(self._done, adapter, _unwrap(error)))
+                self.post(partial(self._done, adapter, _unwrap_error(error)))
         self._jobs.put(None)  # stops the next thread
 
     def _done(self, adapter: _Adapter, error: BaseException | None) -> None:
@@ -101,7 +105,7 @@ class _Adapter(HTTPAdapter):
     def exchange(self) -> None:
         call = self.call
         endpoint = self.call.endpoint
-        if call.phase is Phase.TLS:
+        if call.phase is RequestPhase.TLS:
             self._handshake(call)
         request = requests.PreparedRequest()
         request.method = call.outgoing.method
@@ -112,7 +116,7 @@ class _Adapter(HTTPAdapter):
         request.headers.update(call.outgoing.headers)
         request.headers["Content-Length"] = str(len(call.outgoing.body))
         with self.send(request, stream=True) as response:
-            while (data := response.raw.read1(16 * 1024)) and call.add_body(data):
+            while (data := response.raw.read1(16 * 1024)) and call.add_response_body(data):
                 pass
 
     def _handshake(self, call: Call) -> None:
@@ -123,8 +127,8 @@ class _Adapter(HTTPAdapter):
             tls.do_handshake()
         except OSError as error:
             legacy = self._transport.legacy_ciphers
-            raise errors.failed_handshake(error, tls, legacy_ciphers=legacy) from None
-        call.enter(Phase.SEND, "tls_ms")
+            raise errors.handshake_error(error, tls, legacy_ciphers=legacy) from None
+        call.enter(RequestPhase.SEND, "tls_ms")
 
     def close(self) -> None:
         if self not in self._transport.busy:
@@ -145,9 +149,9 @@ class _PinnedConnection(urllib3.connection.HTTPConnection):
 
     def request(self, *args: Any, **options: Any) -> None:  # noqa: ANN401
         # A server that hangs up may have sent a response first, or an alert about our certificate.
-        with suppress(*errors.HANG_UPS):
+        with suppress(*errors.DISCONNECT_ERRORS):
             super().request(*args, **options)
-            self._adapter.call.upload = Upload.WRITTEN
+            self._adapter.call.upload = UploadProgress.WRITTEN
 
     def putrequest(self, method: str, _url: str, *args: bool, **options: bool) -> None:  # type: ignore[override]
         call = self._adapter.call
@@ -169,12 +173,12 @@ class _Response(http.client.HTTPResponse):
     def begin(self) -> None:
         call = self._call
         stream = self.fp
-        call.enter(Phase.HEAD)
+        call.enter(RequestPhase.HEAD)
         while call.status is None:
             line = stream.readline(MAX_LINE_BYTES + 1)
             if not line.endswith(b"\n") and len(line) <= MAX_LINE_BYTES:
                 raise errors.TransportError("the connection was closed without an answer")
-            call.add_head([line])
+            call.add_response_head_lines([line])
         lengths = {length.strip() for length in call.header("content-length").split(",")}
         if call.status in {101, 204, 304}:
             framing = "Content-Length: 0"
@@ -184,13 +188,13 @@ class _Response(http.client.HTTPResponse):
             framing = f"Content-Length: {lengths.pop()}"
         else:
             call.status = None
-            raise errors.bad_response("it has conflicting lengths")
+            raise errors.bad_response_error("it has conflicting lengths")
         self.fp = io.BufferedReader(io.BytesIO(f"HTTP/1.1 {call.status}\n{framing}\n\n".encode()))
         super().begin()
         self.fp = stream
 
 
-def _unwrap(error: BaseException) -> BaseException:
+def _unwrap_error(error: BaseException) -> BaseException:
     """Return the error inside the wrappers of requests and urllib3, which quote the URL."""
     wrappers = requests.RequestException, urllib3.exceptions.HTTPError
     while isinstance(error, wrappers):

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from fencepost.caches import remember
-from fencepost.deliveries.retry import clean_text
+from fencepost.caches import put_with_eviction
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import known_addresses
+from fencepost.subscriptions.urls import addresses_without_dns
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.errors import LocalFaultError, LookupFailedError, TransportError
 
@@ -21,7 +21,7 @@ SLOW_LOOKUP_SECONDS = 2.0
 """A lookup that takes longer has probably waited for an unresponsive name server."""
 
 _REMEMBER_SLOW_HOST_SECONDS: Final = 300.0  # how long a host counts as slow after a timeout
-_MAX_REMEMBERED: Final = 4096
+_MAX_CACHED_HOSTS: Final = 4096
 
 
 @dataclass(slots=True)
@@ -76,7 +76,7 @@ class Resolver:
         self, host: str, callback: Callable[[], None] = lambda: None, *, tenant: str | None = None
     ) -> Lookup:
         """Start or join a lookup; ``finish`` or ``leave`` ends it. The callback must not block."""
-        if known := known_addresses(host, self.rules):
+        if known := addresses_without_dns(host, self.rules):
             lookup = Lookup(host, known)
             lookup.is_answered.set()
             return lookup
@@ -89,19 +89,19 @@ class Resolver:
             lookup.waiting += 1
             lookup.callbacks.append(callback)
             if lookup.started_at is None:
-                self._try_start(lookup)
+                self._try_start_lookup(lookup)
             return lookup
 
     def finish(self, lookup: Lookup, port: int) -> tuple[str, ...]:
         """Stop waiting, and return the checked addresses or raise a TransportError."""
         # One forbidden address rejects them all: a mixed result is an attack or a mistake.
-        for ip in self.finish_unchecked(lookup):
+        for ip in self.finish_lookup_unchecked(lookup):
             if reason := self.rules.refusal(ip, port):
-                in_full = f"{lookup.host} leads to {clean_text(ip)}, {reason}"
-                raise errors.forbidden(self.rules, lookup.host, in_full)
+                in_full = f"{lookup.host} leads to {escape_and_truncate(ip)}, {reason}"
+                raise errors.forbidden_address_error(self.rules, lookup.host, in_full)
         return lookup.addresses
 
-    def finish_unchecked(self, lookup: Lookup) -> tuple[str, ...]:
+    def finish_lookup_unchecked(self, lookup: Lookup) -> tuple[str, ...]:
         """Like ``finish``, but without the address check, for a trusted host such as the proxy."""
         host = lookup.host
         if not lookup.is_answered.is_set():
@@ -114,7 +114,7 @@ class Resolver:
                 )
                 raise kind(f"{host} was not looked up: too many other names hang")
             with self._lock:
-                _cache(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
+                _cache_lookup(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
             raise LookupFailedError(f"{host} could not be resolved in time")
         if lookup.failure is not None:
             # Raise a copy, because tracebacks would pile up on the shared exception.
@@ -133,7 +133,7 @@ class Resolver:
     def _is_at_lookup_quota(self, tenant: str | None) -> bool:
         return tenant is not None and self._running_for[tenant] >= self.max_lookups / 4
 
-    def _try_start(self, lookup: Lookup) -> None:
+    def _try_start_lookup(self, lookup: Lookup) -> None:
         if self._is_at_lookup_quota(lookup.tenant):
             return
         host = lookup.host
@@ -148,7 +148,7 @@ class Resolver:
             threading.Thread(target=self._run, args=(lookup,), name="lookup", daemon=True).start()
         except RuntimeError:
             lookup.failure = LocalFaultError("no thread for a look-up could be started")
-            self._complete(lookup)
+            self._complete_lookup(lookup)
 
     def _run(self, lookup: Lookup) -> None:
         try:
@@ -156,23 +156,23 @@ class Resolver:
             if not lookup.addresses:
                 lookup.failure = LookupFailedError(f"{lookup.host} has no address")
         except Exception as error:  # noqa: BLE001 - passed on to the waiters
-            lookup.failure = _explain(lookup.host, error)
+            lookup.failure = _to_transport_error(lookup.host, error)
         took = time.monotonic() - (lookup.started_at or 0)
         lookup.is_slow = took >= min(SLOW_LOOKUP_SECONDS, self.budget)
         with self._lock:
             if isinstance(lookup.failure, LookupFailedError):
-                _cache(self._known, lookup, self.remember)
+                _cache_lookup(self._known, lookup, self.remember)
                 if lookup.is_slow:
-                    _cache(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
+                    _cache_lookup(self._slow, lookup, _REMEMBER_SLOW_HOST_SECONDS)
             elif not lookup.is_slow:
                 self._slow.pop(lookup.host, None)
             elif lookup.failure is None:
-                _cache(self._known, lookup, self.keep)
-            self._complete(lookup)
+                _cache_lookup(self._known, lookup, self.keep)
+            self._complete_lookup(lookup)
             for queued in list(self._queued.values()):
-                self._try_start(queued)
+                self._try_start_lookup(queued)
 
-    def _complete(self, lookup: Lookup) -> None:
+    def _complete_lookup(self, lookup: Lookup) -> None:
         del self.running[lookup.host]
         self._running_for -= Counter([lookup.tenant])
         lookup.is_answered.set()
@@ -180,12 +180,16 @@ class Resolver:
             lookup.callbacks.pop(0)()
 
 
-def _cache(cache: dict[str, tuple[float, Lookup]], lookup: Lookup, seconds: float) -> None:
-    remember(cache, lookup.host, (time.monotonic() + seconds, lookup), limit=_MAX_REMEMBERED)
+def _cache_lookup(cache: dict[str, tuple[float, Lookup]], lookup: Lookup, seconds: float) -> None:
+    put_with_eviction(
+        cache, lookup.host, (time.monotonic() + seconds, lookup), limit=_MAX_CACHED_HOSTS
+    )
 
 
-def _explain(host: str, error: Exception) -> TransportError:
-    is_local = errors.is_local_fault(error) or getattr(error, "errno", 0) == socket.EAI_MEMORY
+def _to_transport_error(host: str, error: Exception) -> TransportError:
+    is_local = (
+        errors.is_out_of_local_resources(error) or getattr(error, "errno", 0) == socket.EAI_MEMORY
+    )
     try:
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM).close()
     except OSError:  # glibc reports a lack of descriptors as "no such name"
@@ -193,4 +197,4 @@ def _explain(host: str, error: Exception) -> TransportError:
     if is_local:
         return LocalFaultError(f"{host} was not looked up: this machine is out of resources")
     reason = getattr(error, "strerror", None) or type(error).__name__
-    return LookupFailedError(f"{host} could not be resolved: {clean_text(reason)}")
+    return LookupFailedError(f"{host} could not be resolved: {escape_and_truncate(reason)}")

@@ -10,19 +10,24 @@ import termios
 from typing import Final
 
 _SO_NWRITE: Final = 0x1024  # macOS socket option: the number of bytes in the send queue
-_TCP_INFO: Final = struct.Struct("B23xI116xI")  # Linux's tcp_info: state, unacked and notsent_bytes
-_ESTABLISHED_AND_EMPTY: Final = (1, 0, 0)
+_TCP_INFO_STRUCT: Final = struct.Struct(
+    "B23xI116xI"
+)  # Linux's tcp_info: state, unacked and notsent_bytes
+_ALL_ACKED_TCP_INFO: Final = (1, 0, 0)
 
 
-def is_acknowledged(sock: socket.socket) -> bool:
+def are_all_bytes_acknowledged(sock: socket.socket) -> bool:
     """Return whether the peer has acknowledged every byte, or True if the kernel cannot tell."""
     try:
         if sys.platform == "darwin":
             return not sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
         # Try TCP_INFO first. It covers the usual case and, unlike the ioctl, does not release the
         # GIL.
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        if len(info) == _TCP_INFO.size and _TCP_INFO.unpack(info) == _ESTABLISHED_AND_EMPTY:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_STRUCT.size)
+        if (
+            len(info) == _TCP_INFO_STRUCT.size
+            and _TCP_INFO_STRUCT.unpack(info) == _ALL_ACKED_TCP_INFO
+        ):
             return True
         return not any(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)))
     except OSError:

@@ -15,18 +15,18 @@ from typing import Final, NamedTuple, cast
 import certifi
 
 from fencepost import trust
-from fencepost.caches import remember
-from fencepost.trust.pem import BLOCK, load_client_certificate, piped
+from fencepost.caches import put_with_eviction
+from fencepost.trust.pem import PEM_BLOCK_PATTERN, as_pipe_path, load_client_certificate
 from fencepost.worker.transport import errors
 
-MAX_CONTEXTS: Final = 256
+MAX_CACHED_CONTEXTS: Final = 256
 _MAX_SESSIONS: Final = 1000
 # The longest that a session is resumed. It ends earlier if the certificate expires, because a
 # resumption does not verify the certificate again.
-_SESSION_SECONDS: Final = 3600
+_SESSION_CACHE_SECONDS: Final = 3600
 
 
-class Profile(NamedTuple):
+class ContextSettings(NamedTuple):
     """The settings for which an endpoint needs its own TLS context."""
 
     certificate: tuple[str, str] | None = None
@@ -53,32 +53,34 @@ class Context:
             return
         if (session := socket.session) and (certificate := socket.getpeercert()):
             expires = ssl.cert_time_to_seconds(cast("str", certificate["notAfter"]))
-            self._store(host, session, min(expires, time.time() + _SESSION_SECONDS))
+            self._store(host, session, min(expires, time.time() + _SESSION_CACHE_SECONDS))
 
     def forget_session(self, host: Hashable) -> None:
         """Make the next handshake with a host a full one."""
         if self.session(host):
             del self._sessions[host]
 
-    def stop_resuming(self, host: Hashable) -> None:
+    def suspend_session_resumption(self, host: Hashable) -> None:
         """Offer a host no session for an hour."""
-        self._store(host, None, time.time() + _SESSION_SECONDS)
+        self._store(host, None, time.time() + _SESSION_CACHE_SECONDS)
 
     def _store(self, host: Hashable, session: ssl.SSLSession | None, until: float) -> None:
-        remember(self._sessions, host, (session, until), limit=_MAX_SESSIONS)
+        put_with_eviction(self._sessions, host, (session, until), limit=_MAX_SESSIONS)
 
 
-class Contexts:
+class ContextCache:
     """Caches TLS contexts. Custom ones are loaded in a thread, because that can take 100 ms."""
 
     def __init__(self, ca_file: Path | None, *, legacy_ciphers: bool) -> None:
         self._ca_file = ca_file
         self._legacy_ciphers = legacy_ciphers
-        self._usual = Context(_shared_context(ca_file, Profile(), legacy_ciphers=legacy_ciphers))
-        self._own: dict[Profile, Future[Context]] = {}  # least recently used first
+        self._usual = Context(
+            _shared_context(ca_file, ContextSettings(), legacy_ciphers=legacy_ciphers)
+        )
+        self._own: dict[ContextSettings, Future[Context]] = {}  # least recently used first
         self._loader = ThreadPoolExecutor(1, "certificates")
 
-    def get(self, profile: Profile) -> Context | Future[Context]:
+    def get(self, profile: ContextSettings) -> Context | Future[Context]:
         """Return a profile's context, or a future while it is being loaded."""
         if not any(profile):
             return self._usual
@@ -86,7 +88,7 @@ class Contexts:
         if future is None or (future.done() and future.exception()):
             future = self._start_loading(profile)
         self._own[profile] = future
-        while len(self._own) > MAX_CONTEXTS and next(iter(self._own.values())).done():
+        while len(self._own) > MAX_CACHED_CONTEXTS and next(iter(self._own.values())).done():
             del self._own[next(iter(self._own))]
         return future.result() if future.done() else future
 
@@ -94,19 +96,21 @@ class Contexts:
         """Stop the thread that loads contexts."""
         self._loader.shutdown(cancel_futures=True)
 
-    def _start_loading(self, profile: Profile) -> Future[Context]:
+    def _start_loading(self, profile: ContextSettings) -> Future[Context]:
         try:
             return self._loader.submit(self._load, profile)
         except RuntimeError:
             raise errors.LocalFaultError("no thread could be started") from None
 
-    def _load(self, profile: Profile) -> Context:
+    def _load(self, profile: ContextSettings) -> Context:
         return Context(tls_context(self._ca_file, profile, legacy_ciphers=self._legacy_ciphers))
 
 
-def tls_context(ca_file: Path | None, profile: Profile, *, legacy_ciphers: bool) -> ssl.SSLContext:
+def tls_context(
+    ca_file: Path | None, profile: ContextSettings, *, legacy_ciphers: bool
+) -> ssl.SSLContext:
     """Create a context that trusts the profile's CA, or else ``ca_file``, or else the defaults."""
-    context = trust.empty_context(
+    context = trust.tls_context_without_cas(
         has_underscore=profile.has_underscore, legacy_ciphers=legacy_ciphers
     )
     if profile.authority:
@@ -140,7 +144,7 @@ def _load_default_authorities_lazily(context: ssl.SSLContext) -> None:
     if directories:
         context.load_verify_locations(capath=directories)
     for pem in _certificates_missing_from(paths.capath, paths.cafile, certifi.where()):
-        with piped(pem) as path, suppress(ssl.SSLError):  # a bundle may also hold a key
+        with as_pipe_path(pem) as path, suppress(ssl.SSLError):  # a bundle may also hold a key
             context.load_verify_locations(path)
 
 
@@ -155,6 +159,6 @@ def _certificates_missing_from(directory: str | None, *bundles: str | None) -> l
 
 def _pem_blocks(path: Path) -> list[str]:
     try:
-        return BLOCK.findall(path.read_text("ascii", "ignore"))
+        return PEM_BLOCK_PATTERN.findall(path.read_text("ascii", "ignore"))
     except (FileNotFoundError, PermissionError):  # OpenSSL skips these too
         return []

@@ -10,30 +10,34 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from fencepost.catalogue.entries import Contents, check_fields, example_problem
-from fencepost.catalogue.importing.files import MAX_FILE_BYTES, Files
-from fencepost.catalogue.importing.payloads import fixed_value, given_example, made_example
-from fencepost.catalogue.importing.references import Node, bundle
+from fencepost.catalogue.entries import ImportFileContents, check_fields, example_mismatch_warning
+from fencepost.catalogue.importing.files import MAX_FILE_BYTES, ReferencedFileLoader
+from fencepost.catalogue.importing.payloads import (
+    build_example,
+    constant_field_value,
+    given_example,
+)
+from fencepost.catalogue.importing.references import Node, bundle_schema
 from fencepost.catalogue.schema_repairs import repair
 from fencepost.errors import InvalidInputError
-from fencepost.events import EVENT_TYPE
+from fencepost.events import EVENT_TYPE_PATTERN
 
 MAX_BYTES: Final = MAX_FILE_BYTES
-TOO_LARGE: Final = (
+FILE_TOO_LARGE_MESSAGE: Final = (
     "The file is larger than 16 MB; nothing was imported. Keep only its webhooks and the components"
     " they use (start with: yq 'del(.paths)' FILE), or split it."
 )
 _MAX_TYPES: Final = 5000
-_MAX_BUNDLED: Final = 30_000_000  # bytes; each type has its own copy of shared schemas
-_EMPTY: Final = {
+_MAX_BUNDLED_SCHEMA_BYTES: Final = 30_000_000  # bytes; each type has its own copy of shared schemas
+_DEFAULT_TYPE_FIELDS: Final = {
     "description": "", "group": "", "example": None, "schema": None, "deprecated": False,
 }  # fmt: skip
-_FLAGS: Final = {"yes": True, "on": True, "no": False, "off": False}
-_METHODS: Final = ("post", "put", "patch", "get", "delete")
-_TYPE_FIELDS: Final = ("type", "event_type", "eventType", "event")
-_NO_NAME: Final = "has no name that an event type can have, such as order.paid"
-_DRAFT_7: Final = "http://json-schema.org/draft-07/schema#"
-_JSON_SCHEMA: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
+_BOOLEAN_BY_WORD: Final = {"yes": True, "on": True, "no": False, "off": False}
+_HTTP_METHODS: Final = ("post", "put", "patch", "get", "delete")
+_TYPE_NAME_PAYLOAD_KEYS: Final = ("type", "event_type", "eventType", "event")
+_NO_NAME_MESSAGE: Final = "has no name that an event type can have, such as order.paid"
+_JSON_SCHEMA_DRAFT_7_URI: Final = "http://json-schema.org/draft-07/schema#"
+_JSON_SCHEMA_FORMAT_PATTERN: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
 
 Found: TypeAlias = Iterator[tuple[Node, dict[str, Any]]]
 """For each event type, its node in the document and its unvalidated fields."""
@@ -45,7 +49,7 @@ def read_file(
     validation: str | None = None,
     name_from: str | None = None,
     path: Path | None = None,
-) -> Contents:
+) -> ImportFileContents:
     """Read all of a file, or raise InvalidInputError.
 
     Args:
@@ -55,18 +59,18 @@ def read_file(
         path: where the file is, if the files that it refers to may be read.
     """
     if len(data) > MAX_BYTES:
-        raise InvalidInputError("file", TOO_LARGE)
+        raise InvalidInputError("file", FILE_TOO_LARGE_MESSAGE)
     chosen = {} if validation is None else check_fields({"validation": validation})
     try:
-        document = Files(data, path).root
+        document = ReferencedFileLoader(data, path).root
     except ValueError as error:
         raise InvalidInputError("file", str(error)) from None
-    contents = Contents({}, [], removes_schemas=False)
+    contents = ImportFileContents({}, [], removes_schemas=False)
     size = 0
-    names = _Names(name_from, contents.warnings)
+    names = _TypeNameChooser(name_from, contents.warnings)
     for node, given in _find_types(Node(document.value, document), names, contents.warnings):
         try:
-            fields = _checked(given, contents.warnings)
+            fields = _repair_and_check_fields(given, contents.warnings)
         except InvalidInputError as error:
             raise node.error(error) from None
         name = fields["name"]
@@ -74,7 +78,7 @@ def read_file(
             raise node.error(f"{name} is described twice")
         contents.types[name] = fields if fields["schema"] is None else fields | chosen
         size += len(json.dumps(fields))
-        if len(contents.types) > _MAX_TYPES or size > _MAX_BUNDLED:
+        if len(contents.types) > _MAX_TYPES or size > _MAX_BUNDLED_SCHEMA_BYTES:
             raise node.error(f"over {_MAX_TYPES} types or 30 MB of schemas; split the file")
     if not contents.types:
         raise InvalidInputError(
@@ -83,24 +87,24 @@ def read_file(
             " with messages (AsyncAPI) or `event_types`."
             + "".join(f" {warning}" for warning in contents.warnings[:1]),
         )
-    names.summarize()
+    names.warn_of_doubtful_names()
     return contents
 
 
-def _checked(given: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
+def _repair_and_check_fields(given: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
     dropped: list[str] = []
-    fields = _EMPTY | given
+    fields = _DEFAULT_TYPE_FIELDS | given
     fields = check_fields(fields | {"schema": repair(fields["schema"], dropped.append)})
     warnings += (
         f"{fields['name']}: the pattern {pattern[:100]!r} is unusable, so it is left out"
         for pattern in dict.fromkeys(dropped)
     )
-    if problem := example_problem(fields["example"], fields["schema"]):
+    if problem := example_mismatch_warning(fields["example"], fields["schema"]):
         warnings.append(f"{fields['name']}: {problem}")
     return fields
 
 
-class _Names:
+class _TypeNameChooser:
     """Chooses event type names, from the file's keys or from a field of the payload."""
 
     def __init__(self, field: str | None, warnings: list[str]) -> None:
@@ -112,13 +116,19 @@ class _Names:
         """Return ``x-fencepost.name``, the name field's value, or the first valid candidate."""
         if own := node["x-fencepost"]["name"].text():
             return own
-        if self._field and (fixed := fixed_value(schema, self._field)):
+        if self._field and (fixed := constant_field_value(schema, self._field)):
             return fixed
         field, said = next(
-            ((each, value) for each in _TYPE_FIELDS if (value := fixed_value(schema, each))),
+            (
+                (each, value)
+                for each in _TYPE_NAME_PAYLOAD_KEYS
+                if (value := constant_field_value(schema, each))
+            ),
             ("", ""),
         )
-        name = next((each for each in (*candidates, said) if re.fullmatch(EVENT_TYPE, each)), None)
+        name = next(
+            (each for each in (*candidates, said) if re.fullmatch(EVENT_TYPE_PATTERN, each)), None
+        )
         if self._field:
             self._notes.append(
                 f"{name} keeps its name, as its schema fixes no {self._field[:60]!r}"
@@ -130,38 +140,46 @@ class _Names:
             )
         return name
 
-    def summarize(self) -> None:
+    def warn_of_doubtful_names(self) -> None:
         """Add one warning for all the names that may be wrong."""
         if self._notes:
             more = f". So do {len(self._notes) - 1} more" if len(self._notes) > 1 else ""
             self._warnings.append(self._notes[0] + more)
 
 
-def _find_types(root: Node, names: _Names, warnings: list[str]) -> Found:
+def _find_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
     if isinstance(root.value, list):
-        yield from _own(root)
+        yield from _read_fencepost_types(root)
     elif isinstance(root.value, dict):
-        yield from _own(root["event_types"])
-        yield from _openapi(root, names, warnings)
+        yield from _read_fencepost_types(root["event_types"])
+        yield from _read_openapi_types(root, names, warnings)
         if root["asyncapi"]:
-            yield from _asyncapi(root, names, warnings)
+            yield from _read_asyncapi_types(root, names, warnings)
 
 
-def _own(types: Node) -> Found:
+def _read_fencepost_types(types: Node) -> Found:
     for node in types.children():
         name = node.path[-1] if isinstance(types.value, dict) else None
         fields = {key: value for key, value in node.mapping().items() if value is not None}
-        yield node, {"name": name, **fields, "schema": bundle(node["schema"]), **_deprecation(node)}
+        yield (
+            node,
+            {
+                "name": name,
+                **fields,
+                "schema": bundle_schema(node["schema"]),
+                **_read_deprecated_field(node),
+            },
+        )
 
 
-def _openapi(root: Node, names: _Names, warnings: list[str]) -> Found:
+def _read_openapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
     seen = {}
     for link in (root["webhooks"] or root["x-webhooks"]).followed().children():
-        for fields in _webhooks(link, names, warnings):
+        for fields in _read_webhook_fields(link, names, warnings):
             seen[str(fields["name"])] = fields
             yield link, fields
-    for link in _callbacks(root, warnings):
-        for fields in _webhooks(link, names, warnings):
+    for link in _openapi_callbacks(root, warnings):
+        for fields in _read_webhook_fields(link, names, warnings):
             first = seen.setdefault(str(fields["name"]), fields)  # operations share callbacks
             if first is fields:
                 yield link, fields
@@ -169,13 +187,13 @@ def _openapi(root: Node, names: _Names, warnings: list[str]) -> Found:
                 warnings.append(f"{link}: skipped, because {fields['name']} is described already")
 
 
-def _callbacks(root: Node, warnings: list[str]) -> list[Node]:
+def _openapi_callbacks(root: Node, warnings: list[str]) -> list[Node]:
     """Return the callbacks of all operations. An unreadable path only adds a warning."""
     found = []
     errors = []
     for path in root["paths"].children():
         try:
-            for operation in _operations(path.followed()):
+            for operation in _openapi_operations(path.followed()):
                 found += operation["callbacks"].children()
         except InvalidInputError as error:
             errors.append(error)
@@ -184,52 +202,56 @@ def _callbacks(root: Node, warnings: list[str]) -> list[Node]:
     return found
 
 
-def _operations(item: Node) -> list[Node]:
-    return [item[method].followed() for method in _METHODS if item[method]]
+def _openapi_operations(item: Node) -> list[Node]:
+    return [item[method].followed() for method in _HTTP_METHODS if item[method]]
 
 
-def _webhooks(link: Node, names: _Names, warnings: list[str]) -> Iterator[dict[str, Any]]:
+def _read_webhook_fields(
+    link: Node, names: _TypeNameChooser, warnings: list[str]
+) -> Iterator[dict[str, Any]]:
     """Yield the fields of a path item, or of a callback, which has path items by their URLs."""
-    items = _path_items(link)
+    items = _openapi_path_items(link)
     for item in items:
-        operation = _operations(item)[0]
+        operation = _openapi_operations(item)[0]
         body = operation["requestBody"].followed()
         content = body["content"]
         media_types = (each for each in content.mapping() if "json" in each or each == "*/*")
         media = content["application/json"] or content[next(media_types, "")]
-        if (schema := bundle(media["schema"])) is None:
+        if (schema := bundle_schema(media["schema"])) is None:
             why = "is not JSON" if content and not media else "has no schema in a requestBody"
             warnings.append(f"{link}: {why}, so it gets no schema")
         keys = [link.name.strip("/"), operation["operationId"].text()]
         if len(items) > 1:  # the items share the callback's name, so prefer the operationId
             keys.reverse()
         if not (name := names.choose(operation, keys, schema)):
-            raise link.error(f"{_NO_NAME}; give it an operationId or x-fencepost: {{name: ...}}")
+            raise link.error(
+                f"{_NO_NAME_MESSAGE}; give it an operationId or x-fencepost: {{name: ...}}"
+            )
         example = media["example"] or media["examples"].first().followed()["value"]
         yield {
             "name": name,
-            "description": _description(operation, item, body),
+            "description": _first_description(operation, item, body),
             "group": operation["tags"].first().text(),
-            "example": _example(example, schema),
+            "example": _given_or_built_example(example, schema),
             "schema": schema,
-            **_deprecation(operation),
+            **_read_deprecated_field(operation),
             **operation["x-fencepost"].mapping(),
         }
 
 
-def _path_items(link: Node) -> list[Node]:
+def _openapi_path_items(link: Node) -> list[Node]:
     """Return the path item itself, or those of a callback. Each has an operation."""
-    if _operations(item := link.followed()):
+    if _openapi_operations(item := link.followed()):
         return [item]
     urls = (each for each in item.children() if isinstance(each.value, dict))
-    items = [each for url in urls if _operations(each := url.followed())]
+    items = [each for url in urls if _openapi_operations(each := url.followed())]
     if not items:
         raise link.error("has no operation, such as `post`")
     return items
 
 
 @dataclass(frozen=True, slots=True)
-class _Operation:
+class _AsyncApiOperation:
     """An operation of either version of AsyncAPI."""
 
     node: Node
@@ -240,8 +262,10 @@ class _Operation:
     is_sending: bool
 
 
-def _asyncapi(root: Node, names: _Names, warnings: list[str]) -> Found:
-    read = {"2": _operations_2, "3": _operations_3}.get(str(root["asyncapi"].value).split(".")[0])
+def _read_asyncapi_types(root: Node, names: _TypeNameChooser, warnings: list[str]) -> Found:
+    read = {"2": _asyncapi_v2_operations, "3": _asyncapi_v3_operations}.get(
+        str(root["asyncapi"].value).split(".")[0]
+    )
     if read is None:
         raise root["asyncapi"].error("only versions 2 and 3 are supported")
     operations = list(read(root))
@@ -252,20 +276,22 @@ def _asyncapi(root: Node, names: _Names, warnings: list[str]) -> Found:
         if sends and not operation.is_sending:
             warnings.append(f"{operation.node}: skipped, because it is received rather than sent")
             continue
-        for message, fields in _messages(operation, names, warnings):
+        for message, fields in _read_message_types(operation, names, warnings):
             if (fields["name"], message.path) not in seen:
                 seen.add((fields["name"], message.path))
                 yield message, fields
 
 
-def _messages(operation: _Operation, names: _Names, warnings: list[str]) -> Found:
+def _read_message_types(
+    operation: _AsyncApiOperation, names: _TypeNameChooser, warnings: list[str]
+) -> Found:
     """Yield an operation's messages. Unnamed ones become one type, named after the operation."""
     unnamed = []
     for link in operation.messages:
-        message = _with_traits(link.followed())
+        message = _merge_message_traits(link.followed())
         fields = _message_fields(message, operation, warnings)
         if name := names.choose(
-            message, _message_names(link, message, operation), fields["schema"]
+            message, _message_name_candidates(link, message, operation), fields["schema"]
         ):
             yield message, {"name": name, **fields}
         else:
@@ -274,25 +300,25 @@ def _messages(operation: _Operation, names: _Names, warnings: list[str]) -> Foun
         return
     (message, fields), *others = unnamed
     keys = (operation.node["operationId"].text(), operation.channel_name.strip("/"))
-    if not (name := next((key for key in keys if re.fullmatch(EVENT_TYPE, key)), None)):
-        raise message.error(f"{_NO_NAME}; give it a `name`")
+    if not (name := next((key for key in keys if re.fullmatch(EVENT_TYPE_PATTERN, key)), None)):
+        raise message.error(f"{_NO_NAME_MESSAGE}; give it a `name`")
     if others:
         warnings.append(
             f"{operation.node}: {len(unnamed)} messages have no `name`, so all become {name}"
         )
-        fields["description"] = _description(operation.node, operation.channel)
+        fields["description"] = _first_description(operation.node, operation.channel)
         schemas = [each["schema"] for _, each in unnamed]
-        options = [_embedded(schema, number) for number, schema in enumerate(schemas)]
+        options = [_with_schema_id(schema, number) for number, schema in enumerate(schemas)]
         fields["schema"] = None if None in schemas else {"anyOf": options}
     yield message, {"name": name, **fields}
 
 
-def _embedded(schema: object, number: int) -> object:
+def _with_schema_id(schema: object, number: int) -> object:
     """Give a schema an id, so that its references stay valid inside another."""
     return {"$id": f"urn:message:{number}", **schema} if isinstance(schema, dict) else schema
 
 
-def _operations_2(root: Node) -> Iterator[_Operation]:
+def _asyncapi_v2_operations(root: Node) -> Iterator[_AsyncApiOperation]:
     for address in root["channels"].mapping():
         channel = root["channels"][address].followed()
         # AsyncAPI 2 takes the client's view: "subscribe" means that the application sends.
@@ -300,10 +326,10 @@ def _operations_2(root: Node) -> Iterator[_Operation]:
             if node := channel[verb]:
                 messages = node["message"].followed()["oneOf"].children() or [node["message"]]
                 own = address if len(messages) == 1 else ""
-                yield _Operation(node, channel, address, own, messages, verb == "subscribe")
+                yield _AsyncApiOperation(node, channel, address, own, messages, verb == "subscribe")
 
 
-def _operations_3(root: Node) -> Iterator[_Operation]:
+def _asyncapi_v3_operations(root: Node) -> Iterator[_AsyncApiOperation]:
     operations = [each.followed() for each in root["operations"].children()]
     for node in operations or [each.followed() for each in root["channels"].children()]:
         channel = node["channel"].followed() or node
@@ -312,19 +338,19 @@ def _operations_3(root: Node) -> Iterator[_Operation]:
         if operations and node["messages"]:
             links = node["messages"].children()
             messages = [each.target() if each["$ref"] else each for each in links]
-        yield _Operation(
+        yield _AsyncApiOperation(
             node, channel, channel.name, address, messages, node["action"].text() == "send"
         )
 
 
-def _with_traits(message: Node) -> Node:
+def _merge_message_traits(message: Node) -> Node:
     inherited: dict[str, Any] = {}
     for trait in message["traits"].children():
         inherited |= trait.followed().mapping()
     return replace(message, value=inherited | message.mapping())
 
 
-def _message_names(link: Node, message: Node, operation: _Operation) -> list[str]:
+def _message_name_candidates(link: Node, message: Node, operation: _AsyncApiOperation) -> list[str]:
     is_file = message.path == (message.document.name,)
     return [
         message["name"].text(),
@@ -337,32 +363,36 @@ def _message_names(link: Node, message: Node, operation: _Operation) -> list[str
     ]
 
 
-def _message_fields(message: Node, operation: _Operation, warnings: list[str]) -> dict[str, Any]:
+def _message_fields(
+    message: Node, operation: _AsyncApiOperation, warnings: list[str]
+) -> dict[str, Any]:
     payload = message["payload"]
     language = message["schemaFormat"].text()
-    if _JSON_SCHEMA.search(language):
+    if _JSON_SCHEMA_FORMAT_PATTERN.search(language):
         payload = payload.followed(is_schema=True)
         if isinstance(payload.value, dict) and payload["schema"]:
             payload, language = payload["schema"], payload["schemaFormat"].text()
     schema = None
-    if _JSON_SCHEMA.search(language):
-        schema = bundle(payload)
+    if _JSON_SCHEMA_FORMAT_PATTERN.search(language):
+        schema = bundle_schema(payload)
     else:
         warnings.append(f"{message}: {language[:100]} is not JSON Schema, so it gets no schema")
     if isinstance(schema, dict) and "2020-12" not in language:
-        schema = {"$schema": _DRAFT_7, **schema}
+        schema = {"$schema": _JSON_SCHEMA_DRAFT_7_URI, **schema}
     tag = (message["tags"] or operation.node["tags"] or operation.channel["tags"]).first()
     return {
-        "description": _description(message, operation.node, operation.channel),
+        "description": _first_description(message, operation.node, operation.channel),
         "group": tag.followed()["name"].text(),
-        "example": _example(message["examples"].first().followed()["payload"], schema),
+        "example": _given_or_built_example(
+            message["examples"].first().followed()["payload"], schema
+        ),
         "schema": schema,
-        **_deprecation(message),
+        **_read_deprecated_field(message),
         **message["x-fencepost"].mapping(),
     }
 
 
-def _description(*nodes: Node) -> str:
+def _first_description(*nodes: Node) -> str:
     """Join the summary and the description of the first node that has any."""
     for node in nodes:
         summary = node["summary"].text()
@@ -372,17 +402,17 @@ def _description(*nodes: Node) -> str:
     return ""
 
 
-def _deprecation(node: Node) -> dict[str, object]:
+def _read_deprecated_field(node: Node) -> dict[str, object]:
     flag = node["deprecated"]
-    return {"deprecated": _FLAGS.get(str(flag.value).lower(), flag.value)} if flag else {}
+    return {"deprecated": _BOOLEAN_BY_WORD.get(str(flag.value).lower(), flag.value)} if flag else {}
 
 
-def _example(given: Node, schema: object) -> object:
+def _given_or_built_example(given: Node, schema: object) -> object:
     """Return the file's example, or else a valid one built from the properties' examples."""
     if (example := given_example(given.value, schema)) is not None:
         return example
     with suppress(InvalidInputError):  # a wrong schema is reported later
-        if (made := made_example(schema)) is not None:
+        if (made := build_example(schema)) is not None:
             fields = check_fields({"example": made, "schema": repair(schema, lambda _: None)})
-            return None if example_problem(made, fields["schema"]) else made
+            return None if example_mismatch_warning(made, fields["schema"]) else made
     return None

@@ -8,24 +8,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fencepost.catalogue.importing.parsing import decode, parse
+from fencepost.catalogue.importing.parsing import decode_unicode, parse_json_or_yaml
 
 MAX_FILE_BYTES: Final = 16_000_000
 """The size limit for the imported file and all files that it refers to, together."""
 
-_BUNDLE: Final = "make one file first, with `redocly bundle` or `asyncapi bundle`"
+_BUNDLE_FIRST_HINT: Final = "make one file first, with `redocly bundle` or `asyncapi bundle`"
 
 
 @dataclass(frozen=True, slots=True)
-class Document:
+class ParsedFile:
     """A parsed file. ``name`` is its path relative to the imported file, or empty for that file."""
 
     value: Any
     name: str
-    files: Files
+    files: ReferencedFileLoader
 
 
-class Files:
+class ReferencedFileLoader:
     """Loads and caches the files that ``$ref``s name. This needs the imported file's ``path``.
 
     The imported file may be untrusted, and what it refers to may be published. So referenced files
@@ -33,25 +33,26 @@ class Files:
     """
 
     def __init__(self, data: bytes, path: Path | None) -> None:
-        self.root = Document(parse(decode(data)), "", self)
+        self.root = ParsedFile(parse_json_or_yaml(decode_unicode(data)), "", self)
         self._path = path and path.resolve()
         self._left = MAX_FILE_BYTES - len(data)
         self._known = {self._path: self.root}
 
-    def read(self, address: str, referrer: Document) -> Document:
+    def read(self, address: str, referrer: ParsedFile) -> ParsedFile:
         """Return the file that a ``$ref`` names, or raise a ValueError that says why not."""
         if re.match(r"[A-Za-z][\w+.-]*:|//", address):
-            raise ValueError(f"is outside this file, and nothing is fetched; {_BUNDLE}")
+            raise ValueError(f"is outside this file, and nothing is fetched; {_BUNDLE_FIRST_HINT}")
         if self._path is None:
             raise ValueError(
-                f"is outside this file. Run `fencepost event-type import FILE`, or {_BUNDLE}"
+                "is outside this file. Run `fencepost event-type import FILE`, or"
+                f" {_BUNDLE_FIRST_HINT}"
             )
         folder = self._path.parent
         try:
             path = ((folder / referrer.name).parent if referrer.name else folder) / address
             if (path := path.resolve()) not in self._known:
                 name = os.path.relpath(path, folder)
-                self._known[path] = Document(self._load(path, folder), name, self)
+                self._known[path] = ParsedFile(self._load(path, folder), name, self)
         except (OSError, RuntimeError) as error:  # RuntimeError means a symlink loop
             raise ValueError(f"cannot be read: {getattr(error, 'strerror', error)}") from None
         return self._known[path]
@@ -67,6 +68,6 @@ class Files:
             raise ValueError(f"makes the files larger than {MAX_FILE_BYTES // 10**6} MB together")
         self._left -= len(data)
         try:
-            return parse(decode(data))
+            return parse_json_or_yaml(decode_unicode(data))
         except ValueError as error:
             raise ValueError(f"cannot be read: {error}") from None

@@ -15,20 +15,22 @@ from typing import Any, Final, Self
 import yaml
 
 _MAX_DEPTH: Final = 100
-_TOO_DEEP: Final = f"nested more than {_MAX_DEPTH} levels deep"
-_MAX_REPEATED: Final = 5_000_000  # characters that aliases may add
-_NODE_SIZE: Final = 10
-_CORE: Final = "tag:yaml.org,2002:"
-_WORDS: Final = {
+_TOO_DEEP_MESSAGE: Final = f"nested more than {_MAX_DEPTH} levels deep"
+_MAX_ALIAS_EXPANSION_CHARS: Final = 5_000_000  # characters that aliases may add
+_NODE_OVERHEAD_CHARS: Final = 10
+_YAML_CORE_TAG_PREFIX: Final = "tag:yaml.org,2002:"
+_NULL_AND_BOOL_LITERALS: Final = {
     spelling: value
     for word, value in {"": None, "~": None, "null": None, "true": True, "false": False}.items()
     for spelling in (word, word.title(), word.upper())
 }
 # A number with a leading zero, such as the postcode 01234, is read as text.
-_INTEGER: Final = re.compile(r"[-+]?(0|[1-9][0-9]{0,999})|0x[0-9a-fA-F]{1,99}|0o[0-7]{1,99}")
-_FLOAT: Final = re.compile(r"[-+]?((0|[1-9][0-9]*)(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?")
-_NOT_FINITE: Final = re.compile(r"[-+]?\.(inf|nan)", re.IGNORECASE)
-_CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+_INTEGER_PATTERN: Final = re.compile(
+    r"[-+]?(0|[1-9][0-9]{0,999})|0x[0-9a-fA-F]{1,99}|0o[0-7]{1,99}"
+)
+_FLOAT_PATTERN: Final = re.compile(r"[-+]?((0|[1-9][0-9]*)(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?")
+_INF_OR_NAN_PATTERN: Final = re.compile(r"[-+]?\.(inf|nan)", re.IGNORECASE)
+_CONTROL_CHAR_PATTERN: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 
 
 class _DuplicateKeyError(ValueError):
@@ -44,7 +46,7 @@ class ParseError(ValueError):
         self.problem = problem
 
 
-class Scalar(str):
+class LocatedScalar(str):
     """A key or value as it was written, with its line. A plain one has no quotes."""
 
     __slots__ = ("is_plain", "line")
@@ -59,7 +61,7 @@ class Scalar(str):
         return scalar
 
 
-def decode(data: bytes) -> str:
+def decode_unicode(data: bytes) -> str:
     """Decode UTF-8, UTF-16 or UTF-32, with or without a byte order mark, or raise ValueError."""
     try:
         return data.decode(json.detect_encoding(data)).lstrip("\ufeff")
@@ -68,37 +70,45 @@ def decode(data: bytes) -> str:
         raise ParseError(line, "this is not UTF-8; save the file as UTF-8") from None
 
 
-def parse(text: str) -> object:
+def parse_json_or_yaml(text: str) -> object:
     """Parse one document, or raise a ValueError that says where it is wrong."""
-    with _errors_by_line(text):
-        return _parse_json(text) if text.lstrip()[:1] in {"{", "["} else _Yaml(text).document()
+    with _raise_as_parse_errors(text):
+        return (
+            _parse_json(text)
+            if text.lstrip()[:1] in {"{", "["}
+            else _YamlValueBuilder(text).document()
+        )
 
 
-def parse_located(text: str, report: Callable[[int, str], None]) -> object:
-    """Like ``parse``, but every key and value is a ``Scalar``, and duplicate keys are reported."""
-    with _errors_by_line(text):
-        return _Yaml(text, report).document()
+def parse_with_line_numbers(text: str, report: Callable[[int, str], None]) -> object:
+    """Like ``parse``, but keys and values have line numbers, and duplicate keys are reported."""
+    with _raise_as_parse_errors(text):
+        return _YamlValueBuilder(text, report).document()
 
 
-def typed(value: object) -> object:
-    """Turn a result of ``parse_located`` into that of ``parse``."""
+def to_plain_values(value: object) -> object:
+    """Turn a result of ``parse_with_line_numbers`` into that of ``parse``."""
     if isinstance(value, dict):
-        return {str(key): typed(each) for key, each in value.items()}
+        return {str(key): to_plain_values(each) for key, each in value.items()}
     if isinstance(value, list):
-        return [typed(each) for each in value]
-    return _scalar(str(value)) if isinstance(value, Scalar) and value.is_plain else str(value)
+        return [to_plain_values(each) for each in value]
+    return (
+        _parse_scalar(str(value))
+        if isinstance(value, LocatedScalar) and value.is_plain
+        else str(value)
+    )
 
 
 @contextmanager
-def _errors_by_line(text: str) -> Iterator[None]:
-    if control := _CONTROL.search(text):
+def _raise_as_parse_errors(text: str) -> Iterator[None]:
+    if control := _CONTROL_CHAR_PATTERN.search(text):
         line = text.count("\n", 0, control.start()) + 1
         raise ParseError(line, f"remove the control character U+{ord(control[0]):04X}")
     try:
         yield
     except yaml.MarkedYAMLError as error:
         problem = f"invalid YAML: {error.problem} {error.context or ''}".strip()
-        raise _at(error.problem_mark, problem) from None
+        raise _parse_error_at(error.problem_mark, problem) from None
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, max(0, text.find(chr(max(0, error.character))))) + 1
         raise ParseError(line, f"invalid YAML: {error.reason}") from None
@@ -106,19 +116,19 @@ def _errors_by_line(text: str) -> Iterator[None]:
 
 def _parse_json(text: str) -> object:
     try:
-        return json.loads(text, object_pairs_hook=_unique)
+        return json.loads(text, object_pairs_hook=_dict_with_unique_keys)
     except json.JSONDecodeError as error:
         place = f"line {error.lineno}, column {error.colno}"
         raise ValueError(f"{place}: invalid JSON: {error.msg}") from None
     except RecursionError:
-        raise ValueError(_TOO_DEEP) from None
+        raise ValueError(_TOO_DEEP_MESSAGE) from None
     except _DuplicateKeyError:
         with suppress(yaml.YAMLError):
-            _Yaml(text).document()  # raises the same error, with its line
+            _YamlValueBuilder(text).document()  # raises the same error, with its line
         raise
 
 
-def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
+def _dict_with_unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
     members: dict[str, object] = {}
     for key, value in pairs:
         if key in members:
@@ -127,12 +137,12 @@ def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
     return members
 
 
-def _at(mark: Any, problem: str) -> ParseError:  # noqa: ANN401 - each parser has its own class
+def _parse_error_at(mark: Any, problem: str) -> ParseError:  # noqa: ANN401 - each parser has its own class
     return ParseError(mark.line + 1, problem, mark.column + 1)
 
 
-class _Yaml:
-    """Builds values from the parser's events. With ``report``, it works for ``parse_located``."""
+class _YamlValueBuilder:
+    """Builds values from the parser's events. With ``report``, it keeps their line numbers."""
 
     def __init__(self, text: str, report: Callable[[int, str], None] | None = None) -> None:
         self._report = report
@@ -144,74 +154,78 @@ class _Yaml:
     def document(self) -> object:
         document = None
         while event := self._parser.get_event():
-            if isinstance(event, yaml.DocumentStartEvent) and (value := self._value(0)) not in (
+            if isinstance(event, yaml.DocumentStartEvent) and (
+                value := self._read_value(0)
+            ) not in (
                 None,
                 "",
             ):
                 if document is not None:
-                    raise _at(event.start_mark, "a second document; keep one in each file")
+                    raise _parse_error_at(
+                        event.start_mark, "a second document; keep one in each file"
+                    )
                 document = value
         return document
 
-    def _value(self, depth: int, *, is_key: bool = False) -> object:
+    def _read_value(self, depth: int, *, is_key: bool = False) -> object:
         event = self._parser.get_event()
         before = self._size
         if isinstance(event, yaml.AliasEvent):
-            return self._alias(event)
+            return self._resolve_alias(event)
         if depth > _MAX_DEPTH:
-            raise _at(event.start_mark, _TOO_DEEP)
-        tag = (event.tag or "").removeprefix(_CORE)
+            raise _parse_error_at(event.start_mark, _TOO_DEEP_MESSAGE)
+        tag = (event.tag or "").removeprefix(_YAML_CORE_TAG_PREFIX)
         if tag not in {"", "!", "str", "timestamp", "int", "float", "bool", "null", "seq", "map"}:
-            raise _at(event.start_mark, f"the tag {tag[:60]!r} is not supported")
+            raise _parse_error_at(event.start_mark, f"the tag {tag[:60]!r} is not supported")
         # YAML would read an expression's leading ! as a tag, and drop it.
         if tag == "!" and self._report:
-            raise _at(event.start_mark, "put quotes around a value that begins with !")
-        self._size += _NODE_SIZE
+            raise _parse_error_at(event.start_mark, "put quotes around a value that begins with !")
+        self._size += _NODE_OVERHEAD_CHARS
         value: object
         if isinstance(event, yaml.ScalarEvent):
             self._size += len(event.value)
             is_text = tag in {"!", "str"} if tag else event.style
             if self._report:
                 start: Any = event.start_mark
-                value = Scalar(event.value, start.line + 1, is_plain=not is_text)
+                value = LocatedScalar(event.value, start.line + 1, is_plain=not is_text)
             else:
-                value = event.value if is_key or is_text else _scalar(event.value)
+                value = event.value if is_key or is_text else _parse_scalar(event.value)
         elif isinstance(event, yaml.SequenceStartEvent):
-            value = [self._value(depth + 1) for _ in iter(self._has_more, False)]
+            value = [self._read_value(depth + 1) for _ in iter(self._collection_has_more, False)]
         else:
-            value = self._mapping(depth + 1)
+            value = self._read_mapping(depth + 1)
         if event.anchor:
             self._anchors[event.anchor] = value, self._size - before
         return value
 
-    def _has_more(self) -> bool:
+    def _collection_has_more(self) -> bool:
         if isinstance(self._parser.peek_event(), yaml.CollectionEndEvent):
             self._parser.get_event()
             return False
         return True
 
-    def _alias(self, event: yaml.AliasEvent) -> object:
+    def _resolve_alias(self, event: yaml.AliasEvent) -> object:
         if event.anchor not in self._anchors:
-            raise _at(event.start_mark, "this alias has no complete anchor before it")
+            raise _parse_error_at(event.start_mark, "this alias has no complete anchor before it")
         value, size = self._anchors[event.anchor]
         self._size += size
         self._repeated += size
-        if self._repeated > _MAX_REPEATED:
+        if self._repeated > _MAX_ALIAS_EXPANSION_CHARS:
             fix = "use fewer or smaller ones" if self._report else "use $ref instead"
-            raise _at(event.start_mark, f"aliases repeat too much; {fix}")
+            raise _parse_error_at(event.start_mark, f"aliases repeat too much; {fix}")
         return value
 
-    def _mapping(self, depth: int) -> dict[str, object]:
+    def _read_mapping(self, depth: int) -> dict[str, object]:
         members: dict[str, object] = {}
         merged: dict[str, object] = {}
-        while self._has_more():
+        while self._collection_has_more():
             event = self._parser.peek_event()
-            key, value = self._value(depth, is_key=True), self._value(depth)
+            key, value = self._read_value(depth, is_key=True), self._read_value(depth)
             if not isinstance(key, str):
-                raise _at(event.start_mark, "a key must be text")
+                raise _parse_error_at(event.start_mark, "a key must be text")
             if key in members:
                 problem = f"the key {key[:60]!r} appears twice"
-                error = _at(event.start_mark, problem)
+                error = _parse_error_at(event.start_mark, problem)
                 if not self._report:
                     raise error
                 self._report(error.line, f"{problem}; remove one")
@@ -221,18 +235,18 @@ class _Yaml:
                 continue
             for other in reversed(value) if isinstance(value, list) else [value]:
                 if not isinstance(other, dict):
-                    raise _at(event.start_mark, "<< merges only mappings")
+                    raise _parse_error_at(event.start_mark, "<< merges only mappings")
                 merged |= other
         for name in members.keys() & merged.keys() if self._report else ():
             del merged[name]  # keep the overriding key's line number, not the merged key's
         return merged | members
 
 
-def _scalar(text: str) -> object:
-    if text in _WORDS:
-        return _WORDS[text]
-    if _INTEGER.fullmatch(text):
+def _parse_scalar(text: str) -> object:
+    if text in _NULL_AND_BOOL_LITERALS:
+        return _NULL_AND_BOOL_LITERALS[text]
+    if _INTEGER_PATTERN.fullmatch(text):
         return int(text, 0)
-    if _FLOAT.fullmatch(text):
+    if _FLOAT_PATTERN.fullmatch(text):
         return float(text)
-    return float(text.replace(".", "")) if _NOT_FINITE.fullmatch(text) else text
+    return float(text.replace(".", "")) if _INF_OR_NAN_PATTERN.fullmatch(text) else text

@@ -6,15 +6,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from fencepost.catalogue.importing.parsing import parse
+from fencepost.catalogue.importing.parsing import parse_json_or_yaml
 
-_MAX_DEPTH: Final = 6
-_MAX_VISITS: Final = 2000
+_MAX_EXAMPLE_DEPTH: Final = 6
+_MAX_SCHEMA_VISITS: Final = 2000
 
 
-def fixed_value(schema: object, field: str) -> str | None:
+def constant_field_value(schema: object, field: str) -> str | None:
     """Return the text that a top-level field has in every payload, if there is one."""
-    reader = _Reader(schema)
+    reader = _SchemaReader(schema)
     for part in reader.parts(reader.properties(schema).get(field)):
         match part:
             case {"const": str(text)} | {"enum": [str(text)]}:
@@ -31,14 +31,14 @@ def given_example(example: object, schema: object) -> object:
         example = _own_example(keywords)
     if isinstance(example, str) and example.startswith("{") and keywords.get("type") != "string":
         with suppress(ValueError):
-            return parse(example)
+            return parse_json_or_yaml(example)
     return example
 
 
-def made_example(schema: object) -> object:
+def build_example(schema: object) -> object:
     """Put the examples of a schema's properties together, or return None if they have none."""
-    reader = _Reader(schema)
-    example = reader.example(schema, _MAX_DEPTH)
+    reader = _SchemaReader(schema)
+    example = reader.example(schema, _MAX_EXAMPLE_DEPTH)
     return example if reader.has_examples else None
 
 
@@ -47,7 +47,7 @@ def _own_example(keywords: dict[str, Any]) -> object:
     return listed[0] if listed and isinstance(listed, list) else keywords.get("example")
 
 
-class _Reader:
+class _SchemaReader:
     def __init__(self, root: object) -> None:
         definitions = root.get("$defs") if isinstance(root, dict) else None
         self._definitions = definitions if isinstance(definitions, dict) else {}
@@ -57,7 +57,7 @@ class _Reader:
     def parts(self, schema: object) -> Iterator[dict[str, Any]]:
         """Yield a schema, and those that it includes through ``$ref`` and ``allOf``."""
         pending = [schema]
-        while pending and self._visits < _MAX_VISITS:
+        while pending and self._visits < _MAX_SCHEMA_VISITS:
             self._visits += 1
             if isinstance(part := pending.pop(0), dict):
                 yield part

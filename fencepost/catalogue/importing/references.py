@@ -11,14 +11,14 @@ from pathlib import PurePath
 from typing import Any, Final
 from urllib.parse import unquote
 
-from fencepost.catalogue.importing.files import Document
-from fencepost.catalogue.schema_repairs import HOLD_SCHEMAS, NAME_SCHEMAS
+from fencepost.catalogue.importing.files import ParsedFile
+from fencepost.catalogue.schema_repairs import SCHEMA_MAP_KEYWORDS, SUBSCHEMA_KEYWORDS
 from fencepost.errors import InvalidInputError
-from fencepost.text import one_line
+from fencepost.text import escape_to_one_line
 
 _MAX_CHAIN_LENGTH: Final = 50
 _MAX_DEFINITIONS: Final = 1000
-_NOTES: Final = frozenset({"$ref", "title", "summary", "description"})
+_REF_AND_DOC_KEYWORDS: Final = frozenset({"$ref", "title", "summary", "description"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class Node:
     """A value and its place in a document. The value is None where there is nothing."""
 
     value: Any
-    document: Document
+    document: ParsedFile
     path: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
@@ -44,7 +44,7 @@ class Node:
 
     def error(self, problem: object) -> InvalidInputError:
         """Return an error that names this place."""
-        return InvalidInputError("file", one_line(f"{self}: {problem}"))
+        return InvalidInputError("file", escape_to_one_line(f"{self}: {problem}"))
 
     def mapping(self) -> dict[str, Any]:
         """Return the value, which must be a mapping or missing."""
@@ -112,13 +112,13 @@ class Node:
         node = self
         for _ in range(_MAX_CHAIN_LENGTH):
             keys = set(node.value) if isinstance(node.value, dict) else set()
-            if "$ref" not in keys or (is_schema and keys - _NOTES):
+            if "$ref" not in keys or (is_schema and keys - _REF_AND_DOC_KEYWORDS):
                 return node
             node = node.target()
         raise self.error("its $refs form a loop")
 
 
-def bundle(schema: Node) -> object:
+def bundle_schema(schema: Node) -> object:
     """Copy a schema, with all that it uses from elsewhere in the document under ``$defs``."""
     root = schema.followed(is_schema=True)
     try:
@@ -142,36 +142,36 @@ class _Bundler:
         self._ids: dict[str, Node] = {}
 
     def run(self) -> object:
-        schema = self._copy(self._root, self._root)
+        schema = self._copy_schema(self._root, self._root)
         while self._pending:
             name, node, scope = self._pending.popleft()
-            schema["$defs"] = (schema.get("$defs") or {}) | {name: self._copy(node, scope)}
+            schema["$defs"] = (schema.get("$defs") or {}) | {name: self._copy_schema(node, scope)}
         return schema
 
-    def _copy(self, node: Node, scope: Node) -> Any:  # noqa: ANN401 - any JSON
+    def _copy_schema(self, node: Node, scope: Node) -> Any:  # noqa: ANN401 - any JSON
         if isinstance(node.value, list):
-            return [self._copy(each, scope) for each in node.children()]
+            return [self._copy_schema(each, scope) for each in node.children()]
         if not isinstance(node.value, dict):
             return node.value
         schema = dict(node.value)
-        self._note_ids(node)
+        self._record_schema_ids(node)
         if node is not self._root and not node["$id"].text().startswith("#"):
             schema.pop("$schema", None)
             scope = node if schema.pop("$id", None) else scope
         for key, value in schema.items():
             if key == "$ref":
                 schema[key] = self._rewrite_ref(node, scope)
-            elif key in HOLD_SCHEMAS:
-                schema[key] = self._copy(node[key], scope)
-            elif key in NAME_SCHEMAS and isinstance(value, dict):
-                schema[key] = {name: self._copy(node[key][name], scope) for name in value}
+            elif key in SUBSCHEMA_KEYWORDS:
+                schema[key] = self._copy_schema(node[key], scope)
+            elif key in SCHEMA_MAP_KEYWORDS and isinstance(value, dict):
+                schema[key] = {name: self._copy_schema(node[key][name], scope) for name in value}
         return (
             schema
             if self._is_draft_4
-            else _standardize(self._apply_discriminator(node, schema, scope))
+            else _openapi_to_json_schema(self._apply_discriminator(node, schema, scope))
         )
 
-    def _note_ids(self, node: Node) -> None:
+    def _record_schema_ids(self, node: Node) -> None:
         """Record each ``$id``, so that references to it can be rewritten as JSON pointers."""
         for each in (node, *node["$defs"].children(), *node["definitions"].children()):
             if isinstance(each.value, dict) and each["$id"]:
@@ -186,9 +186,9 @@ class _Bundler:
         is_plain = isinstance(rule.value, str)  # as in AsyncAPI 2
         field = rule.text() if is_plain else rule["propertyName"].text()
         keyword = "oneOf" if node["oneOf"] else "anyOf"
-        mapped = {} if is_plain else self._mapping(rule["mapping"], scope)
-        options = zip(node[keyword].children(), _listed(schema, keyword), strict=False)
-        choices, are_all_known = self._choices(options, field, mapped, scope)
+        mapped = {} if is_plain else self._refs_by_value(rule["mapping"], scope)
+        options = zip(node[keyword].children(), _list_under_keyword(schema, keyword), strict=False)
+        choices, are_all_known = self._alternatives_by_value(options, field, mapped, scope)
         if not (field and choices):
             return schema
 
@@ -207,11 +207,11 @@ class _Bundler:
             rules.append({"if": has(*choices), "else": {"anyOf": schema.pop(keyword)}})
         if node[keyword] and are_all_known:
             rules.append({"properties": {field: {"enum": [*choices]}}})
-        schema["allOf"] = [*_listed(schema, "allOf"), *rules]
+        schema["allOf"] = [*_list_under_keyword(schema, "allOf"), *rules]
         del schema["discriminator"]
         return schema
 
-    def _choices(
+    def _alternatives_by_value(
         self,
         options: Iterable[tuple[Node, object]],
         field: str,
@@ -224,8 +224,8 @@ class _Bundler:
         for option, copy in options:
             if not isinstance(copy, dict):
                 continue
-            target = option.followed() if self._is_pointer(option, scope) else option
-            values = _allowed(target, field)
+            target = option.followed() if self._has_document_ref(option, scope) else option
+            values = _allowed_property_values(target, field)
             if not values and {"$ref": copy.get("$ref")} not in mapped.values():
                 are_all_known = False  # a schema's name is only a guess at the value
                 values = [] if target is option else [target.name]
@@ -234,17 +234,17 @@ class _Bundler:
                     choices.setdefault(value, []).append(copy)
         return choices, are_all_known
 
-    def _mapping(self, links: Node, scope: Node) -> dict[str, object]:
+    def _refs_by_value(self, links: Node, scope: Node) -> dict[str, object]:
         """Return a reference for each value. A link is a ``$ref`` or the name of a schema."""
         mapped = {}
         for link in links.children():
             is_ref = re.search(r"#|/|\.(json|ya?ml)$", link.text())
             ref = link.text() if is_ref else f"#/components/schemas/{link.text()}"
             with suppress(InvalidInputError):  # skip a broken link, as other tools do
-                mapped[link.name] = self._copy(replace(link, value={"$ref": ref}), scope)
+                mapped[link.name] = self._copy_schema(replace(link, value={"$ref": ref}), scope)
         return mapped
 
-    def _is_pointer(self, node: Node, scope: Node) -> bool:
+    def _has_document_ref(self, node: Node, scope: Node) -> bool:
         """Return whether a node has a ``$ref`` that is resolved against its document."""
         ref = node["$ref"].text()
         is_inner = ref.partition("#")[0] in self._ids or re.match(r"#[^/]", ref) or scope.find(ref)
@@ -262,7 +262,7 @@ class _Bundler:
         if not target:
             target = scope = node.target()
         # A schema that extends a base through allOf inherits its rules, but not its discriminator.
-        is_base = node.path[-2:-1] == ("allOf",) and _is_parent(target)
+        is_base = node.path[-2:-1] == ("allOf",) and _is_polymorphic_base(target)
         if is_base:
             target = replace(
                 target, value={k: v for k, v in target.value.items() if k != "discriminator"}
@@ -279,16 +279,16 @@ class _Bundler:
         return self._refs[key]
 
 
-def _is_parent(node: Node) -> bool:
+def _is_polymorphic_base(node: Node) -> bool:
     keys = node.value.keys() if isinstance(node.value, dict) else set()
     return "discriminator" in keys and not keys & {"oneOf", "anyOf"}
 
 
-def _listed(schema: dict[str, Any], keyword: str) -> list[Any]:
+def _list_under_keyword(schema: dict[str, Any], keyword: str) -> list[Any]:
     return schema[keyword] if isinstance(schema.get(keyword), list) else []
 
 
-def _allowed(schema: Node, field: str) -> list[str]:
+def _allowed_property_values(schema: Node, field: str) -> list[str]:
     """Return the texts that a schema itself lists for a property."""
     for part in (schema, *schema["allOf"].children()) if isinstance(schema.value, dict) else ():
         found = part.find("#/properties")
@@ -302,7 +302,7 @@ def _allowed(schema: Node, field: str) -> list[str]:
     return []
 
 
-def _standardize(schema: dict[str, Any]) -> dict[str, Any]:
+def _openapi_to_json_schema(schema: dict[str, Any]) -> dict[str, Any]:
     """Translate YAML's unquoted ``null``, and OpenAPI 3.0's ``nullable`` and boolean bounds."""
     if isinstance(schema.get("type"), list):
         schema["type"] = ["null" if each is None else each for each in schema["type"]]

@@ -10,22 +10,26 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from fencepost.catalogue.entries import Contents, EventType, check_fields
+from fencepost.catalogue.entries import EventType, ImportFileContents, check_fields
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import EVERY_TENANT, check_tenant
 from fencepost.models import Subscription
-from fencepost.operations.configuration.reading import SECTIONS, Entry, File
+from fencepost.operations.configuration.reading import FIELD_KINDS_BY_SECTION, ConfigFile, Entry
 from fencepost.operations.context import Context
-from fencepost.operations.sources import read_spec as read_source
-from fencepost.operations.subscriptions import insert, save, set_secret
+from fencepost.operations.sources import parse_source_spec as read_source
+from fencepost.operations.subscriptions import insert_validated, save_change, set_secret
 from fencepost.relay.sources import Source, SourceSpec
 from fencepost.store.configuration import event_types, snapshot, subscriptions, tenants
 from fencepost.store.configuration.subscriptions import Secrets
 from fencepost.store.relay import sources
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.conventions import USUAL, Conventions, check_signing
+from fencepost.subscriptions.conventions import (
+    DEFAULT_CONVENTIONS,
+    Conventions,
+    check_signature_fields,
+)
 from fencepost.subscriptions.credentials import MASK, ClientCertificate
-from fencepost.subscriptions.options import OPTIONS, Terms
+from fencepost.subscriptions.options import OPTIONS, SubscriptionOptions
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
@@ -36,28 +40,38 @@ from fencepost.text import mask_url
 
 _T = TypeVar("_T")
 
-ALERTS: Final = "fencepost.*"
+ALERT_EVENT_GLOB: Final = "fencepost.*"
 _NO_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
-NO_SETTINGS: Final[Mapping[str, object]] = {**_NO_LIMITS, "contacts": [], "features": []}
+DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
+    **_NO_LIMITS,
+    "contacts": [],
+    "features": [],
+}
 """A tenant's default settings.
 
 Contacts and features are kept unless an entry lists them, as applications set them by API.
 """
-_STATES: Final = {"paused": "paused", "turned_off": "off"}
+_STATE_BY_FLAG: Final = {"paused": "paused", "turned_off": "off"}
 """The subscription state that each flag in the file selects."""
 _PRIVACY_FIELDS: Final = ("internal", "feature")
 """The fields that make an event type private. Omitting them never makes a private type public."""
 # Stand-ins for a missing or invalid value, so that an entry's other fields are checked too.
-_PLACEHOLDERS: Final = {"name": "unnamed", "id": "unnamed", "url": "https://example.com/"}
-_OLD_SECRET_SIGNS: Final = (
+_INVALID_FIELD_FALLBACKS: Final = {
+    "name": "unnamed",
+    "id": "unnamed",
+    "url": "https://example.com/",
+}
+_SECRET_OVERLAP_NOTE: Final = (
     "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
 )
 _MAX_SHOWN_LENGTH: Final = 300
-_PRUNES_PRIVATE_TYPE: Final = (
+_PRUNE_PRIVATE_TYPE_ERROR: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
     " or open it first"
 )
-_NO_MATCH: Final = "id: matches none of this name; to change one instead, use its id from `export`"
+_UNMATCHED_ID_NOTE: Final = (
+    "id: matches none of this name; to change one instead, use its id from `export`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,19 +88,19 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
-class _Hidden:
+class _MaskedSecret:
     """A secret that is compared by ``value``, but appears in the plan as ``shown``."""
 
     value: object = field(repr=False)
     shown: str = field(default=MASK, compare=False)
 
 
-def section_of(patterns: Iterable[str]) -> str:
+def section_for_event_types(patterns: Iterable[str]) -> str:
     """Return the section that a subscription with these event types belongs in."""
     return "alerts" if all(each.startswith("fencepost.") for each in patterns) else "subscriptions"
 
 
-def check_expressions_ahead(file: File) -> None:
+def precheck_expressions(file: ConfigFile) -> None:
     """Check expressions, which is slow, before the transaction. ``Plan`` reports errors later."""
     for section in ("subscriptions", "alerts"):
         for entry in file.sections.get(section, ()):
@@ -101,10 +115,10 @@ class Plan:
     tenant's subscriptions. Raises SettingsError with all of the file's problems.
     """
 
-    def __init__(self, ctx: Context, file: File, *, prune: bool, tenant: str | None) -> None:
+    def __init__(self, ctx: Context, file: ConfigFile, *, prune: bool, tenant: str | None) -> None:
         self.changes: list[Change] = []
         self.unchanged = 0
-        self.new_terms: list[Terms] = []  # of added and updated subscriptions
+        self.new_terms: list[SubscriptionOptions] = []  # of added and updated subscriptions
         self.generated = 0  # the number of signing secrets to generate
         self.twins: list[tuple[str, Subscription]] = []
         """Possible renames: a new entry's name, and an unlisted subscription with the same URL."""
@@ -118,7 +132,7 @@ class Plan:
         self._named: dict[tuple[str | None, ...], int] = {}
         entries = (*file.sections.get("subscriptions", ()), *file.sections.get("alerts", ()))
         self._ids = {entry.fields.get("id") for entry in entries}
-        snapshot.lock(ctx.conn)
+        snapshot.take_apply_lock(ctx.conn)
         self._removed = snapshot.removed_tenants(ctx.conn)
         if "event_types" in file.sections:
             self._plan_event_types(prune=prune and tenant is None)
@@ -138,7 +152,7 @@ class Plan:
                 self._file.report(change.line, f"{change.name}: {error}")
                 self._file.check()
 
-    def _validate(
+    def _validate_entry(
         self, entry: Entry, needs: Iterable[str], read: Callable[[dict[str, Any]], _T]
     ) -> _T | None:
         """Return ``read(fields)``. Each invalid field is reported and left out of the next try."""
@@ -148,7 +162,7 @@ class Plan:
             if name not in entry.lines or fields.get(name, ...) is None:
                 self._file.report(entry.line, f"{name} is missing; add it")
             if fields.get(name) is None:
-                fields[name] = _PLACEHOLDERS[name]
+                fields[name] = _INVALID_FIELD_FALLBACKS[name]
         while True:
             try:
                 return read(fields)
@@ -160,14 +174,14 @@ class Plan:
                 self._file.report(entry.lines.get(name, entry.line), text)
                 left_out.add(name)
                 fields.pop(name, None)
-                if name in _PLACEHOLDERS:
-                    fields[name] = _PLACEHOLDERS[name]
+                if name in _INVALID_FIELD_FALLBACKS:
+                    fields[name] = _INVALID_FIELD_FALLBACKS[name]
 
     def _claim(
         self, entry: Entry, kind: str, name: str, tenant: str | None = None, id_: str | None = None
     ) -> None:
         key = kind, name, tenant, id_
-        if key in self._named and name != _PLACEHOLDERS["name"]:
+        if key in self._named and name != _INVALID_FIELD_FALLBACKS["name"]:
             first = self._named[key]
             problem = f"the {kind} {name!r} is also on line {first}; rename or remove one"
             self._file.report(entry.line, problem)
@@ -190,13 +204,13 @@ class Plan:
             return new
 
         def state(each: EventType) -> dict[str, Any]:
-            return {name: getattr(each, name) for name in SECTIONS["event_types"]}
+            return {name: getattr(each, name) for name in FIELD_KINDS_BY_SECTION["event_types"]}
 
         conn = self._conn
         who = self._actor
         stored = {each.name: each for each in snapshot.all_event_types(conn)}
         for entry in self._file.sections["event_types"]:
-            if (new := self._validate(entry, ["name"], read)) is None:
+            if (new := self._validate_entry(entry, ["name"], read)) is None:
                 continue
             self._claim(entry, "event type", new.name)
             old = stored.pop(new.name, None)
@@ -205,8 +219,10 @@ class Plan:
                     name: getattr(old, name) for name in _PRIVACY_FIELDS if name not in entry.fields
                 }
                 new = replace(new, **kept)
-            details = _differences(state(old or EventType(new.name)), state(new), is_new=not old)
-            contents = Contents({new.name: state(new)}, [])
+            details = _format_field_diffs(
+                state(old or EventType(new.name)), state(new), is_new=not old
+            )
+            contents = ImportFileContents({new.name: state(new)}, [])
             run = partial(event_types.import_event_types, conn, contents, actor=who)
             action = "update" if old else "add"
             self._add(Change(action, "event type", new.name, None, details, entry.line, run))
@@ -214,7 +230,7 @@ class Plan:
             if (name, None) in self._file.left_out:
                 continue
             if stored[name].is_private:
-                self._file.report(1, _PRUNES_PRIVATE_TYPE.format(name=name))
+                self._file.report(1, _PRUNE_PRIVATE_TYPE_ERROR.format(name=name))
             remove = partial(event_types.remove_event_type, conn, name, actor=who)
             self._add(Change("remove", "event type", name, None, [], 1, remove))
 
@@ -224,22 +240,24 @@ class Plan:
                 tenant = check_tenant(fields["id"])
             except InvalidInputError as error:
                 raise InvalidInputError("id", str(error)) from None
-            given = {name: fields[name] for name in NO_SETTINGS if name in fields}
-            return tenant, tenants.read_settings(_NO_LIMITS | given)
+            given = {name: fields[name] for name in DEFAULT_TENANT_SETTINGS if name in fields}
+            return tenant, tenants.validate_settings(_NO_LIMITS | given)
 
-        stored = snapshot.all_limits(self._conn)
+        stored = snapshot.all_tenant_settings(self._conn)
         wanted = []
         for entry in self._file.sections["tenants"]:
-            if found := self._validate(entry, ["id"], read):
+            if found := self._validate_entry(entry, ["id"], read):
                 self._claim(entry, "tenant", found[0])
                 wanted.append((*found, entry.line))
         if prune:
             unnamed = (each for each in stored if ("tenant", each, None, None) not in self._named)
             unnamed = (each for each in unnamed if (each, None) not in self._file.left_out)
-            wanted += [(each, _NO_LIMITS, 1) for each in unnamed if _is_limited(stored[each])]
+            wanted += [
+                (each, _NO_LIMITS, 1) for each in unnamed if _has_tenant_limits(stored[each])
+            ]
         for tenant, limits, line in wanted:
-            old = stored.get(tenant, NO_SETTINGS)
-            details = _differences(old, {**old, **limits})
+            old = stored.get(tenant, DEFAULT_TENANT_SETTINGS)
+            details = _format_field_diffs(old, {**old, **limits})
             run = partial(tenants.update_tenant, self._conn, tenant, limits, actor=self._actor)
             self._add(Change("update", "tenant", tenant, None, details, line, run))
 
@@ -254,15 +272,21 @@ class Plan:
 
     def _plan_source(self, entry: Entry, old: Source | None) -> None:
         try:
-            before = sources.read_spec(self._conn, self._keyring, old) if old else None
+            before = sources.read_source_settings(self._conn, self._keyring, old) if old else None
         except FencepostError as error:
             self._file.report(entry.line, f"its stored URL cannot be compared: {error}")
             return
 
-        if (spec := self._validate(entry, ["name", "url"], partial(_read_source, before))) is None:
+        if (
+            spec := self._validate_entry(
+                entry, ["name", "url"], partial(_parse_source_entry, before)
+            )
+        ) is None:
             return
         self._claim(entry, "source", spec.name)
-        details = _differences(_source_state(before), _source_state(spec), is_new=not old)
+        details = _format_field_diffs(
+            _source_fields_to_diff(before), _source_fields_to_diff(spec), is_new=not old
+        )
         is_paused = entry.fields.get("paused")
         if is_paused not in (None, bool(old and old.paused_at)):
             details.append(f"paused: {json.dumps(is_paused)}")
@@ -289,13 +313,17 @@ class Plan:
                 name = " ".join((entry.fields.get("name") or "").split())
                 owner = entry.fields.get("tenant")
                 owners.add(owner)
-                old = self._take(entry, stored[name, owner])
+                old = self._pop_matching_subscription(entry, stored[name, owner])
                 self._plan_subscription(section, entry, old, has_namesake=bool(stored[name, owner]))
         unlisted = []
         for sub in (sub for subs in stored.values() for sub in subs):
             is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
             is_covered &= (sub.name, sub.tenant) not in self._file.left_out
-            if prune and is_covered and section_of(sub.event_types) in self._file.sections:
+            if (
+                prune
+                and is_covered
+                and section_for_event_types(sub.event_types) in self._file.sections
+            ):
                 run = partial(
                     subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor
                 )
@@ -303,16 +331,18 @@ class Plan:
                 self._add(Change("remove", "subscription", sub.name, sub.tenant, details, 1, run))
             elif self._added and sub.tenant in owners:
                 unlisted.append(sub)
-        self._find_renamed(unlisted)
+        self._record_likely_renames(unlisted)
 
-    def _find_renamed(self, unlisted: list[Subscription]) -> None:
+    def _record_likely_renames(self, unlisted: list[Subscription]) -> None:
         """Record unlisted subscriptions with a new entry's tenant and URL, as likely renames."""
-        urls = subscriptions.open_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
+        urls = subscriptions.unseal_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
         for sub in unlisted:
             if name := self._added.get((sub.tenant, urls.get(sub.id, ""))):
                 self.twins.append((name, sub))
 
-    def _take(self, entry: Entry, namesakes: list[Subscription]) -> Subscription | None:
+    def _pop_matching_subscription(
+        self, entry: Entry, namesakes: list[Subscription]
+    ) -> Subscription | None:
         """Remove and return the stored subscription that an entry stands for, if there is one.
 
         An entry with an ``id`` matches by id, or else by URL, as ids differ between installations.
@@ -320,7 +350,9 @@ class Plan:
         id_ = entry.fields.get("id")
         matches = namesakes
         if id_ is not None:
-            urls = subscriptions.open_urls(self._conn, self._keyring, [sub.id for sub in namesakes])
+            urls = subscriptions.unseal_urls(
+                self._conn, self._keyring, [sub.id for sub in namesakes]
+            )
             free = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids)
             matches = [sub for sub in namesakes if str(sub.id) == id_]
             matches = matches or [
@@ -342,29 +374,31 @@ class Plan:
         except FencepostError as error:
             self._file.report(entry.line, f"its stored secrets cannot be compared: {error}")
             return
-        spec = self._validate(entry, ["name", "url"], partial(self._read, section, old, secrets))
+        spec = self._validate_entry(
+            entry, ["name", "url"], partial(self._read, section, old, secrets)
+        )
         if spec is None:
             return
         terms = spec.terms
         self._claim(entry, "subscription", terms.name, terms.tenant, entry.fields.get("id"))
-        new = _state(terms, spec.endpoint.url, spec)
+        new = _subscription_diff_fields(terms, spec.endpoint.url, spec)
         was = old.shown_state if old else "active"
         state = _wanted_state(was, entry.fields)
         run: Callable[[], object]
         if old is None or secrets is None:
-            details = _differences(_default_options(terms), new, is_new=True)
+            details = _format_field_diffs(_default_options(terms), new, is_new=True)
             if has_namesake:
-                details.append(_NO_MATCH)
-            run = partial(self._insert, spec, state)
+                details.append(_UNMATCHED_ID_NOTE)
+            run = partial(self._insert_subscription, spec, state)
             self.generated += spec.secret is None
             self._added[terms.tenant, spec.endpoint.url] = terms.name
         else:
-            secrets = secrets.for_scheme(terms.signature_scheme)
-            details = _changes(old, secrets, spec, new)
-            run = partial(self._update, old, secrets, spec, state)
+            secrets = secrets.formatted_for_scheme(terms.signature_scheme)
+            details = _describe_changes(old, secrets, spec, new)
+            run = partial(self._update_subscription, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
             self.generated += spec.secret is None and "ed25519" in schemes and len(schemes) > 1
-        details += _state_changes(was, state)
+        details += _describe_state_changes(was, state)
         if details:
             self.new_terms.append(terms)
         action = "update" if old else "add"
@@ -382,26 +416,28 @@ class Plan:
         """Validate an entry like a new subscription, with stored values for its masked ones."""
         fields = {**given, "secret": given.get("secret") or None}
         fields.pop("id", None)
-        for flag in _STATES:
+        for flag in _STATE_BY_FLAG:
             if not isinstance(fields.pop(flag, None), bool | None):
                 raise InvalidInputError(flag, f"{flag} must be true or false")
         if section == "alerts" and fields.get("event_types") is None:
-            fields["event_types"] = [ALERTS]
+            fields["event_types"] = [ALERT_EVENT_GLOB]
         fields["url"] = _unmask_url(fields["url"], old, secrets)
         if headers := fields.get("headers"):
             fields["headers"] = _unmask_headers(headers, secrets)
         if oauth2 := fields.get("oauth2"):
             fields["oauth2"] = _unmask_oauth2(oauth2, secrets)
         kept = _take_masked_certificate(fields, secrets)
-        spec = read_spec(fields, self._rules, self._conventions_for(old, fields))
+        spec = read_spec(fields, self._rules, self._defaults_for_entry(old, fields))
         if kept and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
-        if section == "alerts" and section_of(spec.terms.event_types) != section:
+        if section == "alerts" and section_for_event_types(spec.terms.event_types) != section:
             problem = "event_types of alerts begin with fencepost.; move this to subscriptions"
             raise InvalidInputError("event_types", problem)
         return replace(spec, client_certificate=kept or spec.client_certificate)
 
-    def _conventions_for(self, old: Subscription | None, fields: Mapping[str, Any]) -> Conventions:
+    def _defaults_for_entry(
+        self, old: Subscription | None, fields: Mapping[str, Any]
+    ) -> Conventions:
         """Return an entry's defaults.
 
         The installation's defaults are left out where they would change an existing endpoint's
@@ -418,19 +454,23 @@ class Plan:
             with suppress(InvalidInputError):
                 named = {
                     name: OPTIONS[name].read(fields[name])
-                    for name in signing.FIELDS
+                    for name in signing.SIGNATURE_FIELDS
                     if fields.get(name) is not None
                 }
-                if check_signing(named, old.header_templates) == old.signature:
+                if check_signature_fields(named, old.header_templates) == old.signature:
                     kept = ("retry_preset", "header_templates", "off_when_gone", "http_method")
-                    return replace(USUAL, **{name: getattr(ours, name) for name in kept})
+                    return replace(
+                        DEFAULT_CONVENTIONS, **{name: getattr(ours, name) for name in kept}
+                    )
         return ours
 
-    def _insert(self, spec: SubscriptionSpec, state: str) -> None:
-        added, _ = insert(self._ctx, spec)
-        self._set_state(added, state, is_new=True)
+    def _insert_subscription(self, spec: SubscriptionSpec, state: str) -> None:
+        added, _ = insert_validated(self._ctx, spec)
+        self._set_subscription_state(added, state, is_new=True)
 
-    def _set_state(self, sub: Subscription, state: str, *, is_new: bool = False) -> None:
+    def _set_subscription_state(
+        self, sub: Subscription, state: str, *, is_new: bool = False
+    ) -> None:
         conn, actor = self._conn, self._actor
         if state == sub.shown_state:
             return
@@ -442,7 +482,7 @@ class Plan:
         if state == "paused":
             subscriptions.pause_subscription(conn, sub.id, actor=actor, is_new=is_new)
 
-    def _update(
+    def _update_subscription(
         self, old: Subscription, secrets: Secrets, spec: SubscriptionSpec, state: str
     ) -> None:
         certificate = spec.client_certificate
@@ -454,40 +494,40 @@ class Plan:
             client_certificate=... if certificate == secrets.client_certificate else certificate,
         )
         if change != SubscriptionChange(terms=old.terms, endpoint=None, headers=None):
-            save(self._ctx, old, change)
+            save_change(self._ctx, old, change)
         if spec.secret is not None and spec.secret != secrets.secret:
             set_secret(self._ctx, old.id, spec.secret)
-        self._set_state(old, state)
+        self._set_subscription_state(old, state)
 
 
 def _wanted_state(state: str, fields: Mapping[str, Any]) -> str:
     """Return the state that an entry asks for. Omitted flags are kept, and off overrides paused."""
     is_in = {
         name: state == name if fields.get(flag) is None else fields[flag]
-        for flag, name in _STATES.items()
+        for flag, name in _STATE_BY_FLAG.items()
     }
     return next((name for name in ("off", "paused") if is_in[name]), "active")
 
 
-def _read_source(stored: SourceSpec | None, fields: Mapping[str, Any]) -> SourceSpec:
+def _parse_source_entry(stored: SourceSpec | None, fields: Mapping[str, Any]) -> SourceSpec:
     """Validate an entry, with the stored URL for a masked one."""
     if not isinstance(fields.get("paused"), bool | None):
         raise InvalidInputError("paused", "paused must be true or false")
     url = fields["url"]
-    if url is _PLACEHOLDERS["url"]:
+    if url is _INVALID_FIELD_FALLBACKS["url"]:
         url = "postgresql://placeholder"
     url = _unmask("url", url, stored.url if stored and url == MASK else None)
     return read_source({**fields, "url": url})
 
 
-def _source_state(spec: SourceSpec | None) -> dict[str, Any]:
+def _source_fields_to_diff(spec: SourceSpec | None) -> dict[str, Any]:
     if spec is None:
         return {"schema": "public", "keep_seconds": 0}
-    url = _Hidden(spec.url, sources.address_of(spec.url))
+    url = _MaskedSecret(spec.url, sources.database_address_of(spec.url))
     return {"url": url, "schema": spec.schema, "keep_seconds": spec.keep_seconds}
 
 
-def _is_limited(settings: Mapping[str, object]) -> bool:
+def _has_tenant_limits(settings: Mapping[str, object]) -> bool:
     return any(settings[name] for name in _NO_LIMITS)
 
 
@@ -541,51 +581,53 @@ def _take_masked_certificate(
     return kept
 
 
-def _default_options(terms: Terms) -> dict[str, Any]:
+def _default_options(terms: SubscriptionOptions) -> dict[str, Any]:
     """Return a new subscription's default options, which the plan does not list."""
-    blank = Terms(name=terms.name, tenant=terms.tenant, event_types=())
+    blank = SubscriptionOptions(name=terms.name, tenant=terms.tenant, event_types=())
     if terms.retry_preset:
         blank = replace(blank, max_attempts=terms.max_attempts)
     return {name: getattr(blank, name) for name in OPTIONS}
 
 
-def _changes(
+def _describe_changes(
     old: Subscription, secrets: Secrets, spec: SubscriptionSpec, new: Mapping[str, Any]
 ) -> list[str]:
     """Return the plan's lines for a subscription that exists."""
     compared = secrets if spec.secret else replace(secrets, secret="")
-    details = _differences(_state(old.terms, secrets.url, compared), new)
+    details = _format_field_diffs(_subscription_diff_fields(old.terms, secrets.url, compared), new)
     if spec.secret not in (None, secrets.secret) and spec.terms.signs_with_one_secret:
-        details.append(_OLD_SECRET_SIGNS)
+        details.append(_SECRET_OVERLAP_NOTE)
     return details
 
 
-def _state_changes(was: str, wanted: str) -> list[str]:
+def _describe_state_changes(was: str, wanted: str) -> list[str]:
     return [
         f"{flag}: {json.dumps(wanted == state)}"
-        for flag, state in _STATES.items()
+        for flag, state in _STATE_BY_FLAG.items()
         if (wanted == state) != (was == state)
     ]
 
 
-def _state(terms: Terms, url: str, secrets: Secrets | SubscriptionSpec) -> dict[str, Any]:
-    state: dict[str, Any] = {"url": _Hidden(url, mask_url(url))}
+def _subscription_diff_fields(
+    terms: SubscriptionOptions, url: str, secrets: Secrets | SubscriptionSpec
+) -> dict[str, Any]:
+    state: dict[str, Any] = {"url": _MaskedSecret(url, mask_url(url))}
     state |= {name: getattr(terms, name) for name in OPTIONS}
-    state |= {f"headers.{name}": _Hidden(text) for name, text in secrets.headers.items()}
+    state |= {f"headers.{name}": _MaskedSecret(text) for name, text in secrets.headers.items()}
     if secrets.secret:
-        state["secret"] = _Hidden(secrets.secret)
+        state["secret"] = _MaskedSecret(secrets.secret)
     if client := secrets.oauth2:
         for name, value in client.as_json().items():
             if name != "parameters":
-                state[f"oauth2.{name}"] = value and _Hidden(value, client.shown[name])
+                state[f"oauth2.{name}"] = value and _MaskedSecret(value, client.shown[name])
         state |= {f"oauth2.parameters.{name}": text for name, text in client.parameters}
     if pair := secrets.client_certificate:
         shown = f"{pair.subject}, expires {pair.expires_at:%Y-%m-%d}"
-        state["client_certificate"] = _Hidden(pair, shown)
+        state["client_certificate"] = _MaskedSecret(pair, shown)
     return state
 
 
-def _differences(
+def _format_field_diffs(
     old: Mapping[str, Any], new: Mapping[str, Any], *, is_new: bool = False
 ) -> list[str]:
     def lines() -> Iterator[str]:
@@ -595,8 +637,8 @@ def _differences(
                 before, after = (None if v is None else json.dumps(v) for v in (before, after))
             if before == after:
                 continue
-            was = _show(before)
-            now = _show(after)
+            was = _format_plan_value(before)
+            now = _format_plan_value(after)
             if is_new:
                 yield f"{name}: {now}"
             else:
@@ -605,8 +647,8 @@ def _differences(
     return list(lines())
 
 
-def _show(value: object) -> str:
-    if isinstance(value, _Hidden):
+def _format_plan_value(value: object) -> str:
+    if isinstance(value, _MaskedSecret):
         return value.shown
     if value in (None, "", (), []):
         return "(none)"

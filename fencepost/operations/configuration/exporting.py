@@ -10,11 +10,15 @@ from typing import Any
 import yaml
 
 from fencepost.catalogue.entries import EventType
-from fencepost.catalogue.importing.parsing import Scalar, typed
+from fencepost.catalogue.importing.parsing import LocatedScalar, to_plain_values
 from fencepost.encryption.transfer import Recipient
 from fencepost.models import Subscription
-from fencepost.operations.configuration.applying import ALERTS, NO_SETTINGS, section_of
-from fencepost.operations.configuration.reading import SECTIONS
+from fencepost.operations.configuration.applying import (
+    ALERT_EVENT_GLOB,
+    DEFAULT_TENANT_SETTINGS,
+    section_for_event_types,
+)
+from fencepost.operations.configuration.reading import FIELD_KINDS_BY_SECTION
 from fencepost.operations.context import Context
 from fencepost.relay.sources import Source
 from fencepost.store.configuration import snapshot
@@ -22,29 +26,33 @@ from fencepost.store.configuration.subscriptions import Secrets, read_secrets
 from fencepost.store.history.audit import log_change
 from fencepost.store.relay import sources
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 from fencepost.subscriptions.credentials import MASK
-from fencepost.subscriptions.options import OPTIONS, Terms
+from fencepost.subscriptions.options import OPTIONS, SubscriptionOptions
 
 
 def read_sections(
     ctx: Context, tenant: str | None, recipient: Recipient | None
 ) -> dict[str, list[dict[str, Any]]]:
     """Return the sections, without default values. Secrets are sealed if there is a recipient."""
-    sections: dict[str, list[dict[str, Any]]] = {name: [] for name in SECTIONS}
+    sections: dict[str, list[dict[str, Any]]] = {name: [] for name in FIELD_KINDS_BY_SECTION}
     for section, fields in _read_subscriptions(ctx, tenant, recipient):
         sections[section].append(fields)
-    for id_, limits in snapshot.all_limits(ctx.conn).items():
+    for id_, limits in snapshot.all_tenant_settings(ctx.conn).items():
         if tenant in (None, id_):
-            sections["tenants"].append(_without({"id": id_, **limits}, NO_SETTINGS))
+            sections["tenants"].append(
+                _without_defaults({"id": id_, **limits}, DEFAULT_TENANT_SETTINGS)
+            )
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
     del sections["sources"]  # omitted if empty, since earlier releases reject this section
     if stored := sources.list_sources(ctx.conn):
-        sections["sources"] = [_source(ctx, source, recipient) for source in stored]
+        sections["sources"] = [_export_source(ctx, source, recipient) for source in stored]
     blank = asdict(EventType(""))
     for each in snapshot.all_event_types(ctx.conn):
-        sections["event_types"].append(_without(asdict(each) | {"updated_at": None}, blank))
+        sections["event_types"].append(
+            _without_defaults(asdict(each) | {"updated_at": None}, blank)
+        )
     return sections
 
 
@@ -56,19 +64,21 @@ def _read_subscriptions(
     subs = snapshot.all_subscriptions(ctx.conn, tenant=tenant)
     named = Counter((sub.tenant, sub.name) for sub in subs)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
-        fields = _subscription(sub, ctx.settings.conventions, is_moving=bool(recipient))
+        fields = _export_subscription(sub, ctx.settings.conventions, is_moving=bool(recipient))
         if named[sub.tenant, sub.name] > 1:
             fields = {"name": sub.name, "id": str(sub.id), **fields}
         if recipient and keyring:
-            secrets = read_secrets(ctx.conn, keyring, sub.id).for_scheme(sub.signature_scheme)
-            _seal(fields, secrets, recipient.seal)
+            secrets = read_secrets(ctx.conn, keyring, sub.id).formatted_for_scheme(
+                sub.signature_scheme
+            )
+            _seal_secret_fields(fields, secrets, recipient.seal)
             log_change(
                 ctx.conn, ctx.caller.name, "subscription.export", sub.id, {"for": str(recipient)}
             )
-        yield section_of(sub.event_types), fields
+        yield section_for_event_types(sub.event_types), fields
 
 
-def _source(ctx: Context, source: Source, recipient: Recipient | None) -> dict[str, Any]:
+def _export_source(ctx: Context, source: Source, recipient: Recipient | None) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "name": source.name,
         "url": MASK,
@@ -76,25 +86,25 @@ def _source(ctx: Context, source: Source, recipient: Recipient | None) -> dict[s
         "keep_seconds": source.keep_seconds,
     }
     if recipient:
-        url = sources.read_spec(ctx.conn, ctx.endpoint_keyring, source).url
+        url = sources.read_source_settings(ctx.conn, ctx.endpoint_keyring, source).url
         # Two installations must never relay one table: each would get a part of its rows.
         fields |= {"url": {"sealed": recipient.seal(url)}, "paused": True}
         params = {"for": str(recipient)}
-        sources.log_source(ctx.conn, ctx.caller.name, "export", source, params=params)
-    return _without(fields, {"schema": "public", "keep_seconds": 0})
+        sources.audit_source_action(ctx.conn, ctx.caller.name, "export", source, params=params)
+    return _without_defaults(fields, {"schema": "public", "keep_seconds": 0})
 
 
-def _subscription(
+def _export_subscription(
     sub: Subscription, conventions: Conventions, *, is_moving: bool
 ) -> dict[str, Any]:
-    defaults = asdict(Terms(name=""))
-    if section_of(sub.event_types) == "alerts":
-        defaults["event_types"] = (ALERTS,)
+    defaults = asdict(SubscriptionOptions(name=""))
+    if section_for_event_types(sub.event_types) == "alerts":
+        defaults["event_types"] = (ALERT_EVENT_GLOB,)
     if sub.retry_preset:
         defaults["max_attempts"] = sub.max_attempts
     terms = {name: getattr(sub, name) for name in OPTIONS} | {"retry_preset": None}
     first = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
-    fields = _without(first | terms, defaults)
+    fields = _without_defaults(first | terms, defaults)
     # read_spec applies the default retry preset unless one of these fields is given.
     has_own = fields.keys() & {
         "max_attempts",
@@ -103,7 +113,7 @@ def _subscription(
         "ordered",
     }
     if {sub.retry_preset} != (
-        {None} if has_own else {USUAL.retry_preset, conventions.retry_preset}
+        {None} if has_own else {DEFAULT_CONVENTIONS.retry_preset, conventions.retry_preset}
     ):
         fields["retry_preset"] = sub.retry_preset
     fields |= _overrides_of_defaults(sub, fields, conventions, is_moving=is_moving)
@@ -112,9 +122,11 @@ def _subscription(
     if sub.header_names:
         fields["headers"] = dict.fromkeys(sub.header_names, MASK)
     if sub.oauth2:
-        client = {name: sub.oauth2.get(name) for name in SECTIONS["subscriptions"]["oauth2"]}
-        client["parameters"] = _without(client["parameters"] or {}, {}) or None
-        fields["oauth2"] = _without(client, {"client_auth": "basic"})
+        client = {
+            name: sub.oauth2.get(name) for name in FIELD_KINDS_BY_SECTION["subscriptions"]["oauth2"]
+        }
+        client["parameters"] = _without_defaults(client["parameters"] or {}, {}) or None
+        fields["oauth2"] = _without_defaults(client, {"client_auth": "basic"})
     if sub.certificate_expires_at:
         fields["client_certificate"] = MASK
     return fields
@@ -125,10 +137,10 @@ def _overrides_of_defaults(
 ) -> dict[str, Any]:
     """Return the fields to write out so that ``apply`` does not use the installation's defaults."""
     more: dict[str, Any] = {}
-    named = {name: fields[name] for name in signing.FIELDS if name in fields}
-    if signing.read_signature(conventions.inherit_signature(named)) != sub.signature:
+    named = {name: fields[name] for name in signing.SIGNATURE_FIELDS if name in fields}
+    if signing.read_signature(conventions.fill_signature_defaults(named)) != sub.signature:
         more["signature_scheme"] = sub.signature_scheme
-        has_header = signing.applies("signature_header", sub.signature_scheme)
+        has_header = signing.option_applies_to_scheme("signature_header", sub.signature_scheme)
         if is_moving and has_header and sub.signature.header:
             more["signature_header"] = sub.signature.header
     if conventions.header_templates and not sub.header_templates:
@@ -140,7 +152,9 @@ def _overrides_of_defaults(
     return more
 
 
-def _seal(fields: dict[str, Any], secrets: Secrets, seal: Callable[[str], str]) -> None:
+def _seal_secret_fields(
+    fields: dict[str, Any], secrets: Secrets, seal: Callable[[str], str]
+) -> None:
     def sealed(text: str, shown: object = None) -> object:
         return text if text == shown else {"sealed": seal(text)}
 
@@ -157,7 +171,7 @@ def _seal(fields: dict[str, Any], secrets: Secrets, seal: Callable[[str], str]) 
         fields["client_certificate"] = {"certificate": pair.certificate, "key": sealed(pair.key)}
 
 
-def _without(fields: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+def _without_defaults(fields: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
     """Drop default values, and escape text that would be read as a variable."""
     return {
         name: value.replace("${", "$${")
@@ -168,7 +182,7 @@ def _without(fields: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, A
     }
 
 
-class _Dumper(yaml.SafeDumper):
+class _YamlDumper(yaml.SafeDumper):
     """Indents lists, and writes text so that YAML 1.1 and 1.2 both read it as text."""
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:  # noqa: FBT001, FBT002
@@ -185,7 +199,7 @@ class _Dumper(yaml.SafeDumper):
             style = '"'
         elif "\n" in text:
             style = "|"
-        elif typed(Scalar(text, 0, is_plain=True)) != text:
+        elif to_plain_values(LocatedScalar(text, 0, is_plain=True)) != text:
             style = "'"
         return self.represent_scalar("tag:yaml.org,2002:str", text, style)
 
@@ -193,12 +207,12 @@ class _Dumper(yaml.SafeDumper):
         return self.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=True)
 
 
-_Dumper.add_representer(str, _Dumper.represent_text)
-_Dumper.add_representer(tuple, _Dumper.represent_short_list)
+_YamlDumper.add_representer(str, _YamlDumper.represent_text)
+_YamlDumper.add_representer(tuple, _YamlDumper.represent_short_list)
 
 
-def dump(sections: object) -> bytes:
+def dump_yaml(sections: object) -> bytes:
     """Return YAML in UTF-8."""
     return yaml.dump(
-        sections, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=10_000
+        sections, Dumper=_YamlDumper, sort_keys=False, allow_unicode=True, width=10_000
     ).encode()

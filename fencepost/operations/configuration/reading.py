@@ -10,20 +10,26 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from fencepost.catalogue.importing.parsing import ParseError, Scalar, decode, parse_located, typed
+from fencepost.catalogue.importing.parsing import (
+    LocatedScalar,
+    ParseError,
+    decode_unicode,
+    parse_with_line_numbers,
+    to_plain_values,
+)
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.files import read_at_most
 from fencepost.settings import table
-from fencepost.subscriptions.credentials import MASK, MAX_FILE_BYTES
+from fencepost.subscriptions.credentials import MASK, MAX_CREDENTIAL_FILE_BYTES
 from fencepost.subscriptions.options import OPTIONS
-from fencepost.subscriptions.spec import FIELDS
-from fencepost.text import one_line
+from fencepost.subscriptions.spec import WRITABLE_FIELDS
+from fencepost.text import escape_to_one_line
 
-MAX_BYTES: Final = 64_000_000
+MAX_CONFIG_FILE_BYTES: Final = 64_000_000
 
 # What each field holds. A text field takes its value as written, so `tenant: 007` and `name: no`
 # mean what they say.
-_SUBSCRIPTION: Final[Mapping[str, Any]] = dict.fromkeys(FIELDS, "text") | {
+_SUBSCRIPTION_FIELD_KINDS: Final[Mapping[str, Any]] = dict.fromkeys(WRITABLE_FIELDS, "text") | {
     "id": "text",
     "paused": "flag",
     "turned_off": "flag",
@@ -36,9 +42,9 @@ _SUBSCRIPTION: Final[Mapping[str, Any]] = dict.fromkeys(FIELDS, "text") | {
     | {"parameters": "headers"},
     "client_certificate": {"certificate": "secret", "key": "secret"},
 }
-SECTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
-    "subscriptions": _SUBSCRIPTION,
-    "alerts": _SUBSCRIPTION,
+FIELD_KINDS_BY_SECTION: Final[Mapping[str, Mapping[str, Any]]] = {
+    "subscriptions": _SUBSCRIPTION_FIELD_KINDS,
+    "alerts": _SUBSCRIPTION_FIELD_KINDS,
     "event_types": dict.fromkeys(("name", "description", "group", "label", "validation"), "text")
     | {"example": "json", "schema": "json", "deprecated": "flag"}
     | {"internal": "flag", "feature": "text"},
@@ -48,11 +54,18 @@ SECTIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     | {"paused": "flag"},
 }
 
-_MAY_BE_BLANK: Final = frozenset({"description", "group", "example"})
-_FLAGS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_VARIABLE: Final = re.compile(r"\$\$\{|\$\{(?:(\w+)(?::-([^{}]*))?\})?", re.ASCII)
-_EXPRESSION: Final = re.compile(r"([ -]*)(filter|transform): +([^|>\s].*?)\s*$")
-_NEEDS_QUOTES: Final = re.compile(
+_FIELDS_ALLOWING_BLANK: Final = frozenset({"description", "group", "example"})
+_BOOLEAN_BY_WORD: Final = {
+    "true": True,
+    "yes": True,
+    "on": True,
+    "false": False,
+    "no": False,
+    "off": False,
+}
+_ENV_VARIABLE_PATTERN: Final = re.compile(r"\$\$\{|\$\{(?:(\w+)(?::-([^{}]*))?\})?", re.ASCII)
+_EXPRESSION_LINE_PATTERN: Final = re.compile(r"([ -]*)(filter|transform): +([^|>\s].*?)\s*$")
+_NEEDS_QUOTES_PATTERN: Final = re.compile(
     r"""(?<!\S)\#.*|"[^"]*"|'[^']*'"""  # comments and quoted text, which stay unchanged
     r"""|(?P<value>(?<![^\s\[,])(?:\*(?:\.[\w.*-]*)?(?![\w-])|[^\s\[\]{},"']*\$\{[^{}]*\}[^\s\]},]*))"""
 )
@@ -61,14 +74,14 @@ _COMMON_MISTAKES: Final = {
     r"^[ -]*(\w+:)?\xa0": "this line has a no-break space; type an ordinary one",
     r"^```": "remove this line, which belongs to Markdown",
 }
-_MAX_REPAIRS: Final = 20
-_MAX_SHOWN: Final = 100
+_MAX_YAML_REPAIRS: Final = 20
+_MAX_PROBLEMS_SHOWN: Final = 100
 
-LEFT_OUT: Final = "x-left-out"
+NOT_IMPORTED_SECTION: Final = "x-left-out"
 """The section where an import lists what it could not migrate. Pruning keeps those objects."""
 
 
-class _ReportedError(Exception):
+class _AlreadyReportedError(Exception):
     """A value is unusable, and its problem is recorded."""
 
 
@@ -81,7 +94,7 @@ class Entry:
     lines: Mapping[str, int]
 
 
-class File:
+class ConfigFile:
     """A configuration file. Call ``check`` before relying on its ``sections``.
 
     References to other files are relative to ``folder``.
@@ -99,70 +112,72 @@ class File:
 
     def report(self, line: int, problem: object) -> None:
         """Record a problem."""
-        self._problems.add((line, one_line(str(problem))))
+        self._problems.add((line, escape_to_one_line(str(problem))))
 
     def check(self) -> None:
         """Raise a SettingsError with every problem so far, if there is any."""
         if self._problems:
-            raise self._error()
+            raise self._error_listing_problems()
 
-    def _error(self) -> SettingsError:
+    def _error_listing_problems(self) -> SettingsError:
         count = len(self._problems)
-        shown = sorted(self._problems)[:_MAX_SHOWN]
+        shown = sorted(self._problems)[:_MAX_PROBLEMS_SHOWN]
         lines = [f"{self._name}:{line}: {problem}" for line, problem in shown]
         summary = f"{count} problem{'s' * (count > 1)}; nothing was changed"
         return SettingsError("\n".join([*lines, summary]))
 
     def _stop(self, line: int, problem: str) -> NoReturn:
         self.report(line, problem)
-        raise self._error() from None
+        raise self._error_listing_problems() from None
 
-    def _refuse(self, line: int, problem: object) -> _ReportedError:
+    def _refuse(self, line: int, problem: object) -> _AlreadyReportedError:
         self.report(line, problem)
-        return _ReportedError()
+        return _AlreadyReportedError()
 
     def _parse(self, data: bytes) -> object:
         """Parse the file, reporting and repairing common mistakes so as to find later errors."""
-        if len(data) > MAX_BYTES:
+        if len(data) > MAX_CONFIG_FILE_BYTES:
             self._stop(1, "the file is larger than 64 MB; split it into several")
         try:
-            self._lines = re.split(r"\r\n?|\n", decode(data))
+            self._lines = re.split(r"\r\n?|\n", decode_unicode(data))
         except ParseError as error:
             self._stop(error.line, error.problem)
         repairs: dict[int, str] = {}
         while True:
             try:
-                document = parse_located("\n".join(self._lines), self.report)
+                document = parse_with_line_numbers("\n".join(self._lines), self.report)
             except ParseError as error:
                 line = min(error.line, len(self._lines))
-                is_hopeless = line in repairs or len(repairs) == _MAX_REPAIRS
-                if is_hopeless or not (advice := self._repair(line)):
+                is_hopeless = line in repairs or len(repairs) == _MAX_YAML_REPAIRS
+                if is_hopeless or not (advice := self._add_missing_quotes(line)):
                     repairs.pop(line, None)  # repairing this line did not help
                     self._problems.update(repairs.items())
-                    self._stop(*self._explain(line, error.problem))
-                repairs[line] = one_line(advice)
+                    self._stop(*self._explain_yaml_error(line, error.problem))
+                repairs[line] = escape_to_one_line(advice)
             else:
                 self._problems.update(repairs.items())
                 return document
 
-    def _repair(self, line: int) -> str | None:
+    def _add_missing_quotes(self, line: int) -> str | None:
         """Add the quotes that YAML needs on a line, and return advice for the user, or None."""
         text = self._lines[line - 1]
-        if (found := _EXPRESSION.match(text)) and not re.fullmatch(r"'.*'( +#.*)?", found[3]):
+        if (found := _EXPRESSION_LINE_PATTERN.match(text)) and not re.fullmatch(
+            r"'.*'( +#.*)?", found[3]
+        ):
             indent, name, expression = found.groups()
             if sum(map(expression.count, "{[(")) > sum(map(expression.count, ")]}")):
                 self._stop(line, f"write `{name}: |`, and indent the expression below it")
             fixed = "{}: '{}'".format(name, expression.replace("'", "''"))
             self._lines[line - 1] = indent + fixed
             return f"YAML needs quotes around this expression; write {fixed}"
-        self._lines[line - 1] = _NEEDS_QUOTES.sub(
+        self._lines[line - 1] = _NEEDS_QUOTES_PATTERN.sub(
             lambda m: f"'{m[0]}'" if m["value"] else m[0], text
         )
         if self._lines[line - 1] == text:
             return None
         return "put quotes around the value with * or ${…}, as in '*' or '${URL}'"
 
-    def _explain(self, line: int, problem: str) -> tuple[int, str]:
+    def _explain_yaml_error(self, line: int, problem: str) -> tuple[int, str]:
         if not problem.startswith("invalid YAML"):
             return line, problem
         for number in (line, max(1, line - 1)):  # the parser may notice it a line late
@@ -177,20 +192,20 @@ class File:
             self.report(1, f"expected sections such as {example}")
             return
         for key, items in document.items():
-            if key == LEFT_OUT and isinstance(items, list):
-                self.left_out = {_identity(item) for item in items if isinstance(item, dict)}
+            if key == NOT_IMPORTED_SECTION and isinstance(items, list):
+                self.left_out = {_name_and_tenant(item) for item in items if isinstance(item, dict)}
             if key.startswith("x-"):  # x- sections are ignored, so they can hold YAML anchors
                 continue
-            if key not in SECTIONS:
-                self.report(key.line, _unknown("section", key, SECTIONS))
+            if key not in FIELD_KINDS_BY_SECTION:
+                self.report(key.line, _unknown_key_message("section", key, FIELD_KINDS_BY_SECTION))
             elif not isinstance(items, list):
                 self.report(key.line, f"{key} must be a list: begin each item with -, or write []")
             else:
-                entries = (self._entry(key, item) for item in items)
+                entries = (self._parse_entry(key, item) for item in items)
                 self.sections[str(key)] = [entry for entry in entries if entry]
 
-    def _entry(self, section: Scalar, item: object) -> Entry | None:
-        kinds = SECTIONS[section]
+    def _parse_entry(self, section: LocatedScalar, item: object) -> Entry | None:
+        kinds = FIELD_KINDS_BY_SECTION[section]
         identity = next(iter(kinds))
         if not isinstance(item, dict) or not item:
             line = getattr(item, "line", section.line)
@@ -200,43 +215,49 @@ class File:
         line = lines.get(identity, max(lines.values()))
         return Entry(line, self._fields(item, kinds), lines)
 
-    def _fields(self, given: Mapping[Scalar, object], kinds: Mapping[str, Any]) -> dict[str, Any]:
+    def _fields(
+        self, given: Mapping[LocatedScalar, object], kinds: Mapping[str, Any]
+    ) -> dict[str, Any]:
         fields = {}
         for key, value in given.items():
             try:
                 if key not in kinds:
-                    self.report(key.line, _unknown("field", key, kinds))
-                elif _is_left_blank(key, self._expanded(value, kinds[key]), kinds[key]):
+                    self.report(key.line, _unknown_key_message("field", key, kinds))
+                elif _is_left_blank(key, self._expand_if_scalar(value, kinds[key]), kinds[key]):
                     self.report(key.line, f"{key} is blank; give it a value, or remove the field")
                 else:
-                    fields[str(key)] = self._value(key, value, kinds[key])
-            except _ReportedError:
+                    fields[str(key)] = self._parse_value(key, value, kinds[key])
+            except _AlreadyReportedError:
                 continue
         return fields
 
-    def _expanded(self, value: object, kind: object) -> object:
-        if kind == "json" or not isinstance(value, Scalar):
+    def _expand_if_scalar(self, value: object, kind: object) -> object:
+        if kind == "json" or not isinstance(value, LocatedScalar):
             return value
-        return Scalar(self._expand(value), value.line, is_plain=value.is_plain)
+        return LocatedScalar(self._expand_env_variables(value), value.line, is_plain=value.is_plain)
 
-    def _value(self, key: Scalar, value: object, kind: str | Mapping[str, str]) -> object:
-        if kind == "json" or (isinstance(value, Scalar) and typed(value) is None):
-            return typed(value)
+    def _parse_value(
+        self, key: LocatedScalar, value: object, kind: str | Mapping[str, str]
+    ) -> object:
+        if kind == "json" or (isinstance(value, LocatedScalar) and to_plain_values(value) is None):
+            return to_plain_values(value)
         if kind == "headers" or not isinstance(kind, str):
-            return self._mapping(key, value, kind)
+            return self._parse_mapping(key, value, kind)
         if kind in {"texts", "numbers"}:
             items = value if isinstance(value, list) else [value]
-            return [self._value(key, item, kind.removesuffix("s")) for item in items]
-        if reference := _as_reference(value, kind):
-            return self._fetch(*reference)
-        if not isinstance(value, Scalar):
-            raise self._not_scalar(key, kind)
-        text = self._expand(value)
+            return [self._parse_value(key, item, kind.removesuffix("s")) for item in items]
+        if reference := _parse_value_reference(value, kind):
+            return self._read_from_env_or_file(*reference)
+        if not isinstance(value, LocatedScalar):
+            raise self._not_scalar_error(key, kind)
+        text = self._expand_env_variables(value)
         if kind == "number":
-            return typed(Scalar(text, value.line, is_plain=True))
-        return _FLAGS.get(text.lower(), text or None) if kind == "flag" else text
+            return to_plain_values(LocatedScalar(text, value.line, is_plain=True))
+        return _BOOLEAN_BY_WORD.get(text.lower(), text or None) if kind == "flag" else text
 
-    def _mapping(self, key: Scalar, value: object, kind: str | Mapping[str, str]) -> object:
+    def _parse_mapping(
+        self, key: LocatedScalar, value: object, kind: str | Mapping[str, str]
+    ) -> object:
         if key == "client_certificate" and value == MASK:
             return MASK
         if not isinstance(value, dict):
@@ -245,19 +266,23 @@ class File:
         kinds = dict.fromkeys(value, "secret") if isinstance(kind, str) else kind
         fields = self._fields(value, kinds)
         if len(fields) < len(value):
-            raise _ReportedError
+            raise _AlreadyReportedError
         return fields
 
-    def _not_scalar(self, key: Scalar, kind: str) -> _ReportedError:
+    def _not_scalar_error(self, key: LocatedScalar, kind: str) -> _AlreadyReportedError:
         if kind == "secret":
             forms = "text, {file: PATH}, {env: VARIABLE} or {sealed: …}"
             return self._refuse(key.line, f"{key} must be {forms}")
         if kind != "expression":
             return self._refuse(key.line, f"{key}: expected a single value, not a list or mapping")
-        advice = self._repair(key.line) if _EXPRESSION.match(self._lines[key.line - 1]) else None
+        advice = (
+            self._add_missing_quotes(key.line)
+            if _EXPRESSION_LINE_PATTERN.match(self._lines[key.line - 1])
+            else None
+        )
         return self._refuse(key.line, advice or f"{key} must be text: put it in single quotes")
 
-    def _expand(self, text: Scalar) -> str:
+    def _expand_env_variables(self, text: LocatedScalar) -> str:
         def replace(found: re.Match[str]) -> str:
             name, default = found.groups()
             if found[0] == "$${":
@@ -267,22 +292,22 @@ class File:
                 raise self._refuse(text.line, f"write a variable as {forms}")
             if default is not None:
                 return os.environ.get(name) or default
-            return self._variable(name, text.line, f", or give a default: ${{{name}:-…}}")
+            return self._read_env_variable(name, text.line, f", or give a default: ${{{name}:-…}}")
 
-        return _VARIABLE.sub(replace, str(text))
+        return _ENV_VARIABLE_PATTERN.sub(replace, str(text))
 
-    def _variable(self, name: str, line: int, advice: str = "") -> str:
+    def _read_env_variable(self, name: str, line: int, advice: str = "") -> str:
         if value := os.environ.get(name):
             return value
         state = "empty" if name in os.environ else "not set"  # CI turns a missing secret into ""
         raise self._refuse(line, f"the variable {name} is {state}; set it{advice}")
 
-    def _fetch(self, source: str, value: Scalar) -> str:
+    def _read_from_env_or_file(self, source: str, value: LocatedScalar) -> str:
         if source == "env":
             if not re.fullmatch(r"[A-Za-z_]\w*", value):
                 raise self._refuse(value.line, "env takes a variable's name, without $ or braces")
-            return self._variable(value, value.line).strip()
-        text = self._expand(value)
+            return self._read_env_variable(value, value.line).strip()
+        text = self._expand_env_variables(value)
         try:
             return self._unseal(text) if source == "sealed" else read_text(self._folder / text)
         except (ValueError, FencepostError) as error:
@@ -294,7 +319,7 @@ def _is_left_blank(key: str, value: object, kind: object) -> bool:
 
     Using the default instead would send too much: other tenants' events, all types, or unfiltered.
     """
-    if not isinstance(value, Scalar) or value.strip() or key in _MAY_BE_BLANK:
+    if not isinstance(value, LocatedScalar) or value.strip() or key in _FIELDS_ALLOWING_BLANK:
         return False
     return value.is_plain or kind in ("expression", "number", "flag")
 
@@ -303,8 +328,8 @@ def read_text(path: Path) -> str:
     """Read a secret or an expression from a file in any supported encoding, or raise ValueError."""
     try:
         with path.open("rb") as file:
-            data = read_at_most(file, MAX_FILE_BYTES)
-        if not (text := table.decode(data).strip()):
+            data = read_at_most(file, MAX_CREDENTIAL_FILE_BYTES)
+        if not (text := table.decode_text_file(data).strip()):
             raise ValueError("it is empty")  # noqa: TRY301
     except (OSError, ValueError) as error:
         why = f"{error.strerror}; check the path" if isinstance(error, OSError) else error
@@ -312,7 +337,7 @@ def read_text(path: Path) -> str:
     return text
 
 
-def _identity(item: Mapping[str, object]) -> tuple[str, str | None]:
+def _name_and_tenant(item: Mapping[str, object]) -> tuple[str, str | None]:
     name, tenant = (
         str(text).replace("$${", "${")
         for text in (item.get("name", item.get("id")), item.get("tenant", ""))
@@ -320,17 +345,17 @@ def _identity(item: Mapping[str, object]) -> tuple[str, str | None]:
     return name, tenant or None
 
 
-def _unknown(what: str, key: str, known: Iterable[str]) -> str:
+def _unknown_key_message(what: str, key: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(key.lower(), list(known), n=1)
     fix = f"did you mean {close[0]}?" if close else f"use {', '.join(known)}"
     return f"there is no {what} {key[:40]!r}; {fix}"
 
 
-def _as_reference(value: object, kind: str) -> tuple[str, Scalar] | None:
+def _parse_value_reference(value: object, kind: str) -> tuple[str, LocatedScalar] | None:
     """Return the two parts of a value such as ``{file: PATH}``, if its kind may have that form."""
     if kind not in {"secret", "expression", "document"} or not isinstance(value, dict):
         return None
     for source in ("file", "env", "sealed") if kind == "secret" else ("file",):
-        if value.keys() == {source} and isinstance(value[source], Scalar):
+        if value.keys() == {source} and isinstance(value[source], LocatedScalar):
             return source, value[source]
     return None

@@ -9,20 +9,24 @@ from typing import Any, Final
 
 import yaml
 
-_FLAGS: Final = {
+_BOOLEAN_BY_WORD: Final = {
     **dict.fromkeys(("1", "t", "true", "y", "yes"), True),
     **dict.fromkeys(("0", "f", "false", "n", "no"), False),
 }
-_ITEM: Final = r""" *(:?"[^"\\]*"|'[^'\\]*'|[^][{}"',\s]+) *"""
-_LIST: Final = re.compile(rf"\[(?:{_ITEM},)*{_ITEM}\]|\{{(?:{_ITEM},)*{_ITEM}\}}")
-_PAIR: Final = r' *"([^"\\]*)" *=> *("[^"\\]*"|true|false) *'
-_PAIRS: Final = re.compile(rf"\{{?(?:{_PAIR},)*{_PAIR}\}}?")  # hstore, or a hash of Ruby's
-_STRUCTURE: Final = re.compile(r"""[][{}"'=]|^---""")
-_NULLS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
+_LIST_ITEM_PATTERN: Final = r""" *(:?"[^"\\]*"|'[^'\\]*'|[^][{}"',\s]+) *"""
+_LIST_PATTERN: Final = re.compile(
+    rf"\[(?:{_LIST_ITEM_PATTERN},)*{_LIST_ITEM_PATTERN}\]|\{{(?:{_LIST_ITEM_PATTERN},)*{_LIST_ITEM_PATTERN}\}}"
+)
+_KEY_VALUE_PATTERN: Final = r' *"([^"\\]*)" *=> *("[^"\\]*"|true|false) *'
+_KEY_VALUE_LIST_PATTERN: Final = re.compile(
+    rf"\{{?(?:{_KEY_VALUE_PATTERN},)*{_KEY_VALUE_PATTERN}\}}?"
+)  # hstore, or a hash of Ruby's
+_LIST_OR_MAP_SYNTAX_PATTERN: Final = re.compile(r"""[][{}"'=]|^---""")
+_NULL_SPELLINGS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
 _MAX_YAML_LENGTH: Final = 100_000
 
 
-class UnclearError(ValueError):
+class AmbiguousCellError(ValueError):
     """A cell is ambiguous. The message quotes no secret."""
 
 
@@ -30,33 +34,33 @@ class _TextLoader(yaml.BaseLoader):
     """Reads each scalar as text, except null."""
 
     def construct_scalar(self, node: yaml.ScalarNode) -> Any:  # noqa: ANN401
-        is_null = not node.style and node.value in _NULLS
+        is_null = not node.style and node.value in _NULL_SPELLINGS
         return None if is_null else super().construct_scalar(node)
 
 
-def read_flag(text: str) -> bool | None:
+def parse_boolean(text: str) -> bool | None:
     """Parse a boolean cell, or return None if it is neither true nor false."""
-    return _FLAGS.get(text.lower())
+    return _BOOLEAN_BY_WORD.get(text.lower())
 
 
-def read_types(text: str) -> list[str]:
+def parse_event_types(text: str) -> list[str]:
     """Return the event types in a list, an array, or a mapping of types to true or false."""
-    if not _STRUCTURE.search(text):
-        return _split(text)
-    match _parse(text):
+    if not _LIST_OR_MAP_SYNTAX_PATTERN.search(text):
+        return _split_delimited_text(text)
+    match _parse_cell(text):
         case list(items) if all(item is None for item in items):
             return []  # aggregating an outer join without a match gives [null]
         case list(items) if all(isinstance(item, str) for item in items):
             return [item.removeprefix(":") for item in items]
         case dict(switches) if None not in switches:
-            return _switched_on(switches)
+            return _enabled_event_types(switches)
         case _:
-            raise UnclearError("its event types are no list, nor names with true or false")
+            raise AmbiguousCellError("its event types are no list, nor names with true or false")
 
 
-def read_headers(text: str) -> dict[str, str]:
+def parse_headers(text: str) -> dict[str, str]:
     """Return the headers in a mapping of names to values."""
-    match _parse(text) if text else {}:
+    match _parse_cell(text) if text else {}:
         case [] | None:
             return {}
         case dict(headers) if None not in headers and all(
@@ -64,40 +68,44 @@ def read_headers(text: str) -> dict[str, str]:
         ):
             return {name.removeprefix(":"): value for name, value in headers.items()}
         case _:
-            raise UnclearError('its headers are not names with text, such as {"X-Api-Key": "…"}')
+            raise AmbiguousCellError(
+                'its headers are not names with text, such as {"X-Api-Key": "…"}'
+            )
 
 
-def _split(text: str) -> list[str]:
+def _split_delimited_text(text: str) -> list[str]:
     items = [item.strip() for item in re.split(r"[,;|\r\n]", text) if item.strip()]
     words = text.split()
     if len(items) > 1 or len(words) <= 1:
         return items
     if not all(re.search(r"[._/:*]", word) for word in words):
-        raise UnclearError(f"{text[:60]!r} may be one event type or several; put commas between")
+        raise AmbiguousCellError(
+            f"{text[:60]!r} may be one event type or several; put commas between"
+        )
     return words
 
 
-def _switched_on(switches: dict[str, object]) -> list[str]:
-    flags = {name.removeprefix(":"): read_flag(str(value)) for name, value in switches.items()}
+def _enabled_event_types(switches: dict[str, object]) -> list[str]:
+    flags = {name.removeprefix(":"): parse_boolean(str(value)) for name, value in switches.items()}
     if None in flags.values():
-        raise UnclearError("not each of its event types has true or false")
+        raise AmbiguousCellError("not each of its event types has true or false")
     if flags and not any(flags.values()):
-        raise UnclearError("all of its event types are turned off")
+        raise AmbiguousCellError("all of its event types are turned off")
     return [name for name, is_on in flags.items() if is_on]
 
 
-def _read_item(text: str) -> str | None:
-    return None if text in _NULLS else text.removeprefix(":").strip("\"'")
+def _parse_list_item(text: str) -> str | None:
+    return None if text in _NULL_SPELLINGS else text.removeprefix(":").strip("\"'")
 
 
-def _parse(text: str) -> object:
+def _parse_cell(text: str) -> object:
     """Return the lists, mappings and text in a cell, or the cell itself if it has none."""
     with suppress(ValueError, RecursionError):
         return json.loads(text)
-    if _PAIRS.fullmatch(text):
-        return {name: value.strip('"') for name, value in re.findall(_PAIR, text)}
-    if _LIST.fullmatch(text) and not re.search(r": |=>|[\"']:", text):
-        return list(map(_read_item, re.findall(_ITEM, text[1:-1])))
+    if _KEY_VALUE_LIST_PATTERN.fullmatch(text):
+        return {name: value.strip('"') for name, value in re.findall(_KEY_VALUE_PATTERN, text)}
+    if _LIST_PATTERN.fullmatch(text) and not re.search(r": |=>|[\"']:", text):
+        return list(map(_parse_list_item, re.findall(_LIST_ITEM_PATTERN, text[1:-1])))
     if text.startswith(("---", "{")) and len(text) <= _MAX_YAML_LENGTH:
         with suppress(yaml.YAMLError, RecursionError):
             return yaml.load(text, _TextLoader)  # noqa: S506 - this loader builds no objects

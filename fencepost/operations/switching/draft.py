@@ -13,9 +13,9 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 from fencepost.catalogue.entries import check_fields
 from fencepost.errors import InvalidInputError
-from fencepost.events import JSON, check_tenant
-from fencepost.operations.configuration.exporting import dump
-from fencepost.operations.configuration.reading import LEFT_OUT
+from fencepost.events import JSON_CONTENT_TYPE, check_tenant
+from fencepost.operations.configuration.exporting import dump_yaml
+from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
 from fencepost.operations.subscriptions import host_of
 from fencepost.settings import Settings
 from fencepost.subscriptions.credentials import MASK
@@ -23,13 +23,13 @@ from fencepost.subscriptions.options import MAX_NAME_LENGTH
 from fencepost.subscriptions.signing import Signature
 from fencepost.subscriptions.spec import read_spec
 
-_HEAD: Final = """\
+_FILE_HEADER_COMMENT: Final = """\
 # Made by `fencepost import`, for `fencepost apply`. Keep it like a password: it has secrets.
 # `apply` neither adds nor prunes what is under x-left-out. To move such an entry, correct it,
 # delete `from` and `why`, and put it in its section.
 """
-_STATES: Final = ("paused", "turned_off")
-_NOW_PAUSED: Final = (
+_INACTIVE_STATE_FIELDS: Final = ("paused", "turned_off")
+_NOW_PAUSED_NOTE: Final = (
     "disabled endpoints, now paused (a pause keeps events, and sends them on resuming; to keep"
     " none, pass --disabled-as-off)"
 )
@@ -42,14 +42,14 @@ class Draft:
     """A configuration file being built. Each entry is checked as ``apply`` will check it.
 
     Attributes:
-        sections: the entries. Those under ``LEFT_OUT`` begin with ``from`` and ``why``.
+        sections: the entries. Those under ``NOT_IMPORTED_SECTION`` begin with ``from`` and ``why``.
         notes: remarks for the user, each with the number of items that it applies to.
         signatures: the number of endpoints that use each signature format.
     """
 
     def __init__(self, settings: Settings, *, disabled_as_off: bool = False) -> None:
         self._disabled_as_off = disabled_as_off
-        names = (LEFT_OUT, "event_types", "subscriptions")
+        names = (NOT_IMPORTED_SECTION, "event_types", "subscriptions")
         self.sections: dict[str, list[Entry]] = {name: [] for name in names}
         self.notes: Counter[str] = Counter()
         self.signatures: Counter[Signature] = Counter()
@@ -59,7 +59,7 @@ class Draft:
 
     def leave_out(self, source: str, why: str, fields: Mapping[str, Any]) -> None:
         """List an item that cannot be imported, with the reason."""
-        self.sections[LEFT_OUT].append({"from": source, "why": why, **fields})
+        self.sections[NOT_IMPORTED_SECTION].append({"from": source, "why": why, **fields})
 
     def add_event_type(self, source: str, fields: Entry) -> None:
         """Add an event type's description."""
@@ -67,7 +67,9 @@ class Draft:
 
     def add_endpoint(self, source: str, fields: Entry, *, obstacle: str | None = None) -> None:
         """Add a subscription, unless it has an ``obstacle`` or is invalid."""
-        given = _as_sent({name: value for name, value in fields.items() if value is not None})
+        given = _move_to_dedicated_fields(
+            {name: value for name, value in fields.items() if value is not None}
+        )
         if self._disabled_as_off and "paused" in given:
             given |= {"turned_off": given["paused"], "paused": False}
         entry = {"name": self._name(given), **{k: v for k, v in given.items() if k != "name"}}
@@ -75,14 +77,16 @@ class Draft:
         def check() -> None:
             if "tenant" in entry:
                 check_tenant(entry["tenant"])  # "*" would get every tenant's events
-            plain = {name: value for name, value in entry.items() if name not in _STATES}
+            plain = {
+                name: value for name, value in entry.items() if name not in _INACTIVE_STATE_FIELDS
+            }
             self.signatures[read_spec(plain, self._rules, self._conventions).terms.signature] += 1
 
         if obstacle:
             self.leave_out(source, obstacle, entry)
         elif not self._add("subscriptions", source, entry, check):
             self.notes["disabled endpoints, now turned off"] += bool(entry.get("turned_off"))
-            self.notes[_NOW_PAUSED] += bool(entry.get("paused"))
+            self.notes[_NOW_PAUSED_NOTE] += bool(entry.get("paused"))
 
     def _add(
         self, section: str, source: str, fields: Entry, check: Callable[[], object]
@@ -118,16 +122,19 @@ class Draft:
 
     def write(self, seal: Callable[[str], str] | None = None) -> Iterator[bytes]:
         """Yield the file in pieces. With ``seal``, its secrets are encrypted."""
-        yield _HEAD.encode()
+        yield _FILE_HEADER_COMMENT.encode()
         for name, entries in self.sections.items():
             if entries:  # with --prune, an empty section would remove all of its kind
                 yield f"\n{name}:\n".encode()
             for at in range(0, len(entries), _ENTRIES_PER_DUMP):
-                some = [_for_file(each, seal) for each in entries[at : at + _ENTRIES_PER_DUMP]]
-                yield textwrap.indent(dump(some).decode(), "  ").encode()
+                some = [
+                    _format_entry_for_file(each, seal)
+                    for each in entries[at : at + _ENTRIES_PER_DUMP]
+                ]
+                yield textwrap.indent(dump_yaml(some).decode(), "  ").encode()
 
 
-def _as_sent(fields: Entry) -> Entry:
+def _move_to_dedicated_fields(fields: Entry) -> Entry:
     """Move a URL's credentials and reserved headers to the fields that Fencepost has for them."""
     headers = dict(fields.pop("headers", {}))
     with suppress(ValueError):  # an invalid URL is reported later, by validation
@@ -140,12 +147,12 @@ def _as_sent(fields: Entry) -> Entry:
     for name in list(headers):
         if name.lower() == "user-agent":
             fields["user_agent"] = headers.pop(name)
-        elif (name.lower(), headers[name]) == ("content-type", JSON):
+        elif (name.lower(), headers[name]) == ("content-type", JSON_CONTENT_TYPE):
             del headers[name]
     return fields | ({"headers": headers} if headers else {})
 
 
-def _for_file(entry: Entry, seal: Callable[[str], str] | None) -> Entry:
+def _format_entry_for_file(entry: Entry, seal: Callable[[str], str] | None) -> Entry:
     def text(value: object, *, is_secret: bool = False) -> object:
         if isinstance(value, str) and is_secret and seal and value != MASK:
             return {"sealed": seal(value)}

@@ -9,19 +9,19 @@ from collections.abc import Iterator
 from itertools import zip_longest
 from typing import Final
 
-from fencepost.catalogue.importing.parsing import ParseError, decode
+from fencepost.catalogue.importing.parsing import ParseError, decode_unicode
 from fencepost.errors import SettingsError
 
-_NULLS: Final = frozenset({"\\N", "NULL"})
-_RULE: Final = re.compile(r"^-+(\+-+)+\r?$", re.MULTILINE)
-_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
-_ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
+_NULL_SPELLINGS: Final = frozenset({"\\N", "NULL"})
+_HEADER_DIVIDER_PATTERN: Final = re.compile(r"^-+(\+-+)+\r?$", re.MULTILINE)
+_QUOTED_CELL_PATTERN: Final = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
+_BACKSLASH_ESCAPE_PATTERN: Final = re.compile(r"\\(.)", re.DOTALL)
 
 
 def read_text(data: bytes) -> str:
     """Return a file's text, or raise SettingsError."""
     try:
-        return decode(data)
+        return decode_unicode(data)
     except ParseError as error:
         if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
             raise SettingsError("this is a workbook; save it as CSV UTF-8") from None
@@ -44,12 +44,12 @@ def read_rows(
         raise SettingsError(f"line {line}: {error}; a quote may not be closed") from None
 
 
-def is_aligned(text: str) -> bool:
+def is_psql_aligned(text: str) -> bool:
     """Return whether the text is ``psql``'s aligned output, with dashes under the headings."""
-    return bool(_RULE.search(text))
+    return bool(_HEADER_DIVIDER_PATTERN.search(text))
 
 
-def read_aligned(text: str) -> Iterator[tuple[int, list[str]]]:
+def read_psql_aligned_rows(text: str) -> Iterator[tuple[int, list[str]]]:
     """Yield the rows of ``psql``'s aligned output, where a + continues a cell on the next line."""
     lines = split_lines(text)
     rows: list[list[str]] = []
@@ -74,28 +74,30 @@ def split_lines(text: str) -> list[str]:
     return re.split(r"\r\n?|\n", text)
 
 
-def clean(cell: str) -> str:
+def clean_cell(cell: str) -> str:
     """Return a cell's value, or an empty string for NULL."""
     cell = cell.strip()
     # Spreadsheets write ="007" to keep leading zeros.
     if cell.startswith('="') and cell.endswith('"'):
         return cell[2:-1]
-    return "" if cell in _NULLS else cell
+    return "" if cell in _NULL_SPELLINGS else cell
 
 
-def without_escapes(text: str, delimiter: str) -> str | None:
+def convert_mariadb_to_csv(text: str, delimiter: str) -> str | None:
     r"""Convert MariaDB's output, which escapes quotes as ``\"``, to CSV, or else return None.
 
     The text counts as MariaDB's only if every cell is quoted, a number or ``\N``.
     """
-    rest = _QUOTED.sub("", text)
+    rest = _QUOTED_CELL_PATTERN.sub("", text)
     if not re.fullmatch(rf"(?:\\N|[-.\d\r\n{re.escape(delimiter)}])*", rest):
         return None
     if "\\N" not in rest and '\\"' not in text:
         return None  # possibly plain CSV, where a backslash is not an escape
 
     def as_csv(cell: re.Match[str]) -> str:
-        return '"' + _ESCAPE.sub(r"\1", cell[1]).replace('"', '""') + '"'
+        return '"' + _BACKSLASH_ESCAPE_PATTERN.sub(r"\1", cell[1]).replace('"', '""') + '"'
 
-    has_doubled_quotes = any(text.startswith('"', cell.end()) for cell in _QUOTED.finditer(text))
-    return None if has_doubled_quotes else _QUOTED.sub(as_csv, text)
+    has_doubled_quotes = any(
+        text.startswith('"', cell.end()) for cell in _QUOTED_CELL_PATTERN.finditer(text)
+    )
+    return None if has_doubled_quotes else _QUOTED_CELL_PATTERN.sub(as_csv, text)

@@ -21,43 +21,43 @@ _SVIX_COMPATIBLE_OPTIONS: Final = {
     "standard_signature": True,  # some Svix plans use the Standard Webhooks headers
     "retry_preset": "standard-webhooks",  # this preset retries 4xx, as Svix does
 }
-_CHANNEL_FILTER: Final = (
+_CHANNEL_FILTER_TEMPLATE: Final = (
     'event.refs.exists(ref, ref.startsWith("channel") && event.refs[ref] in {})'
 )
-_METADATA: Final = "applications and endpoints whose metadata has no place here"
-_NO_SUCH_ROUTE: Final = (
+_DROPPED_METADATA_NOTE: Final = "applications and endpoints whose metadata has no place here"
+_NO_SUCH_ROUTE_STATUSES: Final = (
     HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED,
 )  # fmt: skip
-_NOT_ALLOWED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-_NOT_RETURNED: Final = (
+_ACCESS_DENIED_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+_HIDDEN_WARNING_TEMPLATE: Final = (
     "warning: unless this is Svix's open source server, which has none, check in Svix the {}"
 )
-_CREDENTIALS_NOT_RETURNED: Final = _NOT_RETURNED.format(
+_HIDDEN_CREDENTIALS_WARNING: Final = _HIDDEN_WARNING_TEMPLATE.format(
     "endpoints of which it hides any OAuth, mTLS or CA"
 )
-_SINKS_NOT_RETURNED: Final = _NOT_RETURNED.format(
+_HIDDEN_SINKS_WARNING: Final = _HIDDEN_WARNING_TEMPLATE.format(
     "applications of which it hides any FIFO or polling endpoint"
 )
-_SINKS: Final = {
+_SKIP_REASON_BY_SINK_TYPE: Final = {
     "fifoEndpoint": "it is a FIFO endpoint, which gets batches; an ordered subscription gets one"
     " event in each request",
     "pollingEndpoint": "it is a polling endpoint; its customer needs a URL to send to",
 }
-_HARMLESS: Final = frozenset(
+_HARMLESS_FIELDS: Final = frozenset(
     {"id", "uid", "metadata", "createdAt", "updatedAt", "throttleRate", "rateLimit"}
 )
-_KNOWN_APP_FIELDS: Final = _HARMLESS | {"name"}
-_KNOWN_ENDPOINT_FIELDS: Final = _HARMLESS | {
+_KNOWN_APP_FIELDS: Final = _HARMLESS_FIELDS | {"name"}
+_KNOWN_ENDPOINT_FIELDS: Final = _HARMLESS_FIELDS | {
     "url", "description", "disabled", "eventTypes", "filterTypes", "channels", "version",
 }  # fmt: skip
 """The known fields. An endpoint is left out if it or its application sets any other."""
-_CREDENTIALS: Final = {
+_SKIP_REASON_BY_AUTH_TYPE: Final = {
     "oauth": "it has OAuth, whose secret Svix hides; give it oauth2",
     "mtls": "it has mTLS or its own authority; give it client_certificate or certificate_authority",
 }
 
 
-class Choices(NamedTuple):
+class ImportOptions(NamedTuple):
     """The user's options for the import.
 
     Attributes:
@@ -72,7 +72,7 @@ class _Endpoint(NamedTuple):
     """A Svix endpoint, with the details that need separate API requests.
 
     Attributes:
-        credentials: whether it has each of ``_CREDENTIALS``, or None if Svix does not say.
+        credentials: whether it has each type of authentication, or None if Svix does not say.
     """
 
     app: _Object
@@ -84,7 +84,7 @@ class _Endpoint(NamedTuple):
 
 
 def read_svix(
-    svix: Svix, draft: Draft, choices: Choices, *, on_progress: Callable[[int], None]
+    svix: Svix, draft: Draft, choices: ImportOptions, *, on_progress: Callable[[int], None]
 ) -> None:
     """Add everything to the draft, or raise SvixError. ``on_progress`` gets the count so far."""
     pool = ThreadPoolExecutor(CONNECTIONS)
@@ -92,14 +92,14 @@ def read_svix(
     try:
         types = svix.pages("event-type", with_content="true", include_archived="true")
         for each in chain.from_iterable(types):
-            _add_type(draft, each)
+            _add_event_type(draft, each)
         for apps in svix.pages("app"):
             for one in _read_endpoints(svix, pool, apps):
                 _add_endpoint(draft, one, choices)
                 on_progress(count := count + 1)
             for app, sinks in zip(apps, pool.map(partial(_read_sinks, svix), apps), strict=True):
-                draft.notes[_METADATA] += bool(app.get("metadata"))
-                _list_sinks(draft, app, sinks)
+                draft.notes[_DROPPED_METADATA_NOTE] += bool(app.get("metadata"))
+                _record_skipped_sinks(draft, app, sinks)
     except (KeyError, TypeError, AttributeError) as error:
         why = f"lacks the field {error}" if isinstance(error, KeyError) else "has another shape"
         raise SvixError(f"an answer {why}; is --url the API of Svix?") from None
@@ -123,7 +123,9 @@ def _read_endpoints(
             # A deleted endpoint looks like one without a transformation, so ask for that first.
             # The later requests then detect the deletion.
             has_code = _has_transformation(svix, path)
-            credentials = {kind: _has_credentials(svix, (*path, kind)) for kind in _CREDENTIALS}
+            credentials = {
+                kind: _has_credentials(svix, (*path, kind)) for kind in _SKIP_REASON_BY_AUTH_TYPE
+            }
             secret = svix.get(*path, "secret")["key"]
             headers = svix.get(*path, "headers")
         except SvixError as error:
@@ -141,7 +143,7 @@ def _has_credentials(svix: Svix, path: tuple[str, ...]) -> bool | None:
     except SvixError as error:
         if error.code == "not_found" or "feature" in error.code:
             return False
-        if error.status in (*_NO_SUCH_ROUTE, *_NOT_ALLOWED):
+        if error.status in (*_NO_SUCH_ROUTE_STATUSES, *_ACCESS_DENIED_STATUSES):
             return None
         raise
     # For mTLS Svix shows only the CA, so any non-empty response means that something is set.
@@ -155,15 +157,17 @@ def _read_sinks(svix: Svix, app: _Object) -> list[_Object] | None:
     except SvixError as error:
         if error.code == "not_found" or "feature" in error.code:
             return []
-        if error.status in (*_NO_SUCH_ROUTE, *_NOT_ALLOWED):
+        if error.status in (*_NO_SUCH_ROUTE_STATUSES, *_ACCESS_DENIED_STATUSES):
             return None
         raise
 
 
-def _list_sinks(draft: Draft, app: _Object, sinks: list[_Object] | None) -> None:
-    draft.notes[_SINKS_NOT_RETURNED] += sinks is None
+def _record_skipped_sinks(draft: Draft, app: _Object, sinks: list[_Object] | None) -> None:
+    draft.notes[_HIDDEN_SINKS_WARNING] += sinks is None
     for sink in sinks or ():
-        why = _SINKS.get(sink["type"], f"it is a destination of the type {sink['type']}")
+        why = _SKIP_REASON_BY_SINK_TYPE.get(
+            sink["type"], f"it is a destination of the type {sink['type']}"
+        )
         draft.leave_out(f"destination {sink['id']}", why, {"tenant": _tenant_of(app)})
 
 
@@ -178,13 +182,13 @@ def _has_transformation(svix: Svix, path: tuple[str, ...]) -> bool:
     try:
         found = svix.get(*path, "transformation")
     except SvixError as error:
-        if error.status in _NO_SUCH_ROUTE or "feature" in error.code:
+        if error.status in _NO_SUCH_ROUTE_STATUSES or "feature" in error.code:
             return False
         raise
     return bool(found.get("enabled") and found.get("code"))
 
 
-def _add_type(draft: Draft, given: _Object) -> None:
+def _add_event_type(draft: Draft, given: _Object) -> None:
     versions = given.get("schemas") or {}
     newest = max(versions, key=lambda version: (len(version), version), default=None)
     fields = {
@@ -212,7 +216,7 @@ def _tenant_of(app: _Object) -> str:
     return str(app.get("uid") or app["id"])
 
 
-def _rate_of(given: _Object) -> object:
+def _rate_limit_of(given: _Object) -> object:
     """Return the rate limit, under its present name or its former one."""
     return given.get("throttleRate") or given.get("rateLimit")
 
@@ -226,7 +230,7 @@ def _unknown_fields(one: _Endpoint, ignored: Collection[str]) -> list[str]:
     ]
 
 
-def _add_endpoint(draft: Draft, one: _Endpoint, choices: Choices) -> None:
+def _add_endpoint(draft: Draft, one: _Endpoint, choices: ImportOptions) -> None:
     listed = one.listed
     hidden = one.headers["sensitive"]
     types = listed.get("eventTypes", listed.get("filterTypes"))  # the names in SDK 2.x and 1.x
@@ -239,9 +243,9 @@ def _add_endpoint(draft: Draft, one: _Endpoint, choices: Choices) -> None:
         "event_types": types if types is None else sorted(types),
         "filter": None
         if channels is None
-        else _CHANNEL_FILTER.format(json.dumps(sorted(channels))),
+        else _CHANNEL_FILTER_TEMPLATE.format(json.dumps(sorted(channels))),
         "headers": one.headers["headers"] | dict.fromkeys(hidden, MASK),
-        "rate_limit_per_second": _rate_of(listed) or _rate_of(one.app) or None,
+        "rate_limit_per_second": _rate_limit_of(listed) or _rate_limit_of(one.app) or None,
         "paused": bool(listed.get("disabled")),
         **_SVIX_COMPATIBLE_OPTIONS,
     }
@@ -252,13 +256,13 @@ def _add_endpoint(draft: Draft, one: _Endpoint, choices: Choices) -> None:
         f"Svix hides the values of its headers {', '.join(sorted(hidden))}": hidden,
         "it has a transformation in JavaScript; write it again in CEL": one.has_code,
         "Svix hides its private key": one.secret.startswith("whpk_"),
-        **{why: one.credentials[kind] for kind, why in _CREDENTIALS.items()},
+        **{why: one.credentials[kind] for kind, why in _SKIP_REASON_BY_AUTH_TYPE.items()},
         **{
             f"the field {name[:60]!r} may affect what it gets; if not, pass --ignore-field": True
             for name in _unknown_fields(one, choices.ignored)
         },
     }
     why = "; and ".join(text for text, applies in obstacles.items() if applies)
-    draft.notes[_METADATA] += bool(listed.get("metadata"))
-    draft.notes[_CREDENTIALS_NOT_RETURNED] += None in one.credentials.values()
+    draft.notes[_DROPPED_METADATA_NOTE] += bool(listed.get("metadata"))
+    draft.notes[_HIDDEN_CREDENTIALS_WARNING] += None in one.credentials.values()
     draft.add_endpoint(f"endpoint {listed['id']}", fields, obstacle=why or None)

@@ -12,18 +12,18 @@ from fencepost.errors import SettingsError
 from fencepost.operations.switching import cells as structured
 from fencepost.operations.switching.draft import Draft
 from fencepost.operations.switching.rows import (
-    clean,
-    is_aligned,
-    read_aligned,
+    clean_cell,
+    convert_mariadb_to_csv,
+    is_psql_aligned,
+    read_psql_aligned_rows,
     read_rows,
     read_text,
     split_lines,
-    without_escapes,
 )
-from fencepost.subscriptions.signing import applies
+from fencepost.subscriptions.signing import option_applies_to_scheme
 
-MAX_BYTES: Final = 32_000_000
-COLUMNS: Final = {
+MAX_FILE_BYTES: Final = 32_000_000
+HEADING_PATTERN_BY_FIELD: Final = {
     "tenant": r"(tenant|customer|account|org|organi[sz]ation|company|client|workspace|team)(id)?",
     "url": r"(webhook|endpoint|target|callback|destination)?ur[li]|endpoint",
     "secret": r"(webhook|signing|shared|hmac)?secret(key)?|(signing|hmac)key",
@@ -37,26 +37,26 @@ COLUMNS: Final = {
 }
 """For each field, a pattern for its column headings, in lower case and without punctuation."""
 
-_HARMLESS: Final = re.compile(
+_HARMLESS_COLUMN_PATTERN: Final = re.compile(
     r"(uu)?id|name|description|lockversion|(created|inserted|updated|modified)(at|on|by|byid)?"
     r"|last[a-z]+(at|on)"
 )
 """Columns that cannot affect what an endpoint gets."""
-_STATE_COLUMNS: Final = re.compile(
+_STATUS_COLUMN_PATTERN: Final = re.compile(
     r"status|state|(is)?(deleted|removed|discarded|archived|revoked|disabled|paused|suspended)(at|on)?"
 )
 """Status columns, which are ignored if the user has named the active or disabled column."""
-_SIGNIFICANT_WHEN_BLANK: Final = re.compile(
+_ACTIVATION_COLUMN_PATTERN: Final = re.compile(
     r"(verified|confirmed|activated|approved|enabled)(at|on)"
 )
 
 _DELIMITERS: Final = ",;\t|"
 _MAX_TITLE_ROWS: Final = 20
-_NO_DATA: Final = re.compile(r"[-+]*|\(\d+ rows?\)")  # psql's rule and footer
-_ALIGNED_SECRETS: Final = (
+_DIVIDER_OR_FOOTER_PATTERN: Final = re.compile(r"[-+]*|\(\d+ rows?\)")  # psql's rule and footer
+_TRIMMED_SECRETS_WARNING: Final = (
     "warning: aligned output hides a space at the end of a secret, so --csv is safer for these rows"
 )
-_DAMAGED: Final = {
+_DAMAGE_REASON_BY_PATTERN: Final = {
     r"\d([.,]\d+)?E\+\d+": "a spreadsheet has rounded it; save that column as text",
     r"\d+[.,]0+": "it was saved as a fraction, as pandas does beside a blank; export it as text",
     r"#(NAME\?|VALUE!|REF!|N/A)": "a spreadsheet took it for a formula; save that column as text",
@@ -64,7 +64,7 @@ _DAMAGED: Final = {
 }
 
 
-class Choices(NamedTuple):
+class ImportOptions(NamedTuple):
     """The user's options for the import.
 
     Attributes:
@@ -80,7 +80,7 @@ class Choices(NamedTuple):
     ignored: Collection[str] = ()
 
 
-class _Escapes(NamedTuple):
+class _EscapeWarning(NamedTuple):
     """A pattern for escape sequences that the exporting program may have added, and a warning."""
 
     pattern: str
@@ -98,22 +98,24 @@ class _Endpoint:
     unread: dict[str, None] = field(default_factory=dict)
 
 
-def read_table(data: bytes, draft: Draft, choices: Choices) -> None:
+def read_table(data: bytes, draft: Draft, choices: ImportOptions) -> None:
     """Add each row to the draft, or raise SettingsError if the file cannot be understood."""
     text = read_text(data)
     delimiter, start, headings = _find_headings(text, choices)
-    plain = without_escapes(text, delimiter)
+    plain = convert_mariadb_to_csv(text, delimiter)
     places = _find_columns(headings, choices)
     others = {at: each for at, each in enumerate(headings) if at not in places.values()}
-    unknown = _find_unknown(others, choices)
+    unknown = _find_unknown_columns(others, choices)
     skipped = [each[:60] for at, each in others.items() if each and at not in unknown]
     draft.notes[f"columns that were not read ({', '.join(skipped)})"] = len(skipped)
-    rows = _read_data(plain or text, delimiter, start, headings, places)
+    rows = _read_data_rows(plain or text, delimiter, start, headings, places)
     endpoints = _merge_rows(rows, places, unknown)
-    draft.notes[_ALIGNED_SECRETS] = len(endpoints) if is_aligned(text) and "secret" in places else 0
-    escapes = None if plain else _find_escapes(text, delimiter)
+    draft.notes[_TRIMMED_SECRETS_WARNING] = (
+        len(endpoints) if is_psql_aligned(text) and "secret" in places else 0
+    )
+    escapes = None if plain else _escape_warning_for(text, delimiter)
     for endpoint in endpoints:
-        _add(draft, endpoint, choices, escapes=escapes)
+        _add_endpoint_to_draft(draft, endpoint, choices, escapes=escapes)
 
 
 def _merge_rows(
@@ -131,30 +133,36 @@ def _merge_rows(
             heading or f"number {place + 1}": None
             for place, heading in unknown.items()
             if cells[place] not in {"", "{}", "[]"}
-            or _SIGNIFICANT_WHEN_BLANK.fullmatch(_plain(heading))
+            or _ACTIVATION_COLUMN_PATTERN.fullmatch(_normalize_heading(heading))
         }
     return list(endpoints.values())
 
 
-def _find_escapes(text: str, delimiter: str) -> _Escapes:
-    if is_aligned(text):
-        return _Escapes(
+def _escape_warning_for(text: str, delimiter: str) -> _EscapeWarning:
+    if is_psql_aligned(text):
+        return _EscapeWarning(
             r"\\[rx]|\S {2,}\S", "psql may have rewritten it to align it; export with --csv"
         )
     why = "its backslash may be an escape of COPY or INTO OUTFILE; if the file is CSV, it is right"
-    return _Escapes(r"\\" if delimiter == "\t" else r"\\\\", why)
+    return _EscapeWarning(r"\\" if delimiter == "\t" else r"\\\\", why)
 
 
-def _read_data(
+def _read_data_rows(
     text: str, delimiter: str, start: int, headings: list[str], places: Mapping[str, int]
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the rows below the headings, each with a cell for every heading."""
     lines = split_lines(text)
-    aligned = is_aligned(text)
+    aligned = is_psql_aligned(text)
     is_padded = any(each != each.strip() for each in lines[start - 1].split(delimiter))
-    for line, raw in read_aligned(text) if aligned else read_rows(text, delimiter, is_strict=True):
-        cells = list(map(clean, raw))
-        if line <= start or cells == headings or _NO_DATA.fullmatch("".join(cells)):
+    for line, raw in (
+        read_psql_aligned_rows(text) if aligned else read_rows(text, delimiter, is_strict=True)
+    ):
+        cells = list(map(clean_cell, raw))
+        if (
+            line <= start
+            or cells == headings
+            or _DIVIDER_OR_FOOTER_PATTERN.fullmatch("".join(cells))
+        ):
             continue
         if any(cells[len(headings) :]) or len(cells) <= max(places.values()):
             raise _cell_count_error(line, lines[line - 1], delimiter, len(cells), len(headings))
@@ -165,7 +173,7 @@ def _read_data(
         elif has_secret and not is_padded:
             own_lines = lines[line - 1 : line + sum(cell.count("\n") for cell in raw)]
             written = (*raw, *delimiter.join(own_lines).split(delimiter))
-            cells[at] = _with_spaces(cells[at], written, url=cells[places["url"]])
+            cells[at] = _restore_secret_spaces(cells[at], written, url=cells[places["url"]])
         yield line, cells + [""] * (len(headings) - len(cells))
 
 
@@ -180,36 +188,46 @@ def _cell_count_error(
     )
 
 
-def _with_spaces(secret: str, written: Sequence[str], *, url: str) -> str:
+def _restore_secret_spaces(secret: str, written: Sequence[str], *, url: str) -> str:
     """Return a secret with its surrounding spaces, unless the URL's cell is padded too."""
     exact = {each.strip(): each for each in written}
     return exact.get(secret, secret) if exact.get(url) == url else secret
 
 
-def _plain(heading: str) -> str:
+def _normalize_heading(heading: str) -> str:
     return re.sub(r"[\W_]", "", heading.lower())
 
 
-def _matching(field: str, headings: list[str], choices: Choices) -> list[int]:
+def _find_matching_columns(field: str, headings: list[str], choices: ImportOptions) -> list[int]:
     named = choices.columns.get(field)
     if named == "":
         return []
-    pattern = COLUMNS[field] if named is None else re.escape(_plain(named))
-    ignored = set(map(_plain, choices.ignored))
+    pattern = (
+        HEADING_PATTERN_BY_FIELD[field] if named is None else re.escape(_normalize_heading(named))
+    )
+    ignored = set(map(_normalize_heading, choices.ignored))
     return [
         place
-        for place, each in enumerate(map(_plain, headings))
+        for place, each in enumerate(map(_normalize_heading, headings))
         if re.fullmatch(pattern, each) and each not in ignored
     ]
 
 
-def _find_headings(text: str, choices: Choices) -> tuple[str, int, list[str]]:
+def _find_headings(text: str, choices: ImportOptions) -> tuple[str, int, list[str]]:
     """Return the delimiter, and the line and cells of the row that best names the columns."""
     candidates = [
-        (sum(bool(_matching(field, cells, choices)) for field in COLUMNS), -line, delimiter, cells)
+        (
+            sum(
+                bool(_find_matching_columns(field, cells, choices))
+                for field in HEADING_PATTERN_BY_FIELD
+            ),
+            -line,
+            delimiter,
+            cells,
+        )
         for delimiter in _DELIMITERS
         for line, cells in islice(read_rows(text[:100_000], delimiter), _MAX_TITLE_ROWS)
-        if _matching("url", cells, choices)
+        if _find_matching_columns("url", cells, choices)
     ]
     if not candidates:
         raise SettingsError(
@@ -218,14 +236,14 @@ def _find_headings(text: str, choices: Choices) -> tuple[str, int, list[str]]:
             " --column url=HEADING"
         )
     _, line, delimiter, cells = max(candidates, key=lambda each: each[:2])
-    return delimiter, -line, list(map(clean, cells))
+    return delimiter, -line, list(map(clean_cell, cells))
 
 
-def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
+def _find_columns(headings: list[str], choices: ImportOptions) -> dict[str, int]:
     """Return each field's column index. Raise if a column is ambiguous, or needed and missing."""
     places = {}
-    for name in COLUMNS:
-        found = _matching(name, headings, choices)
+    for name in HEADING_PATTERN_BY_FIELD:
+        found = _find_matching_columns(name, headings, choices)
         named = choices.columns.get(name)
         if len(found) > 1 and name != "name":
             both = " and ".join(repr(headings[place]) for place in found)
@@ -243,81 +261,92 @@ def _find_columns(headings: list[str], choices: Choices) -> dict[str, int]:
     return places
 
 
-def _find_unknown(others: Mapping[int, str], choices: Choices) -> dict[int, str]:
+def _find_unknown_columns(others: Mapping[int, str], choices: ImportOptions) -> dict[int, str]:
     """Return the unrecognized columns that are neither harmless nor ignored by the user."""
-    present = set(map(_plain, others.values()))
+    present = set(map(_normalize_heading, others.values()))
     for heading in choices.ignored:
-        if _plain(heading) not in present:
+        if _normalize_heading(heading) not in present:
             raise SettingsError(f"there is no column {heading!r} to ignore")
     # If the user has named a field's column, ignore other columns with that field's usual headings.
-    ignored = [_HARMLESS.pattern, *(COLUMNS[name] for name in choices.columns)]
-    ignored += [re.escape(_plain(heading)) for heading in choices.ignored]
+    ignored = [
+        _HARMLESS_COLUMN_PATTERN.pattern,
+        *(HEADING_PATTERN_BY_FIELD[name] for name in choices.columns),
+    ]
+    ignored += [re.escape(_normalize_heading(heading)) for heading in choices.ignored]
     if {"active", "disabled"} & choices.columns.keys():
-        ignored.append(_STATE_COLUMNS.pattern)
+        ignored.append(_STATUS_COLUMN_PATTERN.pattern)
     return {
         place: heading
         for place, heading in others.items()
-        if not any(re.fullmatch(pattern, _plain(heading)) for pattern in ignored)
+        if not any(re.fullmatch(pattern, _normalize_heading(heading)) for pattern in ignored)
     }
 
 
-def _with_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[str, Any]:
+def _adapt_fields_to_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[str, Any]:
     """Return the settings shared by all rows, adapted to one row's signature scheme."""
     if scheme in {"", fields.get("signature_scheme")}:
         return fields
-    kept = {k: v for k, v in fields.items() if k != "signature_header" and applies(k, scheme)}
+    kept = {
+        k: v
+        for k, v in fields.items()
+        if k != "signature_header" and option_applies_to_scheme(k, scheme)
+    }
     return kept | {"signature_scheme": scheme}
 
 
-def _add(draft: Draft, endpoint: _Endpoint, choices: Choices, *, escapes: _Escapes | None) -> None:
+def _add_endpoint_to_draft(
+    draft: Draft, endpoint: _Endpoint, choices: ImportOptions, *, escapes: _EscapeWarning | None
+) -> None:
     row = endpoint.cells
     fields = {
         "name": row.get("name"),
         "tenant": row.get("tenant"),
         "url": row["url"],
         "event_types": None,
-        **_with_scheme(choices.fields, row.get("signature_scheme", "").lower()),
+        **_adapt_fields_to_scheme(choices.fields, row.get("signature_scheme", "").lower()),
         "secret": row.get("secret") or choices.fields.get("secret"),
         "http_method": row.get("http_method", "").upper() or choices.fields.get("http_method"),
     }
-    obstacles = [*_doubts(endpoint, escapes)]
+    obstacles = [*_reasons_to_distrust_row(endpoint, escapes)]
     readers: Mapping[str, Callable[[], object]] = {
-        "event_types": lambda: _read_types(endpoint.type_cells, choices),
-        "headers": lambda: structured.read_headers(row.get("headers", "")),
-        "paused": lambda: _read_is_off(row),
+        "event_types": lambda: _read_event_types(endpoint.type_cells, choices),
+        "headers": lambda: structured.parse_headers(row.get("headers", "")),
+        "paused": lambda: _read_is_disabled(row),
     }
     for name, read in readers.items():
         try:
             fields[name] = read()
-        except structured.UnclearError as error:
+        except structured.AmbiguousCellError as error:
             obstacles.append(str(error))
     if "secret" in row and not fields["secret"]:
         obstacles.append("it has no secret; give it one, or pass --secret-file for all such rows")
     draft.add_endpoint(f"line {endpoint.line}", fields, obstacle="; and ".join(obstacles) or None)
 
 
-def _read_types(cells: Sequence[str], choices: Choices) -> list[str] | None:
+def _read_event_types(cells: Sequence[str], choices: ImportOptions) -> list[str] | None:
     """Return the event types in these cells, or None for all types."""
-    types = list(dict.fromkeys(name for cell in cells for name in structured.read_types(cell)))
+    types = list(
+        dict.fromkeys(name for cell in cells for name in structured.parse_event_types(cell))
+    )
     if not (types or choices.blank_means_all):
-        raise structured.UnclearError(
+        raise structured.AmbiguousCellError(
             "it has no event types; write * for all, or pass --blank-means-all"
         )
     return None if types in ([], ["*"]) else types
 
 
-def _read_is_off(row: Mapping[str, str]) -> bool | None:
+def _read_is_disabled(row: Mapping[str, str]) -> bool | None:
     """Return whether a row's endpoint is disabled, or None if no column says."""
     flags = {
-        name: structured.read_flag(row[name]) for name in ("active", "disabled") if name in row
+        name: structured.parse_boolean(row[name]) for name in ("active", "disabled") if name in row
     }
     for name, flag in flags.items():
         if flag is None:
-            raise structured.UnclearError(f"{name} is neither true nor false")
+            raise structured.AmbiguousCellError(f"{name} is neither true nor false")
     return (flags.get("active") is False or flags.get("disabled", False)) if flags else None
 
 
-def _doubts(endpoint: _Endpoint, escapes: _Escapes | None) -> Iterator[str]:
+def _reasons_to_distrust_row(endpoint: _Endpoint, escapes: _EscapeWarning | None) -> Iterator[str]:
     """Yield the reasons to doubt that a row matches what the old sender really uses."""
     for heading in endpoint.unread:
         yield (
@@ -327,7 +356,7 @@ def _doubts(endpoint: _Endpoint, escapes: _Escapes | None) -> Iterator[str]:
     if (secret := endpoint.cells.get("secret", "")) != secret.strip():
         yield "its secret begins or ends with a space; keep that if the receiver has it"
     for name, value in (endpoint.cells | {"event_types": "".join(endpoint.type_cells)}).items():
-        damaged = _DAMAGED.items() if name in {"tenant", "secret"} else ()
+        damaged = _DAMAGE_REASON_BY_PATTERN.items() if name in {"tenant", "secret"} else ()
         whys = [why for pattern, why in damaged if re.fullmatch(pattern, value)]
         if escapes and name != "name" and re.search(escapes.pattern, value):
             whys.append(escapes.why)

@@ -20,40 +20,44 @@ from uuid import UUID
 from psycopg import Connection, sql
 
 from fencepost.access.accounts import (
-    CUSTOMER,
+    CUSTOMER_ROLE,
     CUSTOMER_SCOPES,
     MAX_HOST_NAME_LENGTH,
     MAX_NAME_LENGTH,
     MAX_TOKEN_DAYS,
     PORTAL_LINK_SECONDS,
     ROLES,
-    SCOPES,
     SESSION_SECONDS,
     TOKEN_ROLES,
+    TOKEN_SCOPES,
     check_name,
-    fold_name,
+    normalize_user_name,
 )
-from fencepost.deliveries.retry import clean_text
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
 from fencepost.models import ApiToken, User
-from fencepost.settings.values import is_on
-from fencepost.store.access.logins import make_login_link, session_key, shut_out
-from fencepost.store.history.audit import log_action, log_change, need_transaction
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_clock
-from fencepost.store.queries import load
+from fencepost.settings.values import is_url_in_origins
+from fencepost.store.access.logins import (
+    delete_sessions_and_links,
+    hash_session_token,
+    make_login_link,
+)
+from fencepost.store.history.audit import log_action, log_change, require_transaction
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_database_time
+from fencepost.store.queries import load_sql_file
 from fencepost.text import check_line
 
-_SQL = load("access/accounts.sql")
-_COLUMNS = sql.SQL(_SQL.user_columns)
-_UNBOUND_TABLE = "webhook_api_tokens"
-_BOUND_TABLE = "webhook_tenant_tokens"
+_SQL = load_sql_file("access/accounts.sql")
+_USER_COLUMNS = sql.SQL(_SQL.user_columns)
+_UNBOUND_TOKENS_TABLE = "webhook_api_tokens"
+_BOUND_TOKENS_TABLE = "webhook_tenant_tokens"
 
 _SSO_ACTOR: Final = "single sign-on"  # the audit log's actor for changes from SSO logins
 
-INVITATION_LIFE: Final = timedelta(days=1)
+INVITATION_LIFETIME: Final = timedelta(days=1)
 
-_TOKEN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
+_TOKEN_PATTERN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
 _MAX_TOKEN_LIFE: Final = timedelta(days=MAX_TOKEN_DAYS)
 
 
@@ -69,13 +73,14 @@ def add_user(
 ) -> User:
     """Add a user. Raise ConflictError if the name is taken, ignoring case and look-alikes.
 
-    ``password_hash`` comes from ``hash_password``, or from ``hash_nothing`` for an invited user.
+    ``password_hash`` comes from ``hash_password``, or from ``hash_random_password`` for an invited
+    user.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     name = check_name(name)
     role = check_role(role)
-    params = {"name": name, "name_key": fold_name(name), "password_hash": password_hash}
-    added = _run(conn, _SQL.add_user, params | {"role": role})
+    params = {"name": name, "name_key": normalize_user_name(name), "password_hash": password_hash}
+    added = _fetch_user(conn, _SQL.add_user, params | {"role": role})
     if added is None:
         raise ConflictError(f"There is a user named {name!r} already.")
     _audit_user(conn, added, actor, "user.add", role=role)
@@ -84,18 +89,18 @@ def add_user(
 
 def list_users(conn: Connection[Any]) -> list[User]:
     """List all users by name, including disabled ones."""
-    query = sql.SQL(_SQL.list_users).format(columns=_COLUMNS)
+    query = sql.SQL(_SQL.list_users).format(columns=_USER_COLUMNS)
     return fetch_all(conn, User, query)
 
 
 def get_user(conn: Connection[Any], user_id: UUID) -> User:
     """Return the user with this id."""
-    return _require(_run(conn, _SQL.get_user, {"id": user_id}), user_id)
+    return _require_user(_fetch_user(conn, _SQL.get_user, {"id": user_id}), user_id)
 
 
 def find_user(conn: Connection[Any], name: str) -> User:
     """Return the user with this name, or raise NotFoundError."""
-    user = _run(conn, _SQL.find_user, {"name_key": fold_name(name)})
+    user = _fetch_user(conn, _SQL.find_user, {"name_key": normalize_user_name(name)})
     if user is None:
         raise NotFoundError(f"There is no user named {name!r}.")
     return user
@@ -104,26 +109,26 @@ def find_user(conn: Connection[Any], name: str) -> User:
 def set_role(conn: Connection[Any], user_id: UUID, role: str, *, actor: str) -> User:
     """Change a user's role, if it differs. Raise ConflictError on demoting the last admin."""
     role = check_role(role)
-    previous = _lock(conn, user_id, takes_admin=role != "admin")
+    previous = _lock_user(conn, user_id, takes_admin=role != "admin")
     if previous.role == role:
         return previous
-    _refuse_sso(previous, "change their role at the identity provider")
+    _refuse_if_sso_user(previous, "change their role at the identity provider")
     details = {"role": role, "was": previous.role}
-    return _change(conn, user_id, actor, "user.set_role", {"role": role}, **details)
+    return _update_user(conn, user_id, actor, "user.set_role", {"role": role}, **details)
 
 
 def set_password(conn: Connection[Any], user_id: UUID, password_hash: str, *, actor: str) -> User:
     """Change a user's password."""
-    _refuse_sso(_lock(conn, user_id))
-    return _change(conn, user_id, actor, "user.set_password", {"password_hash": password_hash})
+    _refuse_if_sso_user(_lock_user(conn, user_id))
+    return _update_user(conn, user_id, actor, "user.set_password", {"password_hash": password_hash})
 
 
-def make_link(
-    conn: Connection[Any], user_id: UUID, *, actor: str, life: timedelta = INVITATION_LIFE
+def issue_login_link(
+    conn: Connection[Any], user_id: UUID, *, actor: str, life: timedelta = INVITATION_LIFETIME
 ) -> str:
     """Return the token for a single-use login link. Raise ConflictError for a disabled user."""
-    user = _lock(conn, user_id)
-    _refuse_sso(user)
+    user = _lock_user(conn, user_id)
+    _refuse_if_sso_user(user)
     if user.disabled_at is not None:
         raise ConflictError(f"{user.name} is disabled; enable them first.")
     _audit_user(conn, user, actor, "user.make_link")
@@ -133,25 +138,27 @@ def make_link(
 def reset_password(
     conn: Connection[Any], user_id: UUID, password_hash: str, *, actor: str
 ) -> tuple[User, str]:
-    """Replace the password with a ``hash_nothing`` value; return the user and a new link token."""
-    _refuse_sso(_lock(conn, user_id))
-    changed = _change(conn, user_id, actor, "user.reset_password", {"password_hash": password_hash})
-    return changed, make_link(conn, user_id, actor=actor)
+    """Replace the password with a random one. Return the user and a new link token."""
+    _refuse_if_sso_user(_lock_user(conn, user_id))
+    changed = _update_user(
+        conn, user_id, actor, "user.reset_password", {"password_hash": password_hash}
+    )
+    return changed, issue_login_link(conn, user_id, actor=actor)
 
 
 def disable_user(conn: Connection[Any], user_id: UUID, *, actor: str) -> User:
     """Disable a user. Raise ConflictError if they are the last admin."""
-    _lock(conn, user_id, takes_admin=True)
-    return _change(conn, user_id, actor, "user.disable", {"disabled": True})
+    _lock_user(conn, user_id, takes_admin=True)
+    return _update_user(conn, user_id, actor, "user.disable", {"disabled": True})
 
 
 def enable_user(conn: Connection[Any], user_id: UUID, *, actor: str) -> User:
     """Enable a disabled user."""
-    _lock(conn, user_id)
-    return _change(conn, user_id, actor, "user.enable", {"disabled": False})
+    _lock_user(conn, user_id)
+    return _update_user(conn, user_id, actor, "user.enable", {"disabled": False})
 
 
-def sync_user(
+def sync_sso_user(
     conn: Connection[Any], *, issuer: str, subject: str, name: str, role: str | None
 ) -> User | None:
     """Add or update the user whom an OpenID provider has authenticated, and lock their row.
@@ -159,21 +166,21 @@ def sync_user(
     Without a ``role`` no user is added, and an existing user's sessions end. The name never changes
     later, because the audit log refers to it. If it is taken, a number is appended.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     identity = {"issuer": issuer, "subject": subject}
     names = _candidate_names(name)
-    while (user := _run(conn, _SQL.lock_identity, identity)) is None:
+    while (user := _fetch_user(conn, _SQL.lock_identity, identity)) is None:
         if role is None:
             return None
         name = next(names)
-        params = identity | {"name": name, "name_key": fold_name(name), "role": role}
-        if added := _run(conn, _SQL.add_identity, params):
+        params = identity | {"name": name, "name_key": normalize_user_name(name), "role": role}
+        if added := _fetch_user(conn, _SQL.add_identity, params):
             _audit_user(conn, added, _SSO_ACTOR, "user.add", role=role, **identity)
     if role is None:
-        shut_out(conn, user.id)
+        delete_sessions_and_links(conn, user.id)
     elif role != user.role and user.disabled_at is None:
         details = {"role": role, "was": user.role}
-        return _change(conn, user.id, _SSO_ACTOR, "user.set_role", {"role": role}, **details)
+        return _update_user(conn, user.id, _SSO_ACTOR, "user.set_role", {"role": role}, **details)
     return user
 
 
@@ -182,23 +189,25 @@ def _candidate_names(name: str) -> Iterator[str]:
     line = " ".join(unicodedata.normalize("NFKC", name).split()) or "user"
     for number in count(1):
         suffix = f" ({number})" if number > 1 else ""
-        yield clean_text(line, limit=MAX_NAME_LENGTH - len(suffix)) + suffix
+        yield escape_and_truncate(line, limit=MAX_NAME_LENGTH - len(suffix)) + suffix
 
 
-def _refuse_sso(user: User, fix: str = "add another user for a login with a password") -> None:
+def _refuse_if_sso_user(
+    user: User, fix: str = "add another user for a login with a password"
+) -> None:
     if user.issuer is not None:
         raise ConflictError(f"{user.name} logs in by single sign-on; {fix}.")
 
 
-def _lock(conn: Connection[Any], user_id: UUID, *, takes_admin: bool = False) -> User:
+def _lock_user(conn: Connection[Any], user_id: UUID, *, takes_admin: bool = False) -> User:
     """Lock a user's row. With ``takes_admin``, refuse if they are the last admin."""
-    need_transaction(conn)
+    require_transaction(conn)
     if takes_admin and fetch_column(conn, _SQL.lock_admins) == [user_id]:
         raise ConflictError("They are the last admin; make another user an admin first.")
-    return _require(_run(conn, _SQL.lock_user, {"id": user_id}), user_id)
+    return _require_user(_fetch_user(conn, _SQL.lock_user, {"id": user_id}), user_id)
 
 
-def _change(
+def _update_user(
     conn: Connection[Any],
     user_id: UUID,
     actor: str,
@@ -208,17 +217,17 @@ def _change(
     **details: str,
 ) -> User:
     params = {"id": user_id, "role": None, "password_hash": None, "disabled": None, **changes}
-    changed = _require(_run(conn, _SQL.change_user, params), user_id)
-    shut_out(conn, user_id)
+    changed = _require_user(_fetch_user(conn, _SQL.change_user, params), user_id)
+    delete_sessions_and_links(conn, user_id)
     _audit_user(conn, changed, actor, action, **details)
     return changed
 
 
-def _run(conn: Connection[Any], query: str, params: dict[str, Any]) -> User | None:
-    return fetch_one(conn, User, sql.SQL(query).format(columns=_COLUMNS), params)
+def _fetch_user(conn: Connection[Any], query: str, params: dict[str, Any]) -> User | None:
+    return fetch_one(conn, User, sql.SQL(query).format(columns=_USER_COLUMNS), params)
 
 
-def _require(user: User | None, user_id: UUID) -> User:
+def _require_user(user: User | None, user_id: UUID) -> User:
     if user is None:
         raise NotFoundError(f"There is no user {user_id}.")
     return user
@@ -248,15 +257,15 @@ def create_token(
     bound to that tenant; ConflictError is raised if the tenant was removed. A token created by the
     token ``parent`` has at most its scopes, and does not outlive it.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     _check_lifetime(life)
-    if role == CUSTOMER and tenant is None:
-        raise InvalidInputError("tenant", f"the role {CUSTOMER} needs a tenant")
+    if role == CUSTOMER_ROLE and tenant is None:
+        raise InvalidInputError("tenant", f"the role {CUSTOMER_ROLE} needs a tenant")
     scopes = _check_scopes(scopes, parent)
-    if role == CUSTOMER and scopes is not None:
+    if role == CUSTOMER_ROLE and scopes is not None:
         _check_customer_scopes(scopes)
     if life and parent and parent.expires_at:
-        _check_lifetime_within_parent(life, parent.expires_at - read_clock(conn))
+        _check_lifetime_within_parent(life, parent.expires_at - read_database_time(conn))
     secret = secrets.token_urlsafe(32)
     params = {
         "name": check_line(name, field="name", longest=MAX_NAME_LENGTH),
@@ -271,10 +280,12 @@ def create_token(
     }
     if parent and not _find_token(conn, _SQL.lock_token, {"id": parent.id}):
         raise ConflictError("Your token has just been revoked.")
-    query = _on(_UNBOUND_TABLE if tenant is None else _BOUND_TABLE, _SQL.add_token)
+    query = _compose_token_query(
+        _UNBOUND_TOKENS_TABLE if tenant is None else _BOUND_TOKENS_TABLE, _SQL.add_token
+    )
     token = fetch_one(conn, ApiToken, query, params)
     if token is None:
-        raise _removed(tenant)
+        raise _tenant_removed_error(tenant)
     _audit_token(conn, token, actor, "token.create", {})
     return token, f"fp_{token.id.hex}_{secret}"
 
@@ -282,7 +293,9 @@ def create_token(
 def _check_customer_scopes(scopes: Collection[str]) -> None:
     if set(scopes).isdisjoint(CUSTOMER_SCOPES):
         needed = ", ".join(CUSTOMER_SCOPES)
-        message = f"a {CUSTOMER} can do nothing with {', '.join(scopes)}; it needs one of {needed}"
+        message = (
+            f"a {CUSTOMER_ROLE} can do nothing with {', '.join(scopes)}; it needs one of {needed}"
+        )
         raise InvalidInputError("scopes", message)
 
 
@@ -303,21 +316,24 @@ def read_token(conn: Connection[Any], text: str) -> ApiToken | None:
     The lookup is by hash, so its timing reveals nothing about the secret. ``last_used_at`` is
     updated at most once a minute; the caller commits.
     """
-    match = _TOKEN.fullmatch(text)
+    match = _TOKEN_PATTERN.fullmatch(text)
     if match is None:
         return None
-    hashes = {"secret_hash": session_key(match[2]), "customer_hash": token_key(text, CUSTOMER)}
+    hashes = {
+        "secret_hash": hash_session_token(match[2]),
+        "customer_hash": token_hash_of(text, CUSTOMER_ROLE),
+    }
     return _find_token(conn, _SQL.read_token, {"id": UUID(match[1]), **hashes})
 
 
-def token_key(text: str, role: str) -> bytes:
+def token_hash_of(text: str, role: str) -> bytes:
     """Return the hash under which a valid token is stored."""
     return _hash_secret(text.split("_", 2)[2], role)
 
 
 def _hash_secret(secret: str, role: str) -> bytes:
     """Hash a token's secret. A customer's gets a prefix, which stored hashes depend on."""
-    return session_key(f"{CUSTOMER} {secret}" if role == CUSTOMER else secret)
+    return hash_session_token(f"{CUSTOMER_ROLE} {secret}" if role == CUSTOMER_ROLE else secret)
 
 
 def list_tokens(
@@ -325,37 +341,44 @@ def list_tokens(
 ) -> list[ApiToken]:
     """List all tokens or one tenant's, newest first, including revoked and expired ones."""
     params = {"tenant": None if tenant is None else check_tenant(tenant), "maximum": max_bound}
-    bound = fetch_all(conn, ApiToken, _on(_BOUND_TABLE, _SQL.list_tokens), params)
+    bound = fetch_all(
+        conn, ApiToken, _compose_token_query(_BOUND_TOKENS_TABLE, _SQL.list_tokens), params
+    )
     unbound = fetch_all(
-        conn, ApiToken, _on(_UNBOUND_TABLE, _SQL.list_tokens), params | {"maximum": None}
+        conn,
+        ApiToken,
+        _compose_token_query(_UNBOUND_TOKENS_TABLE, _SQL.list_tokens),
+        params | {"maximum": None},
     )
     return sorted(bound + unbound, key=lambda token: token.id, reverse=True)
 
 
 def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiToken:
     """Revoke a token. Raise NotFoundError if it is unknown or already revoked."""
-    need_transaction(conn)
+    require_transaction(conn)
     token = _find_token(conn, _SQL.revoke_token, {"id": token_id})
     if token is None:
         raise NotFoundError(f"There is no token {token_id} to revoke.")
-    children = [str(child.id) for child in list_children(conn, token_id)]
+    children = [str(child.id) for child in list_descendant_tokens(conn, token_id)]
     _audit_token(conn, token, actor, "token.revoke", {"children": children} if children else {})
     return token
 
 
-def list_children(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
+def list_descendant_tokens(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
     """List the valid tokens that a token created, directly or indirectly, oldest first."""
     query = sql.SQL(_SQL.list_children).format(columns=sql.SQL(_SQL.token_columns))
     return fetch_all(conn, ApiToken, query, {"id": token_id})
 
 
-def _on(table: str, query: str) -> sql.Composed:
+def _compose_token_query(table: str, query: str) -> sql.Composed:
     return sql.SQL(query).format(tokens=sql.Identifier(table), columns=sql.SQL(_SQL.token_columns))
 
 
 def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> ApiToken | None:
-    unbound = fetch_one(conn, ApiToken, _on(_UNBOUND_TABLE, query), params)
-    return unbound or fetch_one(conn, ApiToken, _on(_BOUND_TABLE, query), params)
+    unbound = fetch_one(conn, ApiToken, _compose_token_query(_UNBOUND_TOKENS_TABLE, query), params)
+    return unbound or fetch_one(
+        conn, ApiToken, _compose_token_query(_BOUND_TOKENS_TABLE, query), params
+    )
 
 
 def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> list[str] | None:
@@ -364,9 +387,11 @@ def _check_scopes(scopes: Collection[str] | None, parent: ApiToken | None) -> li
         return None if maximum is None else list(maximum)
     if maximum is not None and not set(scopes) <= set(maximum):
         raise InvalidInputError("scopes", f"your token can pass on only {', '.join(maximum)}")
-    if not scopes or not set(scopes) <= set(SCOPES):
-        raise InvalidInputError("scopes", f"scopes must be one or more of {', '.join(SCOPES)}")
-    return [each for each in SCOPES if each in scopes]
+    if not scopes or not set(scopes) <= set(TOKEN_SCOPES):
+        raise InvalidInputError(
+            "scopes", f"scopes must be one or more of {', '.join(TOKEN_SCOPES)}"
+        )
+    return [each for each in TOKEN_SCOPES if each in scopes]
 
 
 def _audit_token(
@@ -412,12 +437,12 @@ def make_portal_link(
     Neither the link nor its session outlasts the expiry of ``parent``, the token that makes it.
     ``user`` is the application's id for the person. ``return_url`` must be on one of ``origins``.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     token = secrets.token_urlsafe(32)
-    names = _check_names(user=user, user_name=user_name, tenant_name=tenant_name)
+    names = _check_portal_names(user=user, user_name=user_name, tenant_name=tenant_name)
     if user_name is not None and user is None:
         raise InvalidInputError("user", "user_name needs user, your id for that person")
-    if return_url is not None and not is_on(return_url, origins):
+    if return_url is not None and not is_url_in_origins(return_url, origins):
         raise InvalidInputError(
             "return_url",
             "return_url must be a URL on an origin in FENCEPOST_PORTAL_ORIGINS; add its origin"
@@ -426,7 +451,7 @@ def make_portal_link(
     params = {
         **names,
         "return_url": return_url,
-        "token_hash": session_key(token),
+        "token_hash": hash_session_token(token),
         "tenant": check_tenant(tenant),
         "role": "viewer" if read_only else "admin",
         "life": timedelta(seconds=expires_in),
@@ -435,7 +460,7 @@ def make_portal_link(
     }
     row = conn.execute(_SQL.add_portal_link, params).fetchone()
     if row is None:
-        raise _removed(tenant)
+        raise _tenant_removed_error(tenant)
     guest_id, expires_at = row
     details: dict[str, object] = {"read_only": read_only, "guest": str(guest_id)}
     details |= {} if user is None else {"user": names["user"]}
@@ -449,8 +474,8 @@ def end_portal_sessions(
     conn: Connection[Any], tenant: str, *, user: str | None = None, actor: str
 ) -> int:
     """End the sessions and unused links of a tenant or one of its users. Return their number."""
-    need_transaction(conn)
-    who = _check_names(user=user)
+    require_transaction(conn)
+    who = _check_portal_names(user=user)
     ended = conn.execute(_SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **who}).rowcount
     params = None if user is None else who
     log_action(
@@ -460,17 +485,17 @@ def end_portal_sessions(
     return ended
 
 
-def _check_names(**names: str | None) -> dict[str, str | None]:
+def _check_portal_names(**names: str | None) -> dict[str, str | None]:
     return {
         field: None if text is None else check_line(text, field=field, longest=MAX_HOST_NAME_LENGTH)
         for field, text in names.items()
     }
 
 
-def end_access(conn: Connection[Any], tenant: str) -> None:
+def end_tenant_access(conn: Connection[Any], tenant: str) -> None:
     """End a tenant's tokens, links and sessions. Mark it as removed first, to block new ones."""
     conn.execute(_SQL.end_access, {"tenant": tenant})
 
 
-def _removed(tenant: str | None) -> ConflictError:
+def _tenant_removed_error(tenant: str | None) -> ConflictError:
     return ConflictError(f"The tenant {tenant!r} was removed; create it again first.")

@@ -11,15 +11,17 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access.accounts import list_tokens
 
-_RECENT: Final = timedelta(hours=1)  # after this, an identical token counts as a replacement
+_DUPLICATE_WINDOW: Final = timedelta(
+    hours=1
+)  # after this, an identical token counts as a replacement
 
 
 def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:
     """Raise InvalidInputError if a token identical to the uncommitted ``new`` was just created."""
     conn.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"token {new.name}",))
     for old in list_tokens(conn, tenant=new.tenant):
-        is_recent = old.revoked_at is None and new.created_at - old.created_at < _RECENT
-        if old.id != new.id and is_recent and _terms(old) == _terms(new):
+        is_recent = old.revoked_at is None and new.created_at - old.created_at < _DUPLICATE_WINDOW
+        if old.id != new.id and is_recent and _compared_fields(old) == _compared_fields(new):
             raise InvalidInputError(
                 "name",
                 f"a token {new.name!r} with these rights was created within the last hour;"
@@ -27,5 +29,5 @@ def refuse_duplicate_token(conn: Connection[Any], new: ApiToken) -> None:
             )
 
 
-def _terms(token: ApiToken) -> tuple[object, ...]:
+def _compared_fields(token: ApiToken) -> tuple[object, ...]:
     return token.name, token.tenant, token.role, token.scopes

@@ -10,12 +10,12 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.history.audit import need_transaction
-from fencepost.store.queries import load
+from fencepost.store.history.audit import require_transaction
+from fencepost.store.queries import load_sql_file
 
-LIFE: Final = timedelta(hours=24)
+KEY_LIFETIME: Final = timedelta(hours=24)
 
-_SQL: Final = load("access/idempotency.sql")
+_SQL: Final = load_sql_file("access/idempotency.sql")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Key:
     @property
     def params(self) -> dict[str, object]:
         """The query parameters that identify the key's row."""
-        return {"tenant": self.tenant or "", "key_hash": self.key_hash, "life": LIFE}
+        return {"tenant": self.tenant or "", "key_hash": self.key_hash, "life": KEY_LIFETIME}
 
     @property
     def context(self) -> tuple[str, ...]:
@@ -43,16 +43,18 @@ class Key:
 
 def claim(conn: Connection[Any], key: Key) -> bool:
     """Claim a key for this transaction. Return False if another request has already used it."""
-    need_transaction(conn)
+    require_transaction(conn)
     return conn.execute(_SQL.claim, key.params).rowcount == 1
 
 
-def save(conn: Connection[Any], keyring: Keyring, key: Key, answer: bytes) -> None:
+def save_response(conn: Connection[Any], keyring: Keyring, key: Key, answer: bytes) -> None:
     """Store the response to the request that claimed a key."""
     conn.execute(_SQL.save, key.params | {"answer": keyring.seal(answer, context=key.context)})
 
 
-def read(conn: Connection[Any], keyring: Keyring, key: Key) -> tuple[bytes | None, timedelta]:
+def read_response(
+    conn: Connection[Any], keyring: Keyring, key: Key
+) -> tuple[bytes | None, timedelta]:
     """Return a key's response, or None if it is not stored yet, and the age of the claim.
 
     Raises KeyUnavailableError or UndecryptableError if the response cannot be decrypted.
@@ -63,4 +65,4 @@ def read(conn: Connection[Any], keyring: Keyring, key: Key) -> tuple[bytes | Non
 
 def delete_expired_keys(conn: Connection[Any]) -> None:
     """Delete the expired keys and their responses."""
-    conn.execute(_SQL.delete_expired_keys, {"life": LIFE})
+    conn.execute(_SQL.delete_expired_keys, {"life": KEY_LIFETIME})

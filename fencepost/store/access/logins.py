@@ -21,48 +21,48 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.access.accounts import SESSION_SECONDS, fold_name, is_password
-from fencepost.deliveries.retry import clean_text
+from fencepost.access.accounts import SESSION_SECONDS, normalize_user_name, password_matches
+from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import NotFoundError
 from fencepost.models import Session, User
-from fencepost.store.history.audit import log_action, need_transaction
+from fencepost.store.history.audit import log_action, require_transaction
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("access/logins.sql")
-_COLUMNS = sql.SQL(load("access/accounts.sql").user_columns)
-_PARTS: Final = {"columns": _COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
+_SQL = load_sql_file("access/logins.sql")
+_USER_COLUMNS = sql.SQL(load_sql_file("access/accounts.sql").user_columns)
+_SESSION_SQL_FRAGMENTS: Final = {"columns": _USER_COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
 
-IDLE: Final = timedelta(minutes=30)
+SESSION_IDLE_TIMEOUT: Final = timedelta(minutes=30)
 MAX_SESSION_LIFE: Final = timedelta(seconds=SESSION_SECONDS)
-_LIMITS: Final = {"idle": IDLE, "longest": MAX_SESSION_LIFE}
-_MAX_AGENT_LENGTH: Final = 200
+_SESSION_TIMEOUT_PARAMS: Final = {"idle": SESSION_IDLE_TIMEOUT, "longest": MAX_SESSION_LIFE}
+_MAX_USER_AGENT_LENGTH: Final = 200
 
-LINK_LIFE: Final = timedelta(minutes=15)
+LOGIN_LINK_LIFETIME: Final = timedelta(minutes=15)
 
 _FREE_TRIES_PER_NAME: Final = 5
 _FREE_TRIES_PER_NETWORK: Final = 20
-_MAX_NAME_WAIT: Final = 60.0
-_MAX_NETWORK_WAIT: Final = 600.0
-_FAILURES_KEPT: Final = timedelta(hours=1)
+_MAX_NAME_LOCKOUT_SECONDS: Final = 60.0
+_MAX_NETWORK_LOCKOUT_SECONDS: Final = 600.0
+_FAILED_LOGIN_RETENTION: Final = timedelta(hours=1)
 
 Transactions = Callable[[], AbstractContextManager[Connection[Any]]]
 """Opens a new transaction, which commits if its block succeeds."""
 
 
 @dataclass(frozen=True, slots=True)
-class Client:
+class ClientInfo:
     """The IP address (resolved through trusted proxies) and user agent of a request, if known."""
 
     address: str | None = None
     agent: str | None = None
 
 
-NOWHERE: Final = Client()
+UNKNOWN_CLIENT: Final = ClientInfo()
 
 
 @dataclass(frozen=True, slots=True)
-class Guest:
+class PortalGuest:
     """A visitor who used a portal link. Guests have no account."""
 
     id: UUID
@@ -82,19 +82,23 @@ class Guest:
 
 
 def open_session(
-    conn: Connection[Any], user_id: UUID, *, client: Client = NOWHERE, by_link: bool = False
+    conn: Connection[Any],
+    user_id: UUID,
+    *,
+    client: ClientInfo = UNKNOWN_CLIENT,
+    by_link: bool = False,
 ) -> str:
     """Open a session and return its cookie token, of which only a hash is stored.
 
     ``by_link`` marks a login without a password, after which the user may set one.
     """
-    conn.execute(_SQL.drop_expired, _LIMITS)
+    conn.execute(_SQL.drop_expired, _SESSION_TIMEOUT_PARAMS)
     token = secrets.token_urlsafe(32)
     params = {
-        "token_hash": session_key(token),
+        "token_hash": hash_session_token(token),
         "user_id": user_id,
         "address": client.address,
-        "agent": clean_text(client.agent or "", limit=_MAX_AGENT_LENGTH) or None,
+        "agent": escape_and_truncate(client.agent or "", limit=_MAX_USER_AGENT_LENGTH) or None,
         "by_link": by_link,
     }
     conn.execute(_SQL.open_session, params)
@@ -104,28 +108,30 @@ def open_session(
 def read_session(conn: Connection[Any], token: str) -> User | None:
     """Return the session's user with their current role, or None if it is unknown or has ended.
 
-    It ends after ``IDLE`` without use, after ``MAX_SESSION_LIFE`` in total, and when the user is
-    disabled or their role or password changes.
+    It ends after ``SESSION_IDLE_TIMEOUT`` without use, after ``MAX_SESSION_LIFE`` in total, and
+    when the user is disabled or their role or password changes.
     """
-    query = sql.SQL(_SQL.read_session).format(**_PARTS)
-    params = {"token_hash": session_key(token), **_LIMITS}
+    query = sql.SQL(_SQL.read_session).format(**_SESSION_SQL_FRAGMENTS)
+    params = {"token_hash": hash_session_token(token), **_SESSION_TIMEOUT_PARAMS}
     return fetch_one(conn, User, query, params)
 
 
-def read_guest(conn: Connection[Any], token: str) -> Guest | None:
+def read_guest_session(conn: Connection[Any], token: str) -> PortalGuest | None:
     """Return a portal session's guest. The session has a fixed lifetime and no idle timeout."""
-    return fetch_one(conn, Guest, _guest_query(_SQL.read_guest), {"token_hash": session_key(token)})
+    return fetch_one(
+        conn, PortalGuest, _guest_query(_SQL.read_guest), {"token_hash": hash_session_token(token)}
+    )
 
 
-def session_key(token: str) -> bytes:
+def hash_session_token(token: str) -> bytes:
     """Return the hash under which a token is stored."""
     return hashlib.sha256(token.encode(errors="surrogatepass")).digest()
 
 
-def list_open(conn: Connection[Any], keys: Collection[bytes]) -> frozenset[bytes]:
+def filter_valid_token_hashes(conn: Connection[Any], keys: Collection[bytes]) -> frozenset[bytes]:
     """Return the keys whose sessions or bound tokens are still valid, without extending them."""
-    query = sql.SQL(_SQL.list_open).format(**_PARTS)
-    params = {"token_hashes": list(keys), **_LIMITS}
+    query = sql.SQL(_SQL.list_open).format(**_SESSION_SQL_FRAGMENTS)
+    params = {"token_hashes": list(keys), **_SESSION_TIMEOUT_PARAMS}
     return frozenset(map(bytes, fetch_column(conn, query, params)))
 
 
@@ -133,25 +139,25 @@ def list_sessions(
     conn: Connection[Any], user_id: UUID, *, current: bytes | None = None
 ) -> list[Session]:
     """List a user's open sessions, last used first. ``current`` is the caller's session key."""
-    query = sql.SQL(_SQL.list_sessions).format(**_PARTS)
-    params = {"user_id": user_id, "current": current, **_LIMITS}
+    query = sql.SQL(_SQL.list_sessions).format(**_SESSION_SQL_FRAGMENTS)
+    params = {"user_id": user_id, "current": current, **_SESSION_TIMEOUT_PARAMS}
     return fetch_all(conn, Session, query, params)
 
 
 def log_out(conn: Connection[Any], token: str) -> None:
     """End the session with this token, if it exists."""
-    need_transaction(conn)
-    params = {"token_hash": session_key(token)}
+    require_transaction(conn)
+    params = {"token_hash": hash_session_token(token)}
     row = conn.execute(_SQL.end_own_session, params).fetchone()
     if row is not None:
         log_action(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
-    elif guest := fetch_one(conn, Guest, _guest_query(_SQL.end_guest_session), params):
+    elif guest := fetch_one(conn, PortalGuest, _guest_query(_SQL.end_guest_session), params):
         _audit_guest(conn, guest, "guest.logout")
 
 
 def end_session(conn: Connection[Any], user_id: UUID, session_id: UUID, *, actor: str) -> None:
     """End one of a user's sessions, or raise NotFoundError."""
-    need_transaction(conn)
+    require_transaction(conn)
     row = conn.execute(_SQL.end_session, {"id": session_id, "user_id": user_id}).fetchone()
     if row is None:
         raise NotFoundError(f"There is no session {session_id}.")
@@ -161,14 +167,16 @@ def end_session(conn: Connection[Any], user_id: UUID, session_id: UUID, *, actor
 def end_sessions(
     conn: Connection[Any], user_id: UUID, *, actor: str, but: bytes | None = None
 ) -> int:
-    """Run ``shut_out`` and record it in the audit log. Needs a transaction."""
-    need_transaction(conn)
-    ended = shut_out(conn, user_id, but=but)
+    """Run ``delete_sessions_and_links`` and record it in the audit log. Needs a transaction."""
+    require_transaction(conn)
+    ended = delete_sessions_and_links(conn, user_id, but=but)
     log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=ended)
     return ended
 
 
-def shut_out(conn: Connection[Any], user_id: UUID, *, but: bytes | None = None) -> int:
+def delete_sessions_and_links(
+    conn: Connection[Any], user_id: UUID, *, but: bytes | None = None
+) -> int:
     """Delete a user's login links and sessions, except ``but``. Return the number of sessions."""
     return cast("int", fetch_value(conn, _SQL.end_sessions, {"user_id": user_id, "but": but}))
 
@@ -177,7 +185,7 @@ def shut_out(conn: Connection[Any], user_id: UUID, *, but: bytes | None = None) 
 
 
 @dataclass(frozen=True, slots=True)
-class Device:
+class KnownBrowser:
     """A browser that a user has logged in from before, identified by a cookie.
 
     Source: OWASP, "Slow down online guessing attacks with device cookies".
@@ -188,7 +196,7 @@ class Device:
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class PasswordCheckResult:
     """The result of a password check: the user, a wait if throttled, or neither if it is wrong."""
 
     user: User | None = None
@@ -197,7 +205,7 @@ class Checked:
 
 
 @dataclass(frozen=True, slots=True)
-class Login:
+class LoginResult:
     """The result of a login. On success it has the session token, and the user or guest."""
 
     user: User | None = None
@@ -213,18 +221,22 @@ def log_in(
     name: str,
     password: str,
     *,
-    client: Client = NOWHERE,
-    device: Device | None = None,
-) -> Login:
+    client: ClientInfo = UNKNOWN_CLIENT,
+    device: KnownBrowser | None = None,
+) -> LoginResult:
     """Check credentials with ``check_login`` and open a session."""
     checked = check_login(transactions, name, password, client=client, device=device)
     if checked.user is None:
-        return Login(wait_seconds=checked.wait_seconds)
+        return LoginResult(wait_seconds=checked.wait_seconds)
     with transactions() as conn:
-        query = sql.SQL(_SQL.confirm_account).format(columns=_COLUMNS)
+        query = sql.SQL(_SQL.confirm_account).format(columns=_USER_COLUMNS)
         params = {"id": checked.user.id, "password_hash": checked.password_hash}
         user = fetch_one(conn, User, query, params)
-        return Login() if user is None else enter(conn, user, client, by="password")
+        return (
+            LoginResult()
+            if user is None
+            else open_audited_session(conn, user, client, by="password")
+        )
 
 
 def check_login(
@@ -232,9 +244,9 @@ def check_login(
     name: str,
     password: str,
     *,
-    client: Client = NOWHERE,
-    device: Device | None = None,
-) -> Checked:
+    client: ClientInfo = UNKNOWN_CLIENT,
+    device: KnownBrowser | None = None,
+) -> PasswordCheckResult:
     """Check a name and password. No transaction is open during the slow password hash.
 
     Attempts are counted per name, even an unknown one, and per network (IPv4 /24, IPv6 /64), or
@@ -244,99 +256,120 @@ def check_login(
         OverloadedError: too many passwords are being checked.
     """
     with transactions() as conn:
-        need_transaction(conn)
+        require_transaction(conn)
         user, password_hash = _find_account(conn, name)
         if device is not None and user is not None and device.user_id == user.id:
-            limits = [(f"device {device.id[:64]}", _FREE_TRIES_PER_NAME, _MAX_NAME_WAIT)]
+            limits = [(f"device {device.id[:64]}", _FREE_TRIES_PER_NAME, _MAX_NAME_LOCKOUT_SECONDS)]
         else:
             limits = [
-                (f"network {_network(client.address)}", _FREE_TRIES_PER_NETWORK, _MAX_NETWORK_WAIT),
-                (f"name {fold_name(name)[:200]}", _FREE_TRIES_PER_NAME, _MAX_NAME_WAIT),
+                (
+                    f"network {_subnet_of(client.address)}",
+                    _FREE_TRIES_PER_NETWORK,
+                    _MAX_NETWORK_LOCKOUT_SECONDS,
+                ),
+                (
+                    f"name {normalize_user_name(name)[:200]}",
+                    _FREE_TRIES_PER_NAME,
+                    _MAX_NAME_LOCKOUT_SECONDS,
+                ),
             ]
         for subject, free, longest in limits:
-            if wait := _take_attempt(conn, subject, free, longest):
-                return Checked(wait_seconds=math.ceil(wait))
-    if not is_password(password, password_hash):
-        return Checked()
+            if wait := _throttle_login_attempt(conn, subject, free, longest):
+                return PasswordCheckResult(wait_seconds=math.ceil(wait))
+    if not password_matches(password, password_hash):
+        return PasswordCheckResult()
     with transactions() as conn:
         # On success, reset the failure count of the name or device, and remove only this attempt
         # from the network's count.
         conn.execute(_SQL.forget_failures, {"subject": limits[-1][0]})
         for subject, *_ in limits[:-1]:
             conn.execute(_SQL.take_back, {"subject": subject})
-    return Checked(user, password_hash)
+    return PasswordCheckResult(user, password_hash)
 
 
-def make_login_link(conn: Connection[Any], user_id: UUID, *, life: timedelta = LINK_LIFE) -> str:
+def make_login_link(
+    conn: Connection[Any], user_id: UUID, *, life: timedelta = LOGIN_LINK_LIFETIME
+) -> str:
     """Return the token for a single-use login link, replacing the user's previous link."""
     token = secrets.token_urlsafe(32)
-    params = {"token_hash": session_key(token), "user_id": user_id, "life": life}
+    params = {"token_hash": hash_session_token(token), "user_id": user_id, "life": life}
     conn.execute(_SQL.add_login_link, params)
     return token
 
 
-def use_login_link(conn: Connection[Any], token: str, *, client: Client = NOWHERE) -> Login:
+def use_login_link(
+    conn: Connection[Any], token: str, *, client: ClientInfo = UNKNOWN_CLIENT
+) -> LoginResult:
     """Redeem a link and open a session. An unknown, used or expired link yields no session."""
-    need_transaction(conn)
-    query = sql.SQL(_SQL.use_login_link).format(columns=_COLUMNS)
-    user = fetch_one(conn, User, query, {"token_hash": session_key(token)})
-    return Login() if user is None else enter(conn, user, client, by="link")
+    require_transaction(conn)
+    query = sql.SQL(_SQL.use_login_link).format(columns=_USER_COLUMNS)
+    user = fetch_one(conn, User, query, {"token_hash": hash_session_token(token)})
+    return LoginResult() if user is None else open_audited_session(conn, user, client, by="link")
 
 
-def is_portal_link(conn: Connection[Any], token: str) -> bool:
+def is_portal_link_usable(conn: Connection[Any], token: str) -> bool:
     """Return whether a portal link can still be used, without using it."""
-    return bool(fetch_column(conn, _SQL.find_portal_link, {"link_hash": session_key(token)}))
+    return bool(fetch_column(conn, _SQL.find_portal_link, {"link_hash": hash_session_token(token)}))
 
 
-def use_portal_link(conn: Connection[Any], token: str) -> Login:
+def use_portal_link(conn: Connection[Any], token: str) -> LoginResult:
     """Redeem a portal link and open a guest session. An invalid link yields no session."""
-    need_transaction(conn)
+    require_transaction(conn)
     session = secrets.token_urlsafe(32)
-    params = {"link_hash": session_key(token), "token_hash": session_key(session)}
-    guest = fetch_one(conn, Guest, _guest_query(_SQL.use_portal_link), params)
+    params = {"link_hash": hash_session_token(token), "token_hash": hash_session_token(session)}
+    guest = fetch_one(conn, PortalGuest, _guest_query(_SQL.use_portal_link), params)
     if guest is None:
-        return Login()
+        return LoginResult()
     _audit_guest(conn, guest, "guest.login")
-    return Login(session=session, tenant=guest.tenant, role=guest.role, return_url=guest.return_url)
+    return LoginResult(
+        session=session, tenant=guest.tenant, role=guest.role, return_url=guest.return_url
+    )
 
 
 def _guest_query(query: str) -> sql.Composed:
     return sql.SQL(query).format(guest=sql.SQL(_SQL.guest))
 
 
-def _audit_guest(conn: Connection[Any], guest: Guest, action: str) -> None:
+def _audit_guest(conn: Connection[Any], guest: PortalGuest, action: str) -> None:
     log_action(conn, actor=f"guest {guest.name}", action=action, target=str(guest.id))
 
 
-def enter(
-    conn: Connection[Any], user: User, client: Client, *, by: Literal["password", "link", "sso"]
-) -> Login:
+def open_audited_session(
+    conn: Connection[Any], user: User, client: ClientInfo, *, by: Literal["password", "link", "sso"]
+) -> LoginResult:
     """Open a session for an authenticated user, and record the login in the audit log."""
-    conn.execute(_SQL.drop_failures, {"memory": _FAILURES_KEPT})
+    conn.execute(_SQL.drop_failures, {"memory": _FAILED_LOGIN_RETENTION})
     params = {"by": by}
     log_action(
         conn, actor=f"user {user.name}", action="user.login", target=str(user.id), params=params
     )
-    return Login(user, open_session(conn, user.id, client=client, by_link=by == "link"))
+    return LoginResult(user, open_session(conn, user.id, client=client, by_link=by == "link"))
 
 
 def _find_account(conn: Connection[Any], name: str) -> tuple[User | None, str | None]:
-    query = sql.SQL(_SQL.find_account).format(columns=_COLUMNS)
+    query = sql.SQL(_SQL.find_account).format(columns=_USER_COLUMNS)
     with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(query, {"name_key": fold_name(name)}).fetchone()
+        row = cur.execute(query, {"name_key": normalize_user_name(name)}).fetchone()
     if row is None:
         return None, None
     password_hash = row.pop("password_hash")
     return User(**row), password_hash
 
 
-def _take_attempt(conn: Connection[Any], subject: str, free: int, longest: float) -> float:
+def _throttle_login_attempt(
+    conn: Connection[Any], subject: str, free: int, longest: float
+) -> float:
     """Count an attempt and return 0, or return the seconds to wait without counting it."""
-    params = {"subject": subject, "free": free, "longest": longest, "memory": _FAILURES_KEPT}
+    params = {
+        "subject": subject,
+        "free": free,
+        "longest": longest,
+        "memory": _FAILED_LOGIN_RETENTION,
+    }
     return cast("float", fetch_value(conn, _SQL.take_attempt, params))
 
 
-def _network(address: str | None) -> str:
+def _subnet_of(address: str | None) -> str:
     try:
         ip = ipaddress.ip_address(address or "")
     except ValueError:

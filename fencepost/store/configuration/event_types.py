@@ -15,22 +15,28 @@ from psycopg.errors import UntranslatableCharacter
 from psycopg.rows import class_row
 
 from fencepost.catalogue.entries import (
-    MAX_COUNTED,
-    Contents,
+    MAX_MISMATCHES_COUNTED,
     Entry,
     EventType,
-    Imported,
+    ImportFileContents,
+    ImportResult,
     check_fields,
 )
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.events import EVENT_TYPE, MAX_EVENT_TYPE
-from fencepost.store.each_node import Each, add_capped, each_of, latest, merge_by_key
-from fencepost.store.history.audit import log_action, need_transaction
-from fencepost.store.history.events import list_findings
-from fencepost.store.queries import load, texts
+from fencepost.events import EVENT_TYPE_PATTERN, MAX_EVENT_TYPE_LENGTH
+from fencepost.store.each_node import (
+    EachNodeReader,
+    latest,
+    merge_by_key,
+    sequential_node_reader,
+    sum_capped_counts,
+)
+from fencepost.store.history.audit import log_action, require_transaction
+from fencepost.store.history.events import list_schema_findings
+from fencepost.store.queries import load_sql_file, text_array
 
-_SQL = load("configuration/event_types.sql")
-_MAX_FINDINGS: Final = 10
+_SQL = load_sql_file("configuration/event_types.sql")
+_MAX_SCHEMA_FINDINGS: Final = 10
 
 
 def list_event_types(conn: Connection[Any]) -> list[EventType]:
@@ -40,7 +46,7 @@ def list_event_types(conn: Connection[Any]) -> list[EventType]:
 
 def get_event_types(conn: Connection[Any], names: Iterable[str]) -> list[EventType]:
     """Return the named types that are in the catalogue, with all fields, sorted by name."""
-    params = {"names": texts(name for name in names if re.fullmatch(EVENT_TYPE, name))}
+    params = {"names": text_array(name for name in names if re.fullmatch(EVENT_TYPE_PATTERN, name))}
     cursor = conn.cursor(row_factory=class_row(EventType))
     return cursor.execute(_SQL.get_event_types, params).fetchall()
 
@@ -49,13 +55,13 @@ def get_event_type(conn: Connection[Any], name: str) -> EventType:
     """Return a type from the catalogue, or raise NotFoundError."""
     found = get_event_types(conn, [name])
     if not found:
-        raise _unknown(name)
+        raise _unknown_type_error(name)
     return found[0]
 
 
 def read_type_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
     """Return the labels of the named types that are in the catalogue."""
-    return dict(conn.execute(_SQL.read_labels, {"names": texts(names)}).fetchall())
+    return dict(conn.execute(_SQL.read_labels, {"names": text_array(names)}).fetchall())
 
 
 def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
@@ -64,7 +70,9 @@ def list_entries(conn: Connection[Any], name: str | None = None) -> list[Entry]:
     A connection that is bound to a tenant sees no published types.
     """
     cursor = conn.cursor(row_factory=class_row(Entry))
-    return cursor.execute(_SQL.list_entries, {"name": name, "maximum": MAX_COUNTED}).fetchall()
+    return cursor.execute(
+        _SQL.list_entries, {"name": name, "maximum": MAX_MISMATCHES_COUNTED}
+    ).fetchall()
 
 
 def merge_entries(parts: Sequence[Sequence[Entry]]) -> list[Entry]:
@@ -76,7 +84,7 @@ def merge_entries(parts: Sequence[Sequence[Entry]]) -> list[Entry]:
         for name, each in entries.items()
         if name not in described and each.last_published_at
     ]
-    newest = nlargest(MAX_COUNTED, others, key=attrgetter("last_published_at"))
+    newest = nlargest(MAX_MISMATCHES_COUNTED, others, key=attrgetter("last_published_at"))
     known = [each for name, each in entries.items() if name in described]
     return known + sorted(newest, key=attrgetter("name"))
 
@@ -85,35 +93,38 @@ def _merge_entry(same: Sequence[Entry]) -> Entry:
     return replace(
         same[0],
         last_published_at=latest(each.last_published_at for each in same),
-        mismatches=add_capped((each.mismatches for each in same), MAX_COUNTED),
+        mismatches=sum_capped_counts((each.mismatches for each in same), MAX_MISMATCHES_COUNTED),
     )
 
 
-def get_entry(conn: Connection[Any], name: str, nodes: Each | None = None) -> Entry:
+def get_entry(conn: Connection[Any], name: str, nodes: EachNodeReader | None = None) -> Entry:
     """Return a catalogued or published type with all details, or raise NotFoundError.
 
     In a fleet, its events are counted on all ``nodes``.
     """
-    if not re.fullmatch(EVENT_TYPE, name):
-        raise _unknown(name)
-    parts = (nodes or each_of(conn))(
-        lambda node: (list_entries(node, name), list_findings(node, name, limit=_MAX_FINDINGS))
+    if not re.fullmatch(EVENT_TYPE_PATTERN, name):
+        raise _unknown_type_error(name)
+    parts = (nodes or sequential_node_reader(conn))(
+        lambda node: (
+            list_entries(node, name),
+            list_schema_findings(node, name, limit=_MAX_SCHEMA_FINDINGS),
+        )
     )
     if not (found := merge_entries([entries for entries, _ in parts])):
-        raise _unknown(name)
+        raise _unknown_type_error(name)
     findings = {one.event_id: one for _, some in parts for one in some}
     (full,) = get_event_types(conn, [name]) or [EventType(name)]
-    newest = [findings[id_] for id_ in nlargest(_MAX_FINDINGS, findings)]
+    newest = [findings[id_] for id_ in nlargest(_MAX_SCHEMA_FINDINGS, findings)]
     return replace(found[0], example=full.example, schema=full.schema, findings=newest)
 
 
 def add_event_type(conn: Connection[Any], fields: Mapping[str, object], *, actor: str) -> Entry:
     """Add a type to the catalogue, or raise ConflictError if it is there already."""
     new = EventType(**check_fields(fields))
-    _lock(conn)
+    _lock_catalogue(conn)
     if get_event_types(conn, [new.name]):
         raise ConflictError(f"{new.name} is already in the catalogue; edit it instead.")
-    _save(conn, None, new, "event_type.add", actor)
+    _save_type_if_changed(conn, None, new, "event_type.add", actor)
     return get_entry(conn, new.name)
 
 
@@ -122,9 +133,9 @@ def update_event_type(
 ) -> Entry:
     """Change the given fields, which cannot include the name."""
     checked = check_fields(fields)
-    _lock(conn)
+    _lock_catalogue(conn)
     old = get_event_type(conn, name)
-    _save(conn, old, replace(old, name=name, **checked), "event_type.update", actor)
+    _save_type_if_changed(conn, old, replace(old, name=name, **checked), "event_type.update", actor)
     return get_entry(conn, name)
 
 
@@ -139,19 +150,19 @@ def check_removable(event_type: EventType) -> None:
 
 def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
     """Remove a type from the catalogue, unless it is private. Its events are still accepted."""
-    _lock(conn)
+    _lock_catalogue(conn)
     check_removable(get_event_type(conn, name))
     conn.execute(_SQL.remove, {"name": name})
     log_action(conn, actor=actor, action="event_type.remove", target=name, affected=1)
 
 
 def import_event_types(
-    conn: Connection[Any], contents: Contents, *, actor: str, dry_run: bool = False
-) -> Imported:
+    conn: Connection[Any], contents: ImportFileContents, *, actor: str, dry_run: bool = False
+) -> ImportResult:
     """Add or update all of a file's types, or none. Other types stay as they are."""
-    _lock(conn)
+    _lock_catalogue(conn)
     known = {each.name: each for each in get_event_types(conn, contents.types)}
-    result = Imported([], [], [], [*contents.warnings], dry_run)
+    result = ImportResult([], [], [], [*contents.warnings], dry_run)
     with conn.transaction(force_rollback=dry_run):
         for name, fields in contents.types.items():
             old = known.get(name)
@@ -160,23 +171,23 @@ def import_event_types(
             if old and old.schema is not None and may_keep and not contents.removes_schemas:
                 new = replace(new, schema=old.schema)
                 result.warnings.append(f"{name}: the file has no schema, so the stored one stays")
-            if _save(conn, old, new, "event_type.import", actor):
+            if _save_type_if_changed(conn, old, new, "event_type.import", actor):
                 (result.updated if old else result.added).append(name)
             else:
                 result.unchanged.append(name)
     return result
 
 
-def _unknown(name: str) -> NotFoundError:
-    return NotFoundError(f"The catalogue has no event type {name[:MAX_EVENT_TYPE]!r}.")
+def _unknown_type_error(name: str) -> NotFoundError:
+    return NotFoundError(f"The catalogue has no event type {name[:MAX_EVENT_TYPE_LENGTH]!r}.")
 
 
-def _lock(conn: Connection[Any]) -> None:
-    need_transaction(conn)
+def _lock_catalogue(conn: Connection[Any]) -> None:
+    require_transaction(conn)
     conn.execute(_SQL.lock)
 
 
-def _save(
+def _save_type_if_changed(
     conn: Connection[Any], old: EventType | None, new: EventType, action: str, actor: str
 ) -> bool:
     """Write and log a type, unless it is unchanged. Return whether it was written."""
@@ -185,9 +196,9 @@ def _save(
             "validation",
             f"{new.name}: validation {new.validation} needs a schema; give one, or set it to off",
         )
-    _check_privacy(new)
-    before = _row(old or EventType(""))
-    row = _row(new)
+    _refuse_feature_if_internal(new)
+    before = _column_values(old or EventType(""))
+    row = _column_values(new)
     changed = [field for field in row if row[field] != before[field]]
     if not changed:
         return False
@@ -204,14 +215,14 @@ def _save(
     return True
 
 
-def _check_privacy(new: EventType) -> None:
+def _refuse_feature_if_internal(new: EventType) -> None:
     if new.internal and new.feature:
         raise InvalidInputError(
             "feature", f"{new.name}: an internal type is open to no tenant, so it takes no feature"
         )
 
 
-def _row(event_type: EventType) -> dict[str, object]:
+def _column_values(event_type: EventType) -> dict[str, object]:
     """Return a type's column values. JSON is escaped to ASCII, so any encoding can store it."""
     plain = ("name", "description", "group", "validation", "deprecated", "internal", "feature")
     row = {field: getattr(event_type, field) for field in (*plain, "label")}

@@ -18,31 +18,31 @@ from fencepost.encryption import sealing
 from fencepost.encryption.keyring import Keyring, mac_key_id
 from fencepost.encryption.kms import Purpose, WrappedKey
 from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, UndecryptableError
-from fencepost.relay.rows import refusal_context
+from fencepost.relay.rows import refused_row_seal_context
 from fencepost.settings import Settings
-from fencepost.store.connections import Role, connect, errors_as_ours
-from fencepost.store.fleet import Node, mark_copies, read_fleet, wait_for_mark
+from fencepost.store.connections import Role, connect, translate_database_errors
+from fencepost.store.fleet import Node, read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load
-from fencepost.store.relay.sources import url_context
-from fencepost.store.sending.refused_rows import reason_of, write_batch
+from fencepost.store.queries import load_sql_file
+from fencepost.store.relay.sources import url_encryption_context
+from fencepost.store.sending.refused_rows import first_line_of_error, write_batch_bisecting
 
-_SQL = load("configuration/keys.sql")
+_SQL = load_sql_file("configuration/keys.sql")
 
-_KEYS: Final = "FENCEPOST_KEYS"
-_ENDPOINT_KEYS: Final = "FENCEPOST_ENDPOINT_KEYS"
+_KEYS_ENV_VAR: Final = "FENCEPOST_KEYS"
+_ENDPOINT_KEYS_ENV_VAR: Final = "FENCEPOST_ENDPOINT_KEYS"
 _LOWEST_UUID: Final = UUID(int=0)
-_BATCH: Final = 200
-_COUNT_BATCH: Final = 5_000
-_COPY_SECONDS: Final = 5.0
+_REWRAP_BATCH_SIZE: Final = 200
+_COUNTING_BATCH_SIZE: Final = 5_000
+_REPLICATION_WAIT_SECONDS: Final = 5.0
 
 
-def is_rotated(conn: Connection[Any], key_id: str) -> bool:
+def is_rotation_complete(conn: Connection[Any], key_id: str) -> bool:
     """Return whether all older data has been rewrapped with this key."""
     return bool(fetch_value(conn, _SQL.is_rotated, {"id": key_id}))
 
 
-def note_rotated(conn: Connection[Any], key_ids: Sequence[str]) -> None:
+def record_rotation_complete(conn: Connection[Any], key_ids: Sequence[str]) -> None:
     """Record that all older data has been rewrapped with these keys."""
     conn.execute(_SQL.note_rotated, {"ids": list(key_ids)})
 
@@ -61,7 +61,7 @@ class DatabaseKeyStore:
 
     def read(self, purpose: Purpose) -> Sequence[WrappedKey]:
         """Return the keys for a purpose, newest first, or raise DatabaseUnavailableError."""
-        with self._connected() as conn, conn.cursor(row_factory=class_row(WrappedKey)) as cur:
+        with self._open_connection() as conn, conn.cursor(row_factory=class_row(WrappedKey)) as cur:
             return cur.execute(_SQL.read_wrapped_keys, {"purpose": purpose}).fetchall()
 
     def add(self, purpose: Purpose, key: WrappedKey) -> bool:
@@ -75,18 +75,18 @@ class DatabaseKeyStore:
         """
         if self._is_for_looking:
             raise KeyUnavailableError("no key was made yet: start a worker, which makes one")
-        with self._connected() as conn:
+        with self._open_connection() as conn:
             if not (fleet := read_fleet(conn)) or fleet.here.is_owner:
                 return _add_wrapped_key(conn, purpose, key)
-            with self._connected(fleet.owner) as owner:
+            with self._open_connection(fleet.owner) as owner:
                 is_added = _add_wrapped_key(owner, purpose, key)
-                mark = mark_copies(owner) or 0
-            if not wait_for_mark(conn, mark, seconds=_COPY_SECONDS):
+                mark = write_replication_mark(owner) or 0
+            if not wait_for_replication(conn, mark, seconds=_REPLICATION_WAIT_SECONDS):
                 raise DatabaseUnavailableError("the owner's new key has not reached this node yet")
             return is_added
 
     @contextmanager
-    def _connected(self, node: Node | None = None) -> Iterator[Connection[Any]]:
+    def _open_connection(self, node: Node | None = None) -> Iterator[Connection[Any]]:
         if self._settings.database_url is None:
             raise DatabaseUnavailableError("there is no database yet")
         opened = connect(
@@ -95,7 +95,7 @@ class DatabaseKeyStore:
             schema=self._settings.schema,
             name="fencepost keys",
         )
-        with closing(opened) as conn, errors_as_ours():
+        with closing(opened) as conn, translate_database_errors():
             try:
                 yield conn
             except psycopg.errors.ReadOnlySqlTransaction as error:
@@ -113,7 +113,7 @@ def _add_wrapped_key(conn: Connection[Any], purpose: Purpose, key: WrappedKey) -
 
 
 @dataclass(frozen=True, slots=True)
-class Sealed:
+class SealedValueHeader:
     """The first bytes of a sealed value, and the primary key of its row.
 
     ``part`` is the row's second identifier, if any: a signing secret's subscription, a response's
@@ -126,13 +126,13 @@ class Sealed:
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class SealedDataKind:
     """A kind of sealed data.
 
     Attributes:
         setting: the setting that holds its keys.
         read: the statement that reads a batch.
-        write: the statement that replaces a batch of ``Sealed.head``, if it can be rewrapped.
+        write: the statement that replaces a batch of headers, if they can be rewrapped.
         context: returns a row's encryption context. None for payloads.
         key_id_of: overrides ``Keyring.key_id_of``.
         first: a value that sorts before every id.
@@ -145,7 +145,7 @@ class Kind:
     setting: str
     read: LiteralString
     write: LiteralString | None = None
-    context: Callable[[Sealed], tuple[str, ...]] | None = None
+    context: Callable[[SealedValueHeader], tuple[str, ...]] | None = None
     key_id_of: Callable[[bytes], str] | None = None
     first: UUID | str = _LOWEST_UUID
     is_optional: bool = False
@@ -153,106 +153,106 @@ class Kind:
     first_part: int | str = 0
 
 
-def _statements(
+def _read_and_rewrap_sql(
     table: LiteralString,
     column: LiteralString,
     *,
     id_: LiteralString = "id",
     part: LiteralString = "NULL",
 ) -> tuple[LiteralString, LiteralString]:
-    """Return ``Kind.read`` and ``Kind.write`` for a column of a table with a UUID key."""
+    """Return the statements that read and write a sealed column of a table with a UUID key."""
     names = {"table": table, "column": column, "id": id_, "part": part}
     return _SQL.read_column.format(**names), _SQL.rewrap_column.format(**names)
 
 
-FINGERPRINTS: Final = Kind(
-    "idempotency keys", _KEYS, _SQL.read_fingerprints, key_id_of=mac_key_id, first=""
+FINGERPRINT_DATA_KIND: Final = SealedDataKind(
+    "idempotency keys", _KEYS_ENV_VAR, _SQL.read_fingerprints, key_id_of=mac_key_id, first=""
 )
 
-KINDS: Final = (
-    Kind("payloads", _KEYS, _SQL.read_payloads, _SQL.rewrap_payloads),
-    Kind(
+REWRAPPABLE_DATA_KINDS: Final = (
+    SealedDataKind("payloads", _KEYS_ENV_VAR, _SQL.read_payloads, _SQL.rewrap_payloads),
+    SealedDataKind(
         "references",
-        _KEYS,
-        *_statements("webhook_references", "sealed", id_="event_id"),
+        _KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_references", "sealed", id_="event_id"),
         lambda row: ("references", str(row.id)),
         is_optional=True,
     ),
-    Kind(
+    SealedDataKind(
         "reference hash keys",
-        _KEYS,
-        *_statements("webhook_reference_keys", "sealed"),
+        _KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_reference_keys", "sealed"),
         lambda row: ("reference-key", str(row.id)),
         is_optional=True,
     ),
-    Kind(
+    SealedDataKind(
         "transformed bodies",
-        _KEYS,
-        *_statements("webhook_bodies", "sealed", id_="delivery_id"),
+        _KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_bodies", "sealed", id_="delivery_id"),
         lambda row: ("body", str(row.id)),
         is_optional=True,
     ),
-    Kind(
+    SealedDataKind(
         "refused rows",
-        _KEYS,
-        *_statements("webhook_source_refusals", "sealed"),
-        lambda row: refusal_context(row.id),
+        _KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_source_refusals", "sealed"),
+        lambda row: refused_row_seal_context(row.id),
         is_optional=True,
     ),
-    Kind(
+    SealedDataKind(
         "endpoint URLs",
-        _ENDPOINT_KEYS,
-        *_statements("webhook_subscriptions", "endpoint_sealed"),
+        _ENDPOINT_KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_subscriptions", "endpoint_sealed"),
         lambda row: ("endpoint", str(row.id)),
         is_copied=True,
     ),
-    Kind(
+    SealedDataKind(
         "headers",
-        _ENDPOINT_KEYS,
-        *_statements("webhook_subscriptions", "headers_sealed"),
+        _ENDPOINT_KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_subscriptions", "headers_sealed"),
         lambda row: ("headers", str(row.id)),
         is_copied=True,
     ),
-    Kind(
+    SealedDataKind(
         "OAuth2 clients",
-        _ENDPOINT_KEYS,
-        *_statements("webhook_subscriptions", "oauth2_sealed"),
+        _ENDPOINT_KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_subscriptions", "oauth2_sealed"),
         lambda row: ("oauth2", str(row.id)),
         is_copied=True,
         is_optional=True,
     ),
-    Kind(
+    SealedDataKind(
         "client certificates",
-        _ENDPOINT_KEYS,
-        *_statements("webhook_subscriptions", "certificate_sealed"),
+        _ENDPOINT_KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_subscriptions", "certificate_sealed"),
         lambda row: ("certificate", str(row.id)),
         is_copied=True,
         is_optional=True,
     ),
-    Kind(
+    SealedDataKind(
         "signing secrets",
-        _ENDPOINT_KEYS,
-        *_statements("webhook_signing_secrets", "sealed", part="subscription_id"),
+        _ENDPOINT_KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_signing_secrets", "sealed", part="subscription_id"),
         lambda row: ("signing-secret", str(row.part), str(row.id)),
         is_copied=True,
     ),
-    Kind(
+    SealedDataKind(
         "source URLs",
-        _ENDPOINT_KEYS,
-        *_statements("webhook_sources", "url_sealed"),
-        lambda row: url_context(row.id),
+        _ENDPOINT_KEYS_ENV_VAR,
+        *_read_and_rewrap_sql("webhook_sources", "url_sealed"),
+        lambda row: url_encryption_context(row.id),
         is_optional=True,
     ),
-    Kind(
+    SealedDataKind(
         "responses",
-        _ENDPOINT_KEYS,
+        _ENDPOINT_KEYS_ENV_VAR,
         _SQL.read_responses,
         _SQL.rewrap_responses,
         lambda row: ("response", str(row.id), str(row.part)),
     ),
-    Kind(
+    SealedDataKind(
         "answers to API calls",
-        _ENDPOINT_KEYS,
+        _ENDPOINT_KEYS_ENV_VAR,
         _SQL.read_answers,
         _SQL.rewrap_answers,
         lambda row: ("answer", str(row.id), str(row.part)),
@@ -265,33 +265,35 @@ KINDS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class RewrapBatchResult:
     """The number of rows rewrapped in a batch, and its failures by reason."""
 
     done: int
     failures: Counter[str]
 
 
-def count_by_key(conn: Connection[Any], kind: Kind, ring: Keyring) -> Counter[str | None]:
+def count_rows_by_key(
+    conn: Connection[Any], kind: SealedDataKind, ring: Keyring
+) -> Counter[str | None]:
     """Count all rows by key id. Damaged rows and unknown formats count under None."""
     counts: Counter[str | None] = Counter()
-    for rows in _batches(conn, kind, _COUNT_BATCH):
-        counts.update(_key_id(kind, ring, row) for row in rows)
+    for rows in _read_sealed_batches(conn, kind, _COUNTING_BATCH_SIZE):
+        counts.update(_key_id_of_row(kind, ring, row) for row in rows)
     return counts
 
 
 def count_newest_payloads(
     conn: Connection[Any], ring: Keyring, maximum: int
 ) -> Counter[str | None]:
-    """Like ``count_by_key``, for the newest payloads only."""
-    with conn.cursor(row_factory=class_row(Sealed), binary=True) as cur:
+    """Like ``count_rows_by_key``, for the newest payloads only."""
+    with conn.cursor(row_factory=class_row(SealedValueHeader), binary=True) as cur:
         rows = cur.execute(_SQL.read_newest_payloads, {"maximum": maximum}).fetchall()
-    return Counter(_key_id(KINDS[0], ring, row) for row in rows)
+    return Counter(_key_id_of_row(REWRAPPABLE_DATA_KINDS[0], ring, row) for row in rows)
 
 
 def rewrap(
-    conn: Connection[Any], ring: Keyring, kind: Kind, *, batch: int = _BATCH
-) -> Iterator[Batch]:
+    conn: Connection[Any], ring: Keyring, kind: SealedDataKind, *, batch: int = _REWRAP_BATCH_SIZE
+) -> Iterator[RewrapBatchResult]:
     """Rewrap all data of a kind with the ring's first key, yielding each batch's result.
 
     ``conn`` must be in autocommit, as the owner. A batch only replaces values that are unchanged
@@ -301,24 +303,24 @@ def rewrap(
     if kind.write is None:
         raise ValueError(f"{kind.name} cannot be rewrapped")
     current_id = ring.sealing_id
-    write = partial(_write_heads, conn, kind.write)
-    for rows in _batches(conn, kind, batch):
+    write = partial(_write_rewrapped_headers, conn, kind.write)
+    for rows in _read_sealed_batches(conn, kind, batch):
         failures: Counter[str] = Counter()
-        rewrapped: list[tuple[Sealed, bytes]] = []
+        rewrapped: list[tuple[SealedValueHeader, bytes]] = []
         for row in rows:
-            if _key_id(kind, ring, row) == current_id:
+            if _key_id_of_row(kind, ring, row) == current_id:
                 continue
             try:
-                rewrapped.append((row, _wrap(ring, kind, row)))
+                rewrapped.append((row, _rewrap_row(ring, kind, row)))
             except (KeyUnavailableError, UndecryptableError) as error:
                 failures[str(error)] += 1
-        done, refused = write_batch(conn, rewrapped, write) if rewrapped else ([], [])
-        failures.update(reason_of(error) for _, error in refused)
-        yield Batch(sum(done), failures)
+        done, refused = write_batch_bisecting(conn, rewrapped, write) if rewrapped else ([], [])
+        failures.update(first_line_of_error(error) for _, error in refused)
+        yield RewrapBatchResult(sum(done), failures)
 
 
-def _write_heads(
-    conn: Connection[Any], statement: LiteralString, rows: Sequence[tuple[Sealed, bytes]]
+def _write_rewrapped_headers(
+    conn: Connection[Any], statement: LiteralString, rows: Sequence[tuple[SealedValueHeader, bytes]]
 ) -> list[int]:
     params = {
         "key_ids": [sealing.key_id_of(head) for _, head in rows],
@@ -330,10 +332,12 @@ def _write_heads(
     return [conn.execute(statement, params).rowcount]
 
 
-def _batches(conn: Connection[Any], kind: Kind, maximum: int) -> Iterator[list[Sealed]]:
+def _read_sealed_batches(
+    conn: Connection[Any], kind: SealedDataKind, maximum: int
+) -> Iterator[list[SealedValueHeader]]:
     after: dict[str, object] = {"id": kind.first, "part": kind.first_part}
     while True:
-        with conn.cursor(row_factory=class_row(Sealed), binary=True) as cur:
+        with conn.cursor(row_factory=class_row(SealedValueHeader), binary=True) as cur:
             rows = cur.execute(kind.read, {**after, "maximum": maximum}).fetchall()
         if not rows:
             return
@@ -341,18 +345,18 @@ def _batches(conn: Connection[Any], kind: Kind, maximum: int) -> Iterator[list[S
         after = {"id": rows[-1].id, "part": rows[-1].part}
 
 
-def _wrap(ring: Keyring, kind: Kind, row: Sealed) -> bytes:
+def _rewrap_row(ring: Keyring, kind: SealedDataKind, row: SealedValueHeader) -> bytes:
     if kind.context is not None:
         return ring.rewrap(row.head, context=kind.context(row))
     return ring.rewrap_payload(row.head, event_id=UUID(str(row.id)))[1]
 
 
-def _key_id(kind: Kind, ring: Keyring, row: Sealed) -> str | None:
+def _key_id_of_row(kind: SealedDataKind, ring: Keyring, row: SealedValueHeader) -> str | None:
     try:
         if kind.key_id_of:
             return kind.key_id_of(row.head)
-        if ring.may_lack(row.head) and ring.can_seal:
-            _wrap(ring, kind, row)
+        if ring.may_have_wrong_key(row.head) and ring.can_seal:
+            _rewrap_row(ring, kind, row)
         return ring.key_id_of(row.head)
     except sealing.WrongKeyError:
         return f"{sealing.key_id_of(row.head)} (not this one)"

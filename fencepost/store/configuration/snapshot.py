@@ -11,15 +11,15 @@ from fencepost.catalogue.entries import EventType
 from fencepost.models import Subscription
 from fencepost.store.configuration.event_types import get_event_types, list_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
-from fencepost.store.history.audit import need_transaction
-from fencepost.store.queries import load
+from fencepost.store.history.audit import require_transaction
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("configuration/snapshot.sql")
+_SQL = load_sql_file("configuration/snapshot.sql")
 
 
-def lock(conn: Connection[Any]) -> None:
+def take_apply_lock(conn: Connection[Any]) -> None:
     """Take the lock that serializes ``fencepost apply``, until this transaction ends."""
-    need_transaction(conn)
+    require_transaction(conn)
     conn.execute(_SQL.be_patient)
     conn.execute(_SQL.lock)
 
@@ -44,7 +44,7 @@ def all_event_types(conn: Connection[Any]) -> list[EventType]:
     return get_event_types(conn, (each.name for each in list_event_types(conn)))
 
 
-def all_limits(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
+def all_tenant_settings(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
     """Return the limits, contacts and features of the tenants that have any."""
     rows = conn.cursor(row_factory=dict_row).execute(_SQL.list_limits)
     return {row.pop("id"): row for row in rows}

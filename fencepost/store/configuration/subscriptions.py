@@ -20,7 +20,7 @@ from psycopg.errors import CheckViolation
 from psycopg.rows import dict_row, kwargs_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import Page, Position, parse_id
+from fencepost.deliveries.filters import KeysetPosition, Page, parse_id
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
@@ -29,30 +29,34 @@ from fencepost.errors import (
     NotFoundError,
     UndecryptableError,
 )
-from fencepost.events import EVERY_TENANT, to_like
+from fencepost.events import EVERY_TENANT, glob_to_sql_like
 from fencepost.models import Subscription
-from fencepost.store.history.audit import log_change, need_transaction
+from fencepost.store.history.audit import log_change, require_transaction
 from fencepost.store.lists import fetch_column, fetch_page, fetch_value
-from fencepost.store.queries import load
-from fencepost.store.schema import head
+from fencepost.store.queries import load_sql_file
+from fencepost.store.schema import head_revision
 from fencepost.store.sending.workers import keyring_for_workers
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.credentials import MASK, ClientCertificate, OAuth2Client
 from fencepost.subscriptions.headers import check_headers
-from fencepost.subscriptions.options import MAX_NAME_LENGTH, Terms, needed_revision
+from fencepost.subscriptions.options import (
+    MAX_NAME_LENGTH,
+    SubscriptionOptions,
+    required_worker_revision,
+)
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
     read_tenant,
 )
 from fencepost.subscriptions.urls import Endpoint
-from fencepost.text import MAX_REASON_LENGTH, check_line, format_moment, one_line
+from fencepost.text import MAX_REASON_LENGTH, check_line, escape_to_one_line, format_timestamp
 
-_SQL = load("configuration/subscriptions.sql")
-_NAMES = [each.name for each in fields(Terms)]
-_TERMS = sql.SQL(", ").join(map(sql.Identifier, _NAMES))
-_VALUES = sql.SQL(", ").join(map(sql.Placeholder, _NAMES))
-_COLUMNS = sql.SQL(_SQL.columns).format(terms=_TERMS)
+_SQL = load_sql_file("configuration/subscriptions.sql")
+_OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
+_OPTION_COLUMNS_SQL = sql.SQL(", ").join(map(sql.Identifier, _OPTION_FIELD_NAMES))
+_OPTION_PLACEHOLDERS_SQL = sql.SQL(", ").join(map(sql.Placeholder, _OPTION_FIELD_NAMES))
+_COLUMNS = sql.SQL(_SQL.columns).format(terms=_OPTION_COLUMNS_SQL)
 _MAX_NAME_MATCHES = 5
 _CONFLICT_CONSTRAINTS = frozenset({"tenant_is_not_removed", "earlier_deliveries_keep_url"})
 
@@ -61,26 +65,28 @@ def add_subscription(
     conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec, *, actor: str
 ) -> tuple[Subscription, str]:
     """Add a subscription, which gets future events. Return it and its secret or public key."""
-    need_transaction(conn)
+    require_transaction(conn)
     endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     with conn.cursor(row_factory=dict_row) as cur:
         ids = cur.execute(_SQL.make_ids).fetchone() or {}
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
     params = {
-        "needs_revision": needed_revision(spec.terms),
+        "needs_revision": required_worker_revision(spec.terms),
         **ids,
-        **_plain(spec.terms),
-        **seal_endpoint(endpoint_keyring, ids["id"], spec.endpoint),
+        **_options_as_sql_params(spec.terms),
+        **seal_url(endpoint_keyring, ids["id"], spec.endpoint),
         **seal_headers(endpoint_keyring, ids["id"], spec.headers),
         **_seal_oauth2(endpoint_keyring, ids["id"], spec.oauth2),
         **_seal_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
         "secret_sealed": seal_secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
         "public_key": signing.public_key(secret) if scheme == "ed25519" else None,
     }
-    added = _require(_run(conn, _SQL.add_subscription, params), ids["id"])
-    _log(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
-    return added, signing.for_receiver(secret, scheme)
+    added = _require_subscription(
+        _fetch_subscription(conn, _SQL.add_subscription, params), ids["id"]
+    )
+    _audit_change(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
+    return added, signing.verification_key(secret, scheme)
 
 
 def find_duplicate(
@@ -91,27 +97,27 @@ def find_duplicate(
     Locks the name until the transaction ends, so that concurrent callers add only one subscription.
     A URL that cannot be decrypted is compared by its masked form.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     tenant = spec.terms.tenant
     params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked, "tenant": tenant}
     conn.execute(_SQL.lock_name, params)
     whose = sql.SQL(_SQL.of_no_tenant if tenant is None else _SQL.of_tenant)
     ids = [id_ for (id_,) in conn.execute(sql.SQL(_SQL.list_namesakes).format(whose=whose), params)]
-    urls = open_urls(conn, endpoint_keyring, ids)
+    urls = unseal_urls(conn, endpoint_keyring, ids)
     for id_ in ids:
         if id_ not in urls or urls[id_] == spec.endpoint.url:
             return get_subscription(conn, id_)
     return None
 
 
-def list_named(conn: Connection[Any], name: str, tenant: str | None) -> list[UUID]:
+def list_ids_by_name(conn: Connection[Any], name: str, tenant: str | None) -> list[UUID]:
     """Return the ids of a tenant's subscriptions that have this name."""
     return fetch_column(conn, _SQL.list_named, {"name": name, "tenant": tenant})
 
 
-def lock_allowance(conn: Connection[Any], tenant: str) -> None:
+def lock_tenant_quota(conn: Connection[Any], tenant: str) -> None:
     """Serialize the checks of a tenant's endpoint and test limits, until this transaction ends."""
-    need_transaction(conn)
+    require_transaction(conn)
     conn.execute(_SQL.lock_allowance, {"tenant": tenant})
 
 
@@ -120,12 +126,12 @@ def count_endpoints(conn: Connection[Any], tenant: str) -> int:
     return cast("int", fetch_value(conn, _SQL.count_endpoints, {"tenant": tenant}))
 
 
-def count_tests(conn: Connection[Any], tenant: str) -> int:
+def count_recent_test_events(conn: Connection[Any], tenant: str) -> int:
     """Count the test events that a tenant itself sent in the last minute."""
     return cast("int", fetch_value(conn, _SQL.count_tests, {"tenant": tenant}))
 
 
-def check_redirect(conn: Connection[Any], subscription_id: UUID) -> bool:
+def check_url_change_allowed(conn: Connection[Any], subscription_id: UUID) -> bool:
     """Check that a customer may change a URL. Return whether the tenant was assigned later.
 
     Raises ConflictError while deliveries from before the subscription had its tenant are
@@ -143,7 +149,9 @@ def get_subscription(
     conn: Connection[Any], subscription_id: UUID, *, with_removed: bool = False
 ) -> Subscription:
     """Return the subscription with this id."""
-    sub = _require(_run(conn, _SQL.get_subscription, {"id": subscription_id}), subscription_id)
+    sub = _require_subscription(
+        _fetch_subscription(conn, _SQL.get_subscription, {"id": subscription_id}), subscription_id
+    )
     if sub.removed_at is not None and not with_removed:
         raise NotFoundError(f"Subscription {subscription_id} was removed.")
     return sub
@@ -167,7 +175,7 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
     except InvalidInputError as error:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
     query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
-    with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
+    with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
         params = {"name": name, "tenants": among or None, "maximum": _MAX_NAME_MATCHES + 1}
         matches = cur.execute(query, params).fetchall()
     if not matches:
@@ -175,11 +183,11 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
     if not among:  # prefer the operator's own, so that a customer cannot make a name ambiguous
         matches = [one for one in matches if one.tenant in (None, EVERY_TENANT)] or matches
     if len(matches) > 1:
-        raise _ambiguous(text, matches)
+        raise _ambiguous_name_error(text, matches)
     return matches[0]
 
 
-def _ambiguous(name: str, matches: Sequence[Subscription]) -> ConflictError:
+def _ambiguous_name_error(name: str, matches: Sequence[Subscription]) -> ConflictError:
     listed = ", ".join(
         f"{one.id} (tenant {one.tenant})" if one.tenant else f"{one.id} (no tenant)"
         for one in matches[:_MAX_NAME_MATCHES]
@@ -195,8 +203,8 @@ def list_subscriptions(
     conn: Connection[Any],
     *,
     limit: int = 50,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
     with_removed: bool = False,
     tenant: str | None = None,
 ) -> Page[Subscription]:
@@ -206,8 +214,8 @@ def list_subscriptions(
         conn,
         sql.SQL(_SQL.list_subscriptions),
         {"with_removed": with_removed, "tenant": read_tenant(tenant)},
-        row_factory=kwargs_row(_subscription),
-        position=lambda row: Position(row.id),
+        row_factory=kwargs_row(_subscription_from_row),
+        position=lambda row: KeysetPosition(row.id),
         limit=limit,
         after=after,
         before=before,
@@ -217,8 +225,10 @@ def list_subscriptions(
 
 def lock_subscription(conn: Connection[Any], subscription_id: UUID) -> Subscription:
     """Lock and return a subscription. Do this before validating a change with ``read_change``."""
-    need_transaction(conn)
-    return _require(_run(conn, _SQL.lock_subscription, {"id": subscription_id}), subscription_id)
+    require_transaction(conn)
+    return _require_subscription(
+        _fetch_subscription(conn, _SQL.lock_subscription, {"id": subscription_id}), subscription_id
+    )
 
 
 def update_subscription(
@@ -249,29 +259,33 @@ def update_subscription(
     scheme = change.terms.signature_scheme
     needs_key = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
     if scheme != old_scheme and not needs_key:
-        _check_secrets_fit(_open_secrets(conn, endpoint_keyring, previous.id), previous, scheme)
+        _check_secrets_fit_scheme(
+            _unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
+        )
     _check_secrets_for_headers(conn, endpoint_keyring, previous.id, change.terms)
     if headers and MASK in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
-        headers = unmask(endpoint_keyring, subscription_id, headers, stored)
+        headers = restore_masked_headers(endpoint_keyring, subscription_id, headers, stored)
     if isinstance(oauth2, OAuth2Client) and oauth2.is_masked(previous.oauth2):
         ((_, _, stored, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
-        oauth2 = oauth2.unmasked(open_oauth2(endpoint_keyring, subscription_id, stored))
+        oauth2 = oauth2.unmasked(unseal_oauth2(endpoint_keyring, subscription_id, stored))
     params = {
         "id": subscription_id,
-        "revision": head(),
-        "former_signatures": _former_signatures(previous, scheme),
-        "needs_revision": needed_revision(change.terms),
-        **_plain(change.terms),
-        **seal_endpoint(endpoint_keyring, subscription_id, change.endpoint),
+        "revision": head_revision(),
+        "former_signatures": _former_signature_settings(previous, scheme),
+        "needs_revision": required_worker_revision(change.terms),
+        **_options_as_sql_params(change.terms),
+        **seal_url(endpoint_keyring, subscription_id, change.endpoint),
         **seal_headers(endpoint_keyring, subscription_id, headers),
         **_seal_oauth2(endpoint_keyring, subscription_id, oauth2),
         **_seal_certificate(endpoint_keyring, subscription_id, certificate),
     }
-    updated = _require(_run(conn, _SQL.update_subscription, params), subscription_id)
-    _log(conn, "update", updated, actor, **_changes_to_log(previous, updated, change))
+    updated = _require_subscription(
+        _fetch_subscription(conn, _SQL.update_subscription, params), subscription_id
+    )
+    _audit_change(conn, "update", updated, actor, **_changes_to_log(previous, updated, change))
     if needs_key:
-        overlap = signing.OVERLAP if old_scheme == "standard" else timedelta(0)
+        overlap = signing.DEFAULT_ROTATION_OVERLAP if old_scheme == "standard" else timedelta(0)
         rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
     return updated
 
@@ -287,17 +301,17 @@ def _changes_to_log(
     if change.headers is not None:
         changed["headers"] = "replaced"
     if changed.get("certificate_expires_at"):
-        changed["certificate_expires_at"] = format_moment(now["certificate_expires_at"])
+        changed["certificate_expires_at"] = format_timestamp(now["certificate_expires_at"])
     if change.oauth2 is not ...:
-        changed["oauth2"] = updated.oauth2 and _without_mask(updated.oauth2)
+        changed["oauth2"] = updated.oauth2 and _without_masked_secret(updated.oauth2)
     return changed
 
 
-def _former_signatures(previous: Subscription, scheme: str) -> Jsonb | None:
+def _former_signature_settings(previous: Subscription, scheme: str) -> Jsonb | None:
     former = dict(previous.former_signatures or {})
     if scheme != previous.signature_scheme:
         former[previous.signature_scheme] = {
-            name: getattr(previous, name) for name in signing.FIELDS
+            name: getattr(previous, name) for name in signing.SIGNATURE_FIELDS
         }
     return Jsonb(former) if former else None
 
@@ -316,12 +330,12 @@ def pause_subscription(
     """
     previous = lock_subscription(conn, subscription_id)
     why = check_line(reason or f"paused by {actor}", field="reason", longest=MAX_REASON_LENGTH)
-    paused = _run(
+    paused = _fetch_subscription(
         conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why, "is_new": is_new}
     )
     if paused is None:
         return previous
-    _log(conn, "pause", paused, actor, reason=why)
+    _audit_change(conn, "pause", paused, actor, reason=why)
     return replace(paused, paused_reason=why)  # for a tenant, the row hides it until it is logged
 
 
@@ -339,11 +353,13 @@ def turn_off(
     """
     previous = lock_subscription(conn, subscription_id)
     why = check_line(reason or f"turned off by {actor}", field="reason", longest=MAX_REASON_LENGTH)
-    off = _run(conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet})
+    off = _fetch_subscription(
+        conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet}
+    )
     if off is None:
         return previous
     # Log this as a pause: that audit entry decides who may read the reason, and who is notified.
-    _log(conn, "pause", off, actor, reason=why, off=True)
+    _audit_change(conn, "pause", off, actor, reason=why, off=True)
     return replace(off, paused_reason=why)
 
 
@@ -352,9 +368,9 @@ def resume_subscription(
 ) -> Subscription:
     """Turn a subscription on, and release its held deliveries. Does nothing if it is active."""
     previous = lock_subscription(conn, subscription_id)
-    resumed = _run(conn, _SQL.resume_subscription, {"id": subscription_id})
+    resumed = _fetch_subscription(conn, _SQL.resume_subscription, {"id": subscription_id})
     if resumed is not None:
-        _log(conn, "resume", resumed, actor)
+        _audit_change(conn, "resume", resumed, actor)
     return resumed or previous
 
 
@@ -364,30 +380,36 @@ def remove_subscription(
     """Remove a subscription but keep its history. Workers dead-letter its pending deliveries."""
     lock_subscription(conn, subscription_id)
     query = _SQL.remove_subscription
-    removed = _require(_run(conn, query, {"id": subscription_id}), subscription_id)
-    _log(conn, "remove", removed, actor, name=removed.name)
+    removed = _require_subscription(
+        _fetch_subscription(conn, query, {"id": subscription_id}), subscription_id
+    )
+    _audit_change(conn, "remove", removed, actor, name=removed.name)
     return removed
 
 
-def _plain(terms: Terms) -> dict[str, Any]:
+def _options_as_sql_params(terms: SubscriptionOptions) -> dict[str, Any]:
     values = {name: list(v) if isinstance(v, tuple) else v for name, v in asdict(terms).items()}
-    return values | {"event_type_patterns": [to_like(glob) for glob in terms.event_types]}
+    return values | {"event_type_patterns": [glob_to_sql_like(glob) for glob in terms.event_types]}
 
 
-def _subscription(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
+def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
     columns["oauth2"] = columns["oauth2"] and columns["oauth2"] | {"client_secret": MASK}
     columns |= {name: tuple(value) for name, value in columns.items() if isinstance(value, list)}
     return Subscription(**columns)
 
 
-def _without_mask(oauth2: Mapping[str, Any]) -> dict[str, Any]:
+def _without_masked_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the masked secret, because the database's encoding may lack the mask's characters."""
     return {name: value for name, value in oauth2.items() if name != "client_secret"}
 
 
-def _run(conn: Connection[Any], query: str, params: Mapping[str, Any]) -> Subscription | None:
-    composed = sql.SQL(query).format(columns=_COLUMNS, terms=_TERMS, values=_VALUES)
-    with conn.cursor(row_factory=kwargs_row(_subscription)) as cur:
+def _fetch_subscription(
+    conn: Connection[Any], query: str, params: Mapping[str, Any]
+) -> Subscription | None:
+    composed = sql.SQL(query).format(
+        columns=_COLUMNS, terms=_OPTION_COLUMNS_SQL, values=_OPTION_PLACEHOLDERS_SQL
+    )
+    with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
         try:
             return cur.execute(composed, params).fetchone()
         except CheckViolation as error:
@@ -396,13 +418,13 @@ def _run(conn: Connection[Any], query: str, params: Mapping[str, Any]) -> Subscr
             raise
 
 
-def _require(sub: Subscription | None, subscription_id: UUID) -> Subscription:
+def _require_subscription(sub: Subscription | None, subscription_id: UUID) -> Subscription:
     if sub is None:
         raise NotFoundError(f"There is no subscription {subscription_id}.")
     return sub
 
 
-def _log(
+def _audit_change(
     conn: Connection[Any], verb: str, sub: Subscription, actor: str, /, **params: object
 ) -> None:
     log_change(conn, actor, f"subscription.{verb}", sub.id, params)
@@ -411,9 +433,7 @@ def _log(
 # Sealed columns. The encryption context binds each value to its row.
 
 
-def seal_endpoint(
-    keyring: Keyring, subscription_id: UUID, endpoint: Endpoint | None
-) -> dict[str, Any]:
+def seal_url(keyring: Keyring, subscription_id: UUID, endpoint: Endpoint | None) -> dict[str, Any]:
     """Return the column values for a URL, all None if it is unchanged."""
     if endpoint is None:
         return dict.fromkeys(("endpoint_sealed", "endpoint_origin", "endpoint_masked"))
@@ -439,12 +459,12 @@ def seal_headers(
     }
 
 
-def unmask(
+def restore_masked_headers(
     keyring: Keyring, subscription_id: UUID, given: Mapping[str, str], stored: bytes
 ) -> dict[str, str]:
     """Replace masked header values with the stored ones, and validate the result."""
     values = {
-        n.lower(): value for n, value in open_headers(keyring, subscription_id, stored).items()
+        n.lower(): value for n, value in unseal_headers(keyring, subscription_id, stored).items()
     }
     headers = {n: values[n.lower()] if value == MASK else value for n, value in given.items()}
     check_headers(headers)
@@ -459,7 +479,7 @@ def _seal_oauth2(
     text = json.dumps(client.as_json()).encode()
     return {
         "keeps_oauth2": False,
-        "oauth2": Jsonb(_without_mask(client.shown)),
+        "oauth2": Jsonb(_without_masked_secret(client.shown)),
         "oauth2_sealed": keyring.seal(text, context=("oauth2", str(subscription_id))),
     }
 
@@ -473,24 +493,24 @@ def _seal_certificate(
     text = json.dumps(asdict(given)).encode()
     return {
         "keeps_certificate": False,
-        "certificate_subject": one_line(given.subject),
+        "certificate_subject": escape_to_one_line(given.subject),
         "certificate_expires_at": given.expires_at,
         "certificate_sealed": keyring.seal(text, context=("certificate", str(subscription_id))),
     }
 
 
-def open_headers(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> dict[str, str]:
+def unseal_headers(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> dict[str, str]:
     """Decrypt custom headers."""
     return dict(json.loads(keyring.open(sealed, context=("headers", str(subscription_id)))))
 
 
-def open_oauth2(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> OAuth2Client:
+def unseal_oauth2(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> OAuth2Client:
     """Decrypt an OAuth2 client."""
     text = keyring.open(sealed, context=("oauth2", str(subscription_id)))
     return OAuth2Client.from_json(json.loads(text))
 
 
-def open_certificate(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> ClientCertificate:
+def unseal_certificate(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> ClientCertificate:
     """Decrypt a client certificate and its key."""
     text = keyring.open(sealed, context=("certificate", str(subscription_id)))
     return ClientCertificate(**json.loads(text))
@@ -506,12 +526,12 @@ class Secrets:
     oauth2: OAuth2Client | None
     client_certificate: ClientCertificate | None
 
-    def for_scheme(self, scheme: str) -> Secrets:
+    def formatted_for_scheme(self, scheme: str) -> Secrets:
         """Return a copy whose signing secret is in the format that this scheme uses in a file."""
-        return replace(self, secret=signing.as_written(self.secret, scheme))
+        return replace(self, secret=signing.secret_in_scheme_format(self.secret, scheme))
 
 
-def read_secret_marks(conn: Connection[Any], subscription_id: UUID) -> dict[str, str]:
+def read_secret_fingerprints(conn: Connection[Any], subscription_id: UUID) -> dict[str, str]:
     """Return a fingerprint of each sealed field, which changes when the field is replaced."""
     (row,) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
     names = ("url", "headers", "oauth2", "client_certificate")
@@ -526,38 +546,38 @@ def read_secrets(conn: Connection[Any], keyring: Keyring, subscription_id: UUID)
     ((secret_id, secret),) = conn.execute(_SQL.get_current_secret, {"id": id_})
     return Secrets(
         keyring.open(url, context=("endpoint", str(id_))).decode(),
-        open_headers(keyring, id_, headers) if headers else {},
-        keyring.open(secret, context=_secret_context(id_, secret_id)).decode(),
-        open_oauth2(keyring, id_, oauth2) if oauth2 else None,
-        open_certificate(keyring, id_, certificate) if certificate else None,
+        unseal_headers(keyring, id_, headers) if headers else {},
+        keyring.open(secret, context=_secret_seal_context(id_, secret_id)).decode(),
+        unseal_oauth2(keyring, id_, oauth2) if oauth2 else None,
+        unseal_certificate(keyring, id_, certificate) if certificate else None,
     )
 
 
 def seal_secret(keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: str) -> bytes:
     """Seal a signing secret."""
-    return keyring.seal(text.encode(), context=_secret_context(subscription_id, secret_id))
+    return keyring.seal(text.encode(), context=_secret_seal_context(subscription_id, secret_id))
 
 
-def _secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
+def _secret_seal_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
     return ("signing-secret", str(subscription_id), str(secret_id))
 
 
-def _open_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
+def _unseal_signing_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
     return [
-        keyring.open(sealed, context=_secret_context(id_, secret_id)).decode()
+        keyring.open(sealed, context=_secret_seal_context(id_, secret_id)).decode()
         for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": id_})
     ]
 
 
 def _check_secrets_for_headers(
-    conn: Connection[Any], keyring: Keyring, id_: UUID, terms: Terms
+    conn: Connection[Any], keyring: Keyring, id_: UUID, terms: SubscriptionOptions
 ) -> None:
-    if templates.send_secret(terms.header_templates):
-        for secret in _open_secrets(conn, keyring, id_):
-            templates.check_secret(terms.header_templates, secret)
+    if templates.sends_plain_secret(terms.header_templates):
+        for secret in _unseal_signing_secrets(conn, keyring, id_):
+            templates.check_secret_fits_header(terms.header_templates, secret)
 
 
-def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:
+def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:
     """Raise InvalidInputError if a new scheme would sign with a key that the receiver lacks.
 
     Secrets are never rewritten, so that going back to the old scheme restores its signature.
@@ -568,7 +588,8 @@ def _check_secrets_fit(secrets: Iterable[str], sub: Subscription, scheme: str) -
         is_text
         or is_known
         or all(
-            each == signing.as_standard(each) and not signing.has_unusual_length(each, scheme)
+            each == signing.to_standard_secret(each)
+            and not signing.has_unusual_length(each, scheme)
             for each in secrets
         )
     ):
@@ -588,7 +609,7 @@ def rotate_secret(
     endpoint_keyring: Keyring,
     subscription_id: UUID,
     *,
-    overlap: timedelta = signing.OVERLAP,
+    overlap: timedelta = signing.DEFAULT_ROTATION_OVERLAP,
     actor: str,
     secret: str | None = None,
 ) -> tuple[Subscription, str]:
@@ -597,8 +618,8 @@ def rotate_secret(
     The old secret stays valid for ``overlap`` (0 to 30 days). At most three are valid at a time;
     older ones expire immediately.
     """
-    if not timedelta(0) <= overlap <= signing.MAX_OVERLAP:
-        longest = int(signing.MAX_OVERLAP.total_seconds())
+    if not timedelta(0) <= overlap <= signing.MAX_ROTATION_OVERLAP:
+        longest = int(signing.MAX_ROTATION_OVERLAP.total_seconds())
         raise InvalidInputError("overlap_seconds", f"overlap_seconds must be from 0 to {longest}")
     endpoint_keyring = keyring_for_workers(conn, endpoint_keyring, "endpoints")
     sub = lock_subscription(conn, subscription_id)
@@ -606,7 +627,7 @@ def rotate_secret(
     scheme = sub.signature_scheme
     secret = signing.generate_secret(scheme) if secret is None else secret
     secret = signing.check_secret(secret, scheme)
-    templates.check_secret(sub.header_templates, secret)
+    templates.check_secret_fits_header(sub.header_templates, secret)
     params = {
         "id": subscription_id,
         "secret_id": secret_id,
@@ -615,8 +636,8 @@ def rotate_secret(
         "overlap": overlap,
     }
     conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
-    _log(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
-    return sub, signing.for_receiver(secret, scheme)
+    _audit_change(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
+    return sub, signing.verification_key(secret, scheme)
 
 
 def reveal_secret(
@@ -626,11 +647,11 @@ def reveal_secret(
     sub = lock_subscription(conn, subscription_id)
     ((secret_id, sealed),) = conn.execute(_SQL.get_current_secret, {"id": sub.id})
     try:
-        secret = endpoint_keyring.open(sealed, context=_secret_context(sub.id, secret_id))
+        secret = endpoint_keyring.open(sealed, context=_secret_seal_context(sub.id, secret_id))
     except (KeyUnavailableError, UndecryptableError) as error:
         raise ConflictError("The secret cannot be decrypted. Try later, or rotate it.") from error
     log_change(conn, actor, "subscription.reveal_secret", sub.id, {})
-    return sub, signing.for_receiver(secret.decode(), sub.signature_scheme)
+    return sub, signing.verification_key(secret.decode(), sub.signature_scheme)
 
 
 def list_public_keys(
@@ -640,11 +661,11 @@ def list_public_keys(
     return conn.execute(_SQL.list_public_keys, {"id": subscription_id}).fetchall()
 
 
-def revoke_secret(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:
+def revoke_old_secrets(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:
     """Expire all secrets except the current one, and return how many there were."""
     sub = lock_subscription(conn, subscription_id)
     ended = cast("int", fetch_value(conn, _SQL.revoke_secrets, {"id": sub.id}))
-    _log(conn, "revoke_secret", sub, actor, ended=ended)
+    _audit_change(conn, "revoke_secret", sub, actor, ended=ended)
     return ended
 
 
@@ -653,12 +674,12 @@ def has_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
     return len(conn.execute(_SQL.list_secrets, {"id": subscription_id}).fetchall()) > 1
 
 
-def read_overlap_end(conn: Connection[Any], subscription_id: UUID) -> datetime | None:
+def read_old_secrets_expiry(conn: Connection[Any], subscription_id: UUID) -> datetime | None:
     """Return when the last old secret expires, or None if no old secret is valid."""
     return fetch_value(conn, _SQL.read_overlap_end, {"id": subscription_id})
 
 
-def open_urls(
+def unseal_urls(
     conn: Connection[Any], endpoint_keyring: Keyring, ids: Collection[UUID]
 ) -> dict[UUID, str]:
     """Decrypt full URLs, skipping any that fail. They may hold tokens: show them only to admins."""

@@ -1,5 +1,5 @@
 -- Subscriptions. Callers lock the row before changing it, so changes are serialized.
--- {terms} lists the columns of options.Terms, and {values} their parameters.
+-- {terms} lists the columns of options.SubscriptionOptions, and {values} their parameters.
 
 -- name: columns
 id, {terms}, endpoint_origin, endpoint_masked, header_names, state, fencepost_pause_reason(id, paused_reason) AS paused_reason,

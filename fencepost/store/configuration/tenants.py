@@ -14,32 +14,41 @@ import psycopg
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.catalogue.entries import check_feature
-from fencepost.deliveries.filters import Page, Position
+from fencepost.catalogue.entries import check_feature_name
+from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant
-from fencepost.models import COUNT_CAP, MAX_CONTACTS, MAX_FEATURES, Tenant, TenantActivity
+from fencepost.models import (
+    MAX_CONTACTS,
+    MAX_ROWS_COUNTED,
+    MAX_TENANT_FEATURES,
+    Tenant,
+    TenantActivity,
+)
 from fencepost.store.access import accounts
 from fencepost.store.fleet import read_fleet
-from fencepost.store.history.audit import check_reason, log_action, need_transaction
+from fencepost.store.history.audit import check_reason, log_action, require_transaction
 from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 from fencepost.store.relay import refusals
 from fencepost.store.sending.refused_rows import is_transient
 from fencepost.store.statistics.backlog import Backlog, read_backlog
-from fencepost.subscriptions.spec import read_limits
-from fencepost.text import check_address
+from fencepost.subscriptions.spec import read_tenant_limits
+from fencepost.text import check_email_address
 
-_SQL = load("configuration/tenants.sql")
+_SQL = load_sql_file("configuration/tenants.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
 
-BATCH: Final = 500
+ERASE_BATCH_SIZE: Final = 500
 
 
-def read_settings(given: Mapping[str, object]) -> dict[str, Any]:
+def validate_settings(given: Mapping[str, object]) -> dict[str, Any]:
     """Validate any of a tenant's limits, contacts and features."""
-    lists = {"contacts": (check_address, MAX_CONTACTS), "features": (check_feature, MAX_FEATURES)}
-    checked: dict[str, Any] = read_limits({k: v for k, v in given.items() if k not in lists})
+    lists = {
+        "contacts": (check_email_address, MAX_CONTACTS),
+        "features": (check_feature_name, MAX_TENANT_FEATURES),
+    }
+    checked: dict[str, Any] = read_tenant_limits({k: v for k, v in given.items() if k not in lists})
     for name in lists.keys() & given.keys():
         (check, maximum), values = lists[name], given[name] or []
         if not isinstance(values, list | tuple) or len(values) > maximum:
@@ -61,8 +70,8 @@ def list_tenants(
     conn: Connection[Any],
     *,
     limit: int = 50,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
     with_removed: bool = False,
 ) -> Page[Tenant]:
     """List tenants by id."""
@@ -72,7 +81,7 @@ def list_tenants(
         sql.SQL(_SQL.list_tenants),
         {"with_removed": with_removed},
         row_factory=class_row(Tenant),
-        position=lambda row: Position(row.id),
+        position=lambda row: KeysetPosition(row.id),
         limit=limit,
         after=after,
         before=before,
@@ -93,11 +102,11 @@ def read_activity(
     conn: Connection[Any], tenant: Tenant, backlog: Backlog | None = None
 ) -> TenantActivity:
     """Return a tenant's endpoint health and erasure progress. Pass ``backlog`` if already read."""
-    params = {"id": tenant.id, "maximum": COUNT_CAP + 1}
+    params = {"id": tenant.id, "maximum": MAX_ROWS_COUNTED + 1}
     ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
     backlog = backlog or read_backlog(conn, tenant=tenant.id)
     to_erase = fetch_value(conn, _SQL.count_to_erase, params) if tenant.removed_at else None
-    unfinished = min(backlog.waiting + backlog.sleeping + backlog.in_flight, COUNT_CAP + 1)
+    unfinished = min(backlog.waiting + backlog.sleeping + backlog.in_flight, MAX_ROWS_COUNTED + 1)
     return TenantActivity(
         endpoints, unfinished, backlog.dead, failing_since, last_success_at, to_erase
     )
@@ -120,23 +129,29 @@ def create_tenant(
         ConflictError: it lives on another node, or its removal has not yet found all the events
             to erase.
     """
-    limits = read_settings(limits)
-    current = _lock(conn, check_tenant(tenant)) if node is None else _place(conn, tenant, node)
+    limits = validate_settings(limits)
+    current = (
+        _register_and_lock_tenant(conn, check_tenant(tenant))
+        if node is None
+        else _place_tenant_on_node(conn, tenant, node)
+    )
     if current.removed_at is not None:
-        check_scanned(conn, tenant)
+        require_erasure_scan_done(conn, tenant)
         if fetch_value(conn, _SQL.is_moving, {"id": tenant}):  # erasure resumes after the move
             raise ConflictError(f"Tenant {tenant!r} is being moved. Try again after that.")
         conn.execute(_SQL.restore, {"id": tenant})
     _set_limits(conn, current, limits)
-    return _logged(conn, "create", tenant, actor, {**limits, "node": node} if node else limits)
+    return _audit_and_reload_tenant(
+        conn, "create", tenant, actor, {**limits, "node": node} if node else limits
+    )
 
 
-def is_scanning(conn: Connection[Any], tenant: str) -> bool:
+def is_erasure_scan_running(conn: Connection[Any], tenant: str) -> bool:
     """Return whether this node is still searching for the events of a removed tenant."""
     return bool(fetch_value(conn, _SQL.is_scanning, {"id": tenant}))
 
 
-def check_scanned(conn: Connection[Any], tenant: str) -> None:
+def require_erasure_scan_done(conn: Connection[Any], tenant: str) -> None:
     """Raise ConflictError until this node knows of a tenant's removal and has found its events.
 
     If the tenant were created again before that, the search would also find its new events.
@@ -145,7 +160,7 @@ def check_scanned(conn: Connection[Any], tenant: str) -> None:
         raise ConflictError(
             f"The removal of tenant {tenant!r} has not reached all its nodes. Try again later."
         )
-    if is_scanning(conn, tenant):
+    if is_erasure_scan_running(conn, tenant):
         raise ConflictError(f"Workers are still erasing tenant {tenant!r}. Try again later.")
 
 
@@ -153,11 +168,11 @@ def update_tenant(
     conn: Connection[Any], tenant: str, limits: Mapping[str, object], *, actor: str
 ) -> Tenant:
     """Change a tenant's limits, contacts or features, creating it if needed. None clears one."""
-    limits = read_settings(limits)
+    limits = validate_settings(limits)
     if limits:  # an empty change must not create the tenant
-        _lock(conn, check_tenant(tenant))
-    _set_limits(conn, _lock_unremoved(conn, tenant), limits)
-    return _logged(conn, "update", tenant, actor, limits)
+        _register_and_lock_tenant(conn, check_tenant(tenant))
+    _set_limits(conn, _lock_unremoved_tenant(conn, tenant), limits)
+    return _audit_and_reload_tenant(conn, "update", tenant, actor, limits)
 
 
 def pause_tenant(
@@ -165,20 +180,20 @@ def pause_tenant(
 ) -> Tenant:
     """Hold a tenant's own deliveries until it is resumed. Does nothing if already paused."""
     why = check_reason(reason) or "paused by an operator"  # tenants see this, so omit the actor
-    current = _lock_unremoved(conn, tenant)
+    current = _lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is not None:
         return current
     conn.execute(_SQL.pause, {"id": tenant, "reason": why})
-    return _logged(conn, "pause", tenant, actor, {"reason": why})
+    return _audit_and_reload_tenant(conn, "pause", tenant, actor, {"reason": why})
 
 
 def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     """End a tenant's pause, if any. Subscriptions that were paused separately stay paused."""
-    current = _lock_unremoved(conn, tenant)
+    current = _lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is None:
         return current
     conn.execute(_SQL.resume, {"id": tenant})
-    return _logged(conn, "resume", tenant, actor, {})
+    return _audit_and_reload_tenant(conn, "resume", tenant, actor, {})
 
 
 def check_removable(conn: Connection[Any], tenant: str) -> str:
@@ -192,7 +207,7 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
 
     After the commit, ``erase_batch`` erases its events and deliveries. This is idempotent.
     """
-    current = _lock(conn, check_removable(conn, tenant))
+    current = _register_and_lock_tenant(conn, check_removable(conn, tenant))
     if current.removed_at is not None:
         return current
     params = {"id": tenant}
@@ -201,17 +216,17 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     for table in ("webhook_replays", "webhook_discards"):
         conn.execute(sql.SQL(_SQL.cancel_bulk).format(table=sql.Identifier(table)), params)
     conn.execute(_SQL.remove, params)
-    accounts.end_access(conn, tenant)
-    refusals.erase_removed(conn)
-    return _logged(conn, "remove", tenant, actor, {"endpoints": endpoints})
+    accounts.end_tenant_access(conn, tenant)
+    refusals.erase_for_removed_tenants(conn)
+    return _audit_and_reload_tenant(conn, "remove", tenant, actor, {"endpoints": endpoints})
 
 
-def pick_to_erase(conn: Connection[Any]) -> str | None:
+def next_tenant_to_erase(conn: Connection[Any]) -> str | None:
     """Return a tenant for which ``erase_batch`` has work."""
     return fetch_value(conn, _SQL.pick_to_erase)
 
 
-def erase_batch(conn: Connection[Any], tenant: str, *, maximum: int = BATCH) -> bool:
+def erase_batch(conn: Connection[Any], tenant: str, *, maximum: int = ERASE_BATCH_SIZE) -> bool:
     """Discard and erase a batch of a removed tenant's data. Return whether more can be done now.
 
     An event is skipped for now while it is in the outbox, is being sent, or has an unfinished
@@ -226,12 +241,12 @@ def erase_batch(conn: Connection[Any], tenant: str, *, maximum: int = BATCH) -> 
         raise
 
 
-def _place(conn: Connection[Any], tenant: str, node: str) -> Tenant:
-    need_transaction(conn)
+def _place_tenant_on_node(conn: Connection[Any], tenant: str, node: str) -> Tenant:
+    require_transaction(conn)
     try:
         read_fleet(conn).named(node)
         with conn.transaction():
-            current = _lock(conn, check_tenant(tenant), node)
+            current = _register_and_lock_tenant(conn, check_tenant(tenant), node)
     except NotFoundError as error:
         raise InvalidInputError("node", str(error)) from None
     except psycopg.errors.CheckViolation as error:
@@ -249,15 +264,17 @@ def _place(conn: Connection[Any], tenant: str, node: str) -> Tenant:
     return current
 
 
-def _lock(conn: Connection[Any], tenant: str, node: str | None = None) -> Tenant:
-    need_transaction(conn)
+def _register_and_lock_tenant(
+    conn: Connection[Any], tenant: str, node: str | None = None
+) -> Tenant:
+    require_transaction(conn)
     conn.execute(_SQL.register, {"id": tenant, "node": node})
     conn.execute(_SQL.lock_tenant, {"id": tenant})
     return get_tenant(conn, tenant)
 
 
-def _lock_unremoved(conn: Connection[Any], tenant: str) -> Tenant:
-    current = _lock(conn, get_tenant(conn, tenant).id)
+def _lock_unremoved_tenant(conn: Connection[Any], tenant: str) -> Tenant:
+    current = _register_and_lock_tenant(conn, get_tenant(conn, tenant).id)
     if current.removed_at is not None:
         raise ConflictError(f"Tenant {tenant!r} was removed; create it again first.")
     return current
@@ -267,7 +284,7 @@ def _set_limits(conn: Connection[Any], current: Tenant, limits: Mapping[str, obj
     conn.execute(_SQL.set_limits, {**asdict(current), **limits})
 
 
-def _logged(
+def _audit_and_reload_tenant(
     conn: Connection[Any], verb: str, tenant: str, actor: str, params: Mapping[str, object]
 ) -> Tenant:
     if isinstance(contacts := params.get("contacts"), list):  # the audit log is never erased

@@ -19,15 +19,15 @@ from psycopg.rows import dict_row
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.store.lists import fetch_all, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("fleet/fleet.sql")
-_ADDRESS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
+_SQL: Final = load_sql_file("fleet/fleet.sql")
+_ADDRESS_CONNINFO_KEYS: Final = ("host", "hostaddr", "port", "dbname", "target_session_attrs")
 _POLL_SECONDS: Final = 0.005
-COPY_SECONDS: Final = 2.0
+REPLICATION_WAIT_SECONDS: Final = 2.0
 """How long an edit waits to be replicated to the other nodes."""
-MAX_REPORTS: Final = 200
-MARK_INTERVAL: Final = timedelta(seconds=10)
+MAX_CHANGE_REPORTS: Final = 200
+REPLICATION_MARK_INTERVAL: Final = timedelta(seconds=10)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Node:
 
     def url(self, own_url: str) -> str:
         """Return a connection string for this node, with the login and options of ``own_url``."""
-        return at_address(own_url, self.address)
+        return url_with_address(own_url, self.address)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,76 +83,80 @@ def read_fleet(conn: Connection[Any]) -> Fleet:
     return Fleet(tuple(fetch_all(conn, Node, _SQL.list_nodes)))
 
 
-def nodes_of(conn: Connection[Any], fleet: Fleet, tenant: str) -> list[Node]:
+def nodes_of_tenant(conn: Connection[Any], fleet: Fleet, tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
     name, former = conn.execute(_SQL.read_place, {"tenant": tenant}).fetchone() or (None, [])
     home = fleet.named(name)
     return [home, *(node for node in fleet if node.name in former and node != home)]
 
 
-def read_homes(conn: Connection[Any], tenants: Iterable[str]) -> dict[str, str]:
+def read_tenant_home_nodes(conn: Connection[Any], tenants: Iterable[str]) -> dict[str, str]:
     """Return the node of each of these tenants that does not live on the owner."""
     return dict(conn.execute(_SQL.read_homes, {"tenants": list(tenants)}).fetchall())
 
 
-def address_of(url: str) -> str:
+def database_address_of(url: str) -> str:
     """Return the part of a connection string that says where a database is."""
     given = conninfo_to_dict(url)
-    return make_conninfo(**{key: str(given[key]) for key in _ADDRESS if key in given})
+    return make_conninfo(**{key: str(given[key]) for key in _ADDRESS_CONNINFO_KEYS if key in given})
 
 
-def at_address(url: str, address: str) -> str:
+def url_with_address(url: str, address: str) -> str:
     """Return ``url`` pointed at another database. What ``address`` sets takes precedence."""
-    kept = {key: str(value) for key, value in conninfo_to_dict(url).items() if key not in _ADDRESS}
+    kept = {
+        key: str(value)
+        for key, value in conninfo_to_dict(url).items()
+        if key not in _ADDRESS_CONNINFO_KEYS
+    }
     return make_conninfo(make_conninfo(**kept), **conninfo_to_dict(address))
 
 
-def mark_copies(owner: Connection[Any]) -> int | None:
+def write_replication_mark(owner: Connection[Any]) -> int | None:
     """Set and return a mark, which replicates after all earlier edits. None if not the owner."""
     return fetch_value(owner, _SQL.mark_copies)
 
 
-def read_mark(conn: Connection[Any]) -> int:
+def read_replication_mark(conn: Connection[Any]) -> int:
     """Return the latest mark that has been replicated to this node."""
     return fetch_value(conn, _SQL.read_mark) or 0
 
 
-def wait_for_mark(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
+def wait_for_replication(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
     """Wait until a mark has been replicated to this node. Return False on timeout."""
     until = time.monotonic() + seconds
-    while read_mark(conn) < mark:
+    while read_replication_mark(conn) < mark:
         if time.monotonic() > until:
             return False
         threading.Event().wait(_POLL_SECONDS)
     return True
 
 
-def is_report_due(conn: Connection[Any]) -> bool:
+def is_report_to_owner_due(conn: Connection[Any]) -> bool:
     """Return whether this node has local changes to report, or has received no recent mark."""
-    return bool(fetch_value(conn, _SQL.is_report_due, {"interval": MARK_INTERVAL}))
+    return bool(fetch_value(conn, _SQL.is_report_due, {"interval": REPLICATION_MARK_INTERVAL}))
 
 
-def send_reports(conn: Connection[Any], owner: Connection[Any]) -> int:
+def report_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -> int:
     """Set a mark, report this node's changes to copied rows to the owner, and return their number.
 
     Both connections are in autocommit mode. A report that is sent twice changes nothing.
     """
-    if mark_copies(owner) is None:  # not the owner; its address may say localhost
+    if write_replication_mark(owner) is None:  # not the owner; its address may say localhost
         raise DatabaseUnavailableError("its address leads to another database")
     with conn.cursor(row_factory=dict_row) as cur:
-        reports = cur.execute(_SQL.list_reports, {"maximum": MAX_REPORTS}).fetchall()
+        reports = cur.execute(_SQL.list_reports, {"maximum": MAX_CHANGE_REPORTS}).fetchall()
     for report in reports:
         owner.execute(_SQL.take_report, report)
         conn.execute(_SQL.forget_report, report)
     return len(reports)
 
 
-STALE_COPY = (
+STALE_COPY_MESSAGE = (
     "the tenant's node has not yet learned from the owner that the tenant lives there;"
     " try again shortly, or see: fencepost doctor"
 )
 
 
-def is_from_stale_copy(refusal: WrongNodeError) -> bool:
+def is_stale_copy_error(refusal: WrongNodeError) -> bool:
     """Return whether a node refused a tenant because its copy is stale, not because of a move."""
     return str(refusal).startswith("this tenant lives on")

@@ -21,13 +21,13 @@ from typing import Any, Final, TypeAlias
 
 from psycopg import Connection
 
-from fencepost.store.fleet import Fleet, Node, read_mark, wait_for_mark
+from fencepost.store.fleet import Fleet, Node, read_replication_mark, wait_for_replication
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
 log = logging.getLogger(__name__)
 
-_SQL: Final = load("fleet/edits.sql")
+_SQL: Final = load_sql_file("fleet/edits.sql")
 _HOLD_AFTER_SECONDS: Final = 0.1
 """How long to wait for an edit to replicate before the node is told to hold the affected work."""
 
@@ -35,7 +35,7 @@ Lend: TypeAlias = Callable[[Node], AbstractContextManager[Connection[Any]]]
 """Yields a connection to a node, not bound to a tenant. Raises if the node is unreachable."""
 
 
-class Kind(StrEnum):
+class EditKind(StrEnum):
     """What an edit changes. The comments say what a node does until the edit reaches it."""
 
     EVENTS = "events"  # which events a subscription gets: its tenant's events stay in the outbox
@@ -49,7 +49,7 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class PropagationResult:
     """The nodes that lack an edit, and those of them where it has not taken effect by a hold."""
 
     behind: Sequence[str] = ()
@@ -57,69 +57,71 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class _Lag:
+class _NodeLag:
     """A lagging node's latest mark, and the kinds of edit that have no effect on it meanwhile."""
 
     mark: int = 0
-    ignores: Collection[Kind] = frozenset(Kind) - {Kind.GRANT}
+    ignores: Collection[EditKind] = frozenset(EditKind) - {EditKind.GRANT}
 
 
-def list_own(conn: Connection[Any]) -> list[str]:
+def list_edited_subjects(conn: Connection[Any]) -> list[str]:
     """Return the subjects (what was edited) of this transaction. Call it before ``mark_copies``."""
     return fetch_column(conn, _SQL.list_own)
 
 
-def put_in_force(
+def enforce_edits_on_nodes(
     fleet: Fleet, lend: Lend, *, mark: int, subjects: Sequence[str], seconds: float
-) -> Outcome:
+) -> PropagationResult:
     """Make lagging nodes hold the affected work, and wait ``seconds`` for the mark. Never raises.
 
     The outcome covers the edits of ``subjects`` or, if that is empty, all edits that a node lacks.
     """
     others = fleet.nodes[1:]
-    tell = partial(_tell, lend, fleet.owner, mark=mark, seconds=seconds)
+    tell = partial(_send_missing_edits, lend, fleet.owner, mark=mark, seconds=seconds)
     with ThreadPoolExecutor(max(1, len(others))) as pool:
         lags = {node: lag for node, lag in zip(others, pool.map(tell, others), strict=True) if lag}
-    return Outcome(
+    return PropagationResult(
         [node.name for node in lags],
         [
             node.name
             for node in lags
-            if _is_not_in_force(lend, fleet.owner, node, lags[node], subjects)
+            if _node_ignores_edits(lend, fleet.owner, node, lags[node], subjects)
         ],
     )
 
 
-def _tell(lend: Lend, owner: Node, node: Node, *, mark: int, seconds: float) -> _Lag | None:
+def _send_missing_edits(
+    lend: Lend, owner: Node, node: Node, *, mark: int, seconds: float
+) -> _NodeLag | None:
     """Tell a node which edits it lacks. Return its lag, or None once it has the mark durably.
 
     This never borrows two connections at once.
     """
     try:
         with lend(node) as conn:
-            if _has_mark_durably(conn, mark, min(seconds, _HOLD_AFTER_SECONDS)):
+            if _is_durably_replicated(conn, mark, min(seconds, _HOLD_AFTER_SECONDS)):
                 return None
-            has = read_mark(conn)
+            has = read_replication_mark(conn)
         with lend(owner) as conn:
             lacking = _read_edits_after(conn, has)
         with lend(node) as conn:
-            _take(conn, lacking)
-            if _has_mark_durably(conn, mark, seconds):
+            _record_missing_edits(conn, lacking)
+            if _is_durably_replicated(conn, mark, seconds):
                 return None
     except Exception as error:  # noqa: BLE001 - the edit is committed, so it must not fail now
         log.info("copies.not_told node=%s error=%r", node.name, " ".join(str(error).split()))
-        return _Lag()
-    return _Lag(has, {Kind.OTHER})
+        return _NodeLag()
+    return _NodeLag(has, {EditKind.OTHER})
 
 
-def _has_mark_durably(conn: Connection[Any], mark: int, seconds: float) -> bool:
-    if has_it := wait_for_mark(conn, mark, seconds=seconds):
-        _take(conn, None)
+def _is_durably_replicated(conn: Connection[Any], mark: int, seconds: float) -> bool:
+    if has_it := wait_for_replication(conn, mark, seconds=seconds):
+        _record_missing_edits(conn, None)
     return has_it
 
 
-def _is_not_in_force(
-    lend: Lend, owner: Node, node: Node, lag: _Lag, subjects: Sequence[str]
+def _node_ignores_edits(
+    lend: Lend, owner: Node, node: Node, lag: _NodeLag, subjects: Sequence[str]
 ) -> bool:
     params = {"after": lag.mark, "subjects": list(subjects) or None, "node": node.name}
     try:
@@ -129,22 +131,22 @@ def _is_not_in_force(
         return True
 
 
-def hold_lacking(conn: Connection[Any], owner: Connection[Any]) -> None:
+def hold_work_for_missing_edits(conn: Connection[Any], owner: Connection[Any]) -> None:
     """Ask the owner which edits this node lacks, and hold the work that they affect."""
-    if lacking := _read_edits_after(owner, read_mark(conn)):
-        _take(conn, lacking)
+    if lacking := _read_edits_after(owner, read_replication_mark(conn)):
+        _record_missing_edits(conn, lacking)
 
 
 def _read_edits_after(owner: Connection[Any], mark: int) -> str | None:
     return fetch_value(owner, _SQL.read_after, {"after": mark})
 
 
-def _take(conn: Connection[Any], edits: str | None) -> None:
+def _record_missing_edits(conn: Connection[Any], edits: str | None) -> None:
     conn.execute(_SQL.take, {"edits": edits})
     conn.commit()
 
 
-def is_access_held(conn: Connection[Any], *subjects: str) -> bool:
+def lacks_access_edit(conn: Connection[Any], *subjects: str) -> bool:
     """Return whether this node lacks an edit of a token, or of a user's or tenant's sessions."""
     return bool(fetch_value(conn, _SQL.is_access_held, {"subjects": list(subjects)}))
 

@@ -26,27 +26,29 @@ from fencepost.store import connections, schema
 from fencepost.store.fleet import (
     Fleet,
     Node,
-    address_of,
-    mark_copies,
+    database_address_of,
     missed,
     read_fleet,
-    wait_for_mark,
+    wait_for_replication,
+    write_replication_mark,
 )
-from fencepost.store.fleet.moves import Mover
+from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.history.audit import log_action
 from fencepost.store.installation import ddl
-from fencepost.store.installation.checks import keeps_all_wal
+from fencepost.store.installation.checks import has_no_wal_retention_limit
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("fleet/membership.sql")
-_NAME: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
-_LOCK: Final = 0x666C656574  # the advisory lock for joining and leaving; "fleet" in ASCII
-_PATIENCE_SECONDS: Final = 30
+_SQL: Final = load_sql_file("fleet/membership.sql")
+_NODE_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
+_ADVISORY_LOCK_KEY: Final = (
+    0x666C656574  # the advisory lock for joining and leaving; "fleet" in ASCII
+)
+_REPLICATION_WAIT_SECONDS: Final = 30
 _OWNER_URL_COMMENT: Final = "Made by fencepost node join, without --replication-url"
-OWNER_NAME: Final = "main"
+DEFAULT_OWNER_NODE_NAME: Final = "main"
 
-COPIED: Final[Mapping[str, tuple[str, ...]]] = {
+REPLICATED_TABLES: Final[Mapping[str, tuple[str, ...]]] = {
     "webhook_nodes": (),  # must be first: the trigger that places a tenant reads it
     "webhook_tenants": (),
     "webhook_subscriptions": ("state", "paused_reason", "paused_at", "updated_at"),
@@ -62,9 +64,9 @@ COPIED: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """The replicated tables, each with the columns that other nodes may change and then report."""
 
-NOTED: Final = tuple(
+EDIT_TRACKED_TABLES: Final = tuple(
     table
-    for table in COPIED
+    for table in REPLICATED_TABLES
     if table not in {"webhook_nodes", "webhook_wrapped_keys", "webhook_login_links"}
 )
 """The tables whose edits the owner records, so that lagging nodes can hold the affected work.
@@ -80,7 +82,7 @@ Their rows are never deleted, and a node's own tables depend on how those rows c
 
 
 @dataclass(frozen=True, slots=True)
-class Joining:
+class JoiningNode:
     """A node to add. The URLs must have an administrator's login, and not go through a pooler."""
 
     name: str
@@ -94,51 +96,58 @@ class Joining:
     """The addresses that programs use for the node and the owner, if the URLs' are different."""
 
 
-def join(new: Joining, *, in_schema: str, actor: str) -> bool:
+def join(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
     """Add a node, or recreate an existing node's copies and replication slot. Safe to rerun.
 
     Return whether the owner would retain unlimited WAL for a node that is unreachable.
     """
-    for field, name in (("name", new.name), ("owner_name", new.owner_name or OWNER_NAME)):
-        if not _NAME.fullmatch(name):
+    for field, name in (
+        ("name", new.name),
+        ("owner_name", new.owner_name or DEFAULT_OWNER_NODE_NAME),
+    ):
+        if not _NODE_NAME_PATTERN.fullmatch(name):
             raise InvalidInputError(
                 field, "a node's name is a lowercase letter and up to 29 more, digits or dashes"
             )
     with (
-        _as_admin(new.owner_url, in_schema, is_owner=True) as owner,
-        _as_admin(new.url, in_schema, is_owner=False) as node,
+        _connect_as_admin(new.owner_url, in_schema, is_owner=True) as owner,
+        _connect_as_admin(new.url, in_schema, is_owner=False) as node,
     ):
-        _lock(owner)
-        if not _try_lock(node):
+        _take_membership_lock(owner)
+        if not _try_membership_lock(node):
             raise ConflictError("both addresses lead to the same database")
-        _check(new, owner, node)
+        _check_can_join(new, owner, node)
         was_member = any(each.name == new.name for each in read_fleet(owner))
-        ddl.change(owner, partial(_add, new, owner))
+        ddl.run_with_lock_retries(owner, partial(_register_node, new, owner))
         fleet = read_fleet(owner)
         try:
-            _subscribe(new, owner, node, fleet, in_schema)
+            _start_replication(new, owner, node, fleet, in_schema)
         except (FencepostError, psycopg.Error, KeyboardInterrupt):
             if not was_member:
                 _undo_join(new, owner, node, in_schema)
             raise
         log_action(owner, actor=actor, action="node.join", target=new.name, affected=1)
-        if not wait_for_mark(node, mark_copies(owner) or 0, seconds=_PATIENCE_SECONDS):
+        if not wait_for_replication(
+            node, write_replication_mark(owner) or 0, seconds=_REPLICATION_WAIT_SECONDS
+        ):
             raise DatabaseUnavailableError(
                 f"node {new.name} has joined, but changes do not reach it. Its server's log says"
                 " why, such as too few max_logical_replication_workers or max_worker_processes."
             )
-        return keeps_all_wal(owner)
+        return has_no_wal_retention_limit(owner)
 
 
-def _undo_join(new: Joining, owner: Connection[Any], node: Connection[Any], in_schema: str) -> None:
+def _undo_join(
+    new: JoiningNode, owner: Connection[Any], node: Connection[Any], in_schema: str
+) -> None:
     """Remove a node whose join did not complete, since its unused slot would retain WAL."""
     with _reconnected_if_needed(node, new.url, in_schema, is_owner=False) as conn:
         if read_fleet(conn):
             return
     with _reconnected_if_needed(owner, new.owner_url, in_schema, is_owner=True) as conn:
-        _lock(conn)
-        _remove(conn, read_fleet(conn).named(new.name))
-        ddl.change(conn, partial(_end_fleet_if_alone, conn))
+        _take_membership_lock(conn)
+        _unregister_node(conn, read_fleet(conn).named(new.name))
+        ddl.run_with_lock_retries(conn, partial(_end_fleet_if_alone, conn))
 
 
 @contextmanager
@@ -150,10 +159,10 @@ def _reconnected_if_needed(
         yield conn
         return
     if not conn.closed:  # its backend may still be running a statement, and holding locks
-        with connections.connect_as_login(url, timeout=10) as other:
+        with connections.connect_without_role(url, timeout=10) as other:
             other.execute("SELECT pg_terminate_backend(%s, 5000)", (conn.info.backend_pid,))
         conn.close()
-    with _as_admin(url, in_schema, is_owner=is_owner) as fresh:
+    with _connect_as_admin(url, in_schema, is_owner=is_owner) as fresh:
         yield fresh
 
 
@@ -165,18 +174,18 @@ def leave(
     With ``is_lost`` the node is not contacted. Its tenants are reassigned to the owner, without
     their history, and returned.
     """
-    with _as_admin(owner_url, in_schema, is_owner=True) as owner:
-        _lock(owner)
+    with _connect_as_admin(owner_url, in_schema, is_owner=True) as owner:
+        _take_membership_lock(owner)
         fleet = read_fleet(owner)
         leaving = fleet.named(name)
         _require_owner(fleet)
         if leaving.is_owner and len(fleet) == 1:  # finish an interrupted leave of the last node
-            ddl.change(owner, partial(_end_fleet_if_alone, owner))
+            ddl.run_with_lock_retries(owner, partial(_end_fleet_if_alone, owner))
             return []
         if leaving.is_owner:
             raise ConflictError("the owner cannot leave; the fleet ends when the last other does")
         if is_lost:
-            with closing(Mover(owner_url, in_schema=in_schema, actor=actor)) as mover:
+            with closing(TenantMover(owner_url, in_schema=in_schema, actor=actor)) as mover:
                 mover.give_up(name)
         with owner.transaction():
             owner.execute(_SQL.lock_node, {"name": name})
@@ -191,22 +200,26 @@ def leave(
                     " move them first with: fencepost tenant move"
                 )
             if not is_lost:
-                with _as_admin(url or leaving.url(owner_url), in_schema, is_owner=False) as node:
-                    ddl.change(node, partial(_close, node, fleet, leaving))
-            _remove(owner, leaving)
+                with _connect_as_admin(
+                    url or leaving.url(owner_url), in_schema, is_owner=False
+                ) as node:
+                    ddl.run_with_lock_retries(
+                        node, partial(_close_leaving_node, node, fleet, leaving)
+                    )
+            _unregister_node(owner, leaving)
             params = {"lost": is_lost}
             log_action(owner, actor=actor, action="node.leave", target=name, params=params)
-        ddl.change(owner, partial(_end_fleet_if_alone, owner))
+        ddl.run_with_lock_retries(owner, partial(_end_fleet_if_alone, owner))
     return tenants
 
 
-def forget_fleet(owner: Connection[Any]) -> None:
+def revert_to_single_database(owner: Connection[Any]) -> None:
     """Make the owner, or a copy of it, a single database. No other node is contacted."""
     _drop_triggers(owner)
     owner.execute(_SQL.forget_fleet)
 
 
-def slot_of(node: Node) -> str:
+def replication_slot_name(node: Node) -> str:
     """Return the name of a node's replication slot, which its PostgreSQL subscription shares."""
     return f"fencepost_{node.name.replace('-', '_')}_{node.id.hex[:8]}"
 
@@ -216,23 +229,30 @@ def list_columns(conn: Connection[Any], table: str) -> list[str]:
     return fetch_column(conn, _SQL.list_columns, {"table": table})
 
 
-def _publication(fleet: Fleet) -> str:
+def _publication_name(fleet: Fleet) -> str:
     return f"fencepost_{fleet.owner.id.hex[:8]}"
 
 
 @contextmanager
-def _as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[Connection[Any]]:
-    with connections.errors_as_ours(), connections.connect_as_login(url, timeout=10) as conn:
+def _connect_as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[Connection[Any]]:
+    with (
+        connections.translate_database_errors(),
+        connections.connect_without_role(url, timeout=10) as conn,
+    ):
         if connections.is_through_pooler(conn):
-            raise SettingsError(f"{address_of(url)} is a pooler; this needs the server's address")
+            raise SettingsError(
+                f"{database_address_of(url)} is a pooler; this needs the server's address"
+            )
         connections.prepare_for_migration(conn)
-        _execute(conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema))
+        _format_and_execute_sql(
+            conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema)
+        )
         with _explain_missing_rights(conn, url, is_owner=is_owner):
-            schema.revision(conn)  # raises InsufficientPrivilege, unlike check_revision
+            schema.current_revision(conn)  # raises InsufficientPrivilege, unlike check_revision
             try:
                 schema.check_revision(conn)
             except FencepostError as error:
-                raise type(error)(f"{address_of(url)}: {error}") from None
+                raise type(error)(f"{database_address_of(url)}: {error}") from None
             yield conn
 
 
@@ -245,21 +265,24 @@ def _explain_missing_rights(conn: Connection[Any], url: str, *, is_owner: bool) 
         if not (grants := fetch_column(conn, _SQL.list_missing_rights, {"is_owner": is_owner})):
             raise
         raise SettingsError(
-            f"the login {conn.info.user!r} lacks rights at {address_of(url)} ({_reason(error)});"
+            f"the login {conn.info.user!r} lacks rights at {database_address_of(url)}"
+            f" ({_error_first_line(error)});"
             f" use a superuser, or run there as an administrator: {'; '.join(grants)}"
         ) from error
 
 
-def _reason(error: psycopg.Error) -> str:
+def _error_first_line(error: psycopg.Error) -> str:
     return str(error.diag.message_primary or error).splitlines()[0]
 
 
-def _try_lock(conn: Connection[Any]) -> bool:
-    return bool(fetch_value(conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _LOCK}))
+def _try_membership_lock(conn: Connection[Any]) -> bool:
+    return bool(
+        fetch_value(conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _ADVISORY_LOCK_KEY})
+    )
 
 
-def _lock(owner: Connection[Any]) -> None:
-    if not _try_lock(owner):
+def _take_membership_lock(owner: Connection[Any]) -> None:
+    if not _try_membership_lock(owner):
         raise ConflictError("another node is joining or leaving; try again when it has finished")
 
 
@@ -271,7 +294,7 @@ def _require_owner(fleet: Fleet) -> None:
         )
 
 
-def _test_rights(owner_url: str, owner: Connection[Any], node: Connection[Any]) -> None:
+def _check_login_privileges(owner_url: str, owner: Connection[Any], node: Connection[Any]) -> None:
     """Test the login's rights first, so that none is found missing after a slot is dropped."""
     with node.transaction(force_rollback=True):
         node.execute(_SQL.as_replica)
@@ -281,12 +304,12 @@ def _test_rights(owner_url: str, owner: Connection[Any], node: Connection[Any]) 
     except psycopg.OperationalError as error:  # a refused connection has no SQLSTATE
         raise SettingsError(
             f"the owner refuses replication to the login {owner.info.user!r}"
-            f" ({_reason(error).rpartition('FATAL:')[2].strip()}); it needs a free"
+            f" ({_error_first_line(error).rpartition('FATAL:')[2].strip()}); it needs a free"
             f" max_wal_senders, and: ALTER ROLE {owner.info.user} REPLICATION"
         ) from error
 
 
-def _check(new: Joining, owner: Connection[Any], node: Connection[Any]) -> None:
+def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[Any]) -> None:
     """Raise unless the two databases can be joined. Nothing is changed."""
     fleet = read_fleet(owner)
     _require_owner(fleet)
@@ -295,10 +318,10 @@ def _check(new: Joining, owner: Connection[Any], node: Connection[Any]) -> None:
             "the owner needs logical replication; run there: ALTER SYSTEM SET wal_level = logical,"
             " or set that at your provider, and restart it"
         )
-    _test_rights(new.owner_url, owner, node)
+    _check_login_privileges(new.owner_url, owner, node)
     if fleet and new.owner_name not in {None, fleet.owner.name}:
         raise ConflictError(f"the owner is called {fleet.owner.name}, and cannot be renamed")
-    if new.name == (fleet.owner.name if fleet else new.owner_name or OWNER_NAME):
+    if new.name == (fleet.owner.name if fleet else new.owner_name or DEFAULT_OWNER_NODE_NAME):
         raise ConflictError(f"{new.name} is the owner's name; choose another")
     listed = next((each.id for each in fleet if each.name == new.name), None)
     if (its_fleet := read_fleet(node)) and its_fleet.here.id != listed:
@@ -318,46 +341,56 @@ def _check(new: Joining, owner: Connection[Any], node: Connection[Any]) -> None:
         )
 
 
-def _add(new: Joining, owner: Connection[Any]) -> None:
+def _register_node(new: JoiningNode, owner: Connection[Any]) -> None:
     """Register the node on the owner. For the first node, also turn the owner into a fleet."""
     if fleet := read_fleet(owner):
         statement: LiteralString = "ALTER PUBLICATION {} SET TABLE {}"
         name = fleet.owner.name
         if new.owner_address:
-            _enter(owner, name, new.owner_address, is_owner=True)
+            _insert_node_row(owner, name, new.owner_address, is_owner=True)
     else:
         statement = "CREATE PUBLICATION {} FOR TABLE {}"
-        name = new.owner_name or OWNER_NAME
-        id_ = _enter(owner, name, new.owner_address or new.owner_url, is_owner=True)
+        name = new.owner_name or DEFAULT_OWNER_NODE_NAME
+        id_ = _insert_node_row(owner, name, new.owner_address or new.owner_url, is_owner=True)
         known = fetch_value(owner, _SQL.read_fleet_id) or id_
         owner.execute(_SQL.name_this_node, {"name": name, "fleet": known})
         _drop_triggers(owner)
     owner.execute(_SQL.on_every_node)
-    for table in NOTED:
-        _execute(owner, _SQL.note, table=_name(table))
+    for table in EDIT_TRACKED_TABLES:
+        _format_and_execute_sql(owner, _SQL.note, table=_name(table))
     owner.execute(_SQL.settle_tenants, {"name": name, "owner": name})
-    _enter(owner, new.name, new.address or new.url, is_owner=False)
-    _execute(owner, statement, _name(_publication(read_fleet(owner))), _names(COPIED))
+    _insert_node_row(owner, new.name, new.address or new.url, is_owner=False)
+    _format_and_execute_sql(
+        owner,
+        statement,
+        _name(_publication_name(read_fleet(owner))),
+        _sql_identifier_list(REPLICATED_TABLES),
+    )
 
 
-def _enter(owner: Connection[Any], name: str, url: str, *, is_owner: bool) -> object:
-    params = {"name": name, "address": address_of(url), "is_owner": is_owner}
+def _insert_node_row(owner: Connection[Any], name: str, url: str, *, is_owner: bool) -> object:
+    params = {"name": name, "address": database_address_of(url), "is_owner": is_owner}
     return fetch_value(owner, _SQL.add_node, params)
 
 
-def _subscribe(
-    new: Joining, owner: Connection[Any], node: Connection[Any], fleet: Fleet, in_schema: str
+def _start_replication(
+    new: JoiningNode, owner: Connection[Any], node: Connection[Any], fleet: Fleet, in_schema: str
 ) -> None:
     """Copy the owner's tables from a new slot's snapshot, then replicate from that slot.
 
     PostgreSQL's built-in initial copy needs empty tables, so it could not repair an existing node.
     """
-    slot = slot_of(fleet.named(new.name))
-    publication = _publication(fleet)
+    slot = replication_slot_name(fleet.named(new.name))
+    publication = _publication_name(fleet)
     url = new.replication_url or _current_replication_url(node, fleet) or new.owner_url
     source_url = sql.Literal(url)
     subscribe = partial(
-        _execute, node, _SQL.subscribe, slot=_name(slot), source=source_url, of=_name(publication)
+        _format_and_execute_sql,
+        node,
+        _SQL.subscribe,
+        slot=_name(slot),
+        source=source_url,
+        of=_name(publication),
     )
     node.execute(_SQL.stop_logging)
     try:
@@ -366,39 +399,41 @@ def _subscribe(
     except psycopg.errors.ConnectionFailure as error:
         raise SettingsError(
             f"the server of node {new.name} cannot reach the owner; give it a login with"
-            f" REPLICATION by --replication-url ({_reason(error)})"
+            f" REPLICATION by --replication-url ({_error_first_line(error)})"
         ) from error
     except psycopg.errors.ProhibitedSqlStatementAttempted as error:
         raise SettingsError(
             "without a superuser, --replication-url must have a password, and the owner's"
-            f" pg_hba.conf must ask for it ({_reason(error)})"
+            f" pg_hba.conf must ask for it ({_error_first_line(error)})"
         ) from error
     if is_member := bool(read_fleet(node)):  # commit first, so the copy does not block producers
-        ddl.change(node, partial(_add_triggers, node))
-    _unsubscribe(node, fleet, _SQL.disable)
+        ddl.run_with_lock_retries(node, partial(_add_triggers, node))
+    _stop_replication(node, fleet, _SQL.disable)
     _drop_slot(owner, slot)
-    with _new_slot(new.owner_url, slot) as source, node.transaction():
-        _unsubscribe(node, fleet)
+    with _create_slot_with_snapshot(new.owner_url, slot) as source, node.transaction():
+        _stop_replication(node, fleet)
         if not is_member:
             of_fleet = fetch_value(owner, _SQL.read_fleet_id)
             node.execute(_SQL.name_this_node, {"name": new.name, "fleet": of_fleet})
             _drop_triggers(node)
             _add_triggers(node)
         node.execute(_SQL.as_replica)
-        for table in COPIED:
-            _copy(source, node, in_schema, table)
+        for table in REPLICATED_TABLES:
+            _copy_table(source, node, in_schema, table)
         node.execute(_SQL.forget_unknown)
         if not is_member:
             node.execute(_SQL.forget_lateness)
         node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
         subscribe(name=_name(slot))
         if url == new.owner_url:
-            _execute(node, _SQL.describe, name=_name(slot), comment=sql.Literal(_OWNER_URL_COMMENT))
+            _format_and_execute_sql(
+                node, _SQL.describe, name=_name(slot), comment=sql.Literal(_OWNER_URL_COMMENT)
+            )
 
 
 def _current_replication_url(node: Connection[Any], fleet: Fleet) -> str | None:
     """Return the node's current replication URL, or None to use the administrator's."""
-    for name, comment in _read_subscriptions(node, fleet).items():
+    for name, comment in _read_pg_subscriptions(node, fleet).items():
         try:
             return fetch_value(node, _SQL.read_source, {"name": name})
         except psycopg.errors.InsufficientPrivilege:
@@ -416,32 +451,34 @@ def _replication_connection(owner_url: str) -> Connection[Any]:
 
 
 @contextmanager
-def _new_slot(owner_url: str, slot: str) -> Iterator[Connection[Any]]:
+def _create_slot_with_snapshot(owner_url: str, slot: str) -> Iterator[Connection[Any]]:
     """Create a slot, and yield a connection that reads the owner at the slot's snapshot."""
     with _replication_connection(owner_url) as source:
         source.execute(_SQL.prepare_source)
         source.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
-        _execute(source, _SQL.create_slot, _name(slot))
+        _format_and_execute_sql(source, _SQL.create_slot, _name(slot))
         yield source
 
 
 def _add_triggers(node: Connection[Any]) -> None:
     node.execute(_SQL.on_every_node)
     node.execute(_SQL.on_copies)
-    for table, learned in COPIED.items():
+    for table, learned in REPLICATED_TABLES.items():
         arguments = sql.SQL(", ").join(map(sql.Literal, learned))
-        _execute(node, _SQL.guard, table=_name(table), learned=arguments)
+        _format_and_execute_sql(node, _SQL.guard, table=_name(table), learned=arguments)
 
 
-def _copy(source: Connection[Any], node: Connection[Any], in_schema: str, table: str) -> None:
+def _copy_table(source: Connection[Any], node: Connection[Any], in_schema: str, table: str) -> None:
     names = list_columns(node, table)
-    columns = _names(names)
+    columns = _sql_identifier_list(names)
     if table in _UPSERTED_TABLES:
         target = _name(f"copied_{table}")
-        _execute(node, "CREATE TEMPORARY TABLE {} (LIKE {}) ON COMMIT DROP", target, _name(table))
+        _format_and_execute_sql(
+            node, "CREATE TEMPORARY TABLE {} (LIKE {}) ON COMMIT DROP", target, _name(table)
+        )
     else:
         target = _name(table)
-        _execute(node, "DELETE FROM {}", target)
+        _format_and_execute_sql(node, "DELETE FROM {}", target)
     out = sql.SQL("COPY {} ({}) TO STDOUT").format(_name(in_schema, table), columns)
     into = sql.SQL("COPY {} ({}) FROM STDIN").format(target, columns)
     with source.cursor().copy(out) as reading, node.cursor().copy(into) as writing:
@@ -450,10 +487,10 @@ def _copy(source: Connection[Any], node: Connection[Any], in_schema: str, table:
     if table in _UPSERTED_TABLES:
         excluded = sql.SQL(", ").join(_name("excluded", name) for name in names)
         parts = {"table": _name(table), "copied": target, "columns": columns, "excluded": excluded}
-        _execute(node, _SQL.merge_rows, **parts)
+        _format_and_execute_sql(node, _SQL.merge_rows, **parts)
 
 
-def _close(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
+def _close_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
     """Make a node refuse events and forget the fleet, unless it has something left to send."""
     its_fleet = read_fleet(node)
     if not its_fleet and fetch_value(node, _SQL.read_name) == leaving.name:  # it has left already
@@ -466,20 +503,22 @@ def _close(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
     _drop_triggers(node)
     name = sql.Literal(fleet.owner.name)
     address = sql.Literal(fleet.owner.address)
-    _execute(node, _SQL.after_leaving, name=name, address=address)  # waits for open transactions
-    while missed.make_up(node):
+    _format_and_execute_sql(
+        node, _SQL.after_leaving, name=name, address=address
+    )  # waits for open transactions
+    while missed.create_missed_deliveries(node):
         pass
     if unfinished := fetch_column(node, _SQL.find_unfinished):
         raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
-    _unsubscribe(node, fleet)
+    _stop_replication(node, fleet)
     for tenant in fetch_column(node, _SQL.list_subscribed_tenants):  # later removals would miss it
-        node.execute(load("configuration/tenants.sql").erase_endpoints, {"id": tenant})
+        node.execute(load_sql_file("configuration/tenants.sql").erase_endpoints, {"id": tenant})
     node.execute(_SQL.forget_access)
     node.execute(_SQL.forget_fleet)
 
 
-def _remove(owner: Connection[Any], node: Node) -> None:
-    _drop_slot(owner, slot_of(node))
+def _unregister_node(owner: Connection[Any], node: Node) -> None:
+    _drop_slot(owner, replication_slot_name(node))
     with owner.transaction():
         for statement in (_SQL.take_over_tenants, _SQL.forget_former_node, _SQL.remove_node):
             owner.execute(statement, {"name": node.name})
@@ -488,26 +527,26 @@ def _remove(owner: Connection[Any], node: Node) -> None:
 def _end_fleet_if_alone(owner: Connection[Any]) -> None:
     """Make the owner a single database again if no other node is left."""
     if len(fleet := read_fleet(owner)) == 1:
-        _execute(owner, "DROP PUBLICATION {}", _name(_publication(fleet)))
-        forget_fleet(owner)
+        _format_and_execute_sql(owner, "DROP PUBLICATION {}", _name(_publication_name(fleet)))
+        revert_to_single_database(owner)
 
 
-def _unsubscribe(
+def _stop_replication(
     node: Connection[Any], fleet: Fleet, how: LiteralString = _SQL.unsubscribe
 ) -> None:
-    for name in _read_subscriptions(node, fleet):
-        _execute(node, how, name=_name(name))
+    for name in _read_pg_subscriptions(node, fleet):
+        _format_and_execute_sql(node, how, name=_name(name))
 
 
-def _read_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
+def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
     """Return the comment on each of the node's subscriptions to this fleet, by name."""
-    params = {"publication": _publication(fleet)}
+    params = {"publication": _publication_name(fleet)}
     return dict(node.execute(_SQL.list_subscriptions, params).fetchall())
 
 
 def _drop_slot(owner: Connection[Any], slot: str) -> None:
     """Drop a slot, terminating its WAL sender if that is still running."""
-    until = time.monotonic() + _PATIENCE_SECONDS
+    until = time.monotonic() + _REPLICATION_WAIT_SECONDS
     while True:
         with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
             owner.execute(_SQL.stop_sender, {"slot": slot})
@@ -525,10 +564,10 @@ def _drop_slot(owner: Connection[Any], slot: str) -> None:
 
 def _drop_triggers(conn: Connection[Any]) -> None:
     for trigger, table in conn.execute(_SQL.list_triggers).fetchall():
-        _execute(conn, "DROP TRIGGER {} ON {}", _name(trigger), _name(table))
+        _format_and_execute_sql(conn, "DROP TRIGGER {} ON {}", _name(trigger), _name(table))
 
 
-def _execute(
+def _format_and_execute_sql(
     conn: Connection[Any], text: LiteralString, *args: sql.Composable, **parts: sql.Composable
 ) -> None:
     conn.execute(sql.SQL(text).format(*args, **parts))
@@ -537,5 +576,5 @@ def _execute(
 _name: Final = sql.Identifier
 
 
-def _names(names: Mapping[str, object] | list[str]) -> sql.Composed:
+def _sql_identifier_list(names: Mapping[str, object] | list[str]) -> sql.Composed:
     return sql.SQL(", ").join(map(_name, names))

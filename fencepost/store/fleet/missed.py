@@ -9,15 +9,15 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
 log = logging.getLogger(__name__)
 
-_SQL: Final = load("fleet/missed.sql")
-BATCH: Final = 1000
+_SQL: Final = load_sql_file("fleet/missed.sql")
+BATCH_SIZE: Final = 1000
 
 
-def make_up(conn: Connection[Any], tenant: str | None = None) -> bool:
+def create_missed_deliveries(conn: Connection[Any], tenant: str | None = None) -> bool:
     """Create one batch of a late subscription's missed deliveries. Return False if none is late.
 
     With ``tenant``, only subscriptions that get this tenant's events are considered.
@@ -29,7 +29,7 @@ def make_up(conn: Connection[Any], tenant: str | None = None) -> bool:
         if (late := cur.execute(_SQL.take_late, {"tenant": tenant}).fetchone()) is None:
             return False
         # Not prepared: the right index depends on the tenant.
-        ((made,),) = conn.execute(_SQL.make_up, late | {"maximum": BATCH}, prepare=False)
+        ((made,),) = conn.execute(_SQL.make_up, late | {"maximum": BATCH_SIZE}, prepare=False)
     if made:
         log.warning("copies.made_up subscription=%s deliveries=%d", late["subscription_id"], made)
     return True

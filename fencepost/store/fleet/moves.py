@@ -33,35 +33,37 @@ from psycopg.pq import TransactionStatus
 
 from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError, SchemaError
 from fencepost.store import connections, schema
-from fencepost.store.configuration.tenants import erase_batch, get_tenant, is_scanning
-from fencepost.store.fleet import mark_copies, missed, read_fleet, wait_for_mark
-from fencepost.store.health.tracking import unsettle
+from fencepost.store.configuration.tenants import erase_batch, get_tenant, is_erasure_scan_running
+from fencepost.store.fleet import missed, read_fleet, wait_for_replication, write_replication_mark
+from fencepost.store.health.tracking import mark_incidents_unsettled
 from fencepost.store.history.audit import log_action
-from fencepost.store.history.verify import GRACE
+from fencepost.store.history.verify import GRACE_PERIOD
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load, uuids
+from fencepost.store.queries import load_sql_file, uuid_array
 from fencepost.store.sending import bulk, leases
 from fencepost.store.statistics import rollups
 
-_SQL: Final = load("fleet/moves.sql")
-_LIST_BACKLOG: Final = _SQL.list_backlog.format(
-    waits_with_tenant=load("sending/leases.sql").waits_with_tenant
+_SQL: Final = load_sql_file("fleet/moves.sql")
+_LIST_BACKLOG_SQL: Final = _SQL.list_backlog.format(
+    waits_with_tenant=load_sql_file("sending/leases.sql").waits_with_tenant
 )
 
-PATIENCE: Final = timedelta(seconds=3)
+CUTOVER_WAIT_TIMEOUT: Final = timedelta(seconds=3)
 """The timeout for a move's waits while the tenant cannot publish."""
 
-_LONG_TIMEOUT: Final = timedelta(seconds=20)
+_BACKGROUND_WAIT_TIMEOUT: Final = timedelta(seconds=20)
 """The timeout for a move's waits while the tenant can still publish."""
 
-_BATCH: Final = 1000
+_BATCH_SIZE: Final = 1000
 _POLL_SECONDS: Final = 0.05
-_WORKER_TIMEOUT: Final = timedelta(minutes=1)  # a worker without a heartbeat for this long is dead
+_WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(
+    minutes=1
+)  # a worker without a heartbeat for this long is dead
 _LOCK_ERRORS: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _TableMoveRule:
     """How a table moves: its row condition, the column values to replace, and any ON CONFLICT."""
 
     rows: LiteralString
@@ -69,23 +71,25 @@ class _Part:
     ending: LiteralString = ""
 
 
-_OF_EVENTS: Final = "event_id = ANY (%(events)s::uuid[])"
-_OF_DELIVERIES: Final = "delivery_id = ANY (%(deliveries)s::uuid[])"
-_SEEN: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}  # counts as already processed
-_KEEP_EXISTING: Final = "ON CONFLICT DO NOTHING"
-_KEYS: Final = "webhook_tenant_idempotency_keys"
-_TRAIL: Final = "webhook_delivery_attempts"
+_EVENT_IDS_CONDITION: Final = "event_id = ANY (%(events)s::uuid[])"
+_DELIVERY_IDS_CONDITION: Final = "delivery_id = ANY (%(deliveries)s::uuid[])"
+_ALREADY_PROCESSED_VALUES: Final[Mapping[str, LiteralString]] = {
+    "written_in": "NULL"
+}  # counts as already processed
+_ON_CONFLICT_DO_NOTHING: Final = "ON CONFLICT DO NOTHING"
+_IDEMPOTENCY_KEYS_TABLE: Final = "webhook_tenant_idempotency_keys"
+_TRAIL_TABLE: Final = "webhook_delivery_attempts"
 
-PARCEL: Final[Mapping[str, _Part]] = {
-    "webhook_events": _Part("id = ANY (%(events)s::uuid[])", _SEEN),
-    "webhook_payloads": _Part(_OF_EVENTS),
-    "webhook_references": _Part(_OF_EVENTS),
-    "webhook_reference_hashes": _Part(_OF_EVENTS),
-    "webhook_filtered": _Part(_OF_EVENTS),
-    "webhook_unchecked_events": _Part(_OF_EVENTS),
-    "webhook_schema_findings": _Part(_OF_EVENTS),
-    "webhook_bodies": _Part(_OF_EVENTS),
-    _KEYS: _Part(
+EVENT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
+    "webhook_events": _TableMoveRule("id = ANY (%(events)s::uuid[])", _ALREADY_PROCESSED_VALUES),
+    "webhook_payloads": _TableMoveRule(_EVENT_IDS_CONDITION),
+    "webhook_references": _TableMoveRule(_EVENT_IDS_CONDITION),
+    "webhook_reference_hashes": _TableMoveRule(_EVENT_IDS_CONDITION),
+    "webhook_filtered": _TableMoveRule(_EVENT_IDS_CONDITION),
+    "webhook_unchecked_events": _TableMoveRule(_EVENT_IDS_CONDITION),
+    "webhook_schema_findings": _TableMoveRule(_EVENT_IDS_CONDITION),
+    "webhook_bodies": _TableMoveRule(_EVENT_IDS_CONDITION),
+    _IDEMPOTENCY_KEYS_TABLE: _TableMoveRule(
         "ctid = ANY (ARRAY(SELECT (SELECT k.ctid FROM webhook_tenant_idempotency_keys k"
         " WHERE (k.key, k.tenant, k.event_id) = (e.idempotency_key, e.tenant, e.id) FOR UPDATE)"
         " FROM webhook_events e WHERE e.id = ANY (%(events)s::uuid[])))",
@@ -93,34 +97,40 @@ PARCEL: Final[Mapping[str, _Part]] = {
         " SET event_id = excluded.event_id, mac = excluded.mac"
         " WHERE (old.event_id, old.mac) IS DISTINCT FROM (excluded.event_id, excluded.mac)",
     ),
-    "webhook_erasures": _Part(_OF_EVENTS, ending=_KEEP_EXISTING),
-    "webhook_tenant_outbox": _Part(_OF_EVENTS, {"id": "-r.id"}),
-    "webhook_deliveries": _Part(
+    "webhook_erasures": _TableMoveRule(_EVENT_IDS_CONDITION, ending=_ON_CONFLICT_DO_NOTHING),
+    "webhook_tenant_outbox": _TableMoveRule(_EVENT_IDS_CONDITION, {"id": "-r.id"}),
+    "webhook_deliveries": _TableMoveRule(
         "id = ANY (%(deliveries)s::uuid[])",
         {
             "moved_in": "pg_current_xact_id()",
             "replay_id": "CASE WHEN r.next_attempt_at IS NULL THEN r.replay_id END",
         },
     ),
-    _TRAIL: _Part(_OF_DELIVERIES, _SEEN, _KEEP_EXISTING),  # a former node has the first rows
-    "webhook_responses": _Part(_OF_DELIVERIES),
-    "webhook_fenced_writes": _Part(_OF_DELIVERIES, _SEEN, _KEEP_EXISTING),
-    "webhook_keyless_deliveries": _Part(_OF_DELIVERIES, ending=_KEEP_EXISTING),
+    _TRAIL_TABLE: _TableMoveRule(
+        _DELIVERY_IDS_CONDITION, _ALREADY_PROCESSED_VALUES, _ON_CONFLICT_DO_NOTHING
+    ),  # a former node has the first rows
+    "webhook_responses": _TableMoveRule(_DELIVERY_IDS_CONDITION),
+    "webhook_fenced_writes": _TableMoveRule(
+        _DELIVERY_IDS_CONDITION, _ALREADY_PROCESSED_VALUES, _ON_CONFLICT_DO_NOTHING
+    ),
+    "webhook_keyless_deliveries": _TableMoveRule(
+        _DELIVERY_IDS_CONDITION, ending=_ON_CONFLICT_DO_NOTHING
+    ),
 }
 """The tables in a parcel. They are inserted in this order, and deleted in reverse."""
 
-_ENDPOINT_STATE: Final[Mapping[str, _Part]] = {
-    "webhook_notices": _Part(_SQL.of_subscriptions, ending=_KEEP_EXISTING),
-    "webhook_incidents": _Part(_SQL.of_subscriptions, ending=_KEEP_EXISTING),
-    "webhook_incident_steps": _Part(_SQL.of_incidents, ending=_KEEP_EXISTING),
-    "webhook_alerts": _Part(
-        _SQL.of_subscriptions + " AND closed_at IS NULL", ending=_KEEP_EXISTING
+_ENDPOINT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
+    "webhook_notices": _TableMoveRule(_SQL.of_subscriptions, ending=_ON_CONFLICT_DO_NOTHING),
+    "webhook_incidents": _TableMoveRule(_SQL.of_subscriptions, ending=_ON_CONFLICT_DO_NOTHING),
+    "webhook_incident_steps": _TableMoveRule(_SQL.of_incidents, ending=_ON_CONFLICT_DO_NOTHING),
+    "webhook_alerts": _TableMoveRule(
+        _SQL.of_subscriptions + " AND closed_at IS NULL", ending=_ON_CONFLICT_DO_NOTHING
     ),
 }
-_SHARED: Final[Mapping[str, _Part]] = {
-    "webhook_reference_keys": _Part("true", ending=_KEEP_EXISTING)
+_SHARED_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
+    "webhook_reference_keys": _TableMoveRule("true", ending=_ON_CONFLICT_DO_NOTHING)
 }
-_PARTS: Final = {**PARCEL, **_ENDPOINT_STATE, **_SHARED}
+_MOVE_RULE_BY_TABLE: Final = {**EVENT_TABLE_RULES, **_ENDPOINT_TABLE_RULES, **_SHARED_TABLE_RULES}
 
 
 class Phase(StrEnum):
@@ -134,7 +144,7 @@ class Phase(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
+class UnfinishedMove:
     """An unfinished move. A node is None if it was given up as lost."""
 
     tenant: str
@@ -155,17 +165,17 @@ class Move:
         )
 
 
-def list_moves(owner: Connection[Any], tenant: str | None = None) -> Sequence[Move]:
+def list_moves(owner: Connection[Any], tenant: str | None = None) -> Sequence[UnfinishedMove]:
     """Return the unfinished moves of all tenants, or of one."""
-    return fetch_all(owner, Move, _SQL.list_moves, {"tenant": tenant})
+    return fetch_all(owner, UnfinishedMove, _SQL.list_moves, {"tenant": tenant})
 
 
-def has_unfinished(conn: Connection[Any]) -> bool:
+def has_unfinished_move(conn: Connection[Any]) -> bool:
     """Return whether this node takes part in a move or, as the owner, knows of one."""
     return bool(fetch_value(conn, _SQL.has_unfinished))
 
 
-class Mover:
+class TenantMover:
     """Moves tenants, one after another. ``url`` is any node, with a login that may migrate."""
 
     def __init__(self, url: str, *, in_schema: str, actor: str) -> None:
@@ -174,7 +184,7 @@ class Mover:
         self._actor = actor
         self._connections: dict[tuple[str, str], Connection[Any]] = {}
         self._tidied: set[str] = set()
-        with connections.errors_as_ours(), self._connect(url) as conn:
+        with connections.translate_database_errors(), self._connect(url) as conn:
             self.fleet = read_fleet(conn)
         self.fleet.named(None)  # raises on a single database
 
@@ -211,7 +221,7 @@ class Mover:
             stack.pop_all()
         return conn
 
-    def move(self, tenant: str, to: str) -> Iterator[Transfer]:
+    def move(self, tenant: str, to: str) -> Iterator[TenantTransfer]:
         """Finish the tenant's interrupted move, if any, and take it to a node.
 
         Yields the transfer after each step, and nothing if the tenant is there already.
@@ -222,28 +232,28 @@ class Mover:
             DatabaseUnavailableError: a node is unreachable, or its replication lags.
         """
         self.fleet.named(to)
-        with self._locked(tenant):
+        with self._hold_move_lock(tenant):
             for unfinished in list_moves(self.owner, tenant):
-                yield from self._recover(unfinished)
-            if (home := self._home(tenant)) != to:
-                transfer = Transfer(self, tenant, home, to)
+                yield from self._finish_or_undo_move(unfinished)
+            if (home := self._home_node_name(tenant)) != to:
+                transfer = TenantTransfer(self, tenant, home, to)
                 transfer.check()
                 yield from self._run(transfer)
 
-    def end_interrupted(self, tenant: str) -> Iterator[Transfer]:
+    def resolve_interrupted_move(self, tenant: str) -> Iterator[TenantTransfer]:
         """Finish or undo the tenant's interrupted move, if any. Yields and raises as ``move``."""
-        with self._locked(tenant):
+        with self._hold_move_lock(tenant):
             for unfinished in list_moves(self.owner, tenant):
-                yield from self._recover(unfinished)
+                yield from self._finish_or_undo_move(unfinished)
 
-    def check_lock(self) -> None:
+    def check_lock_still_held(self) -> None:
         """Raise if the move's lock was lost, since another process may then have taken over."""
         self._connections[self.fleet.owner.name, "lock"].execute("SELECT")
 
     @contextmanager
-    def _locked(self, tenant: str) -> Iterator[None]:
+    def _hold_move_lock(self, tenant: str) -> Iterator[None]:
         lock = self.at(self.fleet.owner.name, "lock")
-        with _errors_as_ours(), lock.transaction():
+        with _translate_database_errors(), lock.transaction():
             if not fetch_value(lock, _SQL.lock_move, {"tenant": tenant}):
                 raise ConflictError(f"another command, or a worker, is moving tenant {tenant!r}")
             lock.execute(_SQL.limit_lock)
@@ -254,42 +264,42 @@ class Mover:
         owner = self.fleet.owner.name
         for move in list_moves(self.owner):
             if {move.source, move.target} == {owner, lost}:
-                Transfer(self, move.tenant, owner, owner).reopen()
+                TenantTransfer(self, move.tenant, owner, owner).reopen_source()
                 self.owner.execute(_SQL.forget_move, {"tenant": move.tenant})
 
-    def _home(self, tenant: str) -> str:
+    def _home_node_name(self, tenant: str) -> str:
         return get_tenant(self.owner, tenant).node or self.fleet.owner.name
 
-    def _recover(self, move: Move) -> Iterator[Transfer]:
-        home = self._home(move.tenant)
+    def _finish_or_undo_move(self, move: UnfinishedMove) -> Iterator[TenantTransfer]:
+        home = self._home_node_name(move.tenant)
         if move.source and move.target:
-            transfer = Transfer(self, move.tenant, move.source, move.target)
-            if home == move.source and not transfer.has_closed():
+            transfer = TenantTransfer(self, move.tenant, move.source, move.target)
+            if home == move.source and not transfer.is_source_closed():
                 transfer.undo()
                 params = {"from": move.source, "to": move.target, "undone": True}
                 self._log(self.owner, move.tenant, params, affected=0)
                 return
         else:  # One node was lost. The other keeps its rows, or sends them to the tenant's node.
-            transfer = Transfer(self, move.tenant, move.source or move.target or home, home)
-            transfer.reopen()
+            transfer = TenantTransfer(self, move.tenant, move.source or move.target or home, home)
+            transfer.reopen_source()
             if transfer.source == home:
                 self.owner.execute(_SQL.forget_move, transfer.params)
                 return
         transfer.may_undo = home == transfer.source
         yield from self._run(transfer)
 
-    def _run(self, transfer: Transfer) -> Iterator[Transfer]:
+    def _run(self, transfer: TenantTransfer) -> Iterator[TenantTransfer]:
         self.owner.execute(_SQL.record_move, transfer.params)
-        for phase in transfer.steps(self.check_lock):
+        for phase in transfer.steps(self.check_lock_still_held):
             transfer.phase = phase
             yield transfer
             if phase is not Phase.SWITCHING:  # aborting mid-switch would leave no node open
-                self.check_lock()
+                self.check_lock_still_held()
         if transfer.source not in self._tidied:
             self._tidied.add(transfer.source)
-            with _step(self.at(transfer.source)) as source:
+            with _move_step_transaction(self.at(transfer.source)) as source:
                 source.execute(_SQL.forget_departures)
-        with _step(self.owner) as owner:
+        with _move_step_transaction(self.owner) as owner:
             owner.execute(_SQL.forget_move, transfer.params)
             params = {"from": transfer.source, "to": transfer.target}
             self._log(owner, transfer.tenant, params, affected=1)
@@ -305,7 +315,7 @@ class Mover:
         )
 
 
-class Transfer:
+class TenantTransfer:
     """The state of one tenant's move between two nodes.
 
     Attributes:
@@ -314,7 +324,7 @@ class Transfer:
         refused_seconds: how long the tenant could not publish, if this run began the move.
     """
 
-    def __init__(self, mover: Mover, tenant: str, source: str, target: str) -> None:
+    def __init__(self, mover: TenantMover, tenant: str, source: str, target: str) -> None:
         self._mover = mover
         self.tenant = tenant
         self.source = source
@@ -327,7 +337,7 @@ class Transfer:
         self._columns: dict[str, list[str]] = {}
 
     @property
-    def _from(self) -> Connection[Any]:
+    def _source_connection(self) -> Connection[Any]:
         return self._mover.at(self.source)
 
     @property
@@ -337,21 +347,25 @@ class Transfer:
     def check(self) -> None:
         """Register the tenant on both nodes, and raise if it cannot move now."""
         owner = self._mover.owner
-        if fetch_value(self._from, _SQL.read_revision) != fetch_value(self._to, _SQL.read_revision):
+        if fetch_value(self._source_connection, _SQL.read_revision) != fetch_value(
+            self._to, _SQL.read_revision
+        ):
             raise SchemaError("the two nodes have different schemas; run fencepost migrate on both")
         owner.execute(_SQL.register, self.params)
-        self._wait_for_copies()
-        while missed.make_up(self._from, self.tenant):  # the target could not create these
+        self._wait_for_replication()
+        while missed.create_missed_deliveries(
+            self._source_connection, self.tenant
+        ):  # the target could not create these
             pass
-        if obstacle := fetch_value(self._from, _SQL.find_obstacle, self.params):
+        if obstacle := fetch_value(self._source_connection, _SQL.find_obstacle, self.params):
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
         # Finish the target's scan for an earlier removal of this tenant, or it would erase the
         # events that arrive.
         erase_batch(self._to, self.tenant)
-        if is_scanning(self._to, self.tenant):
+        if is_erasure_scan_running(self._to, self.tenant):
             raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
         if self.source == self._mover.fleet.owner.name:
-            for is_late in _tries(_LONG_TIMEOUT):
+            for is_late in _poll_with_deadline(_BACKGROUND_WAIT_TIMEOUT):
                 if not (older := fetch_value(owner, _SQL.find_unseen_producer, self.params)):
                     break
                 if is_late:
@@ -360,67 +374,71 @@ class Transfer:
                         f" {self.tenant!r} and may publish for it; try again when it has ended"
                     )
 
-    def _wait_for_copies(self) -> None:
-        mark = mark_copies(self._mover.owner) or 0
+    def _wait_for_replication(self) -> None:
+        mark = write_replication_mark(self._mover.owner) or 0
         for name in (self.source, self.target):
-            if not wait_for_mark(self._mover.at(name), mark, seconds=_LONG_TIMEOUT.seconds):
+            if not wait_for_replication(
+                self._mover.at(name), mark, seconds=_BACKGROUND_WAIT_TIMEOUT.seconds
+            ):
                 raise _replication_lag_error(name)
 
-    def has_closed(self) -> bool:
+    def is_source_closed(self) -> bool:
         """Return whether the source has stopped taking events."""
-        return self._state(self._from) != "here"
+        return self._state(self._source_connection) != "here"
 
     def steps(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
-        """Run the remaining steps, yielding after each. ``check_lock`` raises on a lost lock."""
-        if not self.has_closed() or self._state(self._to) == "arriving":
-            yield from self._switch(check_lock)
-        with _step(self._mover.owner) as owner:
+        """Run the remaining steps, yielding after each. Raise if the move's lock is lost."""
+        if not self.is_source_closed() or self._state(self._to) == "arriving":
+            yield from self._switch_to_target(check_lock)
+        with _move_step_transaction(self._mover.owner) as owner:
             owner.execute(_SQL.direct_to_target, self.params)
         yield Phase.BACKLOG
-        yield from self._move_events(_LIST_BACKLOG, Phase.BACKLOG)
-        self._catch_up()
+        yield from self._move_events(_LIST_BACKLOG_SQL, Phase.BACKLOG)
+        self._apply_missed_edits()
         self._to.execute(_SQL.start_sending, self.params)
         yield Phase.HISTORY
         yield from self._move_events(_SQL.list_history, Phase.HISTORY)
-        self._catch_up()
-        with _step(self._to) as target:
-            self._copy(_SHARED)
+        self._apply_missed_edits()
+        with _move_step_transaction(self._to) as target:
+            self._copy_tables_to_target(_SHARED_TABLE_RULES)
             target.execute(_SQL.forget_stray_keys, self.params)
             target.execute(_SQL.forget_receipts, self.params)
-            unsettle(target, self.tenant)
+            mark_incidents_unsettled(target, self.tenant)
         yield Phase.HISTORY
-        with _step(self._from) as source:
-            self._delete(source, _ENDPOINT_STATE)
-            self._set_state(source, "gone")
+        with _move_step_transaction(self._source_connection) as source:
+            self._delete_tenant_rows(source, _ENDPOINT_TABLE_RULES)
+            self._set_tenant_state(source, "gone")
             source.execute(_SQL.start_sending, self.params)
-        erase_batch(self._from, self.tenant)  # lets a pending removal finish on the source
+        erase_batch(
+            self._source_connection, self.tenant
+        )  # lets a pending removal finish on the source
         yield Phase.HISTORY
 
-    def _switch(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
+    def _switch_to_target(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
         """Switch the tenant's publishing from the source to the target, or undo the move."""
         may_be_open = False
         try:
-            horizon = fetch_value(self._from, _SQL.read_horizon)
-            yield from self._copy_keys()
-            horizon, earlier = fetch_value(self._from, _SQL.read_horizon), horizon
-            with _step(self._to):
-                self._copy_new_keys(earlier)
+            horizon = fetch_value(self._source_connection, _SQL.read_horizon)
+            yield from self._copy_idempotency_keys()
+            horizon, earlier = fetch_value(self._source_connection, _SQL.read_horizon), horizon
+            with _move_step_transaction(self._to):
+                self._copy_new_idempotency_keys(earlier)
             closed_at = None
-            if not self.has_closed():
-                self._run_source_jobs()
-                with _step(self._to) as target:
-                    self._set_state(target, "arriving")
+            if not self.is_source_closed():
+                self._run_source_maintenance()
+                with _move_step_transaction(self._to) as target:
+                    self._set_tenant_state(target, "arriving")
                     target.execute(_SQL.stop_sending, self.params)
                 yield Phase.SWITCHING
                 check_lock()
-                with _step(self._from) as source:
-                    self._set_state(source, "leaving")
-                    bulk.release_tenant(source, self.tenant)
+                with _move_step_transaction(self._source_connection) as source:
+                    self._set_tenant_state(source, "leaving")
+                    bulk.expire_tenant_drafts(source, self.tenant)
                 closed_at = time.monotonic()
                 yield Phase.SWITCHING
-            self._close()
+            self._close_source()
             yield Phase.SWITCHING
-            with _step(self._to, PATIENCE):
+            with _move_step_transaction(self._to, CUTOVER_WAIT_TIMEOUT):
                 self._open(horizon)
                 may_be_open = True
         except (psycopg.Error, FencepostError, KeyboardInterrupt):
@@ -431,85 +449,91 @@ class Transfer:
         self.refused_seconds = closed_at and time.monotonic() - closed_at
         yield Phase.SWITCHING
 
-    def _copy_keys(self) -> Iterator[Phase]:
+    def _copy_idempotency_keys(self) -> Iterator[Phase]:
         """Copy the idempotency keys until a batch is not full: a busy tenant keeps adding more."""
         after = str(UUID(int=0))
         is_full = True
         while is_full:
-            with _step(self._from) as source:
+            with _move_step_transaction(self._source_connection) as source:
                 found = source.execute(_SQL.read_keys, self.params | {"after": after})
                 ((content, after, is_full),) = found
             if content is None:
                 return
-            with _step(self._to) as target:
-                self._insert(target, _KEYS, content)
+            with _move_step_transaction(self._to) as target:
+                self._insert_rows(target, _IDEMPOTENCY_KEYS_TABLE, content)
             yield Phase.PREPARING
 
-    def _copy_new_keys(self, horizon: object) -> None:
-        with _step(self._from) as source:
+    def _copy_new_idempotency_keys(self, horizon: object) -> None:
+        with _move_step_transaction(self._source_connection) as source:
             content = fetch_value(source, _SQL.read_new_keys, {**self.params, "horizon": horizon})
-        self._insert(self._to, _KEYS, content)
+        self._insert_rows(self._to, _IDEMPOTENCY_KEYS_TABLE, content)
 
-    def _close(self) -> None:
+    def _close_source(self) -> None:
         """Close the source, and pack the events that newer ones could overtake.
 
         They are packed in one transaction. Otherwise workers could send the later ones out of
         order.
         """
-        with _step(self._from, PATIENCE) as source:
+        with _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT) as source:
             source.execute(_SQL.wait_for_producers, self.params)
-            self._set_state(source, "leaving")
+            self._set_tenant_state(source, "leaving")
             source.execute(_SQL.stop_sending, self.params)
             source.execute(_SQL.lock_outbox, self.params)
-            for is_late in _tries(PATIENCE):
+            for is_late in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
                 events = fetch_column(source, _SQL.list_urgent, self.params)
-                if sum(map(self._pack, self._divide(events))) == len(events):
+                if sum(map(self._pack_ready_events, self._divide(events))) == len(events):
                     return
                 if is_late:
                     raise ConflictError(
                         f"an event of tenant {self.tenant!r} is still being sent, and an ordered"
                         " subscription for every tenant depends on it; try again"
                     )
-                self._run_source_jobs()
+                self._run_source_maintenance()
 
     def _open(self, horizon: object) -> None:
         target = self._to
-        if self._state(target) != "arriving" or not self.has_closed():  # undo may have run
+        if self._state(target) != "arriving" or not self.is_source_closed():  # undo may have run
             raise ConflictError(f"somebody else has ended the move of tenant {self.tenant!r}")
-        arrivals = {"arrivals": fetch_value(self._from, _SQL.read_arrivals, self.params)}
+        arrivals = {
+            "arrivals": fetch_value(self._source_connection, _SQL.read_arrivals, self.params)
+        }
         parts = {"arrivals": sql.SQL(_SQL.arrivals)}
-        for is_late in _tries(PATIENCE):
+        for is_late in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
             if fetch_value(target, sql.SQL(_SQL.has_subscriptions).format(**parts), arrivals):
                 break
             if is_late:
                 raise _replication_lag_error(self.target)
-        self._copy_new_keys(horizon)
-        target.execute(sql.SQL(_SQL.align_arrivals).format(**parts), arrivals | {"grace": GRACE})
-        self._delete(target, _ENDPOINT_STATE)
-        self._copy(_ENDPOINT_STATE)
-        self._copy(_SHARED)
+        self._copy_new_idempotency_keys(horizon)
+        target.execute(
+            sql.SQL(_SQL.align_arrivals).format(**parts), arrivals | {"grace": GRACE_PERIOD}
+        )
+        self._delete_tenant_rows(target, _ENDPOINT_TABLE_RULES)
+        self._copy_tables_to_target(_ENDPOINT_TABLE_RULES)
+        self._copy_tables_to_target(_SHARED_TABLE_RULES)
         target.execute(_SQL.take_turn, {"lock": "webhook_outbox_id_seq"})
-        position = fetch_value(self._from, _SQL.read_position)
+        position = fetch_value(self._source_connection, _SQL.read_position)
         target.execute(_SQL.pass_position, {"position": position})
-        self._admit(target)
+        self._open_node_for_events(target)
 
-    def _admit(self, conn: Connection[Any]) -> list[UUID]:
+    def _open_node_for_events(self, conn: Connection[Any]) -> list[UUID]:
         """Make a node accept the tenant's events, queued behind those in the source's parcels."""
-        self._set_state(conn, "here")
-        parcels = fetch_column(self._from, _SQL.list_parcels, self.params)
+        self._set_tenant_state(conn, "here")
+        parcels = fetch_column(self._source_connection, _SQL.list_parcels, self.params)
         for parcel in parcels:
-            self._unpack(conn, parcel)
+            self._unpack_events(conn, parcel)
         conn.execute(_SQL.renumber_outbox, self.params)
         return parcels
 
-    def reopen(self) -> None:
+    def reopen_source(self) -> None:
         """Reopen the source for events and sending, with the contents of its parcels."""
-        with _step(self._from) as source:
-            source.execute(_SQL.drop_parcels, {**self.params, "parcels": self._admit(source)})
+        with _move_step_transaction(self._source_connection) as source:
+            source.execute(
+                _SQL.drop_parcels, {**self.params, "parcels": self._open_node_for_events(source)}
+            )
             source.execute(_SQL.forget_stray_keys, self.params)
             source.execute(_SQL.forget_receipts, self.params)
             source.execute(_SQL.start_sending, self.params)
-        self._catch_up(self._from)
+        self._apply_missed_edits(self._source_connection)
 
     def undo(self) -> None:
         """Cancel a move whose target does not accept events yet.
@@ -519,78 +543,81 @@ class Transfer:
         it.
         """
         try:
-            with _step(self._to) as target:
+            with _move_step_transaction(self._to) as target:
                 state = self._state(target)
-                if self.has_closed():
+                if self.is_source_closed():
                     if state == "here":
                         return
-                    self.reopen()
+                    self.reopen_source()
                 if state == "arriving":
-                    self._set_state(target, "gone")
+                    self._set_tenant_state(target, "gone")
                     target.execute(_SQL.start_sending, self.params)
                 target.execute(_SQL.forget_stray_keys, self.params)
         except (psycopg.OperationalError, DatabaseUnavailableError):
-            self._mover.check_lock()
-            if self.has_closed():
-                self.reopen()
+            self._mover.check_lock_still_held()
+            if self.is_source_closed():
+                self.reopen_source()
             raise
         self._mover.owner.execute(_SQL.forget_move, self.params)
 
     def _move_events(self, query: LiteralString, phase: Phase) -> Iterator[Phase]:
         """Move the events that a query lists, in as many passes as it takes."""
-        yield from self._send_parcels(phase)
+        yield from self._send_packed_events(phase)
         while True:
             after = UUID(int=0)
             found = 0
             before = self.events
-            while rows := self._list(query, after):
+            while rows := self._list_event_batch(query, after):
                 after = rows[-1][0]
                 found = found + len(rows)
                 for events in self._divide([event for _, event in rows]):
-                    with suppress(*_LOCK_ERRORS), _step(self._from, PATIENCE):
-                        self._pack(events)
+                    with (
+                        suppress(*_LOCK_ERRORS),
+                        _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT),
+                    ):
+                        self._pack_ready_events(events)
                     yield phase
-                    yield from self._send_parcels(phase)
+                    yield from self._send_packed_events(phase)
             if not found:
                 return
             if self.events == before:
                 yield Phase.WAITING
                 threading.Event().wait(_POLL_SECONDS)
-            self._run_source_jobs()
+            self._run_source_maintenance()
 
-    def _list(self, query: LiteralString, after: UUID) -> list[tuple[UUID, UUID]]:
-        with _step(self._from) as source:
+    def _list_event_batch(self, query: LiteralString, after: UUID) -> list[tuple[UUID, UUID]]:
+        with _move_step_transaction(self._source_connection) as source:
             return source.execute(
-                query, {**self.params, "after": after, "maximum": _BATCH}
+                query, {**self.params, "after": after, "maximum": _BATCH_SIZE}
             ).fetchall()
 
     def _divide(self, events: Sequence[UUID]) -> list[list[UUID]]:
-        with _step(self._from, PATIENCE) as source:
-            return fetch_column(source, _SQL.divide_events, {"events": uuids(events)})
+        with _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT) as source:
+            return fetch_column(source, _SQL.divide_events, {"events": uuid_array(events)})
 
-    def _send_parcels(self, phase: Phase) -> Iterator[Phase]:
-        for parcel in fetch_column(self._from, _SQL.list_parcels, self.params):
-            with _step(self._to) as target:
-                self._unpack(target, parcel)
+    def _send_packed_events(self, phase: Phase) -> Iterator[Phase]:
+        for parcel in fetch_column(self._source_connection, _SQL.list_parcels, self.params):
+            with _move_step_transaction(self._to) as target:
+                self._unpack_events(target, parcel)
             yield phase
-            with _step(self._from) as source:
+            with _move_step_transaction(self._source_connection) as source:
                 source.execute(_SQL.drop_parcels, {**self.params, "parcels": [parcel]})
             yield phase
 
-    def _pack(self, events: Sequence[UUID]) -> int:
+    def _pack_ready_events(self, events: Sequence[UUID]) -> int:
         """Put the events that are ready into a parcel, and return their number."""
-        source = self._from
+        source = self._source_connection
         ids = self._lock(events)
         ((count, ids["events"], ids["deliveries"]),) = source.execute(_SQL.list_ready, ids)
         if not count:
             return 0
         source.execute(_SQL.note_departures, ids)
         params = {**self.params, **ids, "parcel": uuid4()}
-        for table in reversed(list(PARCEL)):
-            if table == _TRAIL:  # the trail is append-only, so copy it without deleting
-                query = _on(table, _SQL.pack_copies)
+        for table in reversed(list(EVENT_TABLE_RULES)):
+            if table == _TRAIL_TABLE:  # the trail is append-only, so copy it without deleting
+                query = _compose_table_sql(table, _SQL.pack_copies)
             else:
-                query = sql.SQL(_SQL.pack).format(rows=_on(table, _SQL.delete_rows))
+                query = sql.SQL(_SQL.pack).format(rows=_compose_table_sql(table, _SQL.delete_rows))
             source.execute(query, params | {"table": table, "columns": self._columns_of(table)})
         self.events += count
         return int(count)
@@ -601,8 +628,8 @@ class Transfer:
         A worker cannot send or settle a locked delivery. If it has just claimed one, all locks are
         released and taken again, or the move and the worker would wait for each other.
         """
-        source = self._from
-        params = {"events": uuids(events)}
+        source = self._source_connection
+        params = {"events": uuid_array(events)}
         while True:
             with source.transaction():
                 ((_, locked, deliveries, is_held),) = source.execute(_SQL.lock_events, params)
@@ -610,23 +637,26 @@ class Transfer:
                     return {"events": locked, "deliveries": deliveries}
                 raise psycopg.Rollback
 
-    def _unpack(self, conn: Connection[Any], parcel: UUID) -> None:
+    def _unpack_events(self, conn: Connection[Any], parcel: UUID) -> None:
         params = {**self.params, "parcel": parcel}
         if not conn.execute(_SQL.sign_receipt, params).rowcount:
             return
-        parts = {table: rest for table, *rest in self._from.execute(_SQL.read_parcel, params)}
+        parts = {
+            table: rest
+            for table, *rest in self._source_connection.execute(_SQL.read_parcel, params)
+        }
         if "webhook_deliveries" in parts:
             conn.execute(_SQL.hold_trail)
-        for table in sorted(parts, key=list(PARCEL).index):
+        for table in sorted(parts, key=list(EVENT_TABLE_RULES).index):
             columns, content = parts[table]
-            self._insert(conn, table, content, columns)
+            self._insert_rows(conn, table, content, columns)
 
-    def _insert(
+    def _insert_rows(
         self, conn: Connection[Any], table: str, content: str | None, columns: Sequence[str] = ()
     ) -> None:
         if content is None:
             return
-        part = _PARTS[table]
+        part = _MOVE_RULE_BY_TABLE[table]
         columns = columns or self._columns_of(table)
         values = [
             sql.SQL(part.values[name]) if name in part.values else sql.Identifier("r", name)
@@ -642,49 +672,57 @@ class Transfer:
 
     def _columns_of(self, table: str) -> list[str]:
         if table not in self._columns:
-            self._columns[table] = fetch_column(self._from, _SQL.list_columns, {"table": table})
+            self._columns[table] = fetch_column(
+                self._source_connection, _SQL.list_columns, {"table": table}
+            )
         return self._columns[table]
 
-    def _copy(self, tables: Mapping[str, _Part]) -> None:
+    def _copy_tables_to_target(self, tables: Mapping[str, _TableMoveRule]) -> None:
         for table in tables:
-            content = fetch_value(self._from, _on(table, _SQL.read_rows), self.params)
-            self._insert(self._to, table, content)
+            content = fetch_value(
+                self._source_connection, _compose_table_sql(table, _SQL.read_rows), self.params
+            )
+            self._insert_rows(self._to, table, content)
 
-    def _delete(self, conn: Connection[Any], tables: Mapping[str, _Part]) -> None:
+    def _delete_tenant_rows(
+        self, conn: Connection[Any], tables: Mapping[str, _TableMoveRule]
+    ) -> None:
         for table in tables:
-            conn.execute(_on(table, _SQL.delete_rows), self.params)
+            conn.execute(_compose_table_sql(table, _SQL.delete_rows), self.params)
 
-    def _catch_up(self, conn: Connection[Any] | None = None) -> None:
+    def _apply_missed_edits(self, conn: Connection[Any] | None = None) -> None:
         """Apply the edits (ordering, removal) that were made while the rows were in a parcel."""
         conn = conn or self._to
-        with _step(conn):  # waits for an edit that is marking deliveries as ordered
+        with _move_step_transaction(
+            conn
+        ):  # waits for an edit that is marking deliveries as ordered
             conn.execute(_SQL.take_turn, {"lock": "webhook_fan_out"})
         for statement in (_SQL.catch_up_order, _SQL.catch_up_removal):
-            with _step(conn):
+            with _move_step_transaction(conn):
                 conn.execute(statement, self.params)
 
-    def _run_source_jobs(self) -> None:
+    def _run_source_maintenance(self) -> None:
         """Reap leases and update rollups, as packing needs: the source may have no workers."""
         conn = self._mover.at(self.source, "upkeep")
-        leases.reap_expired(conn, worker_id="tenant move", silence=_WORKER_TIMEOUT)
+        leases.reap_expired(conn, worker_id="tenant move", silence=_WORKER_HEARTBEAT_TIMEOUT)
         is_caught_up = False
         while not is_caught_up:
             with conn.transaction():
-                if not rollups.take_rollup(conn):
+                if not rollups.try_lock_rollups(conn):
                     return
                 is_caught_up = rollups.roll_up(conn, transactions=5000).is_caught_up
 
     def _state(self, conn: Connection[Any]) -> str | None:
         return fetch_value(conn, _SQL.read_state, self.params)
 
-    def _set_state(self, conn: Connection[Any], state: str) -> None:
+    def _set_tenant_state(self, conn: Connection[Any], state: str) -> None:
         conn.execute(_SQL.set_state, self.params | {"state": state})
 
 
 @contextmanager
-def _errors_as_ours() -> Iterator[None]:
+def _translate_database_errors() -> Iterator[None]:
     try:
-        with connections.errors_as_ours():
+        with connections.translate_database_errors():
             yield
     except _LOCK_ERRORS as error:
         raise ConflictError(
@@ -694,13 +732,15 @@ def _errors_as_ours() -> Iterator[None]:
 
 
 @contextmanager
-def _step(conn: Connection[Any], patience: timedelta = _LONG_TIMEOUT) -> Iterator[Connection[Any]]:
+def _move_step_transaction(
+    conn: Connection[Any], patience: timedelta = _BACKGROUND_WAIT_TIMEOUT
+) -> Iterator[Connection[Any]]:
     with conn.transaction():
-        conn.execute(_SQL.begin, {"patience": connections.in_words(patience)})
+        conn.execute(_SQL.begin, {"patience": connections.format_postgres_duration(patience)})
         yield conn
 
 
-def _tries(limit: timedelta) -> Iterator[bool]:
+def _poll_with_deadline(limit: timedelta) -> Iterator[bool]:
     """Yield whether ``limit`` has passed, endlessly and with a short sleep in between."""
     until = time.monotonic() + limit.total_seconds()
     while True:
@@ -708,8 +748,10 @@ def _tries(limit: timedelta) -> Iterator[bool]:
         threading.Event().wait(_POLL_SECONDS / 5)
 
 
-def _on(table: str, statement: LiteralString) -> sql.Composed:
-    return sql.SQL(statement).format(table=sql.Identifier(table), rows=sql.SQL(_PARTS[table].rows))
+def _compose_table_sql(table: str, statement: LiteralString) -> sql.Composed:
+    return sql.SQL(statement).format(
+        table=sql.Identifier(table), rows=sql.SQL(_MOVE_RULE_BY_TABLE[table].rows)
+    )
 
 
 def _replication_lag_error(node: str) -> DatabaseUnavailableError:

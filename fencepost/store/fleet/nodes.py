@@ -16,20 +16,24 @@ from psycopg import Connection
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError
-from fencepost.models import SILENT_AFTER
-from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_mark
-from fencepost.store.fleet.membership import COPIED, NOTED, slot_of
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
+from fencepost.store.fleet import Fleet, Node, read_fleet, wait_for_replication
+from fencepost.store.fleet.membership import (
+    EDIT_TRACKED_TABLES,
+    REPLICATED_TABLES,
+    replication_slot_name,
+)
 from fencepost.store.fleet.moves import list_moves
-from fencepost.store.installation.checks import MAX_KEPT, list_fleet_triggers
+from fencepost.store.installation.checks import MAX_RETAINED_WAL_BYTES, list_fleet_triggers
 from fencepost.store.lists import fetch_all, fetch_one
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("fleet/nodes.sql")
-_TRIGGER: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON (\w+)")
+_SQL: Final = load_sql_file("fleet/nodes.sql")
+_TRIGGER_DDL_PATTERN: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON (\w+)")
 
-STALE_SECONDS: Final = 60
+REPLICATION_STALE_SECONDS: Final = 60
 """A node's copies are stale when it has received no mark from the owner for this long."""
-HELD_SECONDS: Final = 5
+HELD_WORK_STALE_SECONDS: Final = 5
 """A node's copies are also stale when it has held work for a missing edit for this long."""
 
 
@@ -51,7 +55,7 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
-class Slot:
+class ReplicationSlot:
     """A node's replication slot on the owner."""
 
     state: Literal["active", "inactive", "lost", "missing"]
@@ -61,7 +65,7 @@ class Slot:
 
 
 @dataclass(frozen=True, slots=True)
-class Resident:
+class ResidentTenant:
     """A tenant that lives or has lived on a node. ``peer`` is the other node of its last move."""
 
     tenant: str
@@ -91,7 +95,7 @@ class NodeHealth:
 
     node: Node
     status: Status | None
-    slot: Slot | None = None
+    slot: ReplicationSlot | None = None
 
     @property
     def problems(self) -> dict[Problem, str]:
@@ -104,7 +108,9 @@ class NodeHealth:
             found[Problem.MOVE_STALLED] = f"the move of tenant {stalled[0]!r}{more} was interrupted"
         if status and not status.workers:
             found[Problem.NO_WORKERS] = "no workers"
-        if slot and slot.wal_bytes > min(MAX_KEPT, slot.spare_bytes or MAX_KEPT):
+        if slot and slot.wal_bytes > min(
+            MAX_RETAINED_WAL_BYTES, slot.spare_bytes or MAX_RETAINED_WAL_BYTES
+        ):
             found[Problem.WAL_HELD] = f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
         return found
 
@@ -113,13 +119,13 @@ class NodeHealth:
         held = (status and status.held_age) or 0
         age = (status and status.mark_age) or 0
         waits = ""
-        if held >= HELD_SECONDS:
+        if held >= HELD_WORK_STALE_SECONDS:
             waits = f", and webhooks have waited {format_duration(held * 1000)} for an edit"
         if slot and slot.state in {"lost", "missing"}:
             return {Problem.SLOT_LOST: f"replication slot is {slot.state}{waits}"}
         # Workers request the marks, so on a node without workers an old mark does not mean lag.
         is_idle = status and not status.workers and slot and slot.state == "active"
-        if waits or (age >= STALE_SECONDS and not is_idle):
+        if waits or (age >= REPLICATION_STALE_SECONDS and not is_idle):
             return {Problem.STALE: f"copies are {format_duration(age * 1000)} old{waits}"}
         return {}
 
@@ -131,35 +137,37 @@ class NodeHealth:
 
 def read_status(conn: Connection[Any]) -> Status:
     """Return the status of the connection's node."""
-    status = cast("Status", fetch_one(conn, Status, _SQL.read_status, {"silence": SILENT_AFTER}))
+    status = cast(
+        "Status", fetch_one(conn, Status, _SQL.read_status, {"silence": WORKER_HEARTBEAT_TIMEOUT})
+    )
     moves = list_moves(conn) if status.mark_age is None else ()
     return replace(status, stalled_moves=[move.tenant for move in moves if not move.is_running])
 
 
-def read_slots(owner: Connection[Any], fleet: Fleet) -> dict[str, Slot]:
+def read_replication_slots(owner: Connection[Any], fleet: Fleet) -> dict[str, ReplicationSlot]:
     """Return the slot of every node but the owner, by node name."""
-    slots = {node.name: slot_of(node) for node in fleet if not node.is_owner}
-    found = fetch_all(owner, Slot, _SQL.read_slots, {"slots": list(slots.values())})
+    slots = {node.name: replication_slot_name(node) for node in fleet if not node.is_owner}
+    found = fetch_all(owner, ReplicationSlot, _SQL.read_slots, {"slots": list(slots.values())})
     return dict(zip(slots, found, strict=True))
 
 
-def read_residents(conn: Connection[Any]) -> list[Resident]:
+def read_resident_tenants(conn: Connection[Any]) -> list[ResidentTenant]:
     """Return a node's own record of the tenants that live or have lived on it."""
-    return fetch_all(conn, Resident, _SQL.read_residents)
+    return fetch_all(conn, ResidentTenant, _SQL.read_residents)
 
 
 def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
     """List the fleet triggers that are missing or disabled on a node, as ``table.trigger``."""
-    joining = load("fleet/membership.sql")
+    joining = load_sql_file("fleet/membership.sql")
     script = joining.on_every_node + ("" if node.is_owner else joining.on_copies)
-    wanted = {f"{table}.{name}" for name, table in _TRIGGER.findall(script)}
-    name, tables = ("note", NOTED) if node.is_owner else ("guard", COPIED)
+    wanted = {f"{table}.{name}" for name, table in _TRIGGER_DDL_PATTERN.findall(script)}
+    name, tables = ("note", EDIT_TRACKED_TABLES) if node.is_owner else ("guard", REPLICATED_TABLES)
     wanted |= {f"{table}.webhook_fleet_{name}" for table in tables}
     return sorted(wanted.difference(list_fleet_triggers(conn)))
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class NodeConnections:
     """Connections to the reachable nodes, and the errors of the others, by name in fleet order."""
 
     fleet: Fleet
@@ -174,26 +182,26 @@ class Reached:
             try:
                 statuses[name] = read_status(conn)
                 if name == self.fleet.owner.name:
-                    slots = read_slots(conn, self.fleet)
+                    slots = read_replication_slots(conn, self.fleet)
             except psycopg.OperationalError:
                 continue
         return [
             NodeHealth(node, statuses.get(node.name), slots.get(node.name)) for node in self.fleet
         ]
 
-    def wait_for_mark(self, mark: int, *, seconds: float) -> list[str]:
+    def wait_for_replication(self, mark: int, *, seconds: float) -> list[str]:
         """Wait for a mark to replicate. Return the nodes that are unreachable or time out."""
         until = time.monotonic() + seconds
         behind = set(self.away)
         for name, conn in self.conns.items():
             try:
-                if not wait_for_mark(conn, mark, seconds=until - time.monotonic()):
+                if not wait_for_replication(conn, mark, seconds=until - time.monotonic()):
                     behind.add(name)
             except psycopg.OperationalError:
                 behind.add(name)
         return sorted(behind)
 
-    def require_all(self, why: str) -> None:
+    def require_all_reachable(self, why: str) -> None:
         """Raise DatabaseUnavailableError if a node is unreachable. ``why`` goes in the message."""
         if self.away:
             name, reason = next(iter(self.away.items()))
@@ -207,7 +215,7 @@ def reach(
     connect: Callable[[Node], Connection[Any]],
     *,
     is_producer: bool = False,
-) -> Iterator[Reached]:
+) -> Iterator[NodeConnections]:
     """Connect to the other nodes, all at the same time, and close those connections afterwards.
 
     Each database is checked to be the expected node, unless ``is_producer``: that role may not read
@@ -233,4 +241,4 @@ def reach(
                 conns[name] = visited.result()
             except (FencepostError, psycopg.Error) as error:
                 away[name] = " ".join(str(error).split())
-        yield Reached(fleet, conns, away)
+        yield NodeConnections(fleet, conns, away)

@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from psycopg import Connection, sql
 
-from fencepost.store.fleet import mark_copies
-from fencepost.store.fleet.membership import COPIED, list_columns
-from fencepost.store.fleet.nodes import Reached, Resident, read_residents
+from fencepost.store.fleet import write_replication_mark
+from fencepost.store.fleet.membership import REPLICATED_TABLES, list_columns
+from fencepost.store.fleet.nodes import NodeConnections, ResidentTenant, read_resident_tenants
 from fencepost.store.history.verify import Fault
 from fencepost.store.lists import fetch_column
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("fleet/verify.sql")
+_SQL: Final = load_sql_file("fleet/verify.sql")
 
-FLEET_RULES: Final = MappingProxyType(
+FLEET_INVARIANTS: Final = MappingProxyType(
     {
         "nodes": "every node answers",
         "residents": "each tenant lives on exactly one node, the one that is listed",
@@ -26,7 +26,7 @@ FLEET_RULES: Final = MappingProxyType(
     }
 )
 
-COPY_SECONDS: Final = 10.0
+REPLICATION_WAIT_SECONDS: Final = 10.0
 
 _PER_NODE_COLUMNS: Final[Mapping[str, set[str]]] = {
     "webhook_nodes": {"mark", "marked_at"},
@@ -38,7 +38,7 @@ _PER_NODE_COLUMNS: Final[Mapping[str, set[str]]] = {
 }
 
 
-def verify_fleet(reached: Reached) -> list[Fault]:
+def verify_fleet(reached: NodeConnections) -> list[Fault]:
     """Check the nodes that were reached against the owner, which must be among them.
 
     Nodes share no snapshot, so a fault counts only if it is found twice, with a mark in between.
@@ -50,12 +50,14 @@ def verify_fleet(reached: Reached) -> list[Fault]:
     return [fault for fault in faults if repr(fault) in again]
 
 
-def _find_faults(reached: Reached) -> list[Fault]:
+def _find_faults(reached: NodeConnections) -> list[Fault]:
     owner = reached.conns[reached.fleet.owner.name]
-    readers = {table: _reader(owner, table) for table in COPIED}
+    readers = {table: _make_row_hasher(owner, table) for table in REPLICATED_TABLES}
     before = {table: read(owner) for table, read in readers.items()}
-    behind = reached.wait_for_mark(mark_copies(owner) or 0, seconds=COPY_SECONDS)
-    faults = list(_check_tenants(reached, behind))
+    behind = reached.wait_for_replication(
+        write_replication_mark(owner) or 0, seconds=REPLICATION_WAIT_SECONDS
+    )
+    faults = list(_find_placement_faults(reached, behind))
     for name, conn in reached.conns.items():
         if name in behind:
             faults.append(Fault("copies", {"node": name, "copy": "gets no changes"}))
@@ -63,7 +65,7 @@ def _find_faults(reached: Reached) -> list[Fault]:
             for table, read in readers.items():
                 faults += [
                     Fault("copies", {"node": name, "table": table, "row": key, "copy": how})
-                    for key, how in _compare(before[table], read, conn, owner)
+                    for key, how in _find_differing_rows(before[table], read, conn, owner)
                 ]
     return faults
 
@@ -71,7 +73,7 @@ def _find_faults(reached: Reached) -> list[Fault]:
 _Reader = Callable[[Connection[Any]], dict[str, bytes]]
 
 
-def _reader(owner: Connection[Any], table: str) -> _Reader:
+def _make_row_hasher(owner: Connection[Any], table: str) -> _Reader:
     """Return a function that hashes a table's rows, using only the columns that the owner has.
 
     A node that was upgraded before the owner may have more columns.
@@ -87,7 +89,7 @@ def _reader(owner: Connection[Any], table: str) -> _Reader:
     return lambda conn: dict(conn.execute(query).fetchall())
 
 
-def _compare(
+def _find_differing_rows(
     before: Mapping[str, bytes], read: _Reader, conn: Connection[Any], owner: Connection[Any]
 ) -> Iterator[tuple[str, str]]:
     """Yield the rows that differ, except those with a concurrent edit or an unsent report."""
@@ -104,17 +106,17 @@ def _compare(
                 yield key, "differs" if key in before else "extra"
 
 
-def _check_tenants(reached: Reached, behind: list[str]) -> Iterator[Fault]:
+def _find_placement_faults(reached: NodeConnections, behind: list[str]) -> Iterator[Fault]:
     owner = reached.fleet.owner.name
     with_events = {
         name: fetch_column(conn, _SQL.list_tenants_with_events)
         for name, conn in reached.conns.items()
     }
     places = dict(reached.conns[owner].execute(_SQL.list_places).fetchall())
-    residents = {name: read_residents(conn) for name, conn in reached.conns.items()}
+    residents = {name: read_resident_tenants(conn) for name, conn in reached.conns.items()}
     moving = {one.tenant for there in residents.values() for one in there if one.is_moving}
     for name, there in residents.items():
-        misplaced = _misplaced(name, there, places, is_behind=name in behind)
+        misplaced = _misplaced_tenants(name, there, places, is_behind=name in behind)
         strays = {each for each in with_events[name] if places.get(each, owner) != name}
         for rule, tenants in (("residents", misplaced), ("strays", strays)):
             for tenant in sorted(tenants - moving):
@@ -123,8 +125,8 @@ def _check_tenants(reached: Reached, behind: list[str]) -> Iterator[Fault]:
                 )
 
 
-def _misplaced(
-    node: str, residents: Sequence[Resident], places: Mapping[str, str], *, is_behind: bool
+def _misplaced_tenants(
+    node: str, residents: Sequence[ResidentTenant], places: Mapping[str, str], *, is_behind: bool
 ) -> set[str]:
     """Return the tenants for which a node and the owner disagree about where they live."""
     here = {one.tenant for one in residents if one.state == "here"}

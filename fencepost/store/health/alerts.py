@@ -13,24 +13,24 @@ from uuid import UUID
 from psycopg import Connection, OperationalError, sql
 from psycopg.rows import kwargs_row
 
-from fencepost.deliveries.reasons import reason_of
+from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health import alerts
-from fencepost.health.alerts import DEATH_WINDOW, RULES, Alert, AlertKind, Reading
-from fencepost.health.incidents import TELL_AFTER
-from fencepost.models import SILENT_AFTER
-from fencepost.stats.figures import OURS
-from fencepost.store.fleet.nodes import NodeHealth, Problem, Reached
-from fencepost.store.health.diagnoses import read_survey
+from fencepost.health.alerts import DLQ_GROWTH_WINDOW, RULES, Alert, AlertKind, Measurement
+from fencepost.health.incidents import NOTIFY_AFTER
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
+from fencepost.stats.figures import FIRST_INTERNAL_EVENT_CELL
+from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, Problem
+from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.installation import checks
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending import workers
-from fencepost.store.statistics.rollups import EVERYTHING
+from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 
-_SQL = load("health/alerts.sql")
+_SQL = load_sql_file("health/alerts.sql")
 
-INTERVAL: Final = timedelta(seconds=20)
+EVALUATION_INTERVAL: Final = timedelta(seconds=20)
 """The time between evaluations, across all workers."""
 
 _RULE_QUERIES: Final = {
@@ -43,46 +43,48 @@ _RULE_QUERIES: Final = {
 }
 
 
-def take_alerts(conn: Connection[Any]) -> bool:
+def try_lock_for_evaluation(conn: Connection[Any]) -> bool:
     """Take the alert lock for this transaction. Return False if it is held or nothing is due."""
-    return bool(fetch_value(conn, _SQL.take_alerts)) and is_due(conn)
+    return bool(fetch_value(conn, _SQL.take_alerts)) and is_evaluation_due(conn)
 
 
-def is_due(conn: Connection[Any]) -> bool:
+def is_evaluation_due(conn: Connection[Any]) -> bool:
     """Return whether the next evaluation is due."""
-    return bool(fetch_value(conn, _SQL.is_due, {"interval": INTERVAL}))
+    return bool(fetch_value(conn, _SQL.is_due, {"interval": EVALUATION_INTERVAL}))
 
 
-def read_wrong(conn: Connection[Any]) -> Sequence[Reading]:
+def read_threshold_breaches(conn: Connection[Any]) -> Sequence[Measurement]:
     """Return every measurement that is at or above its threshold right now."""
     readings = [
-        Reading(kind, *row)
+        Measurement(kind, *row)
         for kind in _RULE_QUERIES
-        for row in conn.execute(_composed(kind), _params(kind)).fetchall()
+        for row in conn.execute(_compose_rule_query(kind), _rule_query_params(kind)).fetchall()
     ]
-    readings += _read_failing(conn)
-    readings += alerts.readings_of(read_survey(conn, maximum=None))
+    readings += _read_failing_subscriptions(conn)
+    readings += alerts.measure_blocking_reasons(survey_subscription_health(conn, maximum=None))
     for source in list_sources(conn):
-        readings += alerts.readings_of_source(source)
-    age = checks.oldest_transaction(conn)
+        readings += alerts.measure_source_problems(source)
+    age = checks.oldest_transaction_age(conn)
     if age >= RULES[AlertKind.TRANSACTION_OLD].least:
-        readings.append(Reading(AlertKind.TRANSACTION_OLD, None, age))
+        readings.append(Measurement(AlertKind.TRANSACTION_OLD, None, age))
     if jobs := workers.list_failing_jobs(conn):
         note = "; ".join(f"{job.name} ({job.error})" for job in jobs)
-        readings.append(Reading(AlertKind.JOB_FAILING, None, len(jobs), note))
+        readings.append(Measurement(AlertKind.JOB_FAILING, None, len(jobs), note))
     return readings
 
 
-def _read_failing(conn: Connection[Any]) -> Sequence[Reading]:
+def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[Measurement]:
     query = sql.SQL(_SQL.subscription_failing).format(is_lasting=sql.SQL(_SQL.is_lasting))
-    rows = conn.execute(query, {"tell_after": TELL_AFTER}).fetchall()
+    rows = conn.execute(query, {"tell_after": NOTIFY_AFTER}).fetchall()
     return [
-        Reading(AlertKind.SUBSCRIPTION_FAILING, id_, share, reason_of(cause).detail, since)
+        Measurement(
+            AlertKind.SUBSCRIPTION_FAILING, id_, share, reason_for_code(cause).detail, since
+        )
         for id_, share, cause, since in rows
     ]
 
 
-def read_wrong_nodes(reached: Reached) -> Sequence[Reading]:
+def read_node_problems(reached: NodeConnections) -> Sequence[Measurement]:
     """Return the readings of node problems for which this node keeps the alert.
 
     New alerts are raised by the first node that is reachable and has workers, normally the owner.
@@ -103,81 +105,85 @@ def read_wrong_nodes(reached: Reached) -> Sequence[Reading]:
             holders = held_by.get((kind, one.node.id), set())
             is_implied = problem is Problem.STALE and nodes[0].status is None  # the owner is down
             if reached.fleet.here.name in holders or (is_first and not holders and not is_implied):
-                readings.append(Reading(kind, one.node.id, _measure(one, problem), one.node.name))
+                readings.append(
+                    Measurement(kind, one.node.id, _node_problem_value(one, problem), one.node.name)
+                )
     return readings
 
 
-def _measure(one: NodeHealth, problem: Problem) -> float:
+def _node_problem_value(one: NodeHealth, problem: Problem) -> float:
     if problem is Problem.WAL_HELD and one.slot:
         return float(one.slot.wal_bytes)
     return (one.status.mark_age or 0.0) if problem is Problem.STALE and one.status else 0.0
 
 
-def follow(conn: Connection[Any], wrong: Sequence[Reading]) -> Sequence[Alert]:
+def open_and_close_alerts(conn: Connection[Any], wrong: Sequence[Measurement]) -> Sequence[Alert]:
     """Update the alerts from all current readings, and return those that opened or closed.
 
-    Call this in the transaction of ``take_alerts``. A period without workers can only be detected
-    afterwards, so its alert opens and closes in the same call.
+    Call this in the transaction of ``try_lock_for_evaluation``. A period without workers can only
+    be detected afterwards, so its alert opens and closes in the same call.
     """
-    gone = conn.execute(_SQL.workers_gone, _params(AlertKind.WORKERS_GONE)).fetchone()
+    gone = conn.execute(_SQL.workers_gone, _rule_query_params(AlertKind.WORKERS_GONE)).fetchone()
     params = {
         "kinds": list(RULES),
         "opens_after": [rule.opens_after for rule in RULES.values()],
         "closes_after": [rule.closes_after for rule in RULES.values()],
         "wrong_kinds": [reading.kind for reading in wrong],
-        "subscription_ids": [reading.subscription_id or EVERYTHING for reading in wrong],
+        "subscription_ids": [reading.subscription_id or ALL_SUBSCRIPTIONS_ID for reading in wrong],
         "values": [float(reading.value) for reading in wrong],
         "notes": [reading.note for reading in wrong],
         "beginnings": [reading.since for reading in wrong],
     }
-    changed = _fetch(conn, _SQL.follow, params)
+    changed = _fetch_alerts(conn, _SQL.follow, params)
     if gone is not None:
         params = {"kind": AlertKind.WORKERS_GONE, "since": gone[0], "until": gone[1]}
-        changed += _fetch(conn, _SQL.note_past, params)
+        changed += _fetch_alerts(conn, _SQL.note_past, params)
     return changed
 
 
-def read_open(conn: Connection[Any]) -> Sequence[Alert]:
+def read_open_alerts(conn: Connection[Any]) -> Sequence[Alert]:
     """Return the open alerts, oldest first."""
-    return _fetch(conn, _SQL.read_open, {"kinds": list(RULES)})
+    return _fetch_alerts(conn, _SQL.read_open, {"kinds": list(RULES)})
 
 
 def list_alerts(conn: Connection[Any], *, limit: int = 100) -> Sequence[Alert]:
     """List open alerts, then closed ones, newest first."""
-    return _fetch(conn, _SQL.list_alerts, {"kinds": list(RULES), "limit": limit})
+    return _fetch_alerts(conn, _SQL.list_alerts, {"kinds": list(RULES), "limit": limit})
 
 
-def forget_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
+def delete_old_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete alerts that closed more than ``keep`` ago."""
     conn.execute(_SQL.forget_alerts, {"keep": keep})
 
 
-def _params(kind: AlertKind) -> dict[str, object]:
+def _rule_query_params(kind: AlertKind) -> dict[str, object]:
     return {
         "least": RULES[kind].least,
         "among": RULES[kind].among,
-        "figures_window": alerts.FIGURES_WINDOW,
-        "death_window": DEATH_WINDOW,
-        "maximum": alerts.MAX_COUNTED,
-        "silence": SILENT_AFTER,
+        "figures_window": alerts.RATE_WINDOW,
+        "death_window": DLQ_GROWTH_WINDOW,
+        "maximum": alerts.MAX_DEAD_LETTERS_COUNTED,
+        "silence": WORKER_HEARTBEAT_TIMEOUT,
     }
 
 
 @cache
-def _composed(kind: AlertKind) -> sql.Composed:
+def _compose_rule_query(kind: AlertKind) -> sql.Composed:
     return sql.SQL(_RULE_QUERIES[kind]).format(
-        ours=OURS,
-        everything=EVERYTHING,
+        ours=FIRST_INTERNAL_EVENT_CELL,
+        everything=ALL_SUBSCRIPTIONS_ID,
         is_ours=sql.SQL(_SQL.is_ours),
-        waits_with_tenant=sql.SQL(load("sending/leases.sql").waits_with_tenant),
+        waits_with_tenant=sql.SQL(load_sql_file("sending/leases.sql").waits_with_tenant),
     )
 
 
-def _fetch(conn: Connection[Any], query: LiteralString, params: dict[str, Any]) -> list[Alert]:
-    everything = sql.Literal(EVERYTHING)
+def _fetch_alerts(
+    conn: Connection[Any], query: LiteralString, params: dict[str, Any]
+) -> list[Alert]:
+    everything = sql.Literal(ALL_SUBSCRIPTIONS_ID)
     columns = sql.SQL(_SQL.columns).format(everything=everything)
     composed = sql.SQL(query).format(columns=columns, everything=everything)
-    with conn.cursor(row_factory=kwargs_row(_alert)) as cur:
+    with conn.cursor(row_factory=kwargs_row(_alert_from_row)) as cur:
         found = cur.execute(composed, params).fetchall()
     if not found or fetch_value(conn, _SQL.is_confined):  # tenants do not learn about nodes
         return found
@@ -190,7 +196,7 @@ def _fetch(conn: Connection[Any], query: LiteralString, params: dict[str, Any]) 
     ]
 
 
-def _alert(*, kind: str, **columns: Any) -> Alert:  # noqa: ANN401 - a row
+def _alert_from_row(*, kind: str, **columns: Any) -> Alert:  # noqa: ANN401 - a row
     if kind == AlertKind.DELIVERIES_BLOCKED or AlertKind(kind).is_about_source:
         columns["subscription_id"] = None
     return Alert(kind=AlertKind(kind), **columns)

@@ -12,44 +12,52 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.deliveries.reasons import REASONS, Source, Whose, reason_of
+from fencepost.deliveries.reasons import REASONS, DetectionPoint, ResponsibleParty, reason_for_code
 from fencepost.health import diagnosis
-from fencepost.health.diagnosis import Diagnosis, Problem, Signs, Survey, Trouble
-from fencepost.health.incidents import RECENT, RECOVERY, Health
+from fencepost.health.diagnosis import (
+    Diagnosis,
+    IncidentSummary,
+    Problem,
+    SubscriptionFacts,
+    UnhealthySubscriptions,
+)
+from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, Health
 from fencepost.store.each_node import merge_by_key
 from fencepost.store.lists import fetch_column, fetch_one, fetch_value
-from fencepost.store.queries import load, texts, uuids
-from fencepost.store.sending.refused_rows import write_batch
+from fencepost.store.queries import load_sql_file, text_array, uuid_array
+from fencepost.store.sending.refused_rows import write_batch_bisecting
 
-_SQL = load("health/diagnoses.sql")
+_SQL = load_sql_file("health/diagnoses.sql")
 
-NOTE_EVERY: Final = timedelta(seconds=5)
+RELEASE_RECORD_INTERVAL: Final = timedelta(seconds=5)
 """The interval at which a worker records the same release reason for the same subscription."""
 
-MAX_EXAMINED: Final = 5_000
+MAX_SUBSCRIPTIONS_EXAMINED: Final = 5_000
 """Pages and metrics examine this many subscriptions with delays, and estimate the rest."""
 
-MAX_NAMED: Final = 500
+MAX_SUBSCRIPTIONS_NAMED: Final = 500
 """Pages and metrics name this many subscriptions with incidents per health, and count the rest."""
 
-_BATCH: Final = 1_000
-_ANY_TIME: Final = datetime.fromtimestamp(0, UTC)  # a placeholder: the time matters only for waits
-_PARAMS: Final[dict[str, Any]] = {
-    "recent": RECENT,
-    "lost_for": RECOVERY,
+_BATCH_SIZE: Final = 1_000
+_PLACEHOLDER_TIME: Final = datetime.fromtimestamp(
+    0, UTC
+)  # a placeholder: the time matters only for waits
+_COMMON_QUERY_PARAMS: Final[dict[str, Any]] = {
+    "recent": FAILURE_RATE_WINDOW,
+    "lost_for": RELAPSE_WINDOW,
     "losses": [
         code
         for code, reason in REASONS.items()
-        if reason.source is Source.FAILURE and reason.whose is not Whose.RECEIVER
+        if reason.source is DetectionPoint.FAILURE and reason.whose is not ResponsibleParty.RECEIVER
     ],
-    "late": diagnosis.LATE,
-    "fresh": 3 * NOTE_EVERY,
+    "late": diagnosis.MIN_REPORTED_WAIT,
+    "fresh": 3 * RELEASE_RECORD_INTERVAL,
     "newest": 10,  # how many of a subscription's recent dead letters to examine
     "maximum": 1_000,  # how many outbox rows, and how many set-aside rows, to examine
 }
 
 
-class Released(NamedTuple):
+class ReleasedDelivery(NamedTuple):
     """A delivery that a worker gave back."""
 
     delivery_id: UUID
@@ -57,7 +65,7 @@ class Released(NamedTuple):
     message: str | None
 
 
-class Totals(NamedTuple):
+class SubscriptionCounts(NamedTuple):
     """The number of subscriptions, of paused ones, and of those whose tenant is paused."""
 
     total: int
@@ -75,14 +83,16 @@ def read_diagnoses(
     """
     ids = list(subs)
     found = dict[UUID, Diagnosis]()
-    for first in range(0, len(ids), _BATCH):
-        found |= _read_batch(conn, ids[first : first + _BATCH], may_wait=may_wait)
+    for first in range(0, len(ids), _BATCH_SIZE):
+        found |= _diagnose_batch(conn, ids[first : first + _BATCH_SIZE], may_wait=may_wait)
     return found
 
 
-def read_of_tenants(conn: Connection[Any], tenants: Collection[str]) -> Mapping[UUID, Diagnosis]:
+def read_diagnoses_of_tenants(
+    conn: Connection[Any], tenants: Collection[str]
+) -> Mapping[UUID, Diagnosis]:
     """Return the health of every subscription of these tenants."""
-    return read_diagnoses(conn, _list_of_tenants(conn, tenants))
+    return read_diagnoses(conn, _subscription_ids_of_tenants(conn, tenants))
 
 
 def merge_diagnoses(parts: Sequence[Mapping[UUID, Diagnosis]]) -> Mapping[UUID, Diagnosis]:
@@ -90,131 +100,141 @@ def merge_diagnoses(parts: Sequence[Mapping[UUID, Diagnosis]]) -> Mapping[UUID, 
     return merge_by_key(Diagnosis.merged, parts)
 
 
-def read_survey(
+def survey_subscription_health(
     conn: Connection[Any],
     *,
     tenant: str | None = None,
     sub: UUID | None = None,
-    maximum: int | None = MAX_EXAMINED,
-) -> Survey:
+    maximum: int | None = MAX_SUBSCRIPTIONS_EXAMINED,
+) -> UnhealthySubscriptions:
     """Find the unhealthy subscriptions. A request bound to a tenant must pass ``tenant``."""
     if tenant is not None:
-        own = [id_ for id_ in _list_of_tenants(conn, [tenant]) if sub in {None, id_}]
-        return Survey(_unhealthy(read_diagnoses(conn, own)))
+        own = [id_ for id_ in _subscription_ids_of_tenants(conn, [tenant]) if sub in {None, id_}]
+        return UnhealthySubscriptions(_only_unhealthy_diagnoses(read_diagnoses(conn, own)))
     if sub is not None:
-        return Survey(_unhealthy(read_diagnoses(conn, [sub])))
-    suspects = fetch_column(conn, _composed(_SQL.list_suspects), _PARAMS)
+        return UnhealthySubscriptions(_only_unhealthy_diagnoses(read_diagnoses(conn, [sub])))
+    suspects = fetch_column(conn, _compose_query(_SQL.list_suspects), _COMMON_QUERY_PARAMS)
     examined = suspects[:maximum]
-    troubled = _read_troubled(conn, suspects, named=maximum and MAX_NAMED)
-    found = {**troubled.found, **_unhealthy(read_diagnoses(conn, examined))}
+    troubled = _diagnose_from_incidents(conn, suspects, named=maximum and MAX_SUBSCRIPTIONS_NAMED)
+    found = {**troubled.found, **_only_unhealthy_diagnoses(read_diagnoses(conn, examined))}
     estimates = troubled.estimates
     if others := len(suspects) - len(examined):
-        sample = examined[-_BATCH:]
-        counts = diagnosis.count_words(found[id_] for id_ in sample if id_ in found)
+        sample = examined[-_BATCH_SIZE:]
+        counts = diagnosis.count_by_health_and_reason(found[id_] for id_ in sample if id_ in found)
         estimates.update({word: round(n * others / len(sample)) for word, n in counts.items()})
-    return Survey(found, estimates)
+    return UnhealthySubscriptions(found, estimates)
 
 
-def _unhealthy(found: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
+def _only_unhealthy_diagnoses(found: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
     calm = {Health.HEALTHY, Health.PAUSED}
     return {id_: each for id_, each in found.items() if each.health not in calm}
 
 
-def _read_troubled(conn: Connection[Any], suspects: Sequence[UUID], *, named: int | None) -> Survey:
+def _diagnose_from_incidents(
+    conn: Connection[Any], suspects: Sequence[UUID], *, named: int | None
+) -> UnhealthySubscriptions:
     """Diagnose the subscriptions with an incident that are not ``suspects``, from the incident."""
-    params = {"suspects": uuids(suspects), "named": named}
+    params = {"suspects": uuid_array(suspects), "named": named}
     found = {}
     counted = Counter[str]()
     for others, id_, name, tenant, *trouble in conn.execute(
-        _composed(_SQL.read_troubled), params, binary=True
+        _compose_query(_SQL.read_troubled), params, binary=True
     ):
-        one = diagnosis.diagnose(Signs(_ANY_TIME, name, tenant, trouble=Trouble(*trouble)))
+        one = diagnosis.diagnose(
+            SubscriptionFacts(_PLACEHOLDER_TIME, name, tenant, trouble=IncidentSummary(*trouble))
+        )
         if others:
-            counted.update(dict.fromkeys(diagnosis.count_words([one]), others))
+            counted.update(dict.fromkeys(diagnosis.count_by_health_and_reason([one]), others))
         else:
             found[id_] = one
-    return Survey(found, counted)
+    return UnhealthySubscriptions(found, counted)
 
 
-def merge_surveys(parts: Sequence[Survey]) -> Survey:
+def merge_surveys(parts: Sequence[UnhealthySubscriptions]) -> UnhealthySubscriptions:
     """Merge the surveys of several nodes."""
     estimates = sum((part.estimates for part in parts), Counter[str]())
-    return Survey(merge_diagnoses([part.found for part in parts]), estimates)
+    return UnhealthySubscriptions(merge_diagnoses([part.found for part in parts]), estimates)
 
 
-def update_survey(owner: Connection[Any], survey: Survey) -> Survey:
+def apply_owner_edits_to_survey(
+    owner: Connection[Any], survey: UnhealthySubscriptions
+) -> UnhealthySubscriptions:
     """Apply the owner's pauses, removals and names to a survey, as other nodes may lag behind."""
-    names = dict(owner.execute(_SQL.name_active, {"subs": uuids(survey.found)}).fetchall())
+    names = dict(owner.execute(_SQL.name_active, {"subs": uuid_array(survey.found)}).fetchall())
     found = {
         id_: replace(one, name=names[id_]) for id_, one in survey.found.items() if id_ in names
     }
     return replace(survey, found=found)
 
 
-def lacks_edits(conn: Connection[Any]) -> bool:
+def is_awaiting_replication(conn: Connection[Any]) -> bool:
     """Return whether this node is holding deliveries until an edit is replicated to it."""
     return bool(fetch_value(conn, _SQL.lacks_edits))
 
 
-def count_subscriptions(conn: Connection[Any]) -> Totals:
+def count_subscriptions(conn: Connection[Any]) -> SubscriptionCounts:
     """Count the subscriptions that were not removed."""
-    return cast("Totals", fetch_one(conn, Totals, _SQL.count_subscriptions))
+    return cast("SubscriptionCounts", fetch_one(conn, SubscriptionCounts, _SQL.count_subscriptions))
 
 
-def note_releases(conn: Connection[Any], releases: Sequence[Released]) -> None:
+def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDelivery]) -> None:
     """Record why deliveries were released. Pass at most one per subscription and reason."""
 
-    def write(some: Sequence[Released]) -> Sequence[Released]:
+    def write(some: Sequence[ReleasedDelivery]) -> Sequence[ReleasedDelivery]:
         params = {
-            "ids": uuids(each.delivery_id for each in some),
-            "reasons": texts(each.reason for each in some),
-            "messages": texts(each.message for each in some),
+            "ids": uuid_array(each.delivery_id for each in some),
+            "reasons": text_array(each.reason for each in some),
+            "messages": text_array(each.message for each in some),
         }
-        conn.execute(_SQL.note_releases, _PARAMS | params)
+        conn.execute(_SQL.note_releases, _COMMON_QUERY_PARAMS | params)
         return some
 
     # Ignore rows that the database refuses: the next release records the reason again.
-    write_batch(conn, releases, write)
+    write_batch_bisecting(conn, releases, write)
 
 
-def forget_releases(conn: Connection[Any]) -> None:
+def delete_old_release_reasons(conn: Connection[Any]) -> None:
     """Delete the recorded release reasons that no longer apply."""
-    conn.execute(_SQL.forget_releases, _PARAMS)
+    conn.execute(_SQL.forget_releases, _COMMON_QUERY_PARAMS)
 
 
-def _list_of_tenants(conn: Connection[Any], tenants: Collection[str]) -> list[UUID]:
+def _subscription_ids_of_tenants(conn: Connection[Any], tenants: Collection[str]) -> list[UUID]:
     return fetch_column(conn, _SQL.list_of_tenants, {"tenants": list(tenants)})
 
 
-def _read_waits(conn: Connection[Any], params: Mapping[str, Any]) -> dict[UUID, list[Problem]]:
+def _read_wait_reasons(
+    conn: Connection[Any], params: Mapping[str, Any]
+) -> dict[UUID, list[Problem]]:
     waits = defaultdict(list)
-    for id_, code, *about in conn.execute(_composed(_SQL.read_waits), params).fetchall():
-        waits[id_].append(Problem(reason_of(code), *about))
+    for id_, code, *about in conn.execute(_compose_query(_SQL.read_waits), params).fetchall():
+        waits[id_].append(Problem(reason_for_code(code), *about))
     return waits
 
 
-def _read_batch(
+def _diagnose_batch(
     conn: Connection[Any], ids: Sequence[UUID], *, may_wait: bool
 ) -> dict[UUID, Diagnosis]:
-    params = _PARAMS | {"subs": uuids(ids)}
-    waits = _read_waits(conn, params) if may_wait else {}
+    params = _COMMON_QUERY_PARAMS | {"subs": uuid_array(ids)}
+    waits = _read_wait_reasons(conn, params) if may_wait else {}
     ((now, is_confined),) = conn.execute(_SQL.read_context)
     signs = {}
-    rows = conn.execute(_composed(_SQL.read_signs), params | {"waiting": uuids(waits)}).fetchall()
+    rows = conn.execute(
+        _compose_query(_SQL.read_signs), params | {"waiting": uuid_array(waits)}
+    ).fetchall()
     for id_, name, tenant, pause, paused_at, has_delivered, *trouble in rows:
-        signs[id_] = Signs(
+        signs[id_] = SubscriptionFacts(
             now,
             name,
             tenant,
-            pause=Problem(reason_of(pause), paused_at) if pause else None,
-            trouble=Trouble(*trouble) if trouble[0] else None,
+            pause=Problem(reason_for_code(pause), paused_at) if pause else None,
+            trouble=IncidentSummary(*trouble) if trouble[0] else None,
             waits=waits.get(id_, ()),
             has_delivered=has_delivered,
         )
     if len(signs) < len(ids) and fetch_value(conn, _SQL.has_absent):
-        for id_, tenant, since in conn.execute(_composed(_SQL.read_absent), params):
-            behind = Problem(reason_of("node_behind"), since)
-            signs[id_] = Signs(now, str(id_), tenant, waits=[behind])
+        for id_, tenant, since in conn.execute(_compose_query(_SQL.read_absent), params):
+            behind = Problem(reason_for_code("node_behind"), since)
+            signs[id_] = SubscriptionFacts(now, str(id_), tenant, waits=[behind])
     found = {id_: diagnosis.diagnose(each) for id_, each in signs.items()}
     if is_confined:
         return {id_: each.for_customer() for id_, each in found.items()}
@@ -222,7 +242,7 @@ def _read_batch(
 
 
 @cache
-def _composed(statement: LiteralString) -> sql.Composed:
+def _compose_query(statement: LiteralString) -> sql.Composed:
     is_troubled = sql.SQL(_SQL.is_troubled)
     return sql.SQL(statement).format(
         troubled=sql.SQL(_SQL.troubled).format(is_troubled=is_troubled),

@@ -11,19 +11,24 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import kwargs_row
 
-from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import HELD, WAITING
 from fencepost.errors import NotFoundError
-from fencepost.health.incidents import Incident, Minute, Step
-from fencepost.health.story import MAX_COUNTED, Account, Failure, parts_of
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, where
-from fencepost.store.queries import load
+from fencepost.health.incidents import HistoryStep, Incident, MinuteCounts
+from fencepost.health.story import (
+    MAX_DELIVERIES_COUNTED,
+    AffectedDeliveryCounts,
+    Failure,
+    affected_delivery_filters,
+)
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, filter_to_sql
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("health/incidents.sql")
+_SQL = load_sql_file("health/incidents.sql")
 
-COLUMNS: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
-_COLUMNS: Final = sql.SQL(", ").join(map(sql.Identifier, COLUMNS))
-_MAX_REPLAYS: Final = 20
+COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
+_COLUMNS_SQL: Final = sql.SQL(", ").join(map(sql.Identifier, COLUMN_NAMES))
+_MAX_LISTED_REPLAYS: Final = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,18 +48,18 @@ class IncidentFilter:
 def fetch_incidents(
     conn: Connection[Any], query: sql.Composed, params: Mapping[str, Any]
 ) -> list[Incident]:
-    """Run a query that returns ``COLUMNS``."""
-    with conn.cursor(row_factory=kwargs_row(_incident), binary=True) as cur:
+    """Run a query that returns ``COLUMN_NAMES``."""
+    with conn.cursor(row_factory=kwargs_row(_incident_from_row), binary=True) as cur:
         return cur.execute(query, params).fetchall()
 
 
-def _incident(*, minutes: Sequence[Sequence[int]], **columns: Any) -> Incident:  # noqa: ANN401 - a row
-    return Incident(minutes=[Minute(*minute) for minute in minutes], **columns)
+def _incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> Incident:  # noqa: ANN401 - a row
+    return Incident(minutes=[MinuteCounts(*minute) for minute in minutes], **columns)
 
 
 def get_incident(conn: Connection[Any], id_: UUID) -> Incident:
     """Return an incident, or raise NotFoundError."""
-    query = sql.SQL(_SQL.get_incident).format(columns=_COLUMNS)
+    query = sql.SQL(_SQL.get_incident).format(columns=_COLUMNS_SQL)
     for incident in fetch_incidents(conn, query, {"id": id_}):
         return incident
     raise NotFoundError(f"There is no incident {id_}.")
@@ -65,8 +70,8 @@ def list_incidents(
     scope: IncidentFilter,
     *,
     limit: int,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
 ) -> Page[Incident]:
     """List incidents, newest first."""
     params = asdict(scope)
@@ -77,33 +82,35 @@ def list_incidents(
         conn,
         sql.SQL(_SQL.list_incidents),
         params,
-        row_factory=kwargs_row(_incident),
-        position=lambda incident: Position(incident.id),
+        row_factory=kwargs_row(_incident_from_row),
+        position=lambda incident: KeysetPosition(incident.id),
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _COLUMNS, "conditions": conditions},
+        parts={"columns": _COLUMNS_SQL, "conditions": conditions},
     )
 
 
-def read_steps(conn: Connection[Any], id_: UUID) -> list[Step]:
+def read_history(conn: Connection[Any], id_: UUID) -> list[HistoryStep]:
     """Return an incident's history, oldest first."""
-    return fetch_all(conn, Step, _SQL.read_steps, {"id": id_})
+    return fetch_all(conn, HistoryStep, _SQL.read_steps, {"id": id_})
 
 
-def read_account(conn: Connection[Any], id_: UUID) -> Account:
+def count_by_outcome(conn: Connection[Any], id_: UUID) -> AffectedDeliveryCounts:
     """Count an incident's deliveries by outcome, with the filters that its delivery lists use."""
-    parts = parts_of(id_)
+    parts = affected_delivery_filters(id_)
     waiting = parts.pop("waiting")
     parts["queued"] = replace(waiting, state=tuple(WAITING))  # split up, to use both indexes
     parts["held"] = replace(waiting, state=tuple(HELD))
     counts = {
-        name: sql.SQL(_SQL.count).format(conditions=where(scope)[0])
+        name: sql.SQL(_SQL.count).format(conditions=filter_to_sql(scope)[0])
         for name, scope in parts.items()
     }
-    params = where(DeliveryFilter(incident=id_))[1] | {"maximum": MAX_COUNTED + 1}
+    params = filter_to_sql(DeliveryFilter(incident=id_))[1] | {
+        "maximum": MAX_DELIVERIES_COUNTED + 1
+    }
     query = sql.SQL(_SQL.read_account).format(**counts)
-    return cast("Account", fetch_one(conn, Account, query, params))
+    return cast("AffectedDeliveryCounts", fetch_one(conn, AffectedDeliveryCounts, query, params))
 
 
 def read_failure(conn: Connection[Any], delivery_id: UUID, seq: int) -> Failure | None:
@@ -117,6 +124,6 @@ def list_replays(conn: Connection[Any], incident: Incident) -> list[UUID]:
         "sub": incident.subscription_id,
         "since": incident.began_at,
         "until": incident.settled_at,
-        "limit": _MAX_REPLAYS,
+        "limit": _MAX_LISTED_REPLAYS,
     }
     return fetch_column(conn, _SQL.list_replays, params)

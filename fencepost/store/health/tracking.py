@@ -1,7 +1,8 @@
 """Keeps the incidents up to date with the trail, and pauses the endpoints that keep failing.
 
 Incidents are derived from the trail alone, so it does not matter which worker or version made an
-attempt, or whether it crashed afterwards. Call ``track`` in the transaction of ``take_incidents``.
+attempt, or whether it crashed afterwards. Call ``track`` in the transaction of
+``try_lock_incidents``.
 """
 
 from __future__ import annotations
@@ -19,24 +20,24 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import args_row
 
-from fencepost.deliveries.reasons import REASONS, Whose
+from fencepost.deliveries.reasons import REASONS, ResponsibleParty
 from fencepost.health import incidents
-from fencepost.health.incidents import Endpoint, Incident, Minute, Outcome, Step
+from fencepost.health.incidents import AttemptOutcome, Endpoint, HistoryStep, Incident, MinuteCounts
 from fencepost.publish import uuid7
-from fencepost.store.health.incidents import COLUMNS, fetch_incidents
-from fencepost.store.lists import fetch_column, fetch_value, touched_by
-from fencepost.store.queries import load, moments, texts, uuids
+from fencepost.store.health.incidents import COLUMN_NAMES, fetch_incidents
+from fencepost.store.lists import fetch_column, fetch_value, incident_condition
+from fencepost.store.queries import load_sql_file, text_array, timestamp_array, uuid_array
 
-_SQL = load("health/tracking.sql")
+_SQL = load_sql_file("health/tracking.sql")
 
 BATCH_ROWS = 50_000
 """Trail rows per batch. A batch may be larger, because it never splits a transaction."""
 
-_ENDLESS: Final = 2**63 - 1
+_MAX_XID: Final = 2**63 - 1
 _RECEIVER_ERRORS: Final = [
-    code for code, reason in REASONS.items() if reason.whose is Whose.RECEIVER
+    code for code, reason in REASONS.items() if reason.whose is ResponsibleParty.RECEIVER
 ]
-_KEPT: Final = frozenset(
+_COLUMNS_NOT_UPDATED: Final = frozenset(
     {
         "id",
         "subscription_id",
@@ -51,31 +52,33 @@ _KEPT: Final = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class Tracked:
+class BatchResult:
     """The result of a batch: its new steps, and the subscriptions that it has paused."""
 
     is_caught_up: bool
-    steps: Sequence[Step] = ()
+    steps: Sequence[HistoryStep] = ()
     paused: Sequence[UUID] = ()
 
 
-def take_incidents(conn: Connection[Any]) -> bool:
+def try_lock_incidents(conn: Connection[Any]) -> bool:
     """Take the incident and notice lock for this transaction. Return False if it is held."""
     return bool(fetch_value(conn, _SQL.take_incidents))
 
 
-def track(conn: Connection[Any], *, worker_id: str) -> Tracked:
+def update_incidents(conn: Connection[Any], *, worker_id: str) -> BatchResult:
     """Apply the next batch of outcomes to the incidents. Once caught up, also apply timeouts."""
-    conn.execute(load("statistics/rollups.sql").pin_plan)
+    conn.execute(load_sql_file("statistics/rollups.sql").pin_plan)
     conn.execute(
-        _SQL.restart_after_restore.format(is_restored=load("statistics/rollups.sql").is_restored)
+        _SQL.restart_after_restore.format(
+            is_restored=load_sql_file("statistics/rollups.sql").is_restored
+        )
     )
     ((upto, pending, stop, now),) = conn.execute(_SQL.read_batch, {"rows": BATCH_ROWS})
     is_caught_up = stop is None
     params = {
         "upto": upto,
         "pending": pending,
-        "stop": stop or _ENDLESS,
+        "stop": stop or _MAX_XID,
         "causes": _RECEIVER_ERRORS,
     }
     outcomes = _read_outcomes(conn, params)
@@ -84,22 +87,26 @@ def track(conn: Connection[Any], *, worker_id: str) -> Tracked:
         for id_ in fetch_column(conn, _SQL.list_to_review, {"now": now}):
             outcomes.setdefault(id_, [])
     if not outcomes:
-        return Tracked(is_caught_up)
-    records = _follow(conn, outcomes, now if is_caught_up else None)
+        return BatchResult(is_caught_up)
+    records = _apply_outcomes(conn, outcomes, now if is_caught_up else None)
     _write(conn, records)
-    complete = fetch_incidents(conn, _composed(_SQL.list_complete), {"subs": uuids(outcomes)})
+    complete = fetch_incidents(
+        conn, _compose_sql(_SQL.list_complete), {"subs": uuid_array(outcomes)}
+    )
     for incident in complete:
         incident.settle(now)
     _write(conn, complete)
-    paused = _pause(conn, records, worker_id) if is_caught_up else ()
-    return Tracked(is_caught_up, [step for record in records for step in record.steps], paused)
+    paused = _pause_subscriptions(conn, records, worker_id) if is_caught_up else ()
+    return BatchResult(is_caught_up, [step for record in records for step in record.steps], paused)
 
 
-def _read_outcomes(conn: Connection[Any], params: Mapping[str, Any]) -> dict[UUID, list[Outcome]]:
+def _read_outcomes(
+    conn: Connection[Any], params: Mapping[str, Any]
+) -> dict[UUID, list[AttemptOutcome]]:
     """Return each subscription's outcomes by time. At equal times, a success comes last."""
-    with conn.cursor(row_factory=args_row(Outcome), binary=True) as cur:
+    with conn.cursor(row_factory=args_row(AttemptOutcome), binary=True) as cur:
         rows = cur.execute(_SQL.read_outcomes, params, prepare=False).fetchall()
-    outcomes: dict[UUID, list[Outcome]] = {}
+    outcomes: dict[UUID, list[AttemptOutcome]] = {}
     for row in sorted(rows, key=lambda row: (row.at, row.cause is None)):
         its_own = outcomes.setdefault(row.subscription_id, [])
         if row.attempts:
@@ -107,14 +114,14 @@ def _read_outcomes(conn: Connection[Any], params: Mapping[str, Any]) -> dict[UUI
     return outcomes
 
 
-def _follow(
-    conn: Connection[Any], outcomes: Mapping[UUID, Sequence[Outcome]], now: datetime | None
+def _apply_outcomes(
+    conn: Connection[Any], outcomes: Mapping[UUID, Sequence[AttemptOutcome]], now: datetime | None
 ) -> list[Incident]:
     """Apply outcomes and return the changed incidents, as of ``now`` or else the last outcome."""
-    params = {"subs": uuids(outcomes)}
+    params = {"subs": uuid_array(outcomes)}
     with conn.cursor(row_factory=args_row(Endpoint), binary=True) as cur:
-        endpoints = cur.execute(_composed(_SQL.read_endpoints), params).fetchall()
-    found = fetch_incidents(conn, _composed(_SQL.read_current), params)
+        endpoints = cur.execute(_compose_sql(_SQL.read_endpoints), params).fetchall()
+    found = fetch_incidents(conn, _compose_sql(_SQL.read_current), params)
     current = {incident.subscription_id: incident for incident in found}
     earlier = _read_earlier_successes(
         conn, {id_: outcomes[id_] for id_ in outcomes.keys() - current}
@@ -124,20 +131,20 @@ def _follow(
         its_own = outcomes[endpoint.id]
         if not (now or its_own):
             continue
-        records += incidents.follow(
+        records += incidents.apply_attempt_outcomes(
             current.get(endpoint.id),
             endpoint,
             its_own,
             now=now or its_own[-1].at,
-            new_id=_new_id,
+            new_id=_new_incident_id,
             earlier=earlier[endpoint.id],
         )
     return records
 
 
 def _read_earlier_successes(
-    conn: Connection[Any], outcomes: Mapping[UUID, Sequence[Outcome]]
-) -> defaultdict[UUID, list[Minute]]:
+    conn: Connection[Any], outcomes: Mapping[UUID, Sequence[AttemptOutcome]]
+) -> defaultdict[UUID, list[MinuteCounts]]:
     """Return the successes per minute shortly before each subscription's first failure."""
     first: dict[UUID, datetime] = {}
     for id_, its_own in outcomes.items():
@@ -146,72 +153,74 @@ def _read_earlier_successes(
     minutes = defaultdict(list)
     if first:
         params = {
-            "subs": uuids(first),
-            "times": moments(first.values()),
-            "recent": incidents.RECENT,
+            "subs": uuid_array(first),
+            "times": timestamp_array(first.values()),
+            "recent": incidents.FAILURE_RATE_WINDOW,
         }
         for id_, start, delivered in conn.execute(_SQL.read_earlier_minutes, params):
-            minutes[id_].append(Minute(start, 0, delivered, 0))
+            minutes[id_].append(MinuteCounts(start, 0, delivered, 0))
     return minutes
 
 
-def _new_id(at: datetime) -> UUID:
+def _new_incident_id(at: datetime) -> UUID:
     return uuid7(int(at.timestamp() * 1000), secrets.token_bytes(10))
 
 
 def _write(conn: Connection[Any], records: Sequence[Incident]) -> None:
     if passed := [record.id for record in records if record.closed_at and not record.opened_at]:
-        conn.execute(_SQL.delete_records, {"ids": uuids(passed)})
+        conn.execute(_SQL.delete_records, {"ids": uuid_array(passed)})
     if kept := [record for record in records if record.opened_at or not record.closed_at]:
-        rows = [{name: getattr(record, name) for name in COLUMNS} for record in kept]
-        conn.execute(_composed(_SQL.write_records), {"records": json.dumps(rows, default=str)})
-        add_steps(conn, [step for record in kept for step in record.steps])
+        rows = [{name: getattr(record, name) for name in COLUMN_NAMES} for record in kept]
+        conn.execute(_compose_sql(_SQL.write_records), {"records": json.dumps(rows, default=str)})
+        add_incident_steps(conn, [step for record in kept for step in record.steps])
 
 
-def add_steps(conn: Connection[Any], steps: Collection[Step]) -> None:
+def add_incident_steps(conn: Connection[Any], steps: Collection[HistoryStep]) -> None:
     """Add to the history of incidents."""
     if steps:
         params = {
-            "ids": uuids(step.incident_id for step in steps),
-            "times": moments(step.at for step in steps),
-            "kinds": texts(step.kind for step in steps),
-            "notes": texts(step.note for step in steps),
+            "ids": uuid_array(step.incident_id for step in steps),
+            "times": timestamp_array(step.at for step in steps),
+            "kinds": text_array(step.kind for step in steps),
+            "notes": text_array(step.note for step in steps),
         }
         conn.execute(_SQL.add_steps, params)
 
 
-def _pause(conn: Connection[Any], records: Sequence[Incident], worker_id: str) -> Sequence[UUID]:
+def _pause_subscriptions(
+    conn: Connection[Any], records: Sequence[Incident], worker_id: str
+) -> Sequence[UUID]:
     if not (due := [record for record in records if record.pause_reason]):
         return ()
     params = {
         "worker_id": worker_id,
-        "subs": uuids(record.subscription_id for record in due),
-        "reasons": texts(record.pause_reason for record in due),
-        "resumes": moments(record.resumed_at for record in due),
+        "subs": uuid_array(record.subscription_id for record in due),
+        "reasons": text_array(record.pause_reason for record in due),
+        "resumes": timestamp_array(record.resumed_at for record in due),
     }
     return fetch_column(conn, _SQL.pause_failing, params)
 
 
-def unsettle(conn: Connection[Any], tenant: str) -> None:
+def mark_incidents_unsettled(conn: Connection[Any], tenant: str) -> None:
     """Mark a moved tenant's incidents as unsettled again if they still have missing events.
 
     They may have been settled before the tenant's dead letters arrived on this node.
     """
-    conn.execute(_composed(_SQL.unsettle), {"tenant": tenant})
+    conn.execute(_compose_sql(_SQL.unsettle), {"tenant": tenant})
 
 
-def forget_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
+def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete old incidents, and those of removed tenants."""
     conn.execute(_SQL.forget_incidents, {"keep": keep})
 
 
 @cache
-def _composed(statement: LiteralString) -> sql.Composed:
-    changing = [name for name in COLUMNS if name not in _KEPT]
+def _compose_sql(statement: LiteralString) -> sql.Composed:
+    changing = [name for name in COLUMN_NAMES if name not in _COLUMNS_NOT_UPDATED]
     assignments = [sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in changing]
     return sql.SQL(statement).format(
-        columns=sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
+        columns=sql.SQL(", ").join(map(sql.Identifier, COLUMN_NAMES)),
         assignments=sql.SQL(", ").join(assignments),
-        is_ours=sql.SQL(load("health/alerts.sql").is_ours),
-        is_missing=sql.SQL(_SQL.is_missing).format(touched=touched_by("i.{}")),
+        is_ours=sql.SQL(load_sql_file("health/alerts.sql").is_ours),
+        is_missing=sql.SQL(_SQL.is_missing).format(touched=incident_condition("i.{}")),
     )

@@ -14,26 +14,26 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import ActionFilter, Outcome, Page, Position
+from fencepost.deliveries.filters import AuditLogFilter, KeysetPosition, Outcome, Page
 from fencepost.errors import NotInTransactionError
-from fencepost.models import Action
+from fencepost.models import AuditEntry
 from fencepost.store.lists import fetch_page, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 from fencepost.text import MAX_REASON_LENGTH, check_line
 
-_SQL = load("history/audit.sql")
+_SQL = load_sql_file("history/audit.sql")
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class RequestOrigin:
     """The HTTP request behind an action. Both fields are None on the command line."""
 
     request_id: str | None = None
     address: str | None = None
 
 
-NOWHERE: Final = Origin()
-ORIGIN: Final = ContextVar("origin", default=NOWHERE)
+NO_REQUEST_ORIGIN: Final = RequestOrigin()
+CURRENT_REQUEST_ORIGIN: Final = ContextVar("origin", default=NO_REQUEST_ORIGIN)
 """The server sets this for each request, so callers of ``log_action`` need not pass it."""
 
 
@@ -44,7 +44,7 @@ def check_reason(reason: object | None) -> str | None:
     return check_line(reason, field="reason", longest=MAX_REASON_LENGTH)
 
 
-def need_transaction(conn: Connection[Any]) -> None:
+def require_transaction(conn: Connection[Any]) -> None:
     """Raise NotInTransactionError if each statement would commit separately."""
     if conn.autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
         raise NotInTransactionError("This change must run in a transaction; begin one first.")
@@ -82,7 +82,7 @@ def log_action(
         "affected": affected,
         "outcome": outcome,
     }
-    conn.execute(_SQL.log_action, entry | asdict(ORIGIN.get()))
+    conn.execute(_SQL.log_action, entry | asdict(CURRENT_REQUEST_ORIGIN.get()))
 
 
 def log_change(
@@ -92,7 +92,7 @@ def log_change(
     log_action(conn, actor=actor, action=action, target=str(target), params=params, affected=1)
 
 
-def read_replay_wait(conn: Connection[Any], tenant: str, maximum: int) -> timedelta | None:
+def read_replay_limit_wait(conn: Connection[Any], tenant: str, maximum: int) -> timedelta | None:
     """Return how long the tenant must wait, if it has over ``maximum`` replays in the last hour.
 
     Call this after logging a replay and before committing. It takes a lock, so that concurrent
@@ -104,14 +104,14 @@ def read_replay_wait(conn: Connection[Any], tenant: str, maximum: int) -> timede
 
 def list_actions(
     conn: Connection[Any],
-    scope: ActionFilter | None = None,
+    scope: AuditLogFilter | None = None,
     *,
     limit: int = 50,
-    after: Position | None = None,
-    before: Position | None = None,
-) -> Page[Action]:
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
+) -> Page[AuditEntry]:
     """List audit log entries, newest first. See ``fetch_page`` for the paging arguments."""
-    scope = scope or ActionFilter()
+    scope = scope or AuditLogFilter()
     conditions = {
         _SQL.of_actor: scope.actor,
         _SQL.of_action: scope.action,
@@ -124,9 +124,11 @@ def list_actions(
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_actions),
-        asdict(scope) | _bound("since", scope.since) | _bound("until", scope.until),
-        row_factory=class_row(Action),
-        position=lambda row: Position(row.id),
+        asdict(scope)
+        | _time_bound_params("since", scope.since)
+        | _time_bound_params("until", scope.until),
+        row_factory=class_row(AuditEntry),
+        position=lambda row: KeysetPosition(row.id),
         limit=limit,
         after=after,
         before=before,
@@ -134,7 +136,7 @@ def list_actions(
     )
 
 
-def _bound(name: str, bound: datetime | timedelta | None) -> dict[str, object]:
+def _time_bound_params(name: str, bound: datetime | timedelta | None) -> dict[str, object]:
     """Return the query parameters for an absolute or relative time bound."""
     is_ago = isinstance(bound, timedelta)
     return {f"{name}_at": None if is_ago else bound, f"{name}_ago": bound if is_ago else None}

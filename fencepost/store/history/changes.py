@@ -17,11 +17,11 @@ from typing import Any, Final, cast
 from psycopg import Connection
 
 from fencepost.store.lists import fetch_one
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("history/changes.sql")
+_SQL = load_sql_file("history/changes.sql")
 
-MAX_ROWS: Final = 5_000
+MAX_ROWS_PER_POLL: Final = 5_000
 """The most rows that one poll counts. Beyond that, everything is treated as changed."""
 
 _MAX_XID: Final = 2**63 - 1
@@ -35,7 +35,7 @@ class Changes:
         mark: the snapshot's xmin.
         upto: the snapshot's xmax.
         pending: transactions below ``upto`` that were in progress.
-        rows: new trail rows, up to ``MAX_ROWS``.
+        rows: new trail rows, up to ``MAX_ROWS_PER_POLL``.
         died: how many of the new rows put a delivery in the DLQ, not counting discards.
         left_queue: how many of the new rows are replays or discards.
         fenced: whether fencing refused a stale write.
@@ -55,7 +55,7 @@ class Changes:
     @property
     def is_full(self) -> bool:
         """Whether the count reached its cap."""
-        return self.rows >= MAX_ROWS
+        return self.rows >= MAX_ROWS_PER_POLL
 
     @property
     def moved(self) -> bool:
@@ -73,21 +73,28 @@ def read_changes(
 ) -> Changes:
     """Return the changes since the previous poll. The first poll (None) reports none."""
     if since is None:
-        return _read(conn, _MAX_XID, [])
-    changes = _read(conn, since.upto, since.pending, by_tenant=by_tenant)
+        return _query_changes(conn, _MAX_XID, [])
+    changes = _query_changes(conn, since.upto, since.pending, by_tenant=by_tenant)
     # Transaction ids start over when a dump is restored into another cluster.
-    return changes if changes.upto >= since.upto else _read(conn, _MAX_XID, [])
+    return changes if changes.upto >= since.upto else _query_changes(conn, _MAX_XID, [])
 
 
-def read_since(conn: Connection[Any], mark: int, *, by_tenant: bool = False) -> Changes | None:
+def read_changes_since(
+    conn: Connection[Any], mark: int, *, by_tenant: bool = False
+) -> Changes | None:
     """Return the changes since a mark, or None if there are too many or the mark is invalid."""
-    changes = _read(conn, mark, [], by_tenant=by_tenant)
+    changes = _query_changes(conn, mark, [], by_tenant=by_tenant)
     return None if changes.is_full or mark > changes.upto else changes
 
 
-def _read(
+def _query_changes(
     conn: Connection[Any], upto: int, pending: list[int], *, by_tenant: bool = False
 ) -> Changes:
     conn.execute(_SQL.pin_plan)
-    params = {"upto": upto, "pending": pending, "maximum": MAX_ROWS, "by_tenant": by_tenant}
+    params = {
+        "upto": upto,
+        "pending": pending,
+        "maximum": MAX_ROWS_PER_POLL,
+        "by_tenant": by_tenant,
+    }
     return cast("Changes", fetch_one(conn, Changes, _SQL.read_changes, params))

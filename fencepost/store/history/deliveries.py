@@ -19,39 +19,59 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row, kwargs_row
 
-from fencepost.deliveries.filters import DURATIONS, PARAMETERS, DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import (
+    DURATION_STATISTICS,
+    PARAMETERS,
+    DeliveryFilter,
+    KeysetPosition,
+    Page,
+)
 from fencepost.deliveries.states import Phase, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
-from fencepost.models import COUNT_CAP, MAX_BODY_KEPT, Delivery, FencedWrite, Reply, TrailRow
+from fencepost.models import (
+    MAX_ROWS_COUNTED,
+    MAX_STORED_RESPONSE_BYTES,
+    AttemptResult,
+    Delivery,
+    FencedWrite,
+    TrailRow,
+)
 from fencepost.store import lists
-from fencepost.store.each_node import add_capped
-from fencepost.store.history.audit import check_reason, log_change, need_transaction
-from fencepost.store.history.events import find_waiting, hash_ref
-from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value, pin, where
-from fencepost.store.queries import load
-from fencepost.text import format_moment
+from fencepost.store.each_node import sum_capped_counts
+from fencepost.store.history.audit import check_reason, log_change, require_transaction
+from fencepost.store.history.events import find_in_outbox_by_ref, hash_ref
+from fencepost.store.lists import (
+    fetch_all,
+    fetch_one,
+    fetch_page,
+    fetch_value,
+    filter_to_sql,
+    resolve_relative_times,
+)
+from fencepost.store.queries import load_sql_file
+from fencepost.text import format_timestamp
 
-_SQL = load("history/deliveries.sql")
+_SQL = load_sql_file("history/deliveries.sql")
 _COLUMNS = sql.SQL(_SQL.columns)
 
-MAX_HITS: Final = 50
+MAX_SEARCH_HITS: Final = 50
 """The maximum number of search results of each kind."""
-SHORTEST: Final = 3
+MIN_SEARCH_PREFIX_LENGTH: Final = 3
 """The minimum length of a search prefix. An exact match may be shorter."""
-NAMES_SEARCHED: Final = 20_000
+MAX_NAMES_SEARCHED: Final = 20_000
 """A substring search scans the names of at most this many subscriptions, and as many tenants."""
-EVENTS_SEARCHED: Final = 20_000
+MAX_EVENTS_SEARCHED: Final = 20_000
 """A substring search scans the idempotency keys and types of at most this many events."""
 
-_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-_PRINTABLE_ASCII = re.compile(r"[!-~]{1,255}")
+_UUID_PATTERN = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_PRINTABLE_ASCII_PATTERN = re.compile(r"[!-~]{1,255}")
 
 Kind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"]
 
-SCAN_LIMIT: Final = 150_000
+PAGE_SCAN_LIMIT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
-APART_SCAN_LIMIT: Final = 40_000
+SCATTERED_SCAN_LIMIT: Final = 40_000
 """The scan limit for scattered rows: dead letters, or those of one subscription."""
 TENANT_SCAN_LIMIT: Final = 5_000
 """The scan limit for a tenant's deliveries, each of which may be on a different disk page."""
@@ -64,8 +84,8 @@ def list_deliveries(
     scope: DeliveryFilter,
     *,
     limit: int = 50,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
     is_from_end: bool = False,
     is_oldest_first: bool = False,
 ) -> Page[Delivery]:
@@ -73,7 +93,7 @@ def list_deliveries(
 
     If no index covers the filter, a page scans at most ``scan_limit`` rows. See ``fetch_page``.
     """
-    scope = pin(conn, scope)
+    scope = resolve_relative_times(conn, scope)
     each: Sequence[object] = ()
     rest = scope
     parts = {"columns": _COLUMNS}
@@ -81,17 +101,17 @@ def list_deliveries(
         each = scope.sub
         rest = replace(scope, sub=())
         parts |= {"column": sql.SQL("subscription_id"), "type": sql.SQL("uuid")}
-    elif len(scope.tenant) > 1 and not scope.sub and not _matches_few(scope):
+    elif len(scope.tenant) > 1 and not scope.sub and not _is_selective_filter(scope):
         each = scope.tenant
         rest = replace(scope, tenant=())
         parts |= {"column": sql.SQL("tenant"), "type": sql.SQL("text")}
-    conditions, params = where(rest)
+    conditions, params = filter_to_sql(rest)
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_deliveries_of_many if each else _SQL.list_deliveries),
         params | {"each": list(each)},
-        row_factory=kwargs_row(_delivery),
-        position=scope.position_of,
+        row_factory=kwargs_row(_delivery_from_row),
+        position=scope.sort_key_of,
         limit=limit,
         after=after,
         before=before,
@@ -99,7 +119,7 @@ def list_deliveries(
         is_by_entry=scope.is_by_entry,
         is_oldest_first=is_oldest_first,
         parts={**parts, "conditions": conditions},
-        find_reach=partial(find_reach, conn, scope),
+        find_reach=partial(find_scan_end, conn, scope),
     )
 
 
@@ -107,24 +127,24 @@ def refresh_deliveries(
     conn: Connection[Any], scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
     """Reload deliveries in order, each with whether it still matches. Skip deleted ones."""
-    conditions, params = where(pin(conn, scope))
+    conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
     query = sql.SQL(_SQL.refresh_deliveries).format(columns=_COLUMNS, conditions=conditions)
-    with conn.cursor(row_factory=kwargs_row(_delivery_with_match)) as cur:
+    with conn.cursor(row_factory=kwargs_row(_delivery_and_is_match)) as cur:
         return cur.execute(query, {**params, "ids": list(ids)}).fetchall()
 
 
-def _delivery_with_match(*, matches: bool, **rest: Any) -> tuple[Delivery, bool]:  # noqa: ANN401 - a row
-    return _delivery(**rest), matches
+def _delivery_and_is_match(*, matches: bool, **rest: Any) -> tuple[Delivery, bool]:  # noqa: ANN401 - a row
+    return _delivery_from_row(**rest), matches
 
 
-def _delivery(*, current_state: str, **rest: Any) -> Delivery:  # noqa: ANN401 - the rest of a row
+def _delivery_from_row(*, current_state: str, **rest: Any) -> Delivery:  # noqa: ANN401 - the rest of a row
     return Delivery(current_state=State(current_state), **rest)
 
 
 def get_delivery(conn: Connection[Any], delivery_id: UUID) -> Delivery:
     """Return a delivery, or raise NotFoundError."""
     query = sql.SQL(_SQL.get_delivery).format(columns=_COLUMNS)
-    with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
+    with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
         delivery = cur.execute(query, {"id": delivery_id}).fetchone()
     if delivery is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
@@ -137,14 +157,14 @@ def list_of_event(
     """List an event's deliveries in creation order, or with the worst failures first."""
     params = {"event_id": event_id, "limit": limit, "failures_first": failures_first}
     query = sql.SQL(_SQL.list_of_event).format(columns=_COLUMNS)
-    with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
+    with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
         return cur.execute(query, params).fetchall()
 
 
 def list_of_events(conn: Connection[Any], ids: Sequence[UUID], *, maximum: int) -> list[Delivery]:
     """List up to ``maximum`` deliveries for each of these events, oldest first."""
     query = sql.SQL(_SQL.list_of_events).format(columns=_COLUMNS)
-    with conn.cursor(row_factory=kwargs_row(_delivery)) as cur:
+    with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
         return cur.execute(query, {"ids": list(ids), "maximum": maximum}).fetchall()
 
 
@@ -153,20 +173,20 @@ def read_trail(conn: Connection[Any], delivery_id: UUID) -> list[TrailRow]:
     return fetch_all(conn, TrailRow, _SQL.read_trail, {"id": delivery_id})
 
 
-def read_fenced(conn: Connection[Any], delivery_id: UUID) -> list[FencedWrite]:
+def read_fenced_writes(conn: Connection[Any], delivery_id: UUID) -> list[FencedWrite]:
     """Return the stale writes to a delivery that fencing refused, oldest first."""
     return fetch_all(conn, FencedWrite, _SQL.read_fenced, {"id": delivery_id})
 
 
 def seal_response(
-    endpoint_keyring: Keyring, delivery_id: UUID, attempt: int, reply: Reply
+    endpoint_keyring: Keyring, delivery_id: UUID, attempt: int, reply: AttemptResult
 ) -> bytes:
     """Encrypt the response to an attempt, as ``read_response`` expects it."""
     kept = {
         "status": reply.status,
         "headers": reply.headers,
-        "body": base64.b64encode(reply.body[:MAX_BODY_KEPT]).decode(),
-        "is_truncated": reply.body_truncated or len(reply.body) > MAX_BODY_KEPT,
+        "body": base64.b64encode(reply.body[:MAX_STORED_RESPONSE_BYTES]).decode(),
+        "is_truncated": reply.body_truncated or len(reply.body) > MAX_STORED_RESPONSE_BYTES,
     }
     context = ("response", str(delivery_id), str(attempt))
     return endpoint_keyring.seal(json.dumps(kept).encode(), context=context)
@@ -192,40 +212,42 @@ def count_by_state(conn: Connection[Any], sub: UUID | None = None) -> dict[State
     return counts
 
 
-def count_capped(conn: Connection[Any], scope: DeliveryFilter, cap: int = COUNT_CAP) -> int:
+def count_capped(conn: Connection[Any], scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED) -> int:
     """Count the matching deliveries. A result of ``cap + 1`` means "more than ``cap``"."""
-    conditions, params = where(pin(conn, scope))
+    conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
     query = sql.SQL(_SQL.count_capped).format(conditions=conditions)
     return cast("int", fetch_value(conn, query, params | {"maximum": cap + 1}))
 
 
 @dataclass(frozen=True, slots=True)
-class Matches:
+class CappedCount:
     """A capped count. If ``is_whole`` is False, the scan stopped early and there may be more."""
 
     count: int
     is_whole: bool
 
 
-def merge_matches(counts: Sequence[Matches], cap: int = COUNT_CAP) -> Matches:
+def merge_capped_counts(counts: Sequence[CappedCount], cap: int = MAX_ROWS_COUNTED) -> CappedCount:
     """Add up the counts of several nodes."""
-    count = add_capped((each.count for each in counts), cap)
-    return Matches(count, count > cap or all(each.is_whole for each in counts))
+    count = sum_capped_counts((each.count for each in counts), cap)
+    return CappedCount(count, count > cap or all(each.is_whole for each in counts))
 
 
-def count_in_reach(conn: Connection[Any], scope: DeliveryFilter, cap: int = COUNT_CAP) -> Matches:
+def count_within_scan_limit(
+    conn: Connection[Any], scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED
+) -> CappedCount:
     """Count like ``count_capped``, but scan no further than the first page of a list would."""
-    scope = pin(conn, scope)
-    keyset, order = lists.from_the_start(is_by_entry=scope.is_by_entry)
-    reach = find_reach(conn, scope, keyset=keyset, order=order, place={})
+    scope = resolve_relative_times(conn, scope)
+    keyset, order = lists.first_page_clauses(is_by_entry=scope.is_by_entry)
+    reach = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
     if reach is None:
-        return Matches(count_capped(conn, scope, cap), is_whole=True)
-    conditions, params = where(scope)
-    bound = lists.bound_of(is_by_entry=scope.is_by_entry, ascending=False)
+        return CappedCount(count_capped(conn, scope, cap), is_whole=True)
+    conditions, params = filter_to_sql(scope)
+    bound = lists.scan_end_condition(is_by_entry=scope.is_by_entry, ascending=False)
     query = sql.SQL(_SQL.count_within).format(conditions=conditions, bound=bound, order=order)
     params |= {"maximum": cap + 1, "reach_id": reach.id, "reach_at": reach.at}
     count = cast("int", fetch_value(conn, query, params))
-    return Matches(count, is_whole=count > cap)
+    return CappedCount(count, is_whole=count > cap)
 
 
 # Replay and discard
@@ -240,7 +262,7 @@ def replay_delivery(
         NotFoundError: the delivery does not exist.
         ConflictError: it is leased or already queued, or its subscription or payload is gone.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     reason = check_reason(reason)
     moves = sql.SQL(_SQL.replay_moves).format(guard=sql.SQL(_SQL.any_row))
     query = sql.SQL(_SQL.replay_delivery).format(moves=moves)
@@ -273,7 +295,7 @@ def _why_not_replayed(row: Mapping[str, Any]) -> str:
         case _:
             return (
                 f"is {state}: it was replayed by {row['replayed_by']} at"
-                f" {format_moment(row['replayed_at'])} and is waiting for a worker."
+                f" {format_timestamp(row['replayed_at'])} and is waiting for a worker."
             )
 
 
@@ -286,12 +308,12 @@ def discard_delivery(
         NotFoundError: the delivery does not exist.
         ConflictError: it is leased, delivered or already discarded.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     reason = check_reason(reason)
     moves = sql.SQL(_SQL.discard_moves).format(guard=sql.SQL(_SQL.any_row))
     query = sql.SQL(_SQL.discard_delivery).format(moves=moves)
     with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(query, {"id": delivery_id} | given_up(actor, reason)).fetchone()
+        row = cur.execute(query, {"id": delivery_id} | discard_params(actor, reason)).fetchone()
     if row is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
     if row["obstacle"] == "discarded":
@@ -306,7 +328,7 @@ def discard_delivery(
     return get_delivery(conn, delivery_id)
 
 
-def given_up(actor: str | None, reason: str | None) -> dict[str, str | None]:
+def discard_params(actor: str | None, reason: str | None) -> dict[str, str | None]:
     """Return the parameters of the ``discard_moves`` statement."""
     dead_reason = "discarded" if reason is None else f"discarded: {reason}"
     return {"actor": actor, "reason": reason, "dead_reason": dead_reason}
@@ -316,7 +338,7 @@ def given_up(actor: str | None, reason: str | None) -> dict[str, str | None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchHit:
     """A search result. ``label`` is its event type, key, name or reason; ``at`` its creation."""
 
     kind: Kind
@@ -327,180 +349,187 @@ class Found:
 
 
 @dataclass(frozen=True, slots=True)
-class Results:
+class SearchResults:
     """The results of a search, and what it left out."""
 
-    exact: Sequence[Found] = ()
-    by_prefix: Sequence[Found] = ()
-    in_names: Sequence[Found] = ()
-    in_keys: Sequence[Found] = ()
+    exact: Sequence[SearchHit] = ()
+    by_prefix: Sequence[SearchHit] = ()
+    in_names: Sequence[SearchHit] = ()
+    in_keys: Sequence[SearchHit] = ()
     types: Sequence[str] = ()  # event types that contain the text
     next_event: UUID | None = None  # the newest event that was not searched
     has_more_names: bool = False
 
     @property
-    def hits(self) -> Sequence[Found]:
+    def hits(self) -> Sequence[SearchHit]:
         """The exact matches if there are any, and otherwise the prefix and substring matches."""
         known = {(hit.kind, hit.id) for hit in self.by_prefix}
         inside = [hit for hit in (*self.in_names, *self.in_keys) if (hit.kind, hit.id) not in known]
         return self.exact or [*self.by_prefix, *inside]
 
 
-def find(
+def search_exact_or_prefix(
     conn: Connection[Any], text: str, *, keyring: Keyring | None, tenant: str | None = None
-) -> Results:
-    """Search for exact and prefix matches. The results of several nodes go to ``merge_results``."""
-    return Results(*_look_up(conn, text.strip(), keyring, tenant))
+) -> SearchResults:
+    """Search one node for exact and prefix matches. See ``merge_search_results``."""
+    return SearchResults(*_exact_and_prefix_hits(conn, text.strip(), keyring, tenant))
 
 
 def search(
     conn: Connection[Any], text: str, *, keyring: Keyring, is_bound: bool, start: UUID | None = None
-) -> Results:
+) -> SearchResults:
     """Search like ``find``, and without an exact match also inside names, keys and event types.
 
     ``start`` continues an earlier search at its ``next_event``, in events only.
     """
-    exact, hits = ([], []) if start else _look_up(conn, text, keyring, None)
-    if exact or len(text) < SHORTEST or "\0" in text:
-        return Results(exact)
+    exact, hits = ([], []) if start else _exact_and_prefix_hits(conn, text, keyring, None)
+    if exact or len(text) < MIN_SEARCH_PREFIX_LENGTH or "\0" in text:
+        return SearchResults(exact)
     params = {
         "text": text,
-        "limit": MAX_HITS,
-        "names": NAMES_SEARCHED,
-        "events": TENANT_SCAN_LIMIT if is_bound else EVENTS_SEARCHED,
+        "limit": MAX_SEARCH_HITS,
+        "names": MAX_NAMES_SEARCHED,
+        "events": TENANT_SCAN_LIMIT if is_bound else MAX_EVENTS_SEARCHED,
         "start": start or UUID(int=2**128 - 1),
     }
-    results = Results(
+    results = SearchResults(
         by_prefix=hits,
-        in_names=[] if start else fetch_all(conn, Found, _SQL.inside_names, params),
+        in_names=[] if start else fetch_all(conn, SearchHit, _SQL.inside_names, params),
         has_more_names=not start and bool(fetch_value(conn, _SQL.has_more_names, params)),
     )
-    if not _PRINTABLE_ASCII.fullmatch(text):
+    if not _PRINTABLE_ASCII_PATTERN.fullmatch(text):
         return results
-    events = fetch_all(conn, Found, _SQL.inside_events, params)
+    events = fetch_all(conn, SearchHit, _SQL.inside_events, params)
     return replace(
         results,
         in_keys=events,
         types=[row[0] for row in conn.execute(_SQL.inside_types, params)],
-        next_event=_event_before(events[-1])
-        if len(events) == MAX_HITS
+        next_event=_preceding_event_id(events[-1])
+        if len(events) == MAX_SEARCH_HITS
         else fetch_value(conn, _SQL.first_unsearched, params),
     )
 
 
-def _event_before(hit: Found) -> UUID:
+def _preceding_event_id(hit: SearchHit) -> UUID:
     return UUID(int=UUID(hit.id).int - 1)
 
 
-def merge_results(parts: Sequence[Results]) -> Results:
+def merge_search_results(parts: Sequence[SearchResults]) -> SearchResults:
     """Merge several nodes' results, keeping only events in the range that every node searched."""
     if len(parts) == 1:
         return parts[0]
     if exact := _merge_hits(part.exact for part in parts):
-        return Results(exact)
+        return SearchResults(exact)
     stop = max((part.next_event for part in parts if part.next_event), default=None)
     in_keys = _merge_hits(part.in_keys for part in parts)
     in_keys = [hit for hit in in_keys if stop is None or UUID(hit.id) > stop]
-    return Results(
+    return SearchResults(
         by_prefix=_merge_hits(part.by_prefix for part in parts),
         in_names=parts[0].in_names,
         in_keys=in_keys,
-        types=sorted({name for part in parts for name in part.types})[:MAX_HITS],
-        next_event=_event_before(in_keys[-1]) if len(in_keys) == MAX_HITS else stop,
+        types=sorted({name for part in parts for name in part.types})[:MAX_SEARCH_HITS],
+        next_event=_preceding_event_id(in_keys[-1]) if len(in_keys) == MAX_SEARCH_HITS else stop,
         has_more_names=parts[0].has_more_names,
     )
 
 
-def _merge_hits(parts: Iterable[Sequence[Found]]) -> list[Found]:
-    """Keep the first ``MAX_HITS`` of each group, in the order of the statements that find them."""
-    unique: dict[tuple[str, str], Found] = {}
+def _merge_hits(parts: Iterable[Sequence[SearchHit]]) -> list[SearchHit]:
+    """Keep the first hits of each group, in the order of the statements that find them."""
+    unique: dict[tuple[str, str], SearchHit] = {}
     for hit in chain(*parts):
         unique.setdefault((hit.kind, hit.id), hit)
     hits = unique.values()
     newest = sorted((hit for hit in hits if hit.at), key=lambda hit: hit.id, reverse=True)
     keys = sorted((hit for hit in hits if not hit.at), key=lambda hit: hit.label)
     groups = [
-        *_by_kind(newest, "delivery", "event", "replay"),
+        *_group_hits_by_kind(newest, "delivery", "event", "replay"),
         [hit for hit in keys if hit.tenant is None],
         [hit for hit in keys if hit.tenant is not None],
-        *_by_kind(hits, "tenant", "subscription", "worker"),
+        *_group_hits_by_kind(hits, "tenant", "subscription", "worker"),
     ]
-    return [hit for group in groups for hit in group[:MAX_HITS]]
+    return [hit for group in groups for hit in group[:MAX_SEARCH_HITS]]
 
 
-def _by_kind(hits: Collection[Found], *kinds: str) -> list[list[Found]]:
+def _group_hits_by_kind(hits: Collection[SearchHit], *kinds: str) -> list[list[SearchHit]]:
     return [[hit for hit in hits if hit.kind == kind] for kind in kinds]
 
 
-def _look_up(
+def _exact_and_prefix_hits(
     conn: Connection[Any], text: str, keyring: Keyring | None, tenant: str | None
-) -> tuple[list[Found], list[Found]]:
+) -> tuple[list[SearchHit], list[SearchHit]]:
     """Return the exact matches and the prefix matches."""
     if not text or "\0" in text:
         return [], []
-    params: dict[str, object] = {"limit": MAX_HITS, "tenant": tenant, "text": text}
-    exact: list[Found] = []
+    params: dict[str, object] = {"limit": MAX_SEARCH_HITS, "tenant": tenant, "text": text}
+    exact: list[SearchHit] = []
     if keyring is not None:
         # Search the outbox first. Otherwise an event that is fanned out in between would be missed.
-        params["waiting"] = find_waiting(conn, keyring, text, tenant)
+        params["waiting"] = find_in_outbox_by_ref(conn, keyring, text, tenant)
         params["hashes"] = list(hash_ref(conn, keyring, text))
-        exact += fetch_all(conn, Found, _SQL.by_ref, params)
-    ids = _UUID.findall(text) if "/" in text else ()
-    if bounds := lists.id_range(ids[-1] if ids else text):
-        exact += fetch_all(conn, Found, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]})
+        exact += fetch_all(conn, SearchHit, _SQL.by_ref, params)
+    ids = _UUID_PATTERN.findall(text) if "/" in text else ()
+    if bounds := lists.id_range_of_prefix(ids[-1] if ids else text):
+        exact += fetch_all(
+            conn, SearchHit, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]}
+        )
     if exact and not text.isascii() and conn.info.parameter_status("server_encoding") != "UTF8":
         # The text matched an encrypted reference. Stop here, because the next queries could fail on
         # characters that the database's encoding cannot represent.
         return exact, []
-    hits = fetch_all(conn, Found, _SQL.by_key, params) if _PRINTABLE_ASCII.fullmatch(text) else []
-    hits += fetch_all(conn, Found, _SQL.by_name, params)
+    hits = (
+        fetch_all(conn, SearchHit, _SQL.by_key, params)
+        if _PRINTABLE_ASCII_PATTERN.fullmatch(text)
+        else []
+    )
+    hits += fetch_all(conn, SearchHit, _SQL.by_name, params)
     exact += [hit for hit in hits if text in (hit.label, hit.id)]
     unique = {(hit.kind, hit.id): hit for hit in exact}
-    return list(unique.values()), hits if len(text) >= SHORTEST else []
+    return list(unique.values()), hits if len(text) >= MIN_SEARCH_PREFIX_LENGTH else []
 
 
 # Scan limits for filters that no index covers
 
 
-def find_reach(
+def find_scan_end(
     conn: Connection[Any],
     scope: DeliveryFilter,
     *,
     keyset: sql.Composable,
     order: sql.Composable,
     place: Mapping[str, Any],
-) -> Position | None:
+) -> KeysetPosition | None:
     """Return the last row that a page may scan, or None if it may scan all of them.
 
-    ``scope`` must have absolute times (see ``pin``). ``place`` holds the parameters of ``keyset``.
+    ``scope`` must have absolute times (see ``resolve_relative_times``). ``place`` holds the
+    parameters of ``keyset``.
     """
     if not _needs_scan(scope):
         return None
-    conditions, params = where(_indexed_part(scope))
+    conditions, params = filter_to_sql(_indexed_part_of_filter(scope))
     at = "d.dead_at" if scope.is_by_entry else "NULL::timestamptz"
     query = sql.SQL(_SQL.find_reach).format(
         at=sql.SQL(at), found=conditions, keyset=keyset, order=order
     )
     rows = scan_limit(scope)
-    return fetch_one(conn, Position, query, {**params, **place, "reach": rows - 1})
+    return fetch_one(conn, KeysetPosition, query, {**params, **place, "reach": rows - 1})
 
 
 def scan_limit(scope: DeliveryFilter) -> int:
     """Return the scan limit for one page."""
-    if scope.worker is not None or scope.counted in DURATIONS:
+    if scope.worker is not None or scope.counted in DURATION_STATISTICS:
         return TRAIL_SCAN_LIMIT
     if scope.is_bound or len(scope.tenant) == 1:
         return TENANT_SCAN_LIMIT
     is_costly = scope.is_by_entry or len(scope.sub) == 1 or scope.counted
-    return APART_SCAN_LIMIT if is_costly else SCAN_LIMIT
+    return SCATTERED_SCAN_LIMIT if is_costly else PAGE_SCAN_LIMIT
 
 
-def _matches_few(scope: DeliveryFilter) -> bool:
+def _is_selective_filter(scope: DeliveryFilter) -> bool:
     return bool(scope.id or scope.q or scope.ref_hash)
 
 
-_UNINDEXED: Final[Mapping[str, Any]] = {
-    each.attribute: () if each.is_repeatable else None
+_UNINDEXED_FILTERS_OFF: Final[Mapping[str, Any]] = {
+    each.filter_field_name: () if each.is_repeatable else None
     for each in PARAMETERS.values()
     if each.needs_scan
 }
@@ -508,39 +537,39 @@ _UNINDEXED: Final[Mapping[str, Any]] = {
 
 
 def _needs_scan(scope: DeliveryFilter) -> bool:
-    if _matches_few(scope):
+    if _is_selective_filter(scope):
         return False
-    are_rare = State.DELIVERED not in scope.state and not lists.have_one_index(scope.state)
+    are_rare = State.DELIVERED not in scope.state and not lists.one_index_covers_states(scope.state)
     return (
         bool(scope.discarded or (scope.state and are_rare))
-        or scope != replace(scope, **_UNINDEXED)
-        or any(code.low <= lists.LAST_SUCCESS for code in scope.code)
+        or scope != replace(scope, **_UNINDEXED_FILTERS_OFF)
+        or any(code.low <= lists.MAX_SUCCESS_STATUS for code in scope.code)
     )
 
 
-def _indexed_part(scope: DeliveryFilter) -> DeliveryFilter:
+def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
     """Reduce a filter to the conditions that an index can serve in list order."""
     return replace(
-        scope.with_own_times(),
-        state=scope.state if lists.have_one_index(scope.state) else (),
+        scope.with_indexable_times(),
+        state=scope.state if lists.one_index_covers_states(scope.state) else (),
         phase=None if scope.phase is Phase.PARKED else scope.phase,
-        **_UNINDEXED,
+        **_UNINDEXED_FILTERS_OFF,
         discarded=None,
         fenced=None,
-        code=tuple(code for code in scope.code if code.low > lists.LAST_SUCCESS),
+        code=tuple(code for code in scope.code if code.low > lists.MAX_SUCCESS_STATUS),
         sub=scope.sub if len(scope.sub) == 1 else (),
         tenant=scope.tenant if len(scope.tenant) == 1 else (),
     )
 
 
-def count_with_oldest(
+def count_and_oldest_time(
     conn: Connection[Any], scope: DeliveryFilter, maximum: int
 ) -> tuple[int, datetime | None]:
     """Count up to ``maximum`` matching deliveries, and return when the oldest was created.
 
-    ``scope`` must have absolute times (see ``pin``).
+    ``scope`` must have absolute times (see ``resolve_relative_times``).
     """
-    conditions, params = where(scope)
+    conditions, params = filter_to_sql(scope)
     query = sql.SQL(_SQL.count_with_oldest).format(conditions=conditions)
     ((count, oldest),) = conn.execute(query, params | {"maximum": maximum})
     return count, oldest

@@ -11,21 +11,21 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.deliveries.filters import Page, Position
+from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import to_like
-from fencepost.models import Delivery, Event, Routing
+from fencepost.events import glob_to_sql_like
+from fencepost.models import Delivery, Event, EventRoutingStatus
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import list_of_events
-from fencepost.store.lists import fetch_one, fetch_page, id_range
-from fencepost.store.queries import load
+from fencepost.store.lists import fetch_one, fetch_page, id_range_of_prefix
+from fencepost.store.queries import load_sql_file
 from fencepost.store.sending.bodies import FilteredSubscription
 
-_SQL = load("history/event_log.sql")
+_SQL = load_sql_file("history/event_log.sql")
 
-MAX_OF_EACH: Final = 100
+MAX_LISTED_PER_EVENT: Final = 100
 """The most deliveries, and the most filtered subscriptions, that are listed for one event."""
-SCAN_LIMIT: Final = 20_000
+TYPE_FILTER_SCAN_LIMIT: Final = 20_000
 """The event type is not indexed, so a page that filters by type scans at most this many events."""
 
 
@@ -48,12 +48,12 @@ class LoggedEvent:
     refs: Mapping[str, str]
     deliveries: Sequence[Delivery]
     filtered: Sequence[FilteredSubscription]
-    routing: Routing
+    routing: EventRoutingStatus
 
     @property
-    def position(self) -> Position:
+    def position(self) -> KeysetPosition:
         """The event's sort key in the log."""
-        return Position(self.event.id)
+        return KeysetPosition(self.event.id)
 
 
 def list_events(
@@ -62,8 +62,8 @@ def list_events(
     scope: EventFilter,
     *,
     limit: int,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
 ) -> Page[LoggedEvent]:
     """Return a page of the log, newest first."""
     params: dict[str, Any] = {"tenant": scope.tenant, "since": scope.since, "until": scope.until}
@@ -72,61 +72,71 @@ def list_events(
     if text := scope.q:
         of_tenant = sql.SQL(_SQL.key_of_tenant if scope.tenant else _SQL.everything)
         conditions.append(sql.SQL(_SQL.search).format(of_tenant=of_tenant))
-        params["low"], params["high"] = id_range(text) or (None, None)
+        params["low"], params["high"] = id_range_of_prefix(text) or (None, None)
         # Idempotency keys are ASCII, and the database's encoding might reject other characters.
         params["key"] = text if text.isascii() else None
         params["hashes"] = list(events.hash_ref(conn, keyring, text))
-        params["waiting"] = events.find_waiting(conn, keyring, text, scope.tenant)
+        params["waiting"] = events.find_in_outbox_by_ref(conn, keyring, text, scope.tenant)
     indexed = sql.SQL(" AND ").join(conditions or [sql.SQL(_SQL.everything)])
     wanted = indexed
     if scope.type:
-        params["type"] = to_like(scope.type)
+        params["type"] = glob_to_sql_like(scope.type)
         wanted = sql.SQL(_SQL.of_type).format(indexed=indexed)
 
     def find_reach(
         *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
-    ) -> Position | None:
+    ) -> KeysetPosition | None:
         query = sql.SQL(_SQL.find_reach).format(conditions=indexed, keyset=keyset, order=order)
-        return fetch_one(conn, Position, query, {**params, **place, "reach": SCAN_LIMIT - 1})
+        return fetch_one(
+            conn, KeysetPosition, query, {**params, **place, "reach": TYPE_FILTER_SCAN_LIMIT - 1}
+        )
 
     page = fetch_page(
         conn,
         sql.SQL(_SQL.list_events),
         params,
         row_factory=class_row(Event),
-        position=lambda event: Position(event.id),
+        position=lambda event: KeysetPosition(event.id),
         limit=limit,
         after=after,
         before=before,
         parts={"columns": events.COLUMNS, "conditions": wanted},
         find_reach=find_reach if scope.type else None,
     )
-    return Page(complete(conn, keyring, page.rows), page.next, page.prev)
+    return Page(load_event_details(conn, keyring, page.rows), page.next, page.prev)
 
 
-def complete(conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]) -> list[LoggedEvent]:
+def load_event_details(
+    conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]
+) -> list[LoggedEvent]:
     """Return the events with their references, deliveries, filtered subscriptions and routing."""
     ids = [event.id for event in rows]
     if not ids:
         return []
-    refs = events.read_all_refs(conn, keyring, ids)
-    deliveries = _of(ids)
-    filtered = _of(ids)
-    for delivery in list_of_events(conn, ids, maximum=MAX_OF_EACH):
+    refs = events.read_refs_by_event(conn, keyring, ids)
+    deliveries = _empty_lists_by_id(ids)
+    filtered = _empty_lists_by_id(ids)
+    for delivery in list_of_events(conn, ids, maximum=MAX_LISTED_PER_EVENT):
         deliveries[delivery.event_id].append(delivery)
-    for id_, sub, *rest in conn.execute(_SQL.list_filtered, {"ids": ids, "maximum": MAX_OF_EACH}):
+    for id_, sub, *rest in conn.execute(
+        _SQL.list_filtered, {"ids": ids, "maximum": MAX_LISTED_PER_EVENT}
+    ):
         # A later backfill may have created a delivery for a subscription that was filtered out.
         if all(each.subscription_id != sub for each in deliveries[id_]):
             filtered[id_].append(FilteredSubscription(sub, *rest))
     unsent = [one for one in rows if not (deliveries[one.id] or filtered[one.id])]
-    reasons = _explain_unsent(conn, unsent) if unsent else {}
+    reasons = _read_unsent_reasons(conn, unsent) if unsent else {}
 
-    def routing(event: Event) -> Routing:
+    def routing(event: Event) -> EventRoutingStatus:
         if deliveries[event.id]:
-            return Routing.ROUTED
+            return EventRoutingStatus.ROUTED
         if filtered[event.id]:
-            return Routing.FILTERED
-        return Routing(reasons[event.id]) if event.is_fanned_out else Routing.PENDING
+            return EventRoutingStatus.FILTERED
+        return (
+            EventRoutingStatus(reasons[event.id])
+            if event.is_fanned_out
+            else EventRoutingStatus.PENDING
+        )
 
     return [
         LoggedEvent(one, refs.get(one.id, {}), deliveries[one.id], filtered[one.id], routing(one))
@@ -134,18 +144,18 @@ def complete(conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]) -> 
     ]
 
 
-def explain_unsent(conn: Connection[Any], event: Event) -> Routing:
+def explain_unsent(conn: Connection[Any], event: Event) -> EventRoutingStatus:
     """Return why an event has no delivery, given that no filter left it out."""
     if not event.is_fanned_out:
-        return Routing.PENDING
-    return Routing(_explain_unsent(conn, [event])[event.id])
+        return EventRoutingStatus.PENDING
+    return EventRoutingStatus(_read_unsent_reasons(conn, [event])[event.id])
 
 
-def _of(ids: Sequence[UUID]) -> dict[UUID, list[Any]]:
+def _empty_lists_by_id(ids: Sequence[UUID]) -> dict[UUID, list[Any]]:
     return {id_: [] for id_ in ids}
 
 
-def _explain_unsent(conn: Connection[Any], rows: Sequence[Event]) -> dict[UUID, str]:
+def _read_unsent_reasons(conn: Connection[Any], rows: Sequence[Event]) -> dict[UUID, str]:
     params = {
         "ids": [event.id for event in rows],
         "tenants": [event.tenant for event in rows],

@@ -15,17 +15,17 @@ from psycopg.rows import dict_row
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import open_refs, seal_refs
-from fencepost.encryption.sealing import KEY_BYTES, digest
+from fencepost.encryption.sealing import KEY_BYTES, hmac_sha256
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Event
-from fencepost.store.history.audit import check_reason, log_action, need_transaction
+from fencepost.store.history.audit import check_reason, log_action, require_transaction
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.queries import byteas, load, raw_uuids, uuids
+from fencepost.store.queries import bytea_array, load_sql_file, uuid_array, uuid_array_from_bytes
 
-_SQL = load("history/events.sql")
+_SQL = load_sql_file("history/events.sql")
 COLUMNS: Final = sql.SQL(_SQL.columns)
 
-WAITING_SEARCHED: Final = 500
+MAX_OUTBOX_EVENTS_SEARCHED: Final = 500
 """How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
 
 _REINDEX_BATCH_SIZE: Final = 200
@@ -77,7 +77,7 @@ def erase_event(
         NotFoundError: the event does not exist.
         ConflictError: it is not fanned out yet or is being sent; try again.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     reason = check_reason(reason)
     event = get_event(conn, event_id)
     with conn.cursor(row_factory=dict_row) as cur:
@@ -96,7 +96,7 @@ def erase_event(
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class SchemaFinding:
     """Why an event's payload does not match its type's schema, or could not be checked."""
 
     event_id: UUID
@@ -109,15 +109,17 @@ def read_relayed_at(conn: Connection[Any], event_id: UUID) -> datetime | None:
     return fetch_value(conn, _SQL.read_relayed_at, {"id": event_id})
 
 
-def read_finding(conn: Connection[Any], event_id: UUID) -> str | None:
+def read_schema_finding(conn: Connection[Any], event_id: UUID) -> str | None:
     """Return what the schema check found when the event was fanned out, if anything."""
     row = conn.execute(_SQL.read_finding, {"id": event_id}).fetchone()
     return None if row is None else str(row[0])
 
 
-def list_findings(conn: Connection[Any], event_type: str, *, limit: int = 10) -> list[Finding]:
+def list_schema_findings(
+    conn: Connection[Any], event_type: str, *, limit: int = 10
+) -> list[SchemaFinding]:
     """Return a type's findings, newest first."""
-    return fetch_all(conn, Finding, _SQL.list_findings, {"type": event_type, "limit": limit})
+    return fetch_all(conn, SchemaFinding, _SQL.list_findings, {"type": event_type, "limit": limit})
 
 
 # References
@@ -147,13 +149,13 @@ def read_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[s
 
 def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, StoredRefs]:
     """Return the references of those events that have any, for expressions."""
-    params = {"ids": uuids(event_ids)}
+    params = {"ids": uuid_array(event_ids)}
     rows = fetch_all(conn, StoredRefs, _SQL.read_many_refs, params) if event_ids else []
     return {row.event_id: row for row in rows}
 
 
 @dataclass(frozen=True, slots=True)
-class Label:
+class ProducerIdentifiers:
     """How a producer identifies an event: by its references and its idempotency key."""
 
     refs: tuple[str, ...] = ()
@@ -161,7 +163,7 @@ class Label:
     names: tuple[str, ...] = ()  # the references' names, in the order of ``refs``
 
     @classmethod
-    def of(cls, refs: Mapping[str, str], key: str | None) -> Label:
+    def of(cls, refs: Mapping[str, str], key: str | None) -> ProducerIdentifiers:
         """Return the label of an event that has these references."""
         names = tuple(sorted(refs))
         return cls(tuple(refs[name] for name in names), key, names)
@@ -173,17 +175,17 @@ class Label:
         return ", ".join(named) or self.key or ""
 
 
-def read_labels(
+def read_producer_identifiers(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
-) -> dict[UUID, Label]:
+) -> dict[UUID, ProducerIdentifiers]:
     """Return the events' labels, without the references that cannot be decrypted."""
     return {
-        id_: Label.of(refs, key)
+        id_: ProducerIdentifiers.of(refs, key)
         for id_, refs, key in _decrypt_refs_of_each(conn, keyring, event_ids)
     }
 
 
-def read_all_refs(
+def read_refs_by_event(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> dict[UUID, Mapping[str, str]]:
     """Return the events' references, without those that cannot be decrypted."""
@@ -200,14 +202,14 @@ def _decrypt_refs_of_each(
         yield id_, refs, key
 
 
-class HashKey(NamedTuple):
+class RefHashKey(NamedTuple):
     """A secret key with which references are hashed for searching."""
 
     id: UUID
     secret: bytes
 
     def __repr__(self) -> str:
-        return f"HashKey({self.id})"
+        return f"RefHashKey({self.id})"
 
 
 @dataclass(slots=True)
@@ -218,14 +220,14 @@ class RefsIndex:
     are left to ``index_refs``.
     """
 
-    key: HashKey | None = None
+    key: RefHashKey | None = None
     # The rows to update: with the new ciphertext, or with None if only the retry status changes.
     changed: dict[UUID, bytes | None] = field(default_factory=dict)
     missed: list[UUID] = field(default_factory=list)
     hashes: list[tuple[UUID, bytes]] = field(default_factory=list)
 
     @classmethod
-    def of(cls, rows: Iterable[StoredRefs], keyring: Keyring, key: HashKey) -> Self:
+    def of(cls, rows: Iterable[StoredRefs], keyring: Keyring, key: RefHashKey) -> Self:
         """Encrypt and hash references. Nothing is written."""
         index = cls(key)
         for row in rows:
@@ -235,7 +237,10 @@ class RefsIndex:
             elif row.was_missed:
                 index.changed[id_] = None
             try:
-                index.hashes += [(id_, _hash(key, term)) for term in _terms(row.open(keyring))]
+                index.hashes += [
+                    (id_, _hash_search_term(key, term))
+                    for term in _search_terms_of_refs(row.open(keyring))
+                ]
             except KeyUnavailableError:
                 index.missed.append(id_)
                 index.changed[id_] = None
@@ -247,11 +252,11 @@ class RefsIndex:
         """Return the arguments of ``webhook_index_references``."""
         return {
             "hash_key": self.key and self.key.id,
-            "changed_refs": uuids(self.changed),
-            "sealed_refs": byteas(self.changed.values()),
-            "missed_refs": uuids(self.missed),
-            "hashed_ids": uuids(event_id for event_id, _ in self.hashes),
-            "hashes": raw_uuids(hash_ for _, hash_ in self.hashes),
+            "changed_refs": uuid_array(self.changed),
+            "sealed_refs": bytea_array(self.changed.values()),
+            "missed_refs": uuid_array(self.missed),
+            "hashed_ids": uuid_array(event_id for event_id, _ in self.hashes),
+            "hashes": uuid_array_from_bytes(hash_ for _, hash_ in self.hashes),
         }
 
 
@@ -260,7 +265,7 @@ def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID
 
     Return whether more may be waiting. Needs a transaction.
     """
-    params = {"ids": uuids(event_ids), "batch": _REINDEX_BATCH_SIZE}
+    params = {"ids": uuid_array(event_ids), "batch": _REINDEX_BATCH_SIZE}
     rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, params)
     if rows:
         index = RefsIndex.of(rows, keyring, get_hash_key(conn, keyring))
@@ -268,52 +273,61 @@ def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID
     return len(rows) >= _REINDEX_BATCH_SIZE
 
 
-def get_hash_key(conn: Connection[Any], keyring: Keyring) -> HashKey:
+def get_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
     """Return the key for new hashes. Create one if this keyring can decrypt no stored key."""
-    return next(iter(_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
+    return next(iter(_read_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
 
 
 def hash_ref(conn: Connection[Any], keyring: Keyring, text: str) -> tuple[UUID, ...]:
     """Return the hashes that ``4711`` or ``order:4711`` may be stored under."""
-    return tuple(sorted(UUID(bytes=_hash(key, _term(text))) for key in _hash_keys(conn, keyring)))
+    return tuple(
+        sorted(
+            UUID(bytes=_hash_search_term(key, _normalize_search_term(text)))
+            for key in _read_hash_keys(conn, keyring)
+        )
+    )
 
 
-def find_waiting(
+def find_in_outbox_by_ref(
     conn: Connection[Any], keyring: Keyring, text: str, tenant: str | None
 ) -> list[UUID]:
-    """Return the events with this reference that await fan-out. See ``WAITING_SEARCHED``."""
+    """Return the events with this reference, among the newest that await fan-out."""
     found = []
-    params = {"maximum": WAITING_SEARCHED, "tenant": tenant}
+    params = {"maximum": MAX_OUTBOX_EVENTS_SEARCHED, "tenant": tenant}
     for row in fetch_all(conn, StoredRefs, _SQL.read_waiting_refs, params):
         with suppress(KeyUnavailableError, UndecryptableError):
-            if _term(text) in _terms(row.open(keyring)):
+            if _normalize_search_term(text) in _search_terms_of_refs(row.open(keyring)):
                 found.append(row.event_id)
     return found
 
 
-def _terms(refs: Mapping[str, str]) -> set[str]:
-    return {_term(text) for name, value in refs.items() for text in (value, f"{name}:{value}")}
+def _search_terms_of_refs(refs: Mapping[str, str]) -> set[str]:
+    return {
+        _normalize_search_term(text)
+        for name, value in refs.items()
+        for text in (value, f"{name}:{value}")
+    }
 
 
-def _term(text: str) -> str:
+def _normalize_search_term(text: str) -> str:
     """Collapse whitespace, as list filters do with search text."""
     return " ".join(text.split())
 
 
-def _hash(key: HashKey, term: str) -> bytes:
-    return digest(key.secret, term.encode(errors="surrogatepass"))[:16]
+def _hash_search_term(key: RefHashKey, term: str) -> bytes:
+    return hmac_sha256(key.secret, term.encode(errors="surrogatepass"))[:16]
 
 
-def _hash_keys(conn: Connection[Any], keyring: Keyring) -> list[HashKey]:
+def _read_hash_keys(conn: Connection[Any], keyring: Keyring) -> list[RefHashKey]:
     keys = []
     for id_, sealed in conn.execute(_SQL.read_hash_keys):
         with suppress(KeyUnavailableError, UndecryptableError):
-            keys.append(HashKey(id_, keyring.open(sealed, context=("reference-key", str(id_)))))
+            keys.append(RefHashKey(id_, keyring.open(sealed, context=("reference-key", str(id_)))))
     return keys
 
 
-def _add_hash_key(conn: Connection[Any], keyring: Keyring) -> HashKey:
-    key = HashKey(uuid4(), secrets.token_bytes(KEY_BYTES))
+def _add_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
+    key = RefHashKey(uuid4(), secrets.token_bytes(KEY_BYTES))
     sealed = keyring.seal(key.secret, context=("reference-key", str(key.id)))
     conn.execute(_SQL.add_hash_key, {"id": key.id, "sealed": sealed})
     return key

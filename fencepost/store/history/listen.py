@@ -19,18 +19,18 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import TEST_PREFIX, to_like
+from fencepost.events import TEST_TYPE_PREFIX, glob_to_sql_like
 from fencepost.models import Subscription
 from fencepost.store.lists import fetch_all, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("history/listen.sql")
+_SQL = load_sql_file("history/listen.sql")
 
-PAGE: Final = 100
-MAX_PAUSE: Final = 24 * 3600
+MAX_EVENTS_PER_POLL: Final = 100
+MAX_POLL_GAP_SECONDS: Final = 24 * 3600
 """How many seconds after a poll new events still record their transaction (``webhook_listen``)."""
 
-_UNREAD: Final = UUID(int=0)
+_NOTHING_READ_ID: Final = UUID(int=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class NewEvent:
 
 
 @dataclass(frozen=True, slots=True)
-class Poll:
+class PolledEvents:
     """The next events after ``start``, in transactions up to ``last``."""
 
     events: Sequence[NewEvent]
@@ -73,7 +73,7 @@ class Poll:
 
     def after(self, count: int) -> Position:
         """Return the position once the first ``count`` events have been read."""
-        if count == len(self.events) < PAGE:
+        if count == len(self.events) < MAX_EVENTS_PER_POLL:
             return self._position_after(self.last, {})
         if not count:
             return self.start
@@ -82,19 +82,19 @@ class Poll:
 
     def _position_after(self, last: int, unfinished: dict[int, UUID]) -> Position:
         start = self.start
-        skipped = {xid: _UNREAD for xid in self.running if start.upto <= xid <= last}
+        skipped = {xid: _NOTHING_READ_ID for xid in self.running if start.upto <= xid <= last}
         kept = {xid: id_ for xid, id_ in start.pending.items() if xid > last or xid in self.running}
         return replace(start, upto=max(start.upto, last + 1), pending=skipped | kept | unfinished)
 
 
-def read_new(
+def read_new_events(
     conn: Connection[Any],
     position: Position | None,
     *,
     sub: Subscription | None = None,
     tenant: str | None = None,
     event_types: Sequence[str] | None = None,
-) -> Poll:
+) -> PolledEvents:
     """Return the events of a subscription or tenant after a position. None starts at the present.
 
     Raises InvalidInputError if the position is too old, or from before the database was restored.
@@ -104,7 +104,7 @@ def read_new(
         _check_position(position, now, xmax)
     last = fetch_value(conn, _SQL.listen, {"upto": position and position.upto, "xmax": xmax})
     if position is None:
-        return Poll([], Position(0, {}, now, now), last or 0, running)
+        return PolledEvents([], Position(0, {}, now, now), last or 0, running)
     last = last or position.upto - 1
     ended = {xid: id_ for xid, id_ in position.pending.items() if xid not in running}
     params = {
@@ -114,27 +114,27 @@ def read_new(
         "ended": list(ended),
         "read_to": list(ended.values()),
         "started_at": position.started_at,
-        **_selection(sub, tenant, event_types),
-        "test_prefix": TEST_PREFIX,
-        "limit": PAGE,
+        **_event_filter_params(sub, tenant, event_types),
+        "test_prefix": TEST_TYPE_PREFIX,
+        "limit": MAX_EVENTS_PER_POLL,
     }
     events = fetch_all(conn, NewEvent, _SQL.read_new.format(wanted=_SQL.wanted), params)
-    return Poll(events, replace(position, polled_at=now), last, running)
+    return PolledEvents(events, replace(position, polled_at=now), last, running)
 
 
 def _check_position(position: Position, now: float, xmax: int) -> None:
     if position.upto > xmax:
         raise InvalidInputError("cursor", "The database was restored; start without a cursor.")
-    if now - position.polled_at > MAX_PAUSE:
+    if now - position.polled_at > MAX_POLL_GAP_SECONDS:
         raise InvalidInputError("cursor", "The cursor is over a day old; start without it.")
 
 
-def _selection(
+def _event_filter_params(
     sub: Subscription | None, tenant: str | None, event_types: Sequence[str] | None
 ) -> dict[str, object]:
     """Return the SQL parameters that select events by subscription, tenant and type."""
-    asked = [to_like(glob) for glob in event_types or ["*"]]
-    patterns = [to_like(glob) for glob in sub.event_types] if sub else asked
+    asked = [glob_to_sql_like(glob) for glob in event_types or ["*"]]
+    patterns = [glob_to_sql_like(glob) for glob in sub.event_types] if sub else asked
     return {
         "sub": sub and sub.id,
         "tenant": sub.tenant if sub else tenant,

@@ -10,24 +10,24 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.store.each_node import Each, each_of, latest
+from fencepost.store.each_node import EachNodeReader, latest, sequential_node_reader
 from fencepost.store.lists import fetch_column, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("history/outages.sql")
-SAMPLE: Final = 200
-_MAX_SUBSCRIPTIONS: Final = 20
+_SQL = load_sql_file("history/outages.sql")
+DELIVERY_SAMPLE_SIZE: Final = 200
+_MAX_SUBSCRIPTIONS_CHECKED: Final = 20
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
-def find_start(conn: Connection[Any], sub: UUID, nodes: Each | None = None) -> datetime:
+def find_start(conn: Connection[Any], sub: UUID, nodes: EachNodeReader | None = None) -> datetime:
     """Return a time that precedes all failed deliveries of a subscription's latest outage.
 
     The outage follows the last success before the latest failure, so it is still found after the
     receiver has recovered. Raises NotFoundError.
     """
-    each = nodes or each_of(conn)
-    params: dict[str, object] = {"sub": sub, "sample": SAMPLE}
+    each = nodes or sequential_node_reader(conn)
+    params: dict[str, object] = {"sub": sub, "sample": DELIVERY_SAMPLE_SIZE}
     params["failure"] = latest(each(lambda node: fetch_value(node, _SQL.last_failure, params)))
     rows = [*filter(None, each(lambda node: node.execute(_SQL.last_success, params).fetchone()))]
     if not rows:
@@ -51,13 +51,17 @@ def _find_backlog_start(
     return edge
 
 
-def find_start_of_tenant(conn: Connection[Any], tenant: str, nodes: Each | None = None) -> datetime:
+def find_start_of_tenant(
+    conn: Connection[Any], tenant: str, nodes: EachNodeReader | None = None
+) -> datetime:
     """Return the earliest ``find_start`` of a tenant's failing subscriptions.
 
     Raises InvalidInputError if none of its deliveries has failed.
     """
-    params = {"tenant": tenant, "maximum": _MAX_SUBSCRIPTIONS}
-    suspects = (nodes or each_of(conn))(lambda node: fetch_column(node, _SQL.suspects, params))
+    params = {"tenant": tenant, "maximum": _MAX_SUBSCRIPTIONS_CHECKED}
+    suspects = (nodes or sequential_node_reader(conn))(
+        lambda node: fetch_column(node, _SQL.suspects, params)
+    )
     subs = {sub for some in suspects for sub in some}
     if not subs:
         raise InvalidInputError("from", "No delivery has failed. Choose another period.")

@@ -10,18 +10,22 @@ import psycopg
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from fencepost.store.connections import give_way
+from fencepost.store.connections import set_short_lock_timeout
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load
-from fencepost.store.sending.refused_rows import is_about_no_row, is_transient, note_refused
+from fencepost.store.queries import load_sql_file
+from fencepost.store.sending.refused_rows import (
+    is_server_or_network_error,
+    is_transient,
+    record_refused_rows,
+)
 
-_SQL = load("history/retention.sql")
+_SQL = load_sql_file("history/retention.sql")
 
 MAX_BATCH_SIZE: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Expired:
+class DeletedBatch:
     """Counts for one batch. ``is_over`` means that nothing is due or another worker is deleting."""
 
     events: int
@@ -29,7 +33,7 @@ class Expired:
     is_over: bool
 
 
-def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
+def expire_events(conn: Connection[Any], *, keep: timedelta) -> DeletedBatch:
     """Delete a batch of finished events older than ``keep`` (at least a day), if a pass is due.
 
     Their payloads, references, idempotency keys, deliveries and responses go too. Pending
@@ -37,9 +41,9 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
     next pass.
     """
     try:
-        return _expire(conn, keep, MAX_BATCH_SIZE)
+        return _delete_event_batch(conn, keep, MAX_BATCH_SIZE)
     except psycopg.Error as error:
-        if not _is_refusal(conn, error):
+        if not _may_be_row_error(conn, error):
             raise
     with conn.transaction():
         conn.execute(_SQL.lock_pass)
@@ -47,27 +51,27 @@ def expire_events(conn: Connection[Any], *, keep: timedelta) -> Expired:
         while True:
             maximum = max(1, maximum // 8)
             try:
-                return _expire(conn, keep, maximum)
+                return _delete_event_batch(conn, keep, maximum)
             except psycopg.Error as error:
-                if not _is_refusal(conn, error):
+                if not _may_be_row_error(conn, error):
                     raise
                 if maximum == 1:
                     ((event_id,),) = conn.execute(_SQL.skip_event).fetchall()
-                    note_refused(conn, "expire", {event_id: error})
-                    return Expired(0, 0, is_over=False)
+                    record_refused_rows(conn, "expire", {event_id: error})
+                    return DeletedBatch(0, 0, is_over=False)
 
 
-def _is_refusal(conn: Connection[Any], error: psycopg.Error) -> bool:
+def _may_be_row_error(conn: Connection[Any], error: psycopg.Error) -> bool:
     """Return whether an error may be due to one event, not the server, arguments or privileges."""
     is_wrong_call = (error.sqlstate or "").startswith(("22023", "42"))
-    return not (is_wrong_call or is_transient(error) or is_about_no_row(conn, error))
+    return not (is_wrong_call or is_transient(error) or is_server_or_network_error(conn, error))
 
 
-def _expire(conn: Connection[Any], keep: timedelta, maximum: int) -> Expired:
-    with conn.transaction(), conn.cursor(row_factory=class_row(Expired)) as cur:
-        give_way(conn)
+def _delete_event_batch(conn: Connection[Any], keep: timedelta, maximum: int) -> DeletedBatch:
+    with conn.transaction(), conn.cursor(row_factory=class_row(DeletedBatch)) as cur:
+        set_short_lock_timeout(conn)
         expired = cur.execute(_SQL.expire_events, {"keep": keep, "maximum": maximum}).fetchone()
-    return expired or Expired(0, 0, is_over=True)
+    return expired or DeletedBatch(0, 0, is_over=True)
 
 
 def expire_trail(conn: Connection[Any], *, keep: timedelta) -> bool:

@@ -11,17 +11,17 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.store.lists import fetch_all, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("history/row_timelines.sql")
+_SQL = load_sql_file("history/row_timelines.sql")
 
-FENCED: Final = "FENCED"
-NEWEST: Final = 80
+FENCED_STATE: Final = "FENCED"
+MAX_TRAIL_ROWS_DRAWN: Final = 80
 """How many of a delivery's newest trail rows are drawn: about twenty attempts."""
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class TimelineMarker:
     """The start or end of an attempt, or a fenced write."""
 
     delivery_id: UUID
@@ -32,11 +32,13 @@ class Mark:
     latency_ms: int | None
 
 
-def read_marks(conn: Connection[Any], ids: Sequence[UUID]) -> list[Mark]:
+def read_timeline_markers(conn: Connection[Any], ids: Sequence[UUID]) -> list[TimelineMarker]:
     """Return the marks of these deliveries, each one's in the order of its trail."""
-    return fetch_all(conn, Mark, _SQL.read_marks, {"ids": list(ids), "newest": NEWEST})
+    return fetch_all(
+        conn, TimelineMarker, _SQL.read_marks, {"ids": list(ids), "newest": MAX_TRAIL_ROWS_DRAWN}
+    )
 
 
-def count_fenced(conn: Connection[Any], ids: Sequence[UUID]) -> int:
+def count_fenced_writes(conn: Connection[Any], ids: Sequence[UUID]) -> int:
     """Count the fenced writes to these deliveries. Such a write changes no delivery row."""
     return fetch_value(conn, _SQL.count_fenced, {"ids": list(ids)}) or 0

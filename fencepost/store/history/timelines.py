@@ -14,24 +14,29 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.deliveries import customer_wording
-from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain
+from fencepost.deliveries.explanation import DeliveryContext, Explanation, explain_delivery
 from fencepost.deliveries.states import WAITING
-from fencepost.deliveries.timeline import Excerpt, Timeline, build
+from fencepost.deliveries.timeline import Timeline, TrailPagePosition, build
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
-from fencepost.models import SILENT_AFTER, Delivery, Event, FencedWrite, TrailRow
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Delivery, Event, FencedWrite, TrailRow
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.history.audit import log_action, need_transaction
-from fencepost.store.history.deliveries import get_delivery, read_fenced, read_response, read_trail
+from fencepost.store.history.audit import log_action, require_transaction
+from fencepost.store.history.deliveries import (
+    get_delivery,
+    read_fenced_writes,
+    read_response,
+    read_trail,
+)
 from fencepost.store.history.events import get_event, read_payload
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 from fencepost.store.sending.workers import read_slowdowns
-from fencepost.store.statistics.trends import read_trend
+from fencepost.store.statistics.trends import read_backlog_trend
 
-_SQL = load("history/timelines.sql")
+_SQL = load_sql_file("history/timelines.sql")
 
-ROWS_AT_ONCE: Final = 500
+TRAIL_ROWS_PER_PAGE: Final = 500
 """Trail rows per page. A delivery that keeps being released for days has tens of thousands."""
 
 MAX_TRAIL_ROWS: Final = 200
@@ -59,10 +64,10 @@ class DetailedDelivery:
         rows = self.timeline.rows
         if not rows or rows[-1].seq >= self.delivery.seq:
             return None
-        return min(rows[-1].seq + ROWS_AT_ONCE, self.delivery.seq) + 1
+        return min(rows[-1].seq + TRAIL_ROWS_PER_PAGE, self.delivery.seq) + 1
 
 
-def read_detailed(
+def read_detailed_delivery(
     conn: Connection[Any], delivery_id: UUID, *, before: int | None = None, limit: int | None = None
 ) -> DetailedDelivery:
     """Return a delivery with its timeline, or raise NotFoundError.
@@ -70,14 +75,14 @@ def read_detailed(
     With ``limit``, include only that many trail rows: the newest, or those below seq ``before``.
     """
     delivery = get_delivery(conn, delivery_id)
-    context = _read_context(conn, delivery)
-    fenced = read_fenced(conn, delivery_id)
+    context = _read_delivery_context(conn, delivery)
+    fenced = read_fenced_writes(conn, delivery_id)
     excerpt = None
     if limit is None or (before is None and delivery.seq <= limit):
         rows = read_trail(conn, delivery_id)
     else:
         end = before if before is not None else delivery.seq + 1
-        rows, excerpt = _read_excerpt(conn, delivery, end=end, limit=limit)
+        rows, excerpt = _read_trail_page(conn, delivery, end=end, limit=limit)
     timeline = build(
         rows,
         delivery=delivery,
@@ -87,24 +92,30 @@ def read_detailed(
         is_tenant_paused=context.tenant_paused_reason is not None,
         excerpt=excerpt,
     )
-    tell = customer_wording.explain if context.is_bound else explain
+    tell = customer_wording.explain_delivery if context.is_bound else explain_delivery
     return DetailedDelivery(delivery, timeline, context, tell(delivery, timeline, context))
 
 
-def _read_excerpt(
+def _read_trail_page(
     conn: Connection[Any], delivery: Delivery, *, end: int, limit: int
-) -> tuple[list[TrailRow], Excerpt]:
+) -> tuple[list[TrailRow], TrailPagePosition]:
     first = max(1, end - limit)
     params = {"id": delivery.id, "first": first, "end": end}
     rows = fetch_all(conn, TrailRow, _SQL.read_excerpt, params)
     ((origin, attempts),) = conn.execute(_SQL.read_before, params)
     is_last = bool(rows) and rows[-1].seq >= delivery.seq
-    return rows, Excerpt(origin or delivery.created_at, attempts=attempts, is_last=is_last)
+    return rows, TrailPagePosition(
+        origin or delivery.created_at, attempts=attempts, is_last=is_last
+    )
 
 
-def _read_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
+def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
     subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
-    params = {"event_id": delivery.event_id, "id": delivery.id, "silent_after": SILENT_AFTER}
+    params = {
+        "event_id": delivery.event_id,
+        "id": delivery.id,
+        "silent_after": WORKER_HEARTBEAT_TIMEOUT,
+    }
     with conn.cursor(row_factory=dict_row) as cur:
         row = (
             cur.execute(_SQL.read_context, params | {"tenant": subscription.tenant}).fetchone()
@@ -115,7 +126,7 @@ def _read_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
         tenant = subscription.tenant if row["is_bound"] else None
         row |= {
             "slowdown": slowdown,
-            "backlog": read_trend(conn, subscription.id, tenant=tenant).in_sentences,
+            "backlog": read_backlog_trend(conn, subscription.id, tenant=tenant).describe_backlog,
         }
     return DeliveryContext(subscription=subscription, **row)
 
@@ -152,7 +163,7 @@ def read_timelines(
 
 
 @dataclass(frozen=True, slots=True)
-class Revealed:
+class RevealedPayload:
     """A payload exactly as it was published."""
 
     event: Event
@@ -160,7 +171,7 @@ class Revealed:
 
 
 @dataclass(frozen=True, slots=True)
-class Response:
+class StoredResponse:
     """A stored response: headers in their original order, and the start of the raw body."""
 
     status: int
@@ -171,23 +182,23 @@ class Response:
 
 def reveal_payload(
     conn: Connection[Any], keyring: Keyring, delivery_id: UUID, *, actor: str
-) -> Revealed:
+) -> RevealedPayload:
     """Return a delivery's payload from ``read_payload``, and log the access.
 
     Needs a transaction, which the caller must commit before showing the payload.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     delivery = get_delivery(conn, delivery_id)
     event = get_event(conn, delivery.event_id)
     payload = read_payload(conn, keyring, event.id)
     params = {"event_id": str(event.id), "bytes": len(payload)}
     log_action(conn, actor=actor, action="payload.reveal", target=str(delivery_id), params=params)
-    return Revealed(event, payload)
+    return RevealedPayload(event, payload)
 
 
-def open_response(
+def decrypt_response(
     conn: Connection[Any], endpoint_keyring: Keyring, delivery_id: UUID, attempt: int
-) -> Response | None:
+) -> StoredResponse | None:
     """Decrypt and parse the response to an attempt, or return None if it was not stored.
 
     Raises:
@@ -197,7 +208,7 @@ def open_response(
     stored = read_response(conn, endpoint_keyring, delivery_id, attempt)
     if stored is None:
         return None
-    return Response(
+    return StoredResponse(
         status=stored["status"],
         headers=tuple((name, value) for name, value in stored["headers"]),
         body=base64.b64decode(stored["body"]),
@@ -205,12 +216,12 @@ def open_response(
     )
 
 
-def read_address(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
+def read_attempt_ip(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
     """Return the IP address that an attempt reached. A bound request's trail rows omit it."""
     return fetch_value(conn, _SQL.read_address, {"id": delivery_id, "attempt": attempt})
 
 
-def read_attempt(conn: Connection[Any], delivery_id: UUID, attempt: int) -> list[TrailRow]:
+def read_attempt_rows(conn: Connection[Any], delivery_id: UUID, attempt: int) -> list[TrailRow]:
     """Return an attempt's trail rows, from its claim to its outcome, or raise NotFoundError."""
     rows = fetch_all(conn, TrailRow, _SQL.read_attempt, {"id": delivery_id, "attempt": attempt})
     if not rows:

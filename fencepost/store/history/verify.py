@@ -21,31 +21,31 @@ from psycopg.rows import class_row, scalar_row
 from fencepost.deliveries.states import FINISHED, HELD, TRANSITIONS, Fact
 from fencepost.publish import uuid7
 from fencepost.store.lists import fetch_column
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("history/verify.sql")
+_SQL: Final = load_sql_file("history/verify.sql")
 
-GRACE: Final = timedelta(minutes=1)
+GRACE_PERIOD: Final = timedelta(minutes=1)
 """Allows for work in progress, such as a subscription that was uncommitted during a fan-out."""
 
 _MAX_ROWS_PER_GLOBAL_RULE: Final = 10_000
 
-SHOWN: Final = 100
+MAX_VIOLATIONS_SHOWN: Final = 100
 """Violations kept per rule. The rest are only counted."""
 
-_MAX_BATCH: Final = 2_000
+_MAX_BATCH_SIZE: Final = 2_000
 """Small enough for a batch to fit in the server's ``work_mem``."""
 
-_BATCH_SECONDS: Final = 0.2
+_TARGET_BATCH_SECONDS: Final = 0.2
 
-_FIRST = UUID(int=0)
-_LAST = UUID(int=(1 << 128) - 1)
+_MIN_UUID = UUID(int=0)
+_MAX_UUID = UUID(int=(1 << 128) - 1)
 
 Watch: TypeAlias = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
 """A progress display. Takes a label and an estimated total, and yields an update function."""
 
 
-class Subject(StrEnum):
+class RuleTarget(StrEnum):
     """What a rule checks. Deliveries and events are checked in batches, the rest in one query."""
 
     DELIVERY = "delivery"
@@ -58,7 +58,7 @@ class Rule:
     """An invariant, with its description and a query for the rows that violate it."""
 
     name: str
-    subject: Subject
+    subject: RuleTarget
     says: str
     query: LiteralString
 
@@ -67,16 +67,16 @@ def _read_rules() -> Mapping[str, Rule]:
     rules = {}
     for whole_name, text in _SQL:
         subject, _, name = whole_name.partition("_")
-        if name and subject in set(Subject):
+        if name and subject in set(RuleTarget):
             description = text.partition("\n")[0].removeprefix("-- ")
-            rules[name] = Rule(name, Subject(subject), description, text)
+            rules[name] = Rule(name, RuleTarget(subject), description, text)
     return MappingProxyType(rules)
 
 
 RULES: Final = _read_rules()
 
 
-class Stretch(NamedTuple):
+class IdBatch(NamedTuple):
     """A batch of delivery or event ids in ``(after, last]``, in ascending order."""
 
     after: UUID
@@ -94,14 +94,14 @@ class Fault:
     row: Mapping[str, Any]
 
 
-def verify_deliveries(conn: Connection[Any], stretch: Stretch) -> list[Fault]:
+def verify_deliveries(conn: Connection[Any], stretch: IdBatch) -> list[Fault]:
     """Check deliveries against their trails, and each trail row against the previous one."""
     between = _SQL.all_between if stretch.is_whole else _SQL.some_between
     query = (
         _SQL.deliveries
         .replace("{trail_ids}", between.replace("{id}", "a.delivery_id"))
         .replace("{delivery_ids}", between.replace("{id}", "d.id"))
-        .replace("{rules}", _union(Subject.DELIVERY))
+        .replace("{rules}", _union_of_rules_sql(RuleTarget.DELIVERY))
     )  # fmt: skip
     params = {
         "facts": list(Fact),
@@ -109,34 +109,38 @@ def verify_deliveries(conn: Connection[Any], stretch: Stretch) -> list[Fault]:
         "finished": list(FINISHED),
         "moves": [">".join((origin, *move.rows)) for (origin, _), move in TRANSITIONS.items()],
     }
-    return _find(conn, query, params | _bounds(stretch))
+    return _find_violations(conn, query, params | _batch_params(stretch))
 
 
 def verify_events(
-    conn: Connection[Any], stretch: Stretch, *, grace: timedelta = GRACE
+    conn: Connection[Any], stretch: IdBatch, *, grace: timedelta = GRACE_PERIOD
 ) -> list[Fault]:
     """Check that events have the deliveries they should have."""
     between = _SQL.all_between if stretch.is_whole else _SQL.some_between
     event_ids = between.replace("{id}", "e.id")
     query = (
         _SQL.events
-        .replace("{rules}", _union(Subject.EVENT))
+        .replace("{rules}", _union_of_rules_sql(RuleTarget.EVENT))
         .replace("{event_ids}", event_ids)
         .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
         .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))
     )  # fmt: skip
-    params = _bounds(stretch)
+    params = _batch_params(stretch)
     types = fetch_column(conn, _SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
     params |= {"types": types, "grace": grace}
-    return _find(conn, query, params)
+    return _find_violations(conn, query, params)
 
 
-def verify_globals(conn: Connection[Any], *, grace: timedelta = GRACE) -> list[Fault]:
+def verify_global_rules(conn: Connection[Any], *, grace: timedelta = GRACE_PERIOD) -> list[Fault]:
     """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
-    return _find(conn, _union(Subject.WHOLE), {"grace": grace, "newest": _MAX_ROWS_PER_GLOBAL_RULE})
+    return _find_violations(
+        conn,
+        _union_of_rules_sql(RuleTarget.WHOLE),
+        {"grace": grace, "newest": _MAX_ROWS_PER_GLOBAL_RULE},
+    )
 
 
-def _union(subject: Subject) -> LiteralString:
+def _union_of_rules_sql(subject: RuleTarget) -> LiteralString:
     """Combine a subject's rules into one query, so that they share a snapshot."""
     return "\nUNION ALL\n".join(
         f"SELECT '{rule.name}' AS rule, to_jsonb(r) AS row FROM (\n{rule.query}\n) r"
@@ -145,28 +149,30 @@ def _union(subject: Subject) -> LiteralString:
     )
 
 
-def _bounds(stretch: Stretch) -> dict[str, Any]:
+def _batch_params(stretch: IdBatch) -> dict[str, Any]:
     return {"after": stretch.after, "last": stretch.last, "ids": list(stretch.ids)}
 
 
-def _find(conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]) -> list[Fault]:
+def _find_violations(
+    conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]
+) -> list[Fault]:
     with conn.cursor(row_factory=class_row(Fault)) as cur:
         # Plan each batch separately: a generic plan would visit every partition.
         return cur.execute(query, params, prepare=False).fetchall()
 
 
-_BatchCheck: TypeAlias = Callable[[Connection[Any], Stretch], list[Fault]]
+_BatchCheck: TypeAlias = Callable[[Connection[Any], IdBatch], list[Fault]]
 
 
 @dataclass(slots=True)
-class Verified:
+class VerificationResult:
     """The result of ``verify``.
 
     Attributes:
         there: the estimated number of ``deliveries`` and ``events``.
         judged: how many of each were checked.
         broken: the number of violations by rule.
-        rows: the first ``SHOWN`` violations of each rule.
+        rows: the first ``MAX_VIOLATIONS_SHOWN`` violations of each rule.
     """
 
     coverage: Literal["all", "sample", "since"]
@@ -179,10 +185,10 @@ class Verified:
         """Record violations."""
         for fault in faults:
             self.broken[fault.rule] += 1
-            if self.broken[fault.rule] <= SHOWN:
+            if self.broken[fault.rule] <= MAX_VIOLATIONS_SHOWN:
                 self.rows.setdefault(fault.rule, []).append(fault.row)
 
-    def include(self, node: str, other: Verified) -> None:
+    def add_node_result(self, node: str, other: VerificationResult) -> None:
         """Add the result of one node of a fleet."""
         if other.coverage != "all":
             self.coverage = other.coverage
@@ -198,10 +204,10 @@ def verify(
     *,
     since: datetime | None = None,
     maximum: int | None = None,
-    grace: timedelta = GRACE,
+    grace: timedelta = GRACE_PERIOD,
     watch: Watch = lambda _what, _total: nullcontext(lambda _done: None),
     rest: Callable[[float], object] = lambda _took: None,
-) -> Verified:
+) -> VerificationResult:
     """Check all invariants, in short read-only statements on an autocommit connection.
 
     ``since`` limits the check to rows created or changed since then. Otherwise, a table with more
@@ -211,18 +217,18 @@ def verify(
         "deliveries": verify_deliveries,
         "events": partial(verify_events, grace=grace),
     }
-    start = _FIRST if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
-    estimates = {what: _estimate(conn, what, start) for what in judges}
+    start = _MIN_UUID if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
+    estimates = {what: _estimate_row_count(conn, what, start) for what in judges}
     is_sample = since is None and maximum is not None and max(estimates.values()) > maximum
     extent: Literal["sample", "all"] = "sample" if is_sample else "all"
-    result = Verified("since" if since else extent, estimates)
+    result = VerificationResult("since" if since else extent, estimates)
     for what, judge in judges.items():
         batcher = _Batcher(conn, judge, rest)
         total = estimates[what]
-        stretches = batcher.through(_table(what), start)
+        stretches = batcher.through(_table_identifier(what), start)
         if is_sample and maximum is not None and total > maximum:
-            sample = sql.SQL(_SQL.some_ids).format(table=_table(what))
-            stretches = batcher.over(_ids(conn, sample, percent=100 * maximum / total))
+            sample = sql.SQL(_SQL.some_ids).format(table=_table_identifier(what))
+            stretches = batcher.over(_fetch_ids(conn, sample, percent=100 * maximum / total))
             total = maximum
         with watch(what, total) as show:
             for stretch in stretches:
@@ -231,16 +237,16 @@ def verify(
                 show(result.judged[what])
     if since is not None:
         batcher = _Batcher(conn, verify_deliveries, rest)
-        older = _ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
+        older = _fetch_ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
         for stretch in batcher.over(older):
             result.add(batcher.judge(stretch))
             result.judged["deliveries"] += len(stretch.ids)
-    result.add(verify_globals(conn))
+    result.add(verify_global_rules(conn))
     return result
 
 
 class _Batcher:
-    """Runs checks in batches, sized so that each takes about ``_BATCH_SECONDS``."""
+    """Runs checks in batches, sized so that each takes about ``_TARGET_BATCH_SECONDS``."""
 
     def __init__(
         self, conn: Connection[Any], judge: _BatchCheck, rest: Callable[[float], object]
@@ -250,24 +256,24 @@ class _Batcher:
         self._rest = rest
         self._length = 100
 
-    def through(self, table: sql.Identifier, after: UUID) -> Iterator[Stretch]:
+    def through(self, table: sql.Identifier, after: UUID) -> Iterator[IdBatch]:
         """Yield batches of all ids above ``after``. The last batch has no upper bound."""
         query = sql.SQL(_SQL.next_ids).format(table=table)
-        while after != _LAST:
+        while after != _MAX_UUID:
             maximum = self._length
-            ids = _ids(self._conn, query, after=after, maximum=maximum)
-            last = ids[-1] if len(ids) == maximum else _LAST
-            yield Stretch(after, last, ids, is_whole=True)
+            ids = _fetch_ids(self._conn, query, after=after, maximum=maximum)
+            last = ids[-1] if len(ids) == maximum else _MAX_UUID
+            yield IdBatch(after, last, ids, is_whole=True)
             after = last
 
-    def over(self, ids: Sequence[UUID]) -> Iterator[Stretch]:
+    def over(self, ids: Sequence[UUID]) -> Iterator[IdBatch]:
         """Yield batches of the given ids."""
         at = 0
         while batch := ids[at : at + self._length]:
-            yield Stretch(UUID(int=batch[0].int - 1), batch[-1], batch, is_whole=False)
+            yield IdBatch(UUID(int=batch[0].int - 1), batch[-1], batch, is_whole=False)
             at += len(batch)
 
-    def judge(self, stretch: Stretch) -> list[Fault]:
+    def judge(self, stretch: IdBatch) -> list[Fault]:
         """Check a batch, splitting it in half if the statement times out."""
         began = time.monotonic()
         try:
@@ -282,24 +288,26 @@ class _Batcher:
             return self.judge(first) + self.judge(second)
         took = time.monotonic() - began
         if len(stretch.ids) >= self._length:
-            fitting = self._length * min(2.0, _BATCH_SECONDS / max(took, 1e-6))
-            self._length = max(1, min(_MAX_BATCH, int(fitting)))
+            fitting = self._length * min(2.0, _TARGET_BATCH_SECONDS / max(took, 1e-6))
+            self._length = max(1, min(_MAX_BATCH_SIZE, int(fitting)))
         self._rest(took)
         return faults
 
 
-def _estimate(conn: Connection[Any], what: str, after: UUID) -> int:
+def _estimate_row_count(conn: Connection[Any], what: str, after: UUID) -> int:
     """Estimate the number of rows above an id."""
-    text = _SQL.estimate if after == _FIRST else _SQL.estimate_after
-    query = sql.SQL(text).format(table=_table(what), after=sql.Literal(after))
+    text = _SQL.estimate if after == _MIN_UUID else _SQL.estimate_after
+    query = sql.SQL(text).format(table=_table_identifier(what), after=sql.Literal(after))
     (plan,) = fetch_column(conn, query)
     return int(plan[0]["Plan"]["Plan Rows"])
 
 
-def _ids(conn: Connection[Any], query: sql.SQL | sql.Composed, **params: object) -> list[UUID]:
+def _fetch_ids(
+    conn: Connection[Any], query: sql.SQL | sql.Composed, **params: object
+) -> list[UUID]:
     with conn.cursor(row_factory=scalar_row, binary=True) as cur:
         return cur.execute(query, params).fetchall()
 
 
-def _table(what: str) -> sql.Identifier:
+def _table_identifier(what: str) -> sql.Identifier:
     return sql.Identifier(f"webhook_{what}")

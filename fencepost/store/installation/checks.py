@@ -10,22 +10,22 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from fencepost.models import SILENT_AFTER
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("installation/checks.sql")
+_SQL = load_sql_file("installation/checks.sql")
 
-MAX_DEAD: Final = 50_000
+MAX_DEAD_ROWS: Final = 50_000
 """The number of dead rows tolerated in a table of any size."""
-MAX_SWOLLEN: Final = 64 * 1024**2
+MAX_INDEX_BLOAT_BYTES: Final = 64 * 1024**2
 """The bytes of bloat tolerated in an index of any size."""
-MAX_KEPT: Final = 1024**3
+MAX_RETAINED_WAL_BYTES: Final = 1024**3
 """The bytes of WAL that a replication slot may retain while its standby restarts."""
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class ServerInfo:
     """The server's version, clock (Unix time) and durability settings."""
 
     version: int
@@ -36,7 +36,7 @@ class Server:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerSign:
+class WorkerHeartbeat:
     """The last heartbeat of a worker that has not shut down."""
 
     worker_id: str
@@ -55,9 +55,9 @@ class SealedUrl:
     endpoint_sealed: bytes = field(repr=False)
 
 
-def read_server(conn: Connection[Any]) -> Server:
+def read_server_info(conn: Connection[Any]) -> ServerInfo:
     """Return the server's version, clock and durability settings."""
-    return cast("Server", fetch_one(conn, Server, _SQL.read_server))
+    return cast("ServerInfo", fetch_one(conn, ServerInfo, _SQL.read_server))
 
 
 def list_disabled_triggers(conn: Connection[Any]) -> list[str]:
@@ -65,32 +65,32 @@ def list_disabled_triggers(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.list_disabled_triggers)
 
 
-def read_workers(conn: Connection[Any]) -> list[WorkerSign]:
+def read_workers(conn: Connection[Any]) -> list[WorkerHeartbeat]:
     """List the workers that have not shut down, latest heartbeat first."""
-    return fetch_all(conn, WorkerSign, _SQL.read_workers)
+    return fetch_all(conn, WorkerHeartbeat, _SQL.read_workers)
 
 
 def is_worker_alive(conn: Connection[Any]) -> bool:
     """Return whether any worker has a recent heartbeat."""
-    return bool(fetch_value(conn, _SQL.is_worker_alive, {"silence": SILENT_AFTER}))
+    return bool(fetch_value(conn, _SQL.is_worker_alive, {"silence": WORKER_HEARTBEAT_TIMEOUT}))
 
 
-def oldest_in_outbox(conn: Connection[Any]) -> float | None:
+def oldest_outbox_event_age(conn: Connection[Any]) -> float | None:
     """Return the age in seconds of the oldest event in the outbox, if any."""
     return cast("float | None", fetch_value(conn, _SQL.oldest_in_outbox))
 
 
-def sees_transactions(conn: Connection[Any]) -> bool:
+def can_see_all_transactions(conn: Connection[Any]) -> bool:
     """Return whether this role can see when other roles' transactions began."""
     return bool(fetch_value(conn, _SQL.sees_transactions))
 
 
-def oldest_transaction(conn: Connection[Any]) -> float:
-    """Return the oldest transaction's age in seconds. See also ``sees_transactions``."""
+def oldest_transaction_age(conn: Connection[Any]) -> float:
+    """Return the oldest transaction's age in seconds. See also ``can_see_all_transactions``."""
     return cast("float", fetch_value(conn, _SQL.oldest_transaction))
 
 
-def oldest_expired_lease(conn: Connection[Any]) -> float | None:
+def oldest_expired_lease_age(conn: Connection[Any]) -> float | None:
     """Return the seconds since the oldest unreaped lease expired, if there is one."""
     return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease))
 
@@ -101,7 +101,7 @@ def read_sealed_endpoints(conn: Connection[Any], *, maximum: int = 1000) -> list
         return cur.execute(_SQL.read_sealed_endpoints, {"maximum": maximum}).fetchall()
 
 
-def waiting_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:
+def list_needed_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:
     """List the keys that a sample of the waiting deliveries needs."""
     return fetch_column(conn, _SQL.waiting_key_ids, {"maximum": maximum})
 
@@ -110,7 +110,7 @@ def waiting_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Crowded:
+class UnderVacuumedTable:
     """A table that vacuum is not keeping up with."""
 
     name: str
@@ -119,7 +119,7 @@ class Crowded:
 
 
 @dataclass(frozen=True, slots=True)
-class Oversized:
+class OversizedObject:
     """An index or replication slot that uses too much space."""
 
     name: str
@@ -127,7 +127,7 @@ class Oversized:
 
 
 @dataclass(frozen=True, slots=True)
-class Replication:
+class ReplicationStatus:
     """The server's role, ``synchronous_standby_names`` and number of connected standbys."""
 
     is_standby: bool
@@ -136,7 +136,7 @@ class Replication:
 
 
 @dataclass(frozen=True, slots=True)
-class WayOut:
+class NetworkOutcomeCount:
     """Deliveries with one network error (None if they got a response), and an example."""
 
     error: str | None
@@ -145,7 +145,7 @@ class WayOut:
     is_blocked_for_tenants: bool
 
 
-def list_tenant_addresses(conn: Connection[Any]) -> list[str]:
+def list_tenant_ip_origins(conn: Connection[Any]) -> list[str]:
     """Return the origins of tenants' endpoints whose host may be an IP address or loopback."""
     return [origin for (origin,) in conn.execute(_SQL.list_tenant_addresses)]
 
@@ -155,29 +155,33 @@ def expiring_certificates(conn: Connection[Any]) -> list[tuple[str, str | None, 
     return conn.execute(_SQL.expiring_certificates).fetchall()
 
 
-def other_tables(conn: Connection[Any]) -> list[str]:
+def list_unrelated_tables(conn: Connection[Any]) -> list[str]:
     """Return the names of up to three tables in our schema that are not ours."""
     return [name for (name,) in conn.execute(_SQL.other_tables)]
 
 
-def crowded_tables(conn: Connection[Any]) -> list[Crowded]:
-    """List tables whose dead rows exceed half the live rows plus ``MAX_DEAD``."""
-    return fetch_all(conn, Crowded, _SQL.crowded_tables, {"maximum": MAX_DEAD})
+def list_under_vacuumed_tables(conn: Connection[Any]) -> list[UnderVacuumedTable]:
+    """List tables whose dead rows exceed half the live rows plus ``MAX_DEAD_ROWS``."""
+    return fetch_all(conn, UnderVacuumedTable, _SQL.crowded_tables, {"maximum": MAX_DEAD_ROWS})
 
 
-def list_bloated_indexes(conn: Connection[Any]) -> list[Oversized]:
-    """List indexes larger than five times the size of their entries plus ``MAX_SWOLLEN``."""
-    return fetch_all(conn, Oversized, _SQL.list_bloated_indexes, {"maximum": MAX_SWOLLEN})
+def list_bloated_indexes(conn: Connection[Any]) -> list[OversizedObject]:
+    """List indexes over five times the size of their entries, plus ``MAX_INDEX_BLOAT_BYTES``."""
+    return fetch_all(
+        conn, OversizedObject, _SQL.list_bloated_indexes, {"maximum": MAX_INDEX_BLOAT_BYTES}
+    )
 
 
-def read_replication(conn: Connection[Any]) -> Replication:
+def read_replication(conn: Connection[Any]) -> ReplicationStatus:
     """Return whether this server is a standby, and whether commits wait for one."""
-    return cast("Replication", fetch_one(conn, Replication, _SQL.read_replication))
+    return cast("ReplicationStatus", fetch_one(conn, ReplicationStatus, _SQL.read_replication))
 
 
-def list_stalled_slots(conn: Connection[Any]) -> list[Oversized]:
-    """List inactive replication slots that retain more than ``MAX_KEPT`` bytes of WAL."""
-    return fetch_all(conn, Oversized, _SQL.list_stalled_slots, {"maximum": MAX_KEPT})
+def list_stalled_slots(conn: Connection[Any]) -> list[OversizedObject]:
+    """List inactive replication slots that retain over ``MAX_RETAINED_WAL_BYTES``."""
+    return fetch_all(
+        conn, OversizedObject, _SQL.list_stalled_slots, {"maximum": MAX_RETAINED_WAL_BYTES}
+    )
 
 
 def list_fleet_triggers(conn: Connection[Any]) -> list[str]:
@@ -185,26 +189,26 @@ def list_fleet_triggers(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.list_fleet_triggers)
 
 
-def keeps_all_wal(conn: Connection[Any]) -> bool:
+def has_no_wal_retention_limit(conn: Connection[Any]) -> bool:
     """Return whether a replication slot may retain any amount of WAL."""
     return bool(fetch_value(conn, _SQL.keeps_all_wal))
 
 
-def read_worker_keys(conn: Connection[Any]) -> list[list[str]]:
+def read_worker_key_checksums(conn: Connection[Any]) -> list[list[str]]:
     """Return the check values of each recent worker's keys; see ``Keyring.checks``."""
     return fetch_column(conn, _SQL.read_worker_keys)
 
 
-def read_ways_out(conn: Connection[Any]) -> list[WayOut]:
+def count_network_outcomes(conn: Connection[Any]) -> list[NetworkOutcomeCount]:
     """Group the last hour's deliveries by network error, most frequent first."""
-    return fetch_all(conn, WayOut, _SQL.read_ways_out)
+    return fetch_all(conn, NetworkOutcomeCount, _SQL.read_ways_out)
 
 
-def read_position(primary: Connection[Any]) -> str:
+def read_wal_position(primary: Connection[Any]) -> str:
     """Return a WAL position that covers everything committed so far."""
     return cast("str", fetch_value(primary, _SQL.read_position))
 
 
-def has_reached(standby: Connection[Any], position: str) -> bool:
+def has_standby_reached(standby: Connection[Any], position: str) -> bool:
     """Return whether a standby has replayed up to a position. Always False once promoted."""
     return bool(fetch_value(standby, _SQL.has_reached, {"position": position}))

@@ -20,11 +20,11 @@ from fencepost.store.lists import fetch_column
 T = TypeVar("T")
 
 LOCK_TIMEOUT: Final = "100ms"
-PATIENCE: Final = timedelta(minutes=1)
+LOCK_RETRY_PERIOD: Final = timedelta(minutes=1)
 
-_PAUSE_SECONDS: Final = 1.0
-_BLOCKED: Final = (errors.LockNotAvailable, errors.DeadlockDetected)
-_BEING_VACUUMED: Final = """
+_RETRY_DELAY_SECONDS: Final = 1.0
+_LOCK_ERRORS: Final = (errors.LockNotAvailable, errors.DeadlockDetected)
+_TABLES_IN_VACUUM_SQL: Final = """
     SELECT c.oid::regclass::text
       FROM pg_locks l
       JOIN pg_database d ON d.oid = l.database AND d.datname = current_database()
@@ -48,7 +48,9 @@ def limit_lock_waits(conn: Connection[Any], timeout: str = LOCK_TIMEOUT) -> None
     conn.execute("SELECT set_config('lock_timeout', %s, true)", (timeout,))
 
 
-def change(conn: Connection[Any], work: Callable[[], T], patience: timedelta = PATIENCE) -> T:
+def run_with_lock_retries(
+    conn: Connection[Any], work: Callable[[], T], patience: timedelta = LOCK_RETRY_PERIOD
+) -> T:
     """Run ``work`` in a transaction that waits only briefly for locks, and retry it."""
 
     def attempt() -> T:
@@ -65,12 +67,12 @@ def retry(conn: Connection[Any], attempt: Callable[[], T], patience: timedelta) 
     while True:
         try:
             return attempt()
-        except _BLOCKED as error:
+        except _LOCK_ERRORS as error:
             # Start the clock at the first lock timeout: an index build before it may take minutes.
             until = until or time.monotonic() + patience.total_seconds()
             if time.monotonic() >= until:
                 raise BlockedError from error
-        threading.Event().wait(_PAUSE_SECONDS)
+        threading.Event().wait(_RETRY_DELAY_SECONDS)
         _interrupt_autovacuum(conn)
 
 
@@ -79,7 +81,10 @@ def _interrupt_autovacuum(conn: Connection[Any]) -> None:
 
     Autovacuum cancels itself only after it has blocked a lock request for a second.
     """
-    with suppress(*_BLOCKED, errors.InsufficientPrivilege), conn.transaction(force_rollback=True):
+    with (
+        suppress(*_LOCK_ERRORS, errors.InsufficientPrivilege),
+        conn.transaction(force_rollback=True),
+    ):
         limit_lock_waits(conn, "2s")
-        for table in fetch_column(conn, _BEING_VACUUMED):
+        for table in fetch_column(conn, _TABLES_IN_VACUUM_SQL):
             conn.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE".encode())

@@ -12,21 +12,21 @@ from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
 
-from fencepost.models import SILENT_AFTER
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("installation/environment.sql")
+_SQL: Final = load_sql_file("installation/environment.sql")
 
-IS_OURS: Final = _SQL.is_ours
-ADVICE: Final = (
+IS_ACCEPTED_SQL: Final = _SQL.is_ours
+MISMATCH_ADVICE: Final = (
     "if this is the same installation, run: fencepost environment confirm;"
     " if it is a copy: fencepost environment detach"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Environment:
+class AcceptedEnvironments:
     """The environments that a database accepts, as seen from environment ``name`` (may be empty).
 
     Attributes:
@@ -54,7 +54,7 @@ class Environment:
         return explain_mismatch(self.name, self.names)
 
 
-class Outbound(NamedTuple):
+class OutboundCounts(NamedTuple):
     """Counts of the subscriptions, and of the events, deliveries and mails waiting to be sent."""
 
     subscriptions: int
@@ -69,7 +69,7 @@ class Outbound(NamedTuple):
         )
 
 
-def in_words(*names: str) -> str:
+def format_names(*names: str) -> str:
     """Format environment names for use in a sentence."""
     return " and ".join(f'"{name}"' if name else "an unnamed environment" for name in names)
 
@@ -82,32 +82,34 @@ def explain_mismatch(name: str, names: Sequence[str]) -> str:
             " fencepost migrate"
         )
     return (
-        f"this database belongs to {in_words(*names)} and may be a copy, so workers of"
-        f" {in_words(name)} (FENCEPOST_ENVIRONMENT) send no request and no mail"
+        f"this database belongs to {format_names(*names)} and may be a copy, so workers of"
+        f" {format_names(name)} (FENCEPOST_ENVIRONMENT) send no request and no mail"
     )
 
 
-def join(conn: Connection[Any], name: str) -> Sequence[str]:
+def register_if_accepted(conn: Connection[Any], name: str) -> Sequence[str]:
     """Record an environment name if the database accepts it, and return all accepted names."""
     return fetch_value(conn, _SQL.join, {"name": name}) or ()
 
 
-def read(conn: Connection[Any], name: str) -> Environment | None:
+def read_accepted(conn: Connection[Any], name: str) -> AcceptedEnvironments | None:
     """Return the accepted environments, or None if a restore has not written them yet."""
-    return fetch_one(conn, Environment, _SQL.read, {"name": name, "silence": SILENT_AFTER})
+    return fetch_one(
+        conn, AcceptedEnvironments, _SQL.read, {"name": name, "silence": WORKER_HEARTBEAT_TIMEOUT}
+    )
 
 
-def count_outbound(conn: Connection[Any]) -> Outbound:
+def count_outbound(conn: Connection[Any]) -> OutboundCounts:
     """Count the subscriptions and what waits to be sent."""
-    return fetch_all(conn, Outbound, _SQL.count_outbound)[0]
+    return fetch_all(conn, OutboundCounts, _SQL.count_outbound)[0]
 
 
-def confirm(conn: Connection[Any], name: str, *, is_only: bool) -> None:
+def accept_environment(conn: Connection[Any], name: str, *, is_only: bool) -> None:
     """Accept an environment name, as the owner role. With ``is_only``, forget all other names."""
     conn.execute(_SQL.confirm, {"name": name, "is_only": is_only})
 
 
-def detach(conn: Connection[Any], name: str) -> None:
+def detach_database_copy(conn: Connection[Any], name: str) -> None:
     """Cut a copy off from the original's customers, and assign it to environment ``name``."""
     conn.execute(_SQL.detach)
-    confirm(conn, name, is_only=True)
+    accept_environment(conn, name, is_only=True)

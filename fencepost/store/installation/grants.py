@@ -16,18 +16,18 @@ from typing import Any, Final, NamedTuple
 
 from psycopg import Connection, sql
 
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from fencepost.store.installation import ddl
 from fencepost.store.installation.objects import VERSION_TABLE, SchemaObject
-from fencepost.store.installation.rights import OWNER, TENANT
+from fencepost.store.installation.rights import OWNER_ROLE, TENANT_ROLE
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("installation/grants.sql")
+_SQL: Final = load_sql_file("installation/grants.sql")
 
-_TENANT_VIEWS: Final = "tenant_views"
-_PRIVILEGE: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
-_OWNERS_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
+_TENANT_VIEWS_SECTION: Final = "tenant_views"
+_PRIVILEGE_PATTERN: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
+_OWNER_CHANGE_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
 """Functions and views run with their owner's rights, so tables change their owner last."""
 
 
@@ -40,7 +40,7 @@ class Grant(NamedTuple):
     column: str | None
 
 
-class Comparison(NamedTuple):
+class GrantDiff(NamedTuple):
     """How the grants differ from ``grants.toml``. ``foreign`` are those to unlisted roles."""
 
     missing: set[Grant]
@@ -48,7 +48,7 @@ class Comparison(NamedTuple):
     foreign: set[Grant]
 
 
-class Login(NamedTuple):
+class LoginPrivileges(NamedTuple):
     """What a login may do, through any of its roles."""
 
     name: str
@@ -56,28 +56,28 @@ class Login(NamedTuple):
     can_publish: bool
 
 
-def compare(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Comparison:
+def compare_with_declared(conn: Connection[Any], objects: Sequence[SchemaObject]) -> GrantDiff:
     """Compare the grants on these objects with ``grants.toml``."""
     actual = set(_read_grants(conn, objects))
-    declared = {grant for each in objects for grant in _declared_on(each)}
-    foreign = {grant for grant in actual if grant.role not in {OWNER, *_read_declaration()}}
-    return Comparison(declared - actual, actual - declared - foreign, foreign)
+    declared = {grant for each in objects for grant in _declared_grants_on(each)}
+    foreign = {grant for grant in actual if grant.role not in {OWNER_ROLE, *_read_grants_toml()}}
+    return GrantDiff(declared - actual, actual - declared - foreign, foreign)
 
 
-def list_absent(objects: Sequence[SchemaObject]) -> list[str]:
+def list_missing_objects(objects: Sequence[SchemaObject]) -> list[str]:
     """Return the names of the objects that ``grants.toml`` lists and the database lacks."""
     present = {(each.is_for_tenants, each.name) for each in objects}
     declared = {
-        (section == _TENANT_VIEWS, name)
-        for section, names in _read_declaration().items()
+        (section == _TENANT_VIEWS_SECTION, name)
+        for section, names in _read_grants_toml().items()
         for name in names
     }
     return sorted(name for _, name in declared - present)
 
 
-def list_misowned(objects: Sequence[SchemaObject]) -> list[SchemaObject]:
+def list_with_wrong_owner(objects: Sequence[SchemaObject]) -> list[SchemaObject]:
     """Return the objects that the owner role does not own."""
-    return [each for each in objects if each.owner != OWNER and not each.is_identity]
+    return [each for each in objects if each.owner != OWNER_ROLE and not each.is_identity]
 
 
 def restore_owners(
@@ -87,40 +87,46 @@ def restore_owners(
 
     Each change locks its table, so each has its own transaction. Publishing works in between.
     """
-    misowned = list_misowned(objects)
+    misowned = list_with_wrong_owner(objects)
     # The version table comes last, because its owner identifies our functions.
-    misowned.sort(key=lambda each: (_OWNERS_ORDER.index(each.kind), each.name == VERSION_TABLE))
+    misowned.sort(
+        key=lambda each: (_OWNER_CHANGE_ORDER.index(each.kind), each.name == VERSION_TABLE)
+    )
     if not misowned:
         return 0
     with conn.transaction():
         for each in objects:
-            if each.owner != OWNER and each.kind != "STATISTICS":
-                conn.execute(f"GRANT ALL ON {_target(each)} TO {OWNER}".encode())
+            if each.owner != OWNER_ROLE and each.kind != "STATISTICS":
+                conn.execute(f"GRANT ALL ON {_grant_target_sql(each)} TO {OWNER_ROLE}".encode())
     for each in misowned:
-        statement = f"ALTER {each.kind} {each.address} OWNER TO {OWNER}".encode()
-        ddl.change(conn, partial(conn.execute, statement), patience)
+        statement = f"ALTER {each.kind} {each.address} OWNER TO {OWNER_ROLE}".encode()
+        ddl.run_with_lock_retries(conn, partial(conn.execute, statement), patience)
     return len(misowned)
 
 
 def restore_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> int:
     """Make the grants match ``grants.toml`` and return how many differed. This locks no table."""
-    missing, excess, _ = compare(conn, objects)
+    missing, excess, _ = compare_with_declared(conn, objects)
     count = len(missing) + len(excess)
     if excess:
-        _execute(conn, "REVOKE {} ON {} FROM {} CASCADE", excess)
-        missing = compare(conn, objects).missing  # revoking on a table revokes on its columns too
+        _grant_or_revoke(conn, "REVOKE {} ON {} FROM {} CASCADE", excess)
+        missing = compare_with_declared(
+            conn, objects
+        ).missing  # revoking on a table revokes on its columns too
     if missing:
-        _execute(conn, "GRANT {} ON {} TO {}", missing)
+        _grant_or_revoke(conn, "GRANT {} ON {} TO {}", missing)
     return count
 
 
-def may_confine(conn: Connection[Any]) -> bool:
+def can_assume_tenant_role(conn: Connection[Any]) -> bool:
     """Return whether the dashboard's role is in the tenant role, which a restore can undo."""
     query = "SELECT pg_has_role('fencepost_dashboard', to_regrole(%(tenant)s), 'MEMBER')"
-    return bool(fetch_value(conn, query, {"tenant": TENANT}))
+    return bool(fetch_value(conn, query, {"tenant": TENANT_ROLE}))
 
 
-def list_logins(conn: Connection[Any], schema: str, objects: Sequence[SchemaObject]) -> list[Login]:
+def list_logins(
+    conn: Connection[Any], schema: str, objects: Sequence[SchemaObject]
+) -> list[LoginPrivileges]:
     """Return the logins that can use the schema, except superusers."""
     ours = [each for each in objects if not each.is_for_tenants]
     publishing = {"webhook_publish", "webhook_publish_json", "webhook_publish_sealed"}
@@ -129,7 +135,7 @@ def list_logins(conn: Connection[Any], schema: str, objects: Sequence[SchemaObje
         "events": next(each.oid for each in ours if each.name == "webhook_events"),
         "publishing": [each.oid for each in ours if each.name in publishing],
     }
-    return fetch_all(conn, Login, _SQL.list_logins, params)
+    return fetch_all(conn, LoginPrivileges, _SQL.list_logins, params)
 
 
 def list_locked_out_readers(conn: Connection[Any], objects: Sequence[SchemaObject]) -> list[str]:
@@ -139,16 +145,16 @@ def list_locked_out_readers(conn: Connection[Any], objects: Sequence[SchemaObjec
 
 
 @cache
-def _read_declaration() -> dict[str, dict[str, str]]:
-    return tomllib.loads((resource("migrations") / "grants.toml").read_text(encoding="utf-8"))
+def _read_grants_toml() -> dict[str, dict[str, str]]:
+    return tomllib.loads((resource_path("migrations") / "grants.toml").read_text(encoding="utf-8"))
 
 
-def _declared_on(on: SchemaObject) -> Iterator[Grant]:
-    for section, privileges in _read_declaration().items():
-        if on.is_for_tenants != (section == _TENANT_VIEWS):
+def _declared_grants_on(on: SchemaObject) -> Iterator[Grant]:
+    for section, privileges in _read_grants_toml().items():
+        if on.is_for_tenants != (section == _TENANT_VIEWS_SECTION):
             continue
-        role = TENANT if on.is_for_tenants else section
-        for privilege, columns in _PRIVILEGE.findall(privileges.get(on.name, "")):
+        role = TENANT_ROLE if on.is_for_tenants else section
+        for privilege, columns in _PRIVILEGE_PATTERN.findall(privileges.get(on.name, "")):
             if not columns:
                 yield Grant(on, role, privilege, None)
             for column in re.findall(r"\w+", columns):
@@ -165,16 +171,16 @@ def _read_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Iter
         yield Grant(by_oid[oid], role, privilege, column)
 
 
-def _target(on: SchemaObject) -> str:
-    return f"{on.kind_in_grants} {on.address}"
+def _grant_target_sql(on: SchemaObject) -> str:
+    return f"{on.grant_keyword} {on.address}"
 
 
-def _execute(conn: Connection[Any], template: str, grants: Iterable[Grant]) -> None:
+def _grant_or_revoke(conn: Connection[Any], template: str, grants: Iterable[Grant]) -> None:
     """Run one GRANT or REVOKE per object and role, sorted so that schema dumps are reproducible."""
     privileges = defaultdict(list)
     for grant in grants:
         column = f" ({sql.Identifier(grant.column).as_string()})" if grant.column else ""
-        privileges[_target(grant.on), grant.role].append(grant.privilege + column)
+        privileges[_grant_target_sql(grant.on), grant.role].append(grant.privilege + column)
     statements = (
         template.format(", ".join(listed), target, role)
         for (target, role), listed in sorted(privileges.items())

@@ -14,16 +14,16 @@ from typing import Any, Final, Literal
 
 from psycopg import Connection
 
-from fencepost.resources import resource
+from fencepost.resources import resource_path
 from fencepost.store.connections import views_of
 from fencepost.store.lists import fetch_all, fetch_column
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("installation/objects.sql")
+_SQL: Final = load_sql_file("installation/objects.sql")
 
 VERSION_TABLE: Final = "fencepost_schema_version"
 
-_STATEMENT: Final = re.compile(
+_CREATE_OR_DROP_PATTERN: Final = re.compile(
     r"^(CREATE|DROP) (?:OR REPLACE |UNLOGGED )?(TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)", re.MULTILINE
 )
 
@@ -48,7 +48,7 @@ class SchemaObject:
     columns: Sequence[str] = field(compare=False)
 
     @property
-    def kind_in_grants(self) -> str:
+    def grant_keyword(self) -> str:
         """The keyword for this kind of object in GRANT and REVOKE."""
         return "TABLE" if self.kind == "VIEW" else self.kind
 
@@ -58,22 +58,26 @@ def list_objects(conn: Connection[Any], schema: str, revision: str) -> list[Sche
     params = {
         "schema": schema,
         "views": views_of(schema),
-        "relations": list(_names(revision, of_functions=False)),
-        "functions": list(_names(revision, of_functions=True)),
+        "relations": list(_names_at_revision(revision, of_functions=False)),
+        "functions": list(_names_at_revision(revision, of_functions=True)),
     }
     return fetch_all(conn, SchemaObject, _SQL.list_objects, params)
 
 
-def list_clashes(conn: Connection[Any], schema: str, current: str | None, target: str) -> list[str]:
+def list_name_clashes(
+    conn: Connection[Any], schema: str, current: str | None, target: str
+) -> list[str]:
     """Return the application's tables and views whose names a pending revision needs."""
-    new = _names(target, of_functions=False) - _names(current or "", of_functions=False)
+    new = _names_at_revision(target, of_functions=False) - _names_at_revision(
+        current or "", of_functions=False
+    )
     return fetch_column(conn, _SQL.list_clashes, {"schema": schema, "relations": list(new)})
 
 
-def _names(revision: str, *, of_functions: bool) -> set[str]:
+def _names_at_revision(revision: str, *, of_functions: bool) -> set[str]:
     """Return the names that were created up to a revision, and not dropped by a later one."""
     names = set() if of_functions else {VERSION_TABLE}  # Alembic creates it
-    for number, is_created, kind, name in _read_statements():
+    for number, is_created, kind, name in _read_creates_and_drops():
         if number > revision or (kind == "FUNCTION") != of_functions:
             continue
         if is_created:
@@ -84,10 +88,10 @@ def _names(revision: str, *, of_functions: bool) -> set[str]:
 
 
 @cache
-def _read_statements() -> list[tuple[str, bool, str, str]]:
+def _read_creates_and_drops() -> list[tuple[str, bool, str, str]]:
     """Return the revisions' CREATE and DROP statements, by revision and with drops first."""
     return sorted(
         (file.name.partition("_")[0], verb == "CREATE", kind, name)
-        for file in (resource("migrations") / "sql").glob("*.sql")
-        for verb, kind, name in _STATEMENT.findall(file.read_text(encoding="utf-8"))
+        for file in (resource_path("migrations") / "sql").glob("*.sql")
+        for verb, kind, name in _CREATE_OR_DROP_PATTERN.findall(file.read_text(encoding="utf-8"))
     )

@@ -18,17 +18,17 @@ from fencepost.errors import SchemaError
 from fencepost.store.connections import views_of
 
 ROLES: Final = ("fencepost_owner", "fencepost_worker", "fencepost_dashboard", "fencepost_producer")
-OWNER: Final = ROLES[0]
-TENANT: Final = "fencepost_tenant"
+OWNER_ROLE: Final = ROLES[0]
+TENANT_ROLE: Final = "fencepost_tenant"
 
-_HAS_ROLE: Final = "SELECT FROM pg_roles WHERE rolname = %s"
-_HAS_SCHEMA: Final = "SELECT FROM pg_namespace WHERE nspname = %s"
-_IS_NOT_OURS: Final = f"{_HAS_SCHEMA} AND NOT pg_has_role(nspowner, 'USAGE')"
-_IS_MEMBER: Final = (
+_ROLE_EXISTS_SQL: Final = "SELECT FROM pg_roles WHERE rolname = %s"
+_SCHEMA_EXISTS_SQL: Final = "SELECT FROM pg_namespace WHERE nspname = %s"
+_SCHEMA_NOT_OWNED_SQL: Final = f"{_SCHEMA_EXISTS_SQL} AND NOT pg_has_role(nspowner, 'USAGE')"
+_IS_ROLE_MEMBER_SQL: Final = (
     "SELECT FROM pg_roles m, pg_roles r"
     " WHERE m.rolname = %s AND r.rolname = %s AND pg_has_role(m.oid, r.oid, %s)"
 )
-_MAY_USE: Final = (
+_HAS_SCHEMA_PRIVILEGE_SQL: Final = (
     "SELECT FROM pg_roles r, pg_namespace n"
     " WHERE r.rolname = %s AND n.nspname = %s AND has_schema_privilege(r.oid, n.oid, %s)"
 )
@@ -36,14 +36,14 @@ _NO_CREATEROLE_ADVICE: Final = (
     " Where nobody may create roles, give Fencepost a database on another server and publish over"
     " HTTP (docs/reference/database.md)."
 )
-_REFUSALS: Final = (
+_REFUSAL_ERRORS: Final = (
     errors.InsufficientPrivilege,
     errors.UndefinedObject,  # this and the next follow from an earlier refused statement
     errors.InvalidSchemaName,
 )
 
 
-class _Need(NamedTuple):
+class _SetupStep(NamedTuple):
     """A setup statement, the right needed to run it, and a query that has a row once it is done."""
 
     statement: sql.Composed
@@ -64,7 +64,9 @@ def prepare(conn: Connection[Any], schema: str) -> None:
     # Grant to the login by name: a GRANT to CURRENT_USER crashes a Supabase server whose supautils
     # is older than 3.2.3.
     ((login,),) = conn.execute("SELECT current_user::text").fetchall()
-    unmet = [need for need in _setup_statements(conn, login, schema) if not _meet(conn, need)]
+    unmet = [
+        need for need in _setup_statements(conn, login, schema) if not _ensure_step_done(conn, need)
+    ]
     if any(need.is_required for need in unmet):
         rights = "; ".join(dict.fromkeys(need.right for need in unmet if need.right))
         statements = " ".join(f"{need.statement.as_string(conn)};" for need in unmet)
@@ -77,56 +79,73 @@ def prepare(conn: Connection[Any], schema: str) -> None:
         )
     # This grant is optional: without it, our roles cannot see the age of other logins'
     # transactions.
-    if _has_row(conn, _IS_MEMBER, (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")):
-        _try(conn, _sql("GRANT pg_read_all_stats TO {}, {}", *ROLES[1:3]))
+    if _has_row(
+        conn, _IS_ROLE_MEMBER_SQL, (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")
+    ):
+        _execute_ignoring_refusal(
+            conn, _sql_with_identifiers("GRANT pg_read_all_stats TO {}, {}", *ROLES[1:3])
+        )
 
 
-def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterator[_Need]:
+def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterator[_SetupStep]:
     """Yield the setup statements in order. Each is built only after the previous one was tried."""
     # Since PostgreSQL 16, CREATEROLE covers only the roles that the login created, and a role's
     # creator can grant it but cannot SET ROLE to it.
     is_16 = conn.info.server_version >= 160000  # noqa: PLR2004 - libpq's number for version 16
     can_set = "SET" if is_16 else "MEMBER"
-    roles = (*ROLES, TENANT)
-    existing = [role for role in roles if _has_row(conn, _HAS_ROLE, (role,))]
+    roles = (*ROLES, TENANT_ROLE)
+    existing = [role for role in roles if _has_row(conn, _ROLE_EXISTS_SQL, (role,))]
     for role in roles:
-        yield _Need(_sql("CREATE ROLE {} NOLOGIN", role), "CREATEROLE", _HAS_ROLE, (role,))
-    for role, member in (*((role, login) for role in ROLES), (TENANT, "fencepost_dashboard")):
-        yield _Need(
-            _sql("GRANT {} TO {}", role, member),
+        yield _SetupStep(
+            _sql_with_identifiers("CREATE ROLE {} NOLOGIN", role),
+            "CREATEROLE",
+            _ROLE_EXISTS_SQL,
+            (role,),
+        )
+    for role, member in (*((role, login) for role in ROLES), (TENANT_ROLE, "fencepost_dashboard")):
+        yield _SetupStep(
+            _sql_with_identifiers("GRANT {} TO {}", role, member),
             "ADMIN OPTION on the fencepost roles, which this server already has"
             if is_16 and role in existing
             else "CREATEROLE",
-            _IS_MEMBER,
+            _IS_ROLE_MEMBER_SQL,
             (member, role, can_set),
             # The other roles are granted only so that a small installation can use a single login.
-            is_required=role in {OWNER, TENANT},
+            is_required=role in {OWNER_ROLE, TENANT_ROLE},
         )
-    for name, users in ((schema, roles[1:]), (views_of(schema), (TENANT,))):
+    for name, users in ((schema, roles[1:]), (views_of(schema), (TENANT_ROLE,))):
         right = f"CREATE on the database {conn.info.dbname}"
-        yield _Need(_sql("CREATE SCHEMA {}", name), right, _HAS_SCHEMA, (name,))
+        yield _SetupStep(
+            _sql_with_identifiers("CREATE SCHEMA {}", name), right, _SCHEMA_EXISTS_SQL, (name,)
+        )
         # If the login owns the schema, or it is missing, a grant can fail only because an earlier
         # statement was refused. Then there is no further right to ask for.
-        right = f"ownership of the schema {name}" if _has_row(conn, _IS_NOT_OURS, (name,)) else ""
-        grant = _sql("GRANT CREATE ON SCHEMA {} TO {}", name, OWNER)
-        yield _Need(grant, right, _MAY_USE, (OWNER, name, "CREATE"))
-        for role in (OWNER, *users):
-            grant = _sql("GRANT USAGE ON SCHEMA {} TO {}", name, role)
-            yield _Need(grant, right, _MAY_USE, (role, name, "USAGE"), is_repeated=True)
+        right = (
+            f"ownership of the schema {name}"
+            if _has_row(conn, _SCHEMA_NOT_OWNED_SQL, (name,))
+            else ""
+        )
+        grant = _sql_with_identifiers("GRANT CREATE ON SCHEMA {} TO {}", name, OWNER_ROLE)
+        yield _SetupStep(grant, right, _HAS_SCHEMA_PRIVILEGE_SQL, (OWNER_ROLE, name, "CREATE"))
+        for role in (OWNER_ROLE, *users):
+            grant = _sql_with_identifiers("GRANT USAGE ON SCHEMA {} TO {}", name, role)
+            yield _SetupStep(
+                grant, right, _HAS_SCHEMA_PRIVILEGE_SQL, (role, name, "USAGE"), is_repeated=True
+            )
 
 
-def _meet(conn: Connection[Any], need: _Need) -> bool:
+def _ensure_step_done(conn: Connection[Any], need: _SetupStep) -> bool:
     """Run a statement if necessary, and check its effect: a refused GRANT may only warn."""
     if need.is_repeated or not _has_row(conn, need.query, need.params):
-        _try(conn, need.statement)
+        _execute_ignoring_refusal(conn, need.statement)
     return _has_row(conn, need.query, need.params)
 
 
-def _try(conn: Connection[Any], statement: sql.Composed) -> None:
+def _execute_ignoring_refusal(conn: Connection[Any], statement: sql.Composed) -> None:
     """Run a statement, ignoring refusals. Retry if it races with another database's migration."""
     for attempt in range(1, 21):
         try:
-            with suppress(*_REFUSALS, errors.DuplicateObject):
+            with suppress(*_REFUSAL_ERRORS, errors.DuplicateObject):
                 conn.execute(statement)
         except (errors.UniqueViolation, errors.InternalError_):  # "tuple concurrently updated"
             threading.Event().wait(random.uniform(0, 0.02 * attempt))  # noqa: S311
@@ -139,5 +158,5 @@ def _has_row(conn: Connection[Any], query: LiteralString, params: tuple[str, ...
     return conn.execute(query, params).rowcount > 0
 
 
-def _sql(template: LiteralString, *names: str) -> sql.Composed:
+def _sql_with_identifiers(template: LiteralString, *names: str) -> sql.Composed:
     return sql.SQL(template).format(*map(sql.Identifier, names))

@@ -8,22 +8,22 @@ from typing import Any, Final, LiteralString, NamedTuple
 from psycopg import Connection, errors, sql
 
 from fencepost.errors import ConflictError
-from fencepost.models import SILENT_AFTER
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.connections import views_of
 from fencepost.store.installation import ddl
 from fencepost.store.installation.objects import SchemaObject
-from fencepost.store.installation.rights import ROLES, TENANT
+from fencepost.store.installation.rights import ROLES, TENANT_ROLE
 from fencepost.store.lists import fetch_all, fetch_column
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL: Final = load("installation/uninstall.sql")
+_SQL: Final = load_sql_file("installation/uninstall.sql")
 
-ALL_ROLES: Final = (*ROLES, TENANT)
-KINDS: Final = ("VIEW", "TABLE", "FUNCTION", "SEQUENCE")
+ALL_ROLES: Final = (*ROLES, TENANT_ROLE)
+DROP_ORDER: Final = ("VIEW", "TABLE", "FUNCTION", "SEQUENCE")
 """The order in which objects are dropped. Indexes, triggers and statistics go with their tables."""
 
 
-class Contents(NamedTuple):
+class ActivityCounts(NamedTuple):
     """Counts of the undelivered events and deliveries, and of the running workers."""
 
     waiting_events: int
@@ -32,14 +32,16 @@ class Contents(NamedTuple):
     workers: int
 
 
-def count_contents(conn: Connection[Any]) -> Contents:
+def count_activity(conn: Connection[Any]) -> ActivityCounts:
     """Count the undelivered events and deliveries, and the running workers."""
-    return fetch_all(conn, Contents, _SQL.count_contents, {"silence": SILENT_AFTER})[0]
+    return fetch_all(
+        conn, ActivityCounts, _SQL.count_contents, {"silence": WORKER_HEARTBEAT_TIMEOUT}
+    )[0]
 
 
 def require_unused(conn: Connection[Any], schema: str) -> None:
     """Raise ConflictError if events wait, or if the application's functions publish."""
-    contents = count_contents(conn)
+    contents = count_activity(conn)
     if contents.waiting_events or contents.waiting_deliveries:
         raise ConflictError(
             "events are waiting to be sent; let a worker finish them, or lose them with --force"
@@ -60,12 +62,12 @@ def drop_objects(
         if not is_forced:
             conn.execute(_SQL.stop_publishing)
             require_unused(conn, schema)
-        for kind in KINDS:
+        for kind in DROP_ORDER:
             listed = (one.address for one in objects if one.kind == kind and not one.is_identity)
             conn.execute(f"DROP {kind} {', '.join(listed)}".encode())
 
     try:
-        ddl.change(conn, drop)
+        ddl.run_with_lock_retries(conn, drop)
     except errors.DependentObjectsStillExist as error:
         dependents = "; ".join((error.diag.message_detail or "").splitlines())
         raise ConflictError(
@@ -79,15 +81,17 @@ def drop_schemas_and_roles(conn: Connection[Any], schema: str) -> list[str]:
     roles = sql.SQL(", ").join(map(sql.Identifier, ALL_ROLES))
     kept = []
     for name in (views_of(schema), schema):
-        _try(conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), roles)
-        if name != "public" and (why := _try(conn, "DROP SCHEMA {}", sql.Identifier(name))):
+        _try_execute(conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), roles)
+        if name != "public" and (why := _try_execute(conn, "DROP SCHEMA {}", sql.Identifier(name))):
             kept.append(f"The schema {name} stays: {why}.")
-    if why := _try(conn, "DROP ROLE {}", roles):
+    if why := _try_execute(conn, "DROP ROLE {}", roles):
         kept.append(f"The roles stay: {why}.")
     return kept
 
 
-def _try(conn: Connection[Any], template: LiteralString, *parts: sql.Composable) -> str | None:
+def _try_execute(
+    conn: Connection[Any], template: LiteralString, *parts: sql.Composable
+) -> str | None:
     """Run a statement, and return why it was refused, if it was."""
     try:
         conn.execute(sql.SQL(template).format(*parts))

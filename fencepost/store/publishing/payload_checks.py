@@ -11,13 +11,13 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import args_row, tuple_row
 
-from fencepost.store.queries import load, run, texts, uuids
+from fencepost.store.queries import fetch_rows_fast, load_sql_file, text_array, uuid_array
 
-_SQL = load("publishing/payload_checks.sql")
+_SQL = load_sql_file("publishing/payload_checks.sql")
 
 
 @dataclass(frozen=True, slots=True)
-class Unchecked:
+class UncheckedEvent:
     """An event that awaits its schema check. ``sealed`` is None if its payload was erased."""
 
     id: UUID
@@ -28,26 +28,34 @@ class Unchecked:
     sealed: bytes | None = field(repr=False)
 
 
-def take_checks(conn: Connection[Any], batch: int, *, is_slow: bool) -> list[Unchecked]:
+def claim_unchecked_events(
+    conn: Connection[Any], batch: int, *, is_slow: bool
+) -> list[UncheckedEvent]:
     """Return the oldest unchecked events, and hide them from other workers for a minute."""
-    return run(conn, _SQL.take_checks, {"batch": batch, "is_slow": is_slow}, args_row(Unchecked))
+    return fetch_rows_fast(
+        conn, _SQL.take_checks, {"batch": batch, "is_slow": is_slow}, args_row(UncheckedEvent)
+    )
 
 
-def put_off_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
+def requeue_as_slow(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
     """Return events to the queue marked as slow, so that quick checks go first."""
-    conn.execute(_SQL.put_off_checks, {"ids": uuids(event_ids)})
+    conn.execute(_SQL.put_off_checks, {"ids": uuid_array(event_ids)})
 
 
 def read_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[str, str]:
     """Return the JSON schemas of those event types that have validation turned on."""
-    return dict(run(conn, _SQL.read_schemas, {"types": texts(event_types)}, tuple_row))
+    return dict(
+        fetch_rows_fast(conn, _SQL.read_schemas, {"types": text_array(event_types)}, tuple_row)
+    )
 
 
-def finish_checks(conn: Connection[Any], checked: Sequence[tuple[Unchecked, str | None]]) -> None:
+def finish_checks(
+    conn: Connection[Any], checked: Sequence[tuple[UncheckedEvent, str | None]]
+) -> None:
     """Remove events from the queue, and store the message of each check that found a problem."""
     params = {
-        "ids": uuids(event.id for event, _ in checked),
-        "types": texts(event.event_type for event, _ in checked),
-        "messages": texts(message for _, message in checked),
+        "ids": uuid_array(event.id for event, _ in checked),
+        "types": text_array(event.event_type for event, _ in checked),
+        "messages": text_array(message for _, message in checked),
     }
     conn.execute(_SQL.finish_checks, params)

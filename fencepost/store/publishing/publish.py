@@ -20,11 +20,18 @@ from fencepost.store.configuration.event_types import get_event_types
 from fencepost.store.configuration.subscriptions import lock_subscription
 from fencepost.store.history.audit import log_change
 from fencepost.store.lists import fetch_all
-from fencepost.store.queries import bigints, byteas, load, positional, texts, uuids
-from fencepost.subscriptions.conventions import USUAL, Conventions
+from fencepost.store.queries import (
+    bigint_array,
+    bytea_array,
+    load_sql_file,
+    text_array,
+    to_positional_params,
+    uuid_array,
+)
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
 
-_SQL = load("publishing/publish.sql")
-_PREPARED: Final[WeakSet[Connection[Any]]] = WeakSet()
+_SQL = load_sql_file("publishing/publish.sql")
+_PREPARED_CONNECTIONS: Final[WeakSet[Connection[Any]]] = WeakSet()
 
 
 class PublishSettings(NamedTuple):
@@ -34,13 +41,13 @@ class PublishSettings(NamedTuple):
     max_payload_bytes: int
 
 
-def configure(conn: Connection[Any], *, require_sealed: bool, max_payload_bytes: int) -> None:
+def store_settings(conn: Connection[Any], *, require_sealed: bool, max_payload_bytes: int) -> None:
     """Store the settings, as the owner role. The caller commits."""
     params = {"require_sealed": require_sealed, "max_payload_bytes": max_payload_bytes}
     conn.execute(_SQL.write_publish_settings, params)
 
 
-def read(conn: Connection[Any]) -> PublishSettings:
+def read_settings(conn: Connection[Any]) -> PublishSettings:
     """Return the stored settings."""
     return fetch_all(conn, PublishSettings, _SQL.read_publish_settings)[0]
 
@@ -53,7 +60,7 @@ class Call(NamedTuple):
     traceparent: str | None = None
 
 
-def publish_calls(
+def publish_http_batch(
     conn: Connection[Any], batch: Sequence[tuple[Call, Sealed]], *, stamp: bytes, node: str
 ) -> tuple[bytes, list[int]]:
     """Publish in one statement. Return the current stamp and the published events' 1-based indexes.
@@ -63,54 +70,56 @@ def publish_calls(
     params = {
         "stamp": stamp,
         "node": node.encode(),
-        "token_ids": uuids([call.token_id for call, _ in batch]),
-        "event_ids": uuids([sealed.id for _, sealed in batch]),
-        "event_types": texts([call.event.event_type for call, _ in batch]),
-        "content_types": texts([call.event.content_type for call, _ in batch]),
-        "idempotency_keys": texts([call.event.idempotency_key for call, _ in batch]),
-        "sizes": bigints([len(call.event.payload) for call, _ in batch]),
-        "key_ids": texts([sealed.key_id for _, sealed in batch]),
-        "payloads": byteas([sealed.sealed for _, sealed in batch]),
-        "macs": byteas([sealed.mac for _, sealed in batch]),
-        "tenants": texts([call.event.tenant for call, _ in batch]),
-        "refs": byteas([sealed.refs for _, sealed in batch]),
-        "traceparents": texts([call.traceparent for call, _ in batch]),
+        "token_ids": uuid_array([call.token_id for call, _ in batch]),
+        "event_ids": uuid_array([sealed.id for _, sealed in batch]),
+        "event_types": text_array([call.event.event_type for call, _ in batch]),
+        "content_types": text_array([call.event.content_type for call, _ in batch]),
+        "idempotency_keys": text_array([call.event.idempotency_key for call, _ in batch]),
+        "sizes": bigint_array([len(call.event.payload) for call, _ in batch]),
+        "key_ids": text_array([sealed.key_id for _, sealed in batch]),
+        "payloads": bytea_array([sealed.sealed for _, sealed in batch]),
+        "macs": bytea_array([sealed.mac for _, sealed in batch]),
+        "tenants": text_array([call.event.tenant for call, _ in batch]),
+        "refs": bytea_array([sealed.refs for _, sealed in batch]),
+        "traceparents": text_array([call.traceparent for call, _ in batch]),
     }
-    result = _execute_raw(conn, params)
+    result = _execute_via_libpq(conn, params)
     places = (result.get_value(0, 1) or b"").split()
     return result.get_value(0, 0) or b"", list(map(int, places))
 
 
-def _execute_raw(conn: Connection[Any], params: Mapping[str, object]) -> PGresult:
-    """Run ``publish_calls`` straight in libpq, because the values are already in wire format."""
-    statement, values = cast("tuple[bytes, list[bytes]]", positional(_SQL.publish_calls, params))
+def _execute_via_libpq(conn: Connection[Any], params: Mapping[str, object]) -> PGresult:
+    """Run the statement straight in libpq, because its values are already in wire format."""
+    statement, values = cast(
+        "tuple[bytes, list[bytes]]", to_positional_params(_SQL.publish_calls, params)
+    )
     binary = [Format.BINARY] * len(values)
     if conn.prepare_threshold is None:  # behind a pooler
         result = conn.pgconn.exec_params(statement, values, param_formats=binary)
     else:
-        if conn not in _PREPARED:
-            _check(conn.pgconn.prepare(b"publish_calls", statement))
-            _PREPARED.add(conn)
+        if conn not in _PREPARED_CONNECTIONS:
+            _raise_if_failed(conn.pgconn.prepare(b"publish_calls", statement))
+            _PREPARED_CONNECTIONS.add(conn)
         result = conn.pgconn.exec_prepared(b"publish_calls", values, param_formats=binary)
-    _check(result)
+    _raise_if_failed(result)
     return result
 
 
-def _check(result: PGresult) -> None:
+def _raise_if_failed(result: PGresult) -> None:
     if result.status != ExecStatus.FATAL_ERROR:
         return
     error = error_from_result(result)
     raise error if error.sqlstate else OperationalError(str(error))  # no SQLSTATE: from libpq
 
 
-def publish_test(
+def publish_test_event(
     conn: Connection[Any],
     subscription_id: UUID,
     *,
     producer: Producer,
     actor: str,
     event_type: str | None = None,
-    conventions: Conventions = USUAL,
+    conventions: Conventions = DEFAULT_CONVENTIONS,
 ) -> UUID:
     """Publish a test event to one subscription and return the event id.
 
@@ -127,7 +136,9 @@ def publish_test(
         event_type == plain and not get_event_types(conn, [plain])
     ):
         event_type = None
-    example = None if event_type is None else _read_example(conn, event_type, subscription.tenant)
+    example = (
+        None if event_type is None else _read_example_payload(conn, event_type, subscription.tenant)
+    )
     notice = {
         "type": event_type or plain,
         "message": "This is a test. Nothing happened that you need to act on.",
@@ -141,7 +152,7 @@ def publish_test(
     return event_id
 
 
-def _read_example(conn: Connection[Any], event_type: str, tenant: str | None) -> object:
+def _read_example_payload(conn: Connection[Any], event_type: str, tenant: str | None) -> object:
     require_text("event_type", event_type)
     check_event_type(event_type)
     found = get_event_types(conn, [event_type])

@@ -9,22 +9,22 @@ import psycopg
 from psycopg import sql
 
 from fencepost.errors import ConflictError, SettingsError
-from fencepost.store.connections import connect, connect_as_login
+from fencepost.store.connections import connect, connect_without_role
 from fencepost.store.lists import fetch_value
-from fencepost.store.queries import load
-from fencepost.store.relay.outbox import table_sql
+from fencepost.store.queries import load_sql_file
+from fencepost.store.relay.outbox import create_table_sql
 from fencepost.store.schema import migrate
 
-_SQL: Final = load("publishing/testing.sql")
+_SQL: Final = load_sql_file("publishing/testing.sql")
 _IN_USE_MESSAGE: Final = "An open transaction is using the events: end it before testing.reset()."
-_TEST_NAME: Final = re.compile(r"(?<![a-z])(py)?test(s|ing|db)?(?![a-z])", re.IGNORECASE)
+_TEST_DB_NAME_PATTERN: Final = re.compile(r"(?<![a-z])(py)?test(s|ing|db)?(?![a-z])", re.IGNORECASE)
 
 
 def install(url: str, schema: str) -> None:
     """Run the migrations, and mark the database as a test database if it is new or so named."""
-    with connect_as_login(url) as conn:
+    with connect_without_role(url) as conn:
         is_new = not fetch_value(conn, _SQL.is_installed, {"schema": schema})
-        is_for_tests = is_new or _TEST_NAME.search(conn.info.dbname)
+        is_for_tests = is_new or _TEST_DB_NAME_PATTERN.search(conn.info.dbname)
     migrate(url, schema)
     if is_for_tests:
         with connect(url, role="owner", schema=schema) as conn:
@@ -33,9 +33,9 @@ def install(url: str, schema: str) -> None:
 
 def reset(url: str, schema: str) -> None:
     """Delete all events of a test database, and every row that refers to an event or delivery."""
-    with connect_as_login(url) as conn:
+    with connect_without_role(url) as conn:
         if not fetch_value(conn, _SQL.is_marked, {"schema": schema}):
-            raise _not_for_tests(conn)
+            raise _not_test_database_error(conn)
     try:
         with connect(url, role="owner", schema=schema) as conn, conn.transaction():
             conn.execute("SET LOCAL lock_timeout = '5s'")
@@ -49,23 +49,23 @@ def reset(url: str, schema: str) -> None:
 
 def install_outbox(url: str, schema: str) -> None:
     """Create the outbox table unless it exists, and mark it as ``install`` marks a database."""
-    with connect_as_login(url) as conn, conn.transaction():
+    with connect_without_role(url) as conn, conn.transaction():
         conn.execute(_SQL.take_turn)
         is_new = not fetch_value(conn, _SQL.has_outbox, {"schema": schema})
         if not fetch_value(conn, _SQL.has_schema, {"schema": schema}):
             conn.execute(sql.SQL(_SQL.create_schema).format(schema=sql.Identifier(schema)))
         if is_new:
-            conn.execute(table_sql(schema).encode())
-        if is_new or _TEST_NAME.search(conn.info.dbname):
+            conn.execute(create_table_sql(schema).encode())
+        if is_new or _TEST_DB_NAME_PATTERN.search(conn.info.dbname):
             conn.execute(sql.SQL(_SQL.mark_outbox).format(schema=sql.Identifier(schema)))
 
 
 def reset_outbox(url: str, schema: str) -> None:
     """Delete all rows of an outbox table that is marked as being for tests."""
     try:
-        with connect_as_login(url) as conn, conn.transaction():
+        with connect_without_role(url) as conn, conn.transaction():
             if not fetch_value(conn, _SQL.is_outbox_marked, {"schema": schema}):
-                raise _not_for_tests(conn)
+                raise _not_test_database_error(conn)
             conn.execute("SET LOCAL lock_timeout = '5s'")
             table = sql.Identifier(schema, "fencepost_outbox")
             conn.execute(sql.SQL(_SQL.empty_table).format(table=table))
@@ -73,7 +73,7 @@ def reset_outbox(url: str, schema: str) -> None:
         raise ConflictError(_IN_USE_MESSAGE) from error
 
 
-def _not_for_tests(conn: psycopg.Connection[Any]) -> SettingsError:
+def _not_test_database_error(conn: psycopg.Connection[Any]) -> SettingsError:
     return SettingsError(
         f"Nothing was deleted: {conn.info.dbname} is not a test database until"
         " testing.install(connection) marks it. That marks only one that has no Fencepost"

@@ -12,23 +12,31 @@ from psycopg import Connection
 from psycopg.rows import TupleRow, tuple_row
 
 from fencepost.errors import IdempotencyConflictError
-from fencepost.models import OUTBOX_OF
+from fencepost.models import SOURCE_NODE_PREFIX
 from fencepost.publish import Producer, Sealed
-from fencepost.relay.rows import Code, RefusedError, Row, Rules, valid_tenant
+from fencepost.relay.rows import RefusalCode, RefusedError, Row, ValidationRules, tenant_if_valid
 from fencepost.store.encodings import codec_of
 from fencepost.store.installation import environment as environments
 from fencepost.store.lists import fetch_one, fetch_value
-from fencepost.store.queries import bigints, byteas, floats, load, run, texts, uuids
+from fencepost.store.queries import (
+    bigint_array,
+    bytea_array,
+    fetch_rows_fast,
+    float_array,
+    load_sql_file,
+    text_array,
+    uuid_array,
+)
 from fencepost.store.relay.sources import Lease, LeaseLostError
 
-_SQL: Final = load("relay/intake.sql")
-_PREPARE: Final = _SQL.prepare.format(is_our_environment=environments.IS_OURS)
-_PUBLISH: Final = _SQL.publish.format(server=_SQL.server)
-_MAX_TYPE_LENGTH: Final = 128
+_SQL: Final = load_sql_file("relay/intake.sql")
+_PREPARE_BATCH_SQL: Final = _SQL.prepare.format(is_our_environment=environments.IS_ACCEPTED_SQL)
+_PUBLISH_SQL: Final = _SQL.publish.format(server=_SQL.server)
+_MAX_EVENT_TYPE_LENGTH: Final = 128
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Prepared:
+class BatchContext:
     """What the owner node knows about a batch of rows.
 
     Attributes:
@@ -39,7 +47,7 @@ class Prepared:
     """
 
     now: datetime
-    rules: Rules
+    rules: ValidationRules
     done: Collection[UUID]
     homes: Mapping[str, str]
     removals: Mapping[str, float | None]
@@ -48,24 +56,24 @@ class Prepared:
 
 def prepare(
     conn: Connection[Any], lease: Lease, rows: Sequence[Row], *, environment: str | None
-) -> Prepared:
+) -> BatchContext:
     """Read what is needed to relay these rows. Raises LeaseLostError."""
     codec = codec_of(conn.info.parameter_status("server_encoding") or "UTF8")
     by_tenant = {row.tenant: row for row in rows}
-    types = {row.event_type[:_MAX_TYPE_LENGTH] for row in rows}
+    types = {row.event_type[:_MAX_EVENT_TYPE_LENGTH] for row in rows}
     params = lease.key | {
-        "ids": uuids(row.event_id for row in rows),
-        "tenants": texts(valid_tenant(row, codec) for row in by_tenant.values()),
-        "types": texts(name for name in types if name.isascii()),
+        "ids": uuid_array(row.event_id for row in rows),
+        "tenants": text_array(tenant_if_valid(row, codec) for row in by_tenant.values()),
+        "types": text_array(name for name in types if name.isascii()),
         "environment": environment,
     }
-    found = run(conn, _PREPARE, params, tuple_row)
+    found = fetch_rows_fast(conn, _PREPARE_BATCH_SQL, params, tuple_row)
     if not found:
         raise LeaseLostError
     now, max_bytes, require_sealed, done, homes, removals, schemas, is_fleet = found[0]
-    return Prepared(
+    return BatchContext(
         now=now,
-        rules=Rules(max_bytes, require_sealed, schemas or {}, codec),
+        rules=ValidationRules(max_bytes, require_sealed, schemas or {}, codec),
         done=set(done),
         homes=homes or {},
         removals=removals or {},
@@ -73,7 +81,7 @@ def prepare(
     )
 
 
-class Mark(NamedTuple):
+class NodeSourceRecord(NamedTuple):
     """A node's record of a source. Unless ``is_intact``, the node may have lost recent events."""
 
     server: str
@@ -81,25 +89,25 @@ class Mark(NamedTuple):
     relayed_at: datetime | None
 
 
-def is_ready(conn: Connection[Any], lease: Lease) -> bool:
+def node_accepts_lease(conn: Connection[Any], lease: Lease) -> bool:
     """Return whether this node would accept events written under this lease."""
     return bool(fetch_value(conn, _SQL.read_mark.format(server=_SQL.server), lease.key))
 
 
-def raise_token(conn: Connection[Any], lease: Lease) -> Mark:
+def store_fencing_token(conn: Connection[Any], lease: Lease) -> NodeSourceRecord:
     """Store the lease's token on a node, to fence off earlier holders. Raises LeaseLostError."""
-    mark = fetch_one(conn, Mark, _SQL.raise_token.format(server=_SQL.server), lease.key)
+    mark = fetch_one(conn, NodeSourceRecord, _SQL.raise_token.format(server=_SQL.server), lease.key)
     if mark is None:
         raise LeaseLostError
     return mark
 
 
-def confirm_server(conn: Connection[Any], lease: Lease, mark: Mark) -> None:
+def resume_accepting_events(conn: Connection[Any], lease: Lease, mark: NodeSourceRecord) -> None:
     """Let a node accept events again, once the rows that it may have lost have been requeued."""
     conn.execute(_SQL.confirm_server, lease.key | {"server": mark.server})
 
 
-class Accepted(NamedTuple):
+class AcceptedRow(NamedTuple):
     """A row that has passed the checks, and its encrypted event."""
 
     row: Row
@@ -107,50 +115,52 @@ class Accepted(NamedTuple):
     traceparent: str | None
 
 
-class Written(NamedTuple):
+class CommittedBatch(NamedTuple):
     """A committed batch: its time on the node's clock, and the rows that the node refused."""
 
     at: datetime
     refused: Sequence[tuple[Row, RefusedError]]
 
 
-def publish(
+def publish_rows(
     conn: Connection[Any],
     lease: Lease,
-    batch: Sequence[Accepted],
+    batch: Sequence[AcceptedRow],
     *,
     producer: Producer,
     now: float,
-) -> Written | None:
-    """Write the events that a node lacks. If ``is_ready`` is false, write nothing and return None.
+) -> CommittedBatch | None:
+    """Write the events that a node lacks. Return None, and write nothing, if it refuses the lease.
 
     ``now`` must be on the same clock as ``Row.published``.
     """
     events = [each.sealed.event for each in batch]
     params = lease.key | {
-        "node": OUTBOX_OF + lease.name,
-        "ids": uuids(each.sealed.id for each in batch),
-        "event_types": texts(event.event_type for event in events),
-        "content_types": texts(event.content_type for event in events),
-        "keys": texts(event.idempotency_key for event in events),
-        "sizes": bigints(len(event.payload) for event in events),
-        "key_ids": texts(each.sealed.key_id for each in batch),
-        "payloads": byteas(each.sealed.sealed for each in batch),
-        "macs": byteas(each.sealed.mac for each in batch),
-        "tenants": texts(event.tenant for event in events),
-        "subscriptions": texts((e.subscription and str(e.subscription)) or None for e in events),
-        "refs": byteas(each.sealed.refs for each in batch),
-        "ages": floats(max(0.0, now - each.row.published) for each in batch),
-        "traceparents": texts(each.traceparent for each in batch),
+        "node": SOURCE_NODE_PREFIX + lease.name,
+        "ids": uuid_array(each.sealed.id for each in batch),
+        "event_types": text_array(event.event_type for event in events),
+        "content_types": text_array(event.content_type for event in events),
+        "keys": text_array(event.idempotency_key for event in events),
+        "sizes": bigint_array(len(event.payload) for event in events),
+        "key_ids": text_array(each.sealed.key_id for each in batch),
+        "payloads": bytea_array(each.sealed.sealed for each in batch),
+        "macs": bytea_array(each.sealed.mac for each in batch),
+        "tenants": text_array(event.tenant for event in events),
+        "subscriptions": text_array(
+            (e.subscription and str(e.subscription)) or None for e in events
+        ),
+        "refs": bytea_array(each.sealed.refs for each in batch),
+        "ages": float_array(max(0.0, now - each.row.published) for each in batch),
+        "traceparents": text_array(each.traceparent for each in batch),
     }
-    results = run(conn, _PUBLISH, params, tuple_row)
+    results = fetch_rows_fast(conn, _PUBLISH_SQL, params, tuple_row)
     if not results:
         return None
-    return Written(results[0][0], list(_refusals(batch, results, producer)))
+    return CommittedBatch(results[0][0], list(_refused_rows(batch, results, producer)))
 
 
-def _refusals(
-    batch: Sequence[Accepted], results: Sequence[TupleRow], producer: Producer
+def _refused_rows(
+    batch: Sequence[AcceptedRow], results: Sequence[TupleRow], producer: Producer
 ) -> Iterator[tuple[Row, RefusedError]]:
     """Yield the rows that the database refused, or whose idempotency key is another event's."""
     for _, place, is_alike, first_mac, refusal in results:
@@ -158,9 +168,9 @@ def _refusals(
             continue
         row, sealed, _ = batch[place - 1]
         if refusal is not None:
-            yield row, RefusedError(Code.INVALID, refusal)
+            yield row, RefusedError(RefusalCode.INVALID, refusal)
             continue
         try:
             producer.check_same_event(sealed.event, first_mac, is_alike=is_alike)
         except IdempotencyConflictError as error:
-            yield row, RefusedError(Code.KEY_REUSED, str(error))
+            yield row, RefusedError(RefusalCode.KEY_REUSED, str(error))

@@ -17,22 +17,22 @@ from fencepost.publish import uuid7
 from fencepost.relay import times
 from fencepost.relay.cursor import Cursor
 from fencepost.relay.rows import Row
-from fencepost.relay.sources import EXACT_BACKLOG
-from fencepost.relay.times import Moment
+from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT
+from fencepost.relay.times import ClockReadings
 from fencepost.store.connections import connect_to_source
 from fencepost.store.encodings import codec_of
-from fencepost.store.queries import load, read_text
+from fencepost.store.queries import load_sql_file, read_text
 
-_SQL: Final = load("relay/outbox.sql")
+_SQL: Final = load_sql_file("relay/outbox.sql")
 
 BATCH_ROWS: Final = 400
 BATCH_BYTES: Final = 2 * 1024**2
 TIMEOUT_SECONDS: Final = 10.0
-_SCAN_ROWS: Final = 10_000
-_OLDEST_SERVER: Final = 130000
+_REQUEUE_BATCH_ROWS: Final = 10_000
+_MIN_POSTGRES_VERSION: Final = 130000
 _UUID_VERSION: Final = 7
-_LAST_MILLISECOND: Final = 2**48 - 1
-_COLUMNS: Final = (
+_MAX_UUID7_MILLISECONDS: Final = 2**48 - 1
+_REQUIRED_COLUMNS: Final = (
     "id", "event_type", "tenant", "payload", "binary_payload", "content_type", "idempotency_key",
     "refs", "traceparent", "subscription", "event_id", "published_at", "encrypted", "relayed_at",
 )  # fmt: skip
@@ -42,25 +42,25 @@ class SourceError(FencepostError):
     """A source cannot be read. The message says why."""
 
 
-def table_sql(schema: str | None = None) -> str:
+def create_table_sql(schema: str | None = None) -> str:
     """Return the statement that creates the table."""
     name = "fencepost_outbox" if schema is None else f'"{schema}".fencepost_outbox'
     return read_text("relay/table.sql").replace("{table}", name)
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
+class ReadResult:
     """The result of one read. ``began`` and ``ended.ours`` are on the monotonic clock."""
 
     rows: Sequence[Row]
     open_transactions: Collection[int]
     is_full: bool
     began: float
-    ended: Moment
+    ended: ClockReadings
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class ReadParams:
     """The parameters that all reads of the outbox table share.
 
     Attributes:
@@ -71,7 +71,7 @@ class Reading:
 
     held: Collection[str]
     max_row_bytes: int
-    caught_up: Moment | None
+    caught_up: ClockReadings | None
 
 
 class Outbox:
@@ -88,7 +88,7 @@ class Outbox:
 
     def check(self) -> None:
         """Raise SourceError unless this login can relay the table."""
-        if self._conn.info.server_version < _OLDEST_SERVER:
+        if self._conn.info.server_version < _MIN_POSTGRES_VERSION:
             raise SourceError("it needs PostgreSQL 13 or later")
         ((is_standby, exists, has_rights, is_filtered, columns, login),) = self._run(
             _SQL.inspect, schema=self._schema
@@ -111,68 +111,74 @@ class Outbox:
                 "row-level security could hide rows from the login; run there:"
                 f" `ALTER TABLE {table} DISABLE ROW LEVEL SECURITY`, or give the login BYPASSRLS"
             )
-        if lacking := [name for name in _COLUMNS if name not in columns]:
+        if lacking := [name for name in _REQUIRED_COLUMNS if name not in columns]:
             raise SourceError(
                 f"{table} lacks the columns {', '.join(lacking)}; see `fencepost source sql`"
             )
 
-    def read_waiting(self, cursor: Cursor, reading: Reading) -> Read:
+    def read_waiting(self, cursor: Cursor, reading: ReadParams) -> ReadResult:
         """Read the oldest rows that have not been relayed."""
         return self._read(
             _SQL.waiting,
             reading,
             start=cursor.start,
-            transactions=_array(cursor.floors),
-            floors=_array(cursor.floors.values()),
+            transactions=_array_literal(cursor.floors),
+            floors=_array_literal(cursor.floors.values()),
         )
 
-    def read_expired(self, reading: Reading, *, after: int, before: datetime) -> Read:
+    def read_relayed_before(
+        self, reading: ReadParams, *, after: int, before: datetime
+    ) -> ReadResult:
         """Read the oldest rows that were relayed before ``before`` and are still kept."""
         return self._read(_SQL.expired, reading, after=after, before=before)
 
-    def measure(self, first: int, caught_up: Moment | None) -> tuple[int, float]:
+    def measure(self, first: int, caught_up: ClockReadings | None) -> tuple[int, float]:
         """Return how many rows wait from id ``first`` on, and the oldest one's age in seconds."""
         ((count, span, oldest, now),) = self._run(
-            _SQL.measure, first=first, limit=EXACT_BACKLOG + 1
+            _SQL.measure, first=first, limit=MAX_EXACT_BACKLOG_COUNT + 1
         )
         if not count:
             return 0, 0.0
-        read = Moment(self._clock(), now)
-        waited = read.ours - times.published(oldest, read=read, caught_up=caught_up)
-        return count if count <= EXACT_BACKLOG else span, waited
+        read = ClockReadings(self._clock(), now)
+        waited = read.ours - times.estimate_publish_time(oldest, read=read, caught_up=caught_up)
+        return count if count <= MAX_EXACT_BACKLOG_COUNT else span, waited
 
     def delete(self, rows: Sequence[Row]) -> None:
         """Delete rows whose events or refusals are durable."""
         if rows:
-            self._run(_SQL.delete, **_keys(rows))
+            self._run(_SQL.delete, **_row_id_params(rows))
 
     def mark(self, rows: Sequence[Row], at: datetime | None) -> None:
         """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
         if rows:
-            self._run(_SQL.mark, at=at or "infinity", **_keys(rows))
+            self._run(_SQL.mark, at=at or "infinity", **_row_id_params(rows))
 
-    def unmark(self, since: datetime | None, *, after: int) -> tuple[int | None, int]:
+    def requeue_relayed_since(
+        self, since: datetime | None, *, after: int
+    ) -> tuple[int | None, int]:
         """Requeue a batch of the kept rows that were relayed after ``since``.
 
         Return the last id that was scanned (None at the table's end) and the number requeued.
         """
-        ((last, count),) = self._run(_SQL.unmark, since=since, after=after, limit=_SCAN_ROWS)
+        ((last, count),) = self._run(
+            _SQL.unmark, since=since, after=after, limit=_REQUEUE_BATCH_ROWS
+        )
         return last, count
 
-    def delete_forgotten(self, *, after: int, forgotten: datetime) -> int:
+    def delete_relayed_before(self, *, after: int, forgotten: datetime) -> int:
         """Delete a batch of the rows relayed before ``forgotten``, and return their number."""
         params = {"after": after, "forgotten": forgotten, "limit": BATCH_ROWS}
         return len(self._run(_SQL.delete_forgotten, **params))
 
-    def retry_left(self, ids: Collection[int]) -> None:
+    def requeue_oversized(self, ids: Collection[int]) -> None:
         """Requeue rows that were left in the source because they were too large to copy."""
-        self._run(_SQL.retry_left, ids=_array(ids))
+        self._run(_SQL.retry_left, ids=_array_literal(ids))
 
-    def delete_left(self, ids: Collection[int]) -> None:
+    def delete_oversized(self, ids: Collection[int]) -> None:
         """Delete rows that were too large to copy."""
-        self._run(_SQL.delete_left, ids=_array(ids))
+        self._run(_SQL.delete_left, ids=_array_literal(ids))
 
-    def _read(self, rows: LiteralString, reading: Reading, **params: object) -> Read:
+    def _read(self, rows: LiteralString, reading: ReadParams, **params: object) -> ReadResult:
         began = self._clock()
         found = self._run(
             _SQL.read.replace("{rows}", rows),
@@ -183,15 +189,15 @@ class Outbox:
             encoding=self._encoding,
             **params,
         )
-        ended = Moment(self._clock(), found[0][1])
+        ended = ClockReadings(self._clock(), found[0][1])
         snapshot = next(columns[0] for columns in found if columns[0])
         open_transactions = [int(xid) for xid in snapshot.split(":")[2].split(",") if xid]
         read = [self._row(columns, ended, reading) for columns in found if columns[2] is not None]
         read.sort(key=lambda row: row.id)
         is_full = len(read) == BATCH_ROWS or sum(row.size for row in read) >= BATCH_BYTES
-        return Read(read, open_transactions, is_full, began, ended)
+        return ReadResult(read, open_transactions, is_full, began, ended)
 
-    def _row(self, columns: Sequence[Any], read: Moment, reading: Reading) -> Row:
+    def _row(self, columns: Sequence[Any], read: ClockReadings, reading: ReadParams) -> Row:
         _, _, id_, stored_id, stamp, size, subscription, binary, encrypted, text, *texts = columns
         event_type, tenant, content_type, key, refs, traceparent = (
             None if raw is None else raw.decode(self._codec, "surrogateescape") for raw in texts
@@ -201,8 +207,8 @@ class Outbox:
         return Row(
             id=id_,
             stored_id=stored_id,
-            event_id=_event_id(stored_id, id_, stamp),
-            published=times.published(stamp, read=read, caught_up=reading.caught_up),
+            event_id=_event_id_for_row(stored_id, id_, stamp),
+            published=times.estimate_publish_time(stamp, read=read, caught_up=reading.caught_up),
             event_type=event_type or "",
             tenant=tenant,
             content_type=content_type,
@@ -226,26 +232,26 @@ class Outbox:
             return cur.fetchall() if cur.description else []
 
 
-def _event_id(stored_id: UUID, row_id: int, stamp: float) -> UUID:
+def _event_id_for_row(stored_id: UUID, row_id: int, stamp: float) -> UUID:
     """Return the row's id if it is a UUIDv7, as events need. Otherwise derive a stable UUIDv7."""
     if stored_id.version == _UUID_VERSION:
         return stored_id
     digest = hashlib.sha256(f"{stored_id} {row_id}".encode()).digest()
-    return uuid7(int(min(max(stamp * 1000, 0), _LAST_MILLISECOND)), digest[:10])
+    return uuid7(int(min(max(stamp * 1000, 0), _MAX_UUID7_MILLISECONDS)), digest[:10])
 
 
-def _keys(rows: Sequence[Row]) -> Mapping[str, str]:
+def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:
     return {
-        "ids": _array([row.id for row in rows]),
-        "stored_ids": _array([row.stored_id for row in rows]),
+        "ids": _array_literal([row.id for row in rows]),
+        "stored_ids": _array_literal([row.stored_id for row in rows]),
     }
 
 
-def _array(values: Collection[object]) -> str:
+def _array_literal(values: Collection[object]) -> str:
     return "{" + ",".join(map(str, values)) + "}"
 
 
-def explain(error: psycopg.Error) -> SourceError:
+def to_source_error(error: psycopg.Error) -> SourceError:
     """Return what a source's error means for an operator."""
     text = " ".join((error.diag.message_primary or str(error)).split())[:300]
     if isinstance(error, psycopg.errors.QueryCanceled | psycopg.errors.LockNotAvailable):
@@ -261,4 +267,4 @@ def check_source(url: str, schema: str, *, clock: Callable[[], float]) -> None:
         with connect_to_source(url) as conn:
             Outbox(conn, schema, clock=clock).check()
     except psycopg.Error as error:
-        raise explain(error) from None
+        raise to_source_error(error) from None

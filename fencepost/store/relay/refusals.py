@@ -11,28 +11,35 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.deliveries.filters import Page, Position
+from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.relay import rows
-from fencepost.relay.rows import Code, Refusal, RefusedError, Row
+from fencepost.relay.rows import Refusal, RefusalCode, RefusedError, Row
 from fencepost.relay.sources import Source
-from fencepost.store.history.audit import need_transaction
+from fencepost.store.history.audit import require_transaction
 from fencepost.store.lists import fetch_page, fetch_value
-from fencepost.store.queries import bigints, byteas, floats, load, texts, uuids
+from fencepost.store.queries import (
+    bigint_array,
+    bytea_array,
+    float_array,
+    load_sql_file,
+    text_array,
+    uuid_array,
+)
 from fencepost.store.relay.outbox import BATCH_BYTES, BATCH_ROWS
-from fencepost.store.relay.sources import Lease, LeaseLostError, log_source
-from fencepost.text import one_line
+from fencepost.store.relay.sources import Lease, LeaseLostError, audit_source_action
+from fencepost.text import escape_to_one_line
 
-_SQL: Final = load("relay/refusals.sql")
+_SQL: Final = load_sql_file("relay/refusals.sql")
 
-TENANT_REMOVED: Final = "its tenant was removed"
+TENANT_REMOVED_REASON: Final = "its tenant was removed"
 
 
 # The relay's part
 
 
-def record(
+def store_refused_rows(
     conn: Connection[Any],
     lease: Lease,
     refused: Sequence[tuple[Row, RefusedError]],
@@ -43,39 +50,43 @@ def record(
 ) -> None:
     """Store refused rows, or raise LeaseLostError. ``now`` is on the clock of ``Row.published``."""
 
-    def seal(row: Row, code: Code) -> bytes | None:
-        is_kept = not row.is_left and code is not Code.TENANT_REMOVED
-        return rows.seal_refused(row, keyring) if is_kept else None
+    def seal(row: Row, code: RefusalCode) -> bytes | None:
+        is_kept = not row.is_left and code is not RefusalCode.TENANT_REMOVED
+        return rows.seal_refused_row(row, keyring) if is_kept else None
 
     params = lease.key | {
-        "ids": uuids(row.event_id for row, _ in refused),
-        "tenants": texts(rows.valid_tenant(row, codec) for row, _ in refused),
-        "event_types": texts(rows.valid_type(row) for row, _ in refused),
-        "codes": texts(error.code for _, error in refused),
-        "reasons": texts(one_line(str(error)) for _, error in refused),
-        "sealed": byteas(seal(row, error.code) for row, error in refused),
-        "left_row_ids": bigints(row.id if row.is_left else None for row, _ in refused),
-        "ages": floats(max(0.0, now - row.published) for row, _ in refused),
+        "ids": uuid_array(row.event_id for row, _ in refused),
+        "tenants": text_array(rows.tenant_if_valid(row, codec) for row, _ in refused),
+        "event_types": text_array(rows.event_type_if_valid(row) for row, _ in refused),
+        "codes": text_array(error.code for _, error in refused),
+        "reasons": text_array(escape_to_one_line(str(error)) for _, error in refused),
+        "sealed": bytea_array(seal(row, error.code) for row, error in refused),
+        "left_row_ids": bigint_array(row.id if row.is_left else None for row, _ in refused),
+        "ages": float_array(max(0.0, now - row.published) for row, _ in refused),
     }
     if not fetch_value(conn, _SQL.record, params):
         raise LeaseLostError
 
 
-def read_retrying(conn: Connection[Any], lease: Lease, keyring: Keyring, now: float) -> list[Row]:
+def read_rows_to_retry(
+    conn: Connection[Any], lease: Lease, keyring: Keyring, now: float
+) -> list[Row]:
     """Return the oldest rows to retry. A row that cannot be decrypted is refused again."""
     params = lease.key | {"limit": BATCH_ROWS, "max_bytes": BATCH_BYTES}
     opened = []
     for id_, sealed, age in conn.execute(_SQL.list_retrying, params, binary=True).fetchall():
         try:
-            opened.append(rows.open_refused(sealed, keyring, event_id=id_, published=now - age))
+            opened.append(
+                rows.unseal_refused_row(sealed, keyring, event_id=id_, published=now - age)
+            )
         except (KeyUnavailableError, UndecryptableError) as error:
             is_missing = isinstance(error, KeyUnavailableError)
-            code = Code.KEY_MISSING if is_missing else Code.UNDECRYPTABLE
+            code = RefusalCode.KEY_MISSING if is_missing else RefusalCode.UNDECRYPTABLE
             conn.execute(_SQL.give_up_retry, {"id": id_, "code": code.value, "reason": str(error)})
     return opened
 
 
-class Left(NamedTuple):
+class OversizedRow(NamedTuple):
     """An oversized row that was left in its source, and is now to be retried or deleted there."""
 
     id: UUID
@@ -83,32 +94,32 @@ class Left(NamedTuple):
     is_retrying: bool
 
 
-def list_left(conn: Connection[Any], lease: Lease) -> list[Left]:
+def list_oversized_rows(conn: Connection[Any], lease: Lease) -> list[OversizedRow]:
     """Return the oversized rows left in the source that are now to be retried or discarded."""
-    return [Left(*row) for row in conn.execute(_SQL.list_left, lease.key)]
+    return [OversizedRow(*row) for row in conn.execute(_SQL.list_left, lease.key)]
 
 
-def forget_left(conn: Connection[Any], ids: Collection[UUID]) -> None:
+def mark_oversized_deleted(conn: Connection[Any], ids: Collection[UUID]) -> None:
     """Record that these discarded, oversized rows have been deleted from their source."""
-    conn.execute(_SQL.forget_left, {"ids": uuids(ids)})
+    conn.execute(_SQL.forget_left, {"ids": uuid_array(ids)})
 
 
-def forget_retried(conn: Connection[Any], ids: Collection[UUID]) -> None:
+def delete_retried_refusals(conn: Connection[Any], ids: Collection[UUID]) -> None:
     """Delete the refusals whose retry has succeeded."""
-    conn.execute(_SQL.forget_retried, {"ids": uuids(ids)})
+    conn.execute(_SQL.forget_retried, {"ids": uuid_array(ids)})
 
 
-def retry_keyless(conn: Connection[Any], lease: Lease) -> None:
+def retry_missing_key_rows(conn: Connection[Any], lease: Lease) -> None:
     """Retry the rows whose encryption key was missing, since the lease's new holder may have it."""
     conn.execute(_SQL.retry_keyless, lease.key)
 
 
-def erase_removed(conn: Connection[Any]) -> None:
+def erase_for_removed_tenants(conn: Connection[Any]) -> None:
     """Discard the rows of removed tenants, with their content."""
-    conn.execute(_SQL.erase, {"reason": TENANT_REMOVED})
+    conn.execute(_SQL.erase, {"reason": TENANT_REMOVED_REASON})
 
 
-def forget_discarded(conn: Connection[Any], *, keep: timedelta) -> None:
+def delete_old_discarded(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete a batch of the records of rows that were discarded more than ``keep`` ago."""
     conn.execute(_SQL.forget_discarded, {"keep": keep})
 
@@ -117,7 +128,7 @@ def forget_discarded(conn: Connection[Any], *, keep: timedelta) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Choice:
+class RowSelection:
     """Selects some of a source's refused rows, or all of them if no field is set."""
 
     ids: list[UUID] | None = None
@@ -131,8 +142,8 @@ def list_refusals(
     *,
     limit: int,
     code: str | None = None,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
 ) -> Page[Refusal]:
     """List a source's refused rows, newest first."""
     return fetch_page(
@@ -140,14 +151,14 @@ def list_refusals(
         sql.SQL(_SQL.list_refusals),
         {"source_id": source.id, "code": code},
         row_factory=class_row(Refusal),
-        position=lambda refusal: Position(refusal.id),
+        position=lambda refusal: KeysetPosition(refusal.id),
         limit=limit,
         after=after,
         before=before,
     )
 
 
-def explain(conn: Connection[Any], event_id: UUID) -> str | None:
+def explain_missing_event(conn: Connection[Any], event_id: UUID) -> str | None:
     """Explain why an event does not exist, if the relay refused its row. Otherwise return None."""
     found = conn.execute(_SQL.find, {"id": event_id}).fetchone()
     if found is None:
@@ -157,39 +168,41 @@ def explain(conn: Connection[Any], event_id: UUID) -> str | None:
     return f"Its row in source {source} was {fate}: {reason}."
 
 
-def retry(conn: Connection[Any], source: Source, choice: Choice, *, actor: str) -> int:
+def retry(conn: Connection[Any], source: Source, choice: RowSelection, *, actor: str) -> int:
     """Have the relay try rows again, and return their number."""
-    return _decide(conn, source, choice, "retry", actor)
+    return _retry_or_discard(conn, source, choice, "retry", actor)
 
 
-def discard(conn: Connection[Any], source: Source, choice: Choice, *, actor: str) -> int:
+def discard_rows(conn: Connection[Any], source: Source, choice: RowSelection, *, actor: str) -> int:
     """Delete the content of rows for good, and return their number."""
-    return _decide(conn, source, choice, "discard", actor)
+    return _retry_or_discard(conn, source, choice, "discard", actor)
 
 
-def _decide(conn: Connection[Any], source: Source, choice: Choice, verb: str, actor: str) -> int:
-    need_transaction(conn)
+def _retry_or_discard(
+    conn: Connection[Any], source: Source, choice: RowSelection, verb: str, actor: str
+) -> int:
+    require_transaction(conn)
     statement = getattr(_SQL, verb).format(chosen=_SQL.chosen)
     count = conn.execute(statement, {"source_id": source.id, **asdict(choice)}).rowcount
     if choice.ids is not None and count < len(set(choice.ids)):
         raise NotFoundError(f"Source {source.name} has no such refused row; nothing was changed.")
     params = {"code": choice.code, "rows": [str(id_) for id_ in choice.ids or ()]}
     given = {name: value for name, value in params.items() if value}
-    log_source(conn, actor, verb, source, params=given, affected=count)
+    audit_source_action(conn, actor, verb, source, params=given, affected=count)
     return count
 
 
-def reveal(
+def reveal_refused_row(
     conn: Connection[Any], keyring: Keyring, source: Source, id_: UUID, *, actor: str
 ) -> Row:
     """Return a refused row as it was written, and log the access. Raises like ``Keyring.open``."""
-    need_transaction(conn)
+    require_transaction(conn)
     found = conn.execute(_SQL.read_sealed, {"id": id_, "source_id": source.id}).fetchone()
     if found is None:
         raise NotFoundError(f"Source {source.name} has no refused row {id_}.")
     sealed, reason = found
     if sealed is None:
         raise ConflictError(reason)
-    row = rows.open_refused(sealed, keyring, event_id=id_)
-    log_source(conn, actor, "reveal", source, params={"rows": [str(id_)]})
+    row = rows.unseal_refused_row(sealed, keyring, event_id=id_)
+    audit_source_action(conn, actor, "reveal", source, params={"rows": [str(id_)]})
     return row

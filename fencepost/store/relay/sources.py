@@ -14,14 +14,14 @@ from psycopg.conninfo import conninfo_to_dict
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.relay.sources import Source, SourceSpec
-from fencepost.store.history.audit import log_action, need_transaction
+from fencepost.store.history.audit import log_action, require_transaction
 from fencepost.store.installation import environment
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.queries import load, texts
-from fencepost.text import one_line
+from fencepost.store.queries import load_sql_file, text_array
+from fencepost.text import escape_to_one_line
 
-_SQL: Final = load("relay/sources.sql")
-_TAKE: Final = _SQL.take.format(is_our_environment=environment.IS_OURS)
+_SQL: Final = load_sql_file("relay/sources.sql")
+_TAKE_LEASE_SQL: Final = _SQL.take.format(is_our_environment=environment.IS_ACCEPTED_SQL)
 
 
 def list_sources(conn: Connection[Any]) -> Sequence[Source]:
@@ -31,79 +31,79 @@ def list_sources(conn: Connection[Any]) -> Sequence[Source]:
 
 def get_source(conn: Connection[Any], name: str) -> Source:
     """Return a source, or raise NotFoundError."""
-    shown = one_line(name)[:60]
+    shown = escape_to_one_line(name)[:60]
     found = fetch_one(conn, Source, _SQL.list_sources, {"name": shown}) if name.isascii() else None
     if found is None:
         raise NotFoundError(f"There is no source {shown!r}; see: fencepost source list")
     return found
 
 
-def read_spec(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSpec:
+def read_source_settings(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSpec:
     """Return a source's settings with its URL. Raises like ``Keyring.open``."""
     sealed = fetch_value(conn, _SQL.read_url, {"id": source.id}) or b""
-    url = open_url(keyring, source.id, sealed)
+    url = decrypt_url(keyring, source.id, sealed)
     return SourceSpec(
         name=source.name, url=url, schema=source.schema, keep_seconds=source.keep_seconds
     )
 
 
-def url_context(source_id: object) -> tuple[str, ...]:
+def url_encryption_context(source_id: object) -> tuple[str, ...]:
     """Return the encryption context of a source's URL."""
     return "source", str(source_id)
 
 
-def open_url(keyring: Keyring, source_id: UUID, sealed: bytes) -> str:
+def decrypt_url(keyring: Keyring, source_id: UUID, sealed: bytes) -> str:
     """Decrypt a source's URL with the endpoint keys."""
-    return keyring.open(sealed, context=url_context(source_id)).decode()
+    return keyring.open(sealed, context=url_encryption_context(source_id)).decode()
 
 
-def address_of(url: str) -> str:
+def database_address_of(url: str) -> str:
     """Return a database URL's ``host:port/database``, without its login and options."""
     parts = conninfo_to_dict(url)
     host = parts.get("host") or parts.get("hostaddr") or "localhost"
     database = parts.get("dbname") or parts.get("user") or ""
-    return one_line(f"{host}:{parts.get('port') or 5432}/{database}")
+    return escape_to_one_line(f"{host}:{parts.get('port') or 5432}/{database}")
 
 
 def add_source(conn: Connection[Any], keyring: Keyring, spec: SourceSpec, *, actor: str) -> Source:
     """Add a source. Raises ConflictError if its name is taken."""
-    need_transaction(conn)
-    if not conn.execute(_SQL.add, _columns(keyring, uuid4(), spec)).rowcount:
+    require_transaction(conn)
+    if not conn.execute(_SQL.add, _column_values(keyring, uuid4(), spec)).rowcount:
         raise ConflictError(
             f"There is already a source {spec.name!r}; change it with: fencepost source edit"
         )
-    return _logged(conn, "add", spec, actor)
+    return _get_and_audit_source(conn, "add", spec, actor)
 
 
 def update_source(
     conn: Connection[Any], keyring: Keyring, source: Source, spec: SourceSpec, *, actor: str
 ) -> Source:
     """Replace a source's settings."""
-    need_transaction(conn)
+    require_transaction(conn)
     statement = _SQL.update.format(end_lease=_SQL.end_lease)
-    conn.execute(statement, _columns(keyring, source.id, spec))
-    return _logged(conn, "update", spec, actor)
+    conn.execute(statement, _column_values(keyring, source.id, spec))
+    return _get_and_audit_source(conn, "update", spec, actor)
 
 
-def _columns(keyring: Keyring, id_: UUID, spec: SourceSpec) -> dict[str, object]:
+def _column_values(keyring: Keyring, id_: UUID, spec: SourceSpec) -> dict[str, object]:
     return {
         "id": id_,
         "name": spec.name,
-        "url_sealed": keyring.seal(spec.url.encode(), context=url_context(id_)),
-        "address": address_of(spec.url),
+        "url_sealed": keyring.seal(spec.url.encode(), context=url_encryption_context(id_)),
+        "address": database_address_of(spec.url),
         "schema": spec.schema,
         "keep_seconds": spec.keep_seconds,
     }
 
 
-def _logged(conn: Connection[Any], verb: str, spec: SourceSpec, actor: str) -> Source:
+def _get_and_audit_source(conn: Connection[Any], verb: str, spec: SourceSpec, actor: str) -> Source:
     source = get_source(conn, spec.name)
     params = {"address": source.address, "schema": spec.schema, "keep_seconds": spec.keep_seconds}
-    log_source(conn, actor, verb, source, params=params)
+    audit_source_action(conn, actor, verb, source, params=params)
     return source
 
 
-def log_source(
+def audit_source_action(
     conn: Connection[Any],
     actor: str,
     verb: str,
@@ -121,17 +121,17 @@ def log_source(
 
 def set_paused(conn: Connection[Any], name: str, *, is_paused: bool, actor: str) -> Source:
     """Pause or resume a source. Doing so twice changes nothing."""
-    need_transaction(conn)
+    require_transaction(conn)
     source = get_source(conn, name)
     statement = _SQL.set_paused.format(end_lease=_SQL.end_lease)
     if conn.execute(statement, {"id": source.id, "is_paused": is_paused}).rowcount:
-        log_source(conn, actor, "pause" if is_paused else "resume", source)
+        audit_source_action(conn, actor, "pause" if is_paused else "resume", source)
     return get_source(conn, name)
 
 
 def remove_source(conn: Connection[Any], name: str, *, actor: str) -> Source:
     """Remove a source. Raises ConflictError while it has refused rows, which would be lost."""
-    need_transaction(conn)
+    require_transaction(conn)
     conn.execute(_SQL.lock, {"id": get_source(conn, name).id})
     source = get_source(conn, name)
     if source.refused:
@@ -140,7 +140,7 @@ def remove_source(conn: Connection[Any], name: str, *, actor: str) -> Source:
             f" retry or discard them first. See: fencepost source refused {name}"
         )
     conn.execute(_SQL.remove, {"id": source.id})
-    log_source(conn, actor, "remove", source, params={"address": source.address})
+    audit_source_action(conn, actor, "remove", source, params={"address": source.address})
     return source
 
 
@@ -172,7 +172,7 @@ class Lease:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
+class RelayStatus:
     """What a relay knows of its source. Times are in seconds, and None is unknown."""
 
     problem: str | None = None
@@ -183,7 +183,7 @@ class Report:
     caught_up_by_source: float | None = None
 
 
-def any_active(conn: Connection[Any]) -> bool:
+def has_active_source(conn: Connection[Any]) -> bool:
     """Return whether any source is to be relayed."""
     return bool(fetch_value(conn, _SQL.any_active))
 
@@ -203,14 +203,16 @@ def take_lease(
         "environment": environment,
         "passed_over": list(passed_over),
     }
-    return fetch_one(conn, Lease, _TAKE, params)
+    return fetch_one(conn, Lease, _TAKE_LEASE_SQL, params)
 
 
-def renew_lease(conn: Connection[Any], held: Lease, report: Report, *, lease: timedelta) -> bool:
+def renew_lease(
+    conn: Connection[Any], held: Lease, report: RelayStatus, *, lease: timedelta
+) -> bool:
     """Store a report and renew the lease for the duration ``lease``. Return False if it is lost."""
     params = {
         "lease": lease,
-        "problems": texts([report.problem and one_line(report.problem)]),
+        "problems": text_array([report.problem and escape_to_one_line(report.problem)]),
         "backlog": report.backlog,
         "lag": report.lag,
         "read_ago": report.read_ago,

@@ -15,29 +15,43 @@ from psycopg.rows import args_row, scalar_row, tuple_row
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
-from fencepost.events import EVERY_TENANT, to_like
+from fencepost.events import EVERY_TENANT, glob_to_sql_like
 from fencepost.expressions import lanes
-from fencepost.expressions.sandbox import Body, Failed, Job, Postponed, Rejected, Subject
+from fencepost.expressions.sandbox import (
+    Failed,
+    InputEvent,
+    Job,
+    Postponed,
+    Rejected,
+    TransformedBody,
+)
 from fencepost.store.history.events import read_stored_refs
 from fencepost.store.lists import fetch_all
-from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
-from fencepost.store.sending.leases import Claimed
-from fencepost.store.sending.refused_rows import write_batch
+from fencepost.store.queries import (
+    bigint_array,
+    bytea_array,
+    fetch_rows_fast,
+    load_sql_file,
+    text_array,
+    uuid_array,
+)
+from fencepost.store.sending.leases import ClaimedDelivery
+from fencepost.store.sending.refused_rows import write_batch_bisecting
 from fencepost.subscriptions import chat
-from fencepost.subscriptions.options import Sending
+from fencepost.subscriptions.options import SendingOptions
 
-_SQL = load("sending/bodies.sql")
+_SQL = load_sql_file("sending/bodies.sql")
 
-TRIED = 10
-MAX_TRIED = 100
-TRIAL_SECONDS = 5.0
+DEFAULT_TRIAL_EVENTS = 10
+MAX_TRIAL_EVENTS = 100
+TRIAL_TIMEOUT_SECONDS = 5.0
 """After this many seconds, a trial reports its remaining events as not tried."""
-SEARCHED: Final = 5000
+MAX_EVENTS_SEARCHED: Final = 5000
 """How many of the newest events a trial searches for matching types."""
 
 
 @dataclass(slots=True)
-class Context:
+class ExpressionContext:
     """What expressions need to know about a delivery's event, and its stored body if any."""
 
     delivery_id: UUID
@@ -48,16 +62,20 @@ class Context:
     sealed: bytes | None = field(repr=False)
 
 
-def read_contexts(conn: Connection[Any], delivery_ids: Collection[UUID]) -> dict[UUID, Context]:
+def read_expression_contexts(
+    conn: Connection[Any], delivery_ids: Collection[UUID]
+) -> dict[UUID, ExpressionContext]:
     """Read the context of these deliveries, by id."""
     if not delivery_ids:
         return {}
-    rows = run(conn, _SQL.read_contexts, {"ids": uuids(delivery_ids)}, args_row(Context))
+    rows = fetch_rows_fast(
+        conn, _SQL.read_contexts, {"ids": uuid_array(delivery_ids)}, args_row(ExpressionContext)
+    )
     return {row.delivery_id: row for row in rows}
 
 
 def store_bodies(
-    conn: Connection[Any], keyring: Keyring, made: Sequence[tuple[Claimed, Body]]
+    conn: Connection[Any], keyring: Keyring, made: Sequence[tuple[ClaimedDelivery, TransformedBody]]
 ) -> tuple[set[UUID], dict[UUID, psycopg.Error]]:
     """Store bodies under their leases. Return the ids of the stored ones, and the errors by id.
 
@@ -66,38 +84,44 @@ def store_bodies(
     if not made:
         return set(), {}
 
-    def write(some: Sequence[tuple[Claimed, Body]]) -> list[UUID]:
+    def write(some: Sequence[tuple[ClaimedDelivery, TransformedBody]]) -> list[UUID]:
         leases = [claimed.lease for claimed, _ in some]
         params = {
-            "ids": uuids(lease.delivery_id for lease in leases),
-            "workers": texts(lease.worker_id for lease in leases),
-            "tokens": bigints(lease.fencing_token for lease in leases),
-            "content_types": texts(body.content_type for _, body in some),
-            "sealed": byteas(
+            "ids": uuid_array(lease.delivery_id for lease in leases),
+            "workers": text_array(lease.worker_id for lease in leases),
+            "tokens": bigint_array(lease.fencing_token for lease in leases),
+            "content_types": text_array(body.content_type for _, body in some),
+            "sealed": bytea_array(
                 keyring.seal(body.data, context=("body", str(claimed.lease.delivery_id)))
                 for claimed, body in some
             ),
         }
-        return run(conn, _SQL.store_bodies, params, scalar_row)
+        return fetch_rows_fast(conn, _SQL.store_bodies, params, scalar_row)
 
-    stored, refused = write_batch(conn, made, write)
+    stored, refused = write_batch_bisecting(conn, made, write)
     return set(stored), {claimed.lease.delivery_id: error for (claimed, _), error in refused}
 
 
 def drop_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:
     """Delete the stored bodies of replayed deliveries whose transformation has been removed."""
-    conn.execute(_SQL.drop_bodies, {"ids": uuids(delivery_ids)})
+    conn.execute(_SQL.drop_bodies, {"ids": uuid_array(delivery_ids)})
 
 
-def open_body(keyring: Keyring, delivery_id: UUID, sealed: bytes) -> bytes:
+def decrypt_body(keyring: Keyring, delivery_id: UUID, sealed: bytes) -> bytes:
     """Decrypt a transformed body. Raises like ``Keyring.open``."""
     return keyring.open(sealed, context=("body", str(delivery_id)))
 
 
-def read_body(conn: Connection[Any], keyring: Keyring, delivery_id: UUID) -> Body | None:
+def read_transformed_body(
+    conn: Connection[Any], keyring: Keyring, delivery_id: UUID
+) -> TransformedBody | None:
     """Return a delivery's transformed body, if it has one. The caller logs the access."""
-    rows = run(conn, _SQL.get_body, {"id": delivery_id}, tuple_row)
-    return Body(rows[0][0], open_body(keyring, delivery_id, rows[0][1])) if rows else None
+    rows = fetch_rows_fast(conn, _SQL.get_body, {"id": delivery_id}, tuple_row)
+    return (
+        TransformedBody(rows[0][0], decrypt_body(keyring, delivery_id, rows[0][1]))
+        if rows
+        else None
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +133,7 @@ class FilteredSubscription:
     condition: str
 
 
-def list_filtered(
+def list_filtered_subscriptions(
     conn: Connection[Any], event_id: UUID, *, limit: int = 200
 ) -> list[FilteredSubscription]:
     """Return the subscriptions whose filters left an event out."""
@@ -119,7 +143,7 @@ def list_filtered(
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class ExpressionTrial:
     """The result of trying a subscription's filter and transformation on a past event.
 
     Attributes:
@@ -133,37 +157,39 @@ class Trial:
     created_at: datetime
     outcome: str
     message: str | None = None
-    body: Body | None = None
+    body: TransformedBody | None = None
 
 
-def try_samples(
-    samples: Sequence[Subject | Trial],
-    options: Sending,
+def try_expressions_on_samples(
+    samples: Sequence[InputEvent | ExpressionTrial],
+    options: SendingOptions,
     *,
     owner: str,
-) -> list[Trial]:
-    """Try expressions on what ``read_samples`` returned. This needs no connection."""
-    trials: list[Trial] = []
-    until = time.monotonic() + TRIAL_SECONDS
+) -> list[ExpressionTrial]:
+    """Try expressions on what ``read_sample_events`` returned. This needs no connection."""
+    trials: list[ExpressionTrial] = []
+    until = time.monotonic() + TRIAL_TIMEOUT_SECONDS
     for one in samples:
-        if isinstance(one, Trial):
+        if isinstance(one, ExpressionTrial):
             trials.append(one)
         elif trials and time.monotonic() > until:
             about = one.id, one.event_type, one.created_at
-            trials.append(Trial(*about, "not_tried", "the events before it took too long"))
+            trials.append(
+                ExpressionTrial(*about, "not_tried", "the events before it took too long")
+            )
         else:
-            trials.append(try_event(one, options, owner=owner))
+            trials.append(try_expressions_on_event(one, options, owner=owner))
     return trials
 
 
-def read_samples(
+def read_sample_events(
     conn: Connection[Any],
     keyring: Keyring,
     *,
     event_types: Sequence[str],
     tenant: str | None,
     limit: int,
-) -> list[Subject | Trial]:
+) -> list[InputEvent | ExpressionTrial]:
     """Return the newest events of these types. An undecryptable one is a ``not_tried`` Trial."""
     has_tenant = tenant not in (None, EVERY_TENANT)
     query = _SQL.list_samples.format(
@@ -172,11 +198,11 @@ def read_samples(
     )
     params = {
         "tenant": tenant,
-        "patterns": [to_like(glob) for glob in event_types],
-        "searched": SEARCHED,
-        "limit": min(limit, MAX_TRIED),
+        "patterns": [glob_to_sql_like(glob) for glob in event_types],
+        "searched": MAX_EVENTS_SEARCHED,
+        "limit": min(limit, MAX_TRIAL_EVENTS),
     }
-    trials: list[Subject | Trial] = []
+    trials: list[InputEvent | ExpressionTrial] = []
     rows = conn.execute(query, params).fetchall()
     stored = read_stored_refs(conn, [row[0] for row in rows])
     for id_, type_, whose, at, content_type, sealed in rows:
@@ -186,34 +212,36 @@ def read_samples(
                 sealed, event_id=id_, content_type=content_type, event_type=type_
             )
         except (KeyUnavailableError, UndecryptableError):
-            trials.append(Trial(id_, type_, at, "not_tried", "its payload cannot be decrypted"))
+            trials.append(
+                ExpressionTrial(id_, type_, at, "not_tried", "its payload cannot be decrypted")
+            )
         else:
-            trials.append(Subject(id_, type_, whose, at, payload, refs))
+            trials.append(InputEvent(id_, type_, whose, at, payload, refs))
     return trials
 
 
-def try_event(
-    subject: Subject,
-    options: Sending,
+def try_expressions_on_event(
+    subject: InputEvent,
+    options: SendingOptions,
     *,
     owner: str,
-) -> Trial:
+) -> ExpressionTrial:
     """Apply a filter and a transformation to one event, as a worker would."""
     event = subject.id, subject.event_type, subject.created_at
     jobs = [Job("filter", options.filter, subject, owner)] if options.filter else []
     if options.transform:
-        text = chat.expression(options.transform)
+        text = chat.transform_expression(options.transform)
         jobs.append(Job("transform", text, subject, owner, options.transform_content_type))
     for job, result in zip(jobs, lanes.shared.run(jobs), strict=True):
         match result:
             case Rejected(condition):
-                return Trial(*event, "filtered", condition)
+                return ExpressionTrial(*event, "filtered", condition)
             case Failed(message):
-                return Trial(*event, f"{job.purpose}_failed", message)
+                return ExpressionTrial(*event, f"{job.purpose}_failed", message)
             case Postponed(why):
-                return Trial(*event, "not_tried", why)
-            case Body():
-                return Trial(*event, "sent", body=result)
+                return ExpressionTrial(*event, "not_tried", why)
+            case TransformedBody():
+                return ExpressionTrial(*event, "sent", body=result)
             case _:
                 pass
-    return Trial(*event, "sent")
+    return ExpressionTrial(*event, "sent")

@@ -22,56 +22,64 @@ from psycopg.types.json import Jsonb
 from fencepost.deliveries.filters import (
     PARAMETERS,
     DeliveryFilter,
+    KeysetPosition,
     Page,
-    Position,
-    moment,
-    moment_texts,
+    format_time_bound,
+    parse_time_bound,
 )
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.events import to_like
+from fencepost.events import glob_to_sql_like
 from fencepost.models import (
     MAX_REPLAY_RATE,
     BulkAction,
     Discard,
     Replay,
-    ReplayPart,
     Subscription,
+    SubscriptionReplayProgress,
 )
 from fencepost.publish import time_of
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.history.audit import check_reason, log_action, need_transaction
-from fencepost.store.history.deliveries import count_capped, given_up
-from fencepost.store.lists import fetch_column, fetch_page, fetch_value, pin, read_clock, where
-from fencepost.store.queries import load
+from fencepost.store.history.audit import check_reason, log_action, require_transaction
+from fencepost.store.history.deliveries import count_capped, discard_params
+from fencepost.store.lists import (
+    fetch_column,
+    fetch_page,
+    fetch_value,
+    filter_to_sql,
+    read_database_time,
+    resolve_relative_times,
+)
+from fencepost.store.queries import load_sql_file
 from fencepost.store.sending import refused_rows
 
-_SQL = load("sending/bulk.sql")
-_DELIVERIES_SQL = load("history/deliveries.sql")
-_PAGING = load("lists.sql")
+_SQL = load_sql_file("sending/bulk.sql")
+_DELIVERIES_SQL = load_sql_file("history/deliveries.sql")
+_PAGING_SQL = load_sql_file("lists.sql")
 
-DRAFT_LIFE: Final = timedelta(minutes=15)
+DRAFT_LIFETIME: Final = timedelta(minutes=15)
 
-MAX_SET_ASIDE: Final = 10_000
+MAX_SKIPPED_DELIVERIES: Final = 10_000
 """The most deliveries that a bulk action sets aside. More refusals point to a general problem."""
 
-MAX_PARTS: Final = 20
+MAX_REPLAY_PARTS_LISTED: Final = 20
 """How many parts (one per subscription) of a replay are listed. A replay may have thousands."""
 
 MAX_BATCH_SIZE: Final = 2000
 """About 80 ms of requeueing, which a pause or a cancel has to wait for."""
 
-DISCARD_BATCH: Final = 500
+DISCARD_BATCH_SIZE: Final = 500
 
-BACKFILL_STRETCH: Final = 1000
+BACKFILL_EVENTS_PER_BATCH: Final = 1000
 """How many events a batch of a backfill looks at."""
 
-FAILED_SINCE: Final = "failed_since"
-MISSED_SINCE: Final = "missed_since"
-"""Keys that only a bulk action's stored filter has. ``MISSED_SINCE`` makes a replay a backfill."""
+FAILED_SINCE_KEY: Final = "failed_since"
+MISSED_SINCE_KEY: Final = "missed_since"
+"""Keys that only a bulk action's stored filter has. The one for missed events marks a backfill."""
 
-MAX_FAILED, RECENT = 40, 50
-"""A replay pauses itself when more than ``MAX_FAILED`` of its last ``RECENT`` attempts failed."""
+AUTO_PAUSE_SAMPLE_SIZE: Final = 50
+AUTO_PAUSE_MAX_FAILURES: Final = 40
+"""A replay pauses itself when more than this many attempts in its latest sample have failed."""
 
 Move = Literal["pause", "resume", "cancel"]
 """What an operator can do to a bulk action. Only replays can be paused and resumed."""
@@ -88,7 +96,7 @@ B = TypeVar("B", bound=BulkAction)
 
 
 @cache
-def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
+def column_list_sql(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
     """Return the column list for ``kind``, optionally qualified by a table name."""
     of_table = () if table is None else (table,)
     column = partial(sql.Identifier, *of_table)
@@ -104,20 +112,20 @@ def columns(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
     return sql.SQL(", ").join(hidden.get(name, column(name)) for name in names)
 
 
-def get(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
+def get_action(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
     """Return a bulk action."""
-    return _find(conn, kind, id_, _SQL.get_one)
+    return _fetch_action(conn, kind, id_, _SQL.get_one)
 
 
-def get_many(conn: Connection[Any], kind: type[B], ids: Sequence[UUID]) -> Sequence[B]:
+def get_actions(conn: Connection[Any], kind: type[B], ids: Sequence[UUID]) -> Sequence[B]:
     """Return those of these bulk actions that exist."""
-    return _query(conn, kind, _SQL.get_many, {"ids": list(ids)})
+    return _query_actions(conn, kind, _SQL.get_many, {"ids": list(ids)})
 
 
 def list_running(conn: Connection[Any], kind: type[B], maximum: int) -> Sequence[B]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
     is_stuck = sql.SQL(_SQL.is_stuck if kind.thing == "replay" else "false")
-    return _query(conn, kind, _SQL.list_running, {"maximum": maximum}, is_stuck=is_stuck)
+    return _query_actions(conn, kind, _SQL.list_running, {"maximum": maximum}, is_stuck=is_stuck)
 
 
 def list_started(
@@ -125,8 +133,8 @@ def list_started(
     kind: type[B],
     *,
     limit: int = 50,
-    after: Position | None = None,
-    before: Position | None = None,
+    after: KeysetPosition | None = None,
+    before: KeysetPosition | None = None,
 ) -> Page[B]:
     """List the bulk actions of a kind, the newest first, without drafts."""
     return fetch_page(
@@ -134,18 +142,18 @@ def list_started(
         sql.SQL(_SQL.list_started),
         {},
         row_factory=class_row(kind),
-        position=lambda row: Position(row.id),
+        position=lambda row: KeysetPosition(row.id),
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": columns(kind), "table": _table(kind)},
+        parts={"columns": column_list_sql(kind), "table": _table_identifier(kind)},
     )
 
 
-def lock(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
+def lock_action(conn: Connection[Any], kind: type[B], id_: UUID) -> B:
     """Return a bulk action, locked against changes and batches until the transaction ends."""
-    need_transaction(conn)
-    return _find(conn, kind, id_, _SQL.lock_one)
+    require_transaction(conn)
+    return _fetch_action(conn, kind, id_, _SQL.lock_one)
 
 
 def draft(
@@ -165,16 +173,21 @@ def draft(
 
     A scope without ``state`` means the DLQ. ``reason`` may be left until the start, and ``terms``
     are extra parameters for ``statement``. ``original`` is the replay that a redraft comes from.
-    With ``portion_of``, the draft is this node's portion of that action; see ``join_portion``.
+    With ``portion_of``, the draft is this node's portion of that action; see
+    ``record_node_counts``.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     _check_workers_support_filter(conn, scope)
-    scope = _without_clear_reference(conn, pin(conn, scope.of_dead_letters()))
-    period = moment_texts(failed_since) + moment_texts(scope.until) if failed_since else []
-    conditions, params = _where(scope, period)
+    scope = _strip_plaintext_reference(
+        conn, resolve_relative_times(conn, scope.with_dlq_as_default())
+    )
+    period = (
+        format_time_bound(failed_since) + format_time_bound(scope.until) if failed_since else []
+    )
+    conditions, params = _filter_to_sql(scope, period)
     if original is not None:
         conditions = sql.SQL(_SQL.unmoved_since_original).format(conditions=conditions)
-    failed = {FAILED_SINCE: period} if period else {}
+    failed = {FAILED_SINCE_KEY: period} if period else {}
     params |= {
         "filter": Jsonb(scope.to_json() | failed),
         "reason": check_reason(reason),
@@ -182,7 +195,7 @@ def draft(
         "original": original,
         **terms,
     }
-    return _store(conn, kind, statement, params, portion_of, conditions=conditions)
+    return _store_draft(conn, kind, statement, params, portion_of, conditions=conditions)
 
 
 def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
@@ -195,7 +208,7 @@ def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) 
             )
 
 
-def _store(
+def _store_draft(
     conn: Connection[Any],
     kind: type[B],
     statement: LiteralString,
@@ -203,42 +216,44 @@ def _store(
     portion_of: UUID | None,
     **parts: sql.Composable,
 ) -> B:
-    life = DRAFT_LIFE if portion_of is None else timedelta(0)
+    life = DRAFT_LIFETIME if portion_of is None else timedelta(0)
     params = {**params, "portion_of": portion_of, "life": life}
-    (action,) = _query(conn, kind, statement, params, **parts)
+    (action,) = _query_actions(conn, kind, statement, params, **parts)
     if portion_of is None:
-        log(conn, action, "draft", actor=params["actor"], affected=0)
+        audit_action(conn, action, "draft", actor=params["actor"], affected=0)
     else:
-        _check_not_moving(conn, action)
+        _check_tenant_not_moving(conn, action)
     return action
 
 
-def _where(scope: DeliveryFilter, period: Sequence[str]) -> tuple[sql.Composed, dict[str, Any]]:
-    """Return the SQL conditions for a scope and for the ``period`` stored under ``FAILED_SINCE``.
+def _filter_to_sql(
+    scope: DeliveryFilter, period: Sequence[str]
+) -> tuple[sql.Composed, dict[str, Any]]:
+    """Return the SQL conditions for a scope, and for the ``period`` in which deliveries failed.
 
     ``period`` is a start and an optional end. With an end, ``scope.until`` limits when the event
     was published. A draft stored by version 0.3.0 has no end, and ``scope.until`` keeps its usual
     meaning, so that the replay sends no more than the draft counted.
     """
     if not period:
-        return where(scope)
+        return filter_to_sql(scope)
     since, *end = map(datetime.fromisoformat, period)
-    conditions, params = where(replace(scope, until=None) if end else scope)
+    conditions, params = filter_to_sql(replace(scope, until=None) if end else scope)
     conditions = sql.SQL(_SQL.failed_since).format(conditions=conditions)
     if end:
         conditions = sql.SQL(_SQL.published_before).format(conditions=conditions)
-    return conditions, params | {FAILED_SINCE: since, "published_before": scope.until}
+    return conditions, params | {FAILED_SINCE_KEY: since, "published_before": scope.until}
 
 
-def time_in(stored: Mapping[str, list[str]], name: str) -> datetime | None:
+def time_from_filter(stored: Mapping[str, list[str]], name: str) -> datetime | None:
     """Return a time from a bulk action's filter."""
     return datetime.fromisoformat(stored[name][0]) if name in stored else None
 
 
-def read_past(conn: Connection[Any], name: str, text: str) -> datetime:
+def parse_past_time(conn: Connection[Any], name: str, text: str) -> datetime:
     """Parse a timestamp or a relative time, or raise InvalidInputError if it is in the future."""
-    now = read_clock(conn)
-    given = moment(name, text)
+    now = read_database_time(conn)
+    given = parse_time_bound(name, text)
     if isinstance(given, timedelta):
         return now - given
     if given is None or given > now:
@@ -246,7 +261,7 @@ def read_past(conn: Connection[Any], name: str, text: str) -> datetime:
     return given
 
 
-def _without_clear_reference(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
+def _strip_plaintext_reference(conn: Connection[Any], scope: DeliveryFilter) -> DeliveryFilter:
     """Keep ``q`` only if it matches an id or idempotency key, to store no reference in clear."""
     if scope.q is None:
         return scope
@@ -257,10 +272,10 @@ def _without_clear_reference(conn: Connection[Any], scope: DeliveryFilter) -> De
     return scope if count_capped(conn, by_hash, 0) else by_text
 
 
-def _scope_of(action: BulkAction) -> DeliveryFilter:
+def _delivery_filter_of(action: BulkAction) -> DeliveryFilter:
     """Return a bulk action's filter, limited to its tenant because workers see all tenants."""
     scope = DeliveryFilter.from_json(
-        {name: values for name, values in action.filter.items() if name != FAILED_SINCE}
+        {name: values for name, values in action.filter.items() if name != FAILED_SINCE_KEY}
     )
     return scope if action.tenant is None else replace(scope, tenant=(action.tenant,))
 
@@ -288,7 +303,7 @@ def start(
         InvalidInputError: there is no reason, or ``confirm`` differs from the eligible count.
     """
     terms["reason"] = check_reason(reason)
-    action = lock(conn, kind, id_)
+    action = lock_action(conn, kind, id_)
     given: dict[str, Any] = {name: each for name, each in terms.items() if each is not None}
     given |= dict.fromkeys(cleared)
     wanted = replace(action, **given)
@@ -297,9 +312,9 @@ def start(
         raise InvalidInputError("confirm", f"confirm must be {whole.eligible}, the eligible count")
     if action.state != "DRAFT":
         if wanted != action or action.state == "CANCELLED":
-            raise ConflictError(f"{_name(action)} is {action.state}; draft a new one.")
+            raise ConflictError(f"{_action_label(action)} is {action.state}; draft a new one.")
         return action
-    if min(action.expires_at, whole.expires_at) <= read_clock(conn):
+    if min(action.expires_at, whole.expires_at) <= read_database_time(conn):
         raise ConflictError(f"The draft {id_} has expired; draft a new one, with new counts.")
     if not action.eligible:
         raise ConflictError(
@@ -308,37 +323,39 @@ def start(
         )
     if wanted.reason is None:
         raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
-    _check_not_moving(conn, action)
-    started = _change(conn, action, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
+    _check_tenant_not_moving(conn, action)
+    started = _update_action(conn, action, _SQL.start, {"state": "RUNNING", **given}, actor=actor)
     # The query hides these two from a tenant until the audit log has the start.
     started = replace(started, started_by=actor, reason=wanted.reason)
     logged = replace(started, filter=whole.filter, eligible=whole.eligible, nodes=whole.nodes)
-    log(conn, logged, "start", actor=actor, affected=whole.eligible)
+    audit_action(conn, logged, "start", actor=actor, affected=whole.eligible)
     return started
 
 
-def move(conn: Connection[Any], kind: type[B], id_: UUID, verb: Move, *, actor: str) -> B:
+def pause_resume_or_cancel(
+    conn: Connection[Any], kind: type[B], id_: UUID, verb: Move, *, actor: str
+) -> B:
     """Pause, resume or cancel a bulk action from its next batch on. This is idempotent.
 
     Raises:
         ConflictError: its state does not allow the move.
     """
     from_states, values = TRANSITIONS[verb]
-    action = lock(conn, kind, id_)
+    action = lock_action(conn, kind, id_)
     if action.state == values["state"]:
         return action
-    moved = _change(conn, action, _SQL.move, values, from_states=from_states)
-    log(conn, moved, verb, actor=actor, affected=moved.remaining)
+    moved = _update_action(conn, action, _SQL.move, values, from_states=from_states)
+    audit_action(conn, moved, verb, actor=actor, affected=moved.remaining)
     return moved
 
 
-def unmoved_since_draft(kind: type[BulkAction]) -> sql.Composed:
+def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
     """Return the SQL condition that a delivery has not changed state since the draft was made.
 
     The statement that embeds it must have the parameter ``replay_id`` or ``discard_id``.
     """
     return sql.SQL(_SQL.unmoved_since_draft).format(
-        table=_table(kind), id=sql.Placeholder(f"{kind.thing}_id")
+        table=_table_identifier(kind), id=sql.Placeholder(f"{kind.thing}_id")
     )
 
 
@@ -360,24 +377,26 @@ def run_batch(
         ConflictError: the action is no longer running.
         psycopg.Error: the batch failed, and no delivery is to blame.
     """
-    query = sql.SQL(statement).format(columns=columns(type(run), "r"), picked=picked, moves=moves)
+    query = sql.SQL(statement).format(
+        columns=column_list_sql(type(run), "r"), picked=picked, moves=moves
+    )
     try:
         with conn.transaction(), conn.cursor(row_factory=class_row(type(run))) as cur:
             after = cur.execute(query, params).fetchone()
             if after is None:
-                raise ConflictError(f"{_name(run)} is not running any more.")
+                raise ConflictError(f"{_action_label(run)} is not running any more.")
             return after
     except psycopg.errors.QueryCanceled:
         raise
     except psycopg.Error as error:
-        if refused_rows.is_about_no_row(conn, error) or not _set_aside(
+        if refused_rows.is_server_or_network_error(conn, error) or not _skip_refused_deliveries(
             conn, run, params, picked, moves
         ):
             raise
     return run
 
 
-def _set_aside(
+def _skip_refused_deliveries(
     conn: Connection[Any],
     run: BulkAction,
     params: Mapping[str, object],
@@ -387,37 +406,39 @@ def _set_aside(
     """Record the locked and refused deliveries of a batch, and return whether there are any."""
     trial = sql.SQL(_SQL.try_moves).format(moves=moves)
     with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
-        if (cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0) >= MAX_SET_ASIDE:
+        if (
+            cur.execute(_SQL.count_set_aside, {"id": run.id}).fetchone() or 0
+        ) >= MAX_SKIPPED_DELIVERIES:
             return False
         refused_rows.limit_lock_waits(conn)
         ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=picked), params).fetchall()
         free = cur.execute(_SQL.lock_free, {"ids": ids}).fetchall()
-        _, failed = refused_rows.write_batch(
+        _, failed = refused_rows.write_batch_bisecting(
             conn, free, lambda part: cur.execute(trial, {**params, "ids": list(part)}).fetchall()
         )
     locked = list(set(ids) - set(free))
     errors = {id_: error for id_, error in failed if not refused_rows.is_transient(error)}
     errors |= dict.fromkeys(locked, psycopg.Error("locked by another session"))
-    refused_rows.note_refused(conn, cast("refused_rows.Step", run.thing), errors)
+    refused_rows.record_refused_rows(conn, cast("refused_rows.Step", run.thing), errors)
     conn.execute(
         _SQL.pass_over, {"id": run.id, "step": run.thing, "ids": list(errors), "locked": locked}
     )
     return bool(errors)
 
 
-def fail(conn: Connection[Any], action: BulkAction, failure: str) -> None:
+def mark_failed(conn: Connection[Any], action: BulkAction, failure: str) -> None:
     """Mark a running bulk action as FAILED."""
-    query = sql.SQL(_SQL.fail).format(table=_table(type(action)))
+    query = sql.SQL(_SQL.fail).format(table=_table_identifier(type(action)))
     conn.execute(query, {"id": action.id, "failure": failure})
 
 
-def _find(conn: Connection[Any], kind: type[B], id_: UUID, statement: LiteralString) -> B:
-    for action in _query(conn, kind, statement, {"id": id_}):
+def _fetch_action(conn: Connection[Any], kind: type[B], id_: UUID, statement: LiteralString) -> B:
+    for action in _query_actions(conn, kind, statement, {"id": id_}):
         return action
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
 
 
-def _change(
+def _update_action(
     conn: Connection[Any],
     was: B,
     statement: LiteralString,
@@ -428,39 +449,41 @@ def _change(
         sql.SQL("{} = {}").format(sql.Identifier(name), sql.Placeholder(name)) for name in values
     )
     params |= {"id": was.id, **values}
-    for changed in _query(conn, type(was), statement, params, values=assignments):
+    for changed in _query_actions(conn, type(was), statement, params, values=assignments):
         return changed
-    raise not_available(was)
+    raise wrong_state_error(was)
 
 
-def not_available(action: BulkAction) -> ConflictError:
+def wrong_state_error(action: BulkAction) -> ConflictError:
     """Return the error for a move that the action's state does not allow."""
     state = "still a draft" if action.state == "DRAFT" else action.state.lower()
     rest = " Start a new one for the rest." if action.state == "CANCELLED" else ""
     return ConflictError(f"Nothing was changed, because this {action.thing} is {state}.{rest}")
 
 
-def _query(
+def _query_actions(
     conn: Connection[Any],
     kind: type[B],
     statement: LiteralString,
     params: Mapping[str, object],
     **parts: sql.Composable,
 ) -> Sequence[B]:
-    query = sql.SQL(statement).format(table=_table(kind), columns=columns(kind), **parts)
+    query = sql.SQL(statement).format(
+        table=_table_identifier(kind), columns=column_list_sql(kind), **parts
+    )
     with conn.cursor(row_factory=class_row(kind)) as cur:
         return cur.execute(query, params).fetchall()
 
 
-def _table(kind: type[BulkAction]) -> sql.Identifier:
+def _table_identifier(kind: type[BulkAction]) -> sql.Identifier:
     return sql.Identifier(f"webhook_{kind.thing}s")
 
 
-def _name(action: BulkAction) -> str:
+def _action_label(action: BulkAction) -> str:
     return f"{action.thing.capitalize()} {action.id}"
 
 
-def log(
+def audit_action(
     conn: Connection[Any],
     action: BulkAction,
     verb: str,
@@ -488,7 +511,7 @@ def log(
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class ReplayPartsSummary:
     """Summary of a replay's parts, of which there is one per subscription.
 
     Attributes:
@@ -534,13 +557,13 @@ def draft_replay(
         reason=reason,
         failed_since=failed_since,
         portion_of=portion_of,
-        rate=check_rate(rate),
+        rate=check_replay_rate(rate),
         is_newest_first=newest_first,
         with_discarded=bool(scope.discarded),
     )
 
 
-def redraft(
+def redraft_replay(
     conn: Connection[Any],
     replay_id: UUID,
     *,
@@ -558,11 +581,11 @@ def redraft(
     Raises:
         ConflictError: the replay is running, paused or done.
     """
-    was = get(conn, Replay, replay_id)
-    check_stopped(was)
-    if MISSED_SINCE in was.filter:
+    was = get_action(conn, Replay, replay_id)
+    check_can_redraft(was)
+    if MISSED_SINCE_KEY in was.filter:
         return redraft_backfill(conn, was, actor=actor)
-    scope = _scope_of(was)
+    scope = _delivery_filter_of(was)
     if without_delivered and State.DELIVERED in scope.state:
         states = tuple(each for each in scope.state if each is not State.DELIVERED)
         # An empty list of states would mean the DLQ, and the DLQ alone would apply the time range
@@ -577,7 +600,7 @@ def redraft(
         scope,
         actor=actor,
         reason=was.reason,
-        failed_since=time_in(was.filter, FAILED_SINCE),
+        failed_since=time_from_filter(was.filter, FAILED_SINCE_KEY),
         original=None if without_delivered and is_first_draft else was.id,
         portion_of=portion_of,
         rate=was.rate_per_second,
@@ -586,33 +609,35 @@ def redraft(
     )
 
 
-def check_stopped(replay: Replay) -> None:
+def check_can_redraft(replay: Replay) -> None:
     """Raise ConflictError unless a replay can be redrafted."""
     if replay.state not in ("DRAFT", "CANCELLED", "FAILED"):
         raise ConflictError(
-            f"{_name(replay)} is {replay.state}; only a stopped replay can be continued."
+            f"{_action_label(replay)} is {replay.state}; only a stopped replay can be continued."
         )
 
 
 def is_redraft(action: BulkAction) -> bool:
     """Return whether a replay is a redraft, which copies its original's snapshot and created_at."""
     if action.nodes:  # in a fleet, the time in the id may come from another node's clock
-        return action.expires_at - action.created_at > DRAFT_LIFE
+        return action.expires_at - action.created_at > DRAFT_LIFETIME
     return action.created_at < time_of(action.id)
 
 
-def list_parts(
-    conn: Connection[Any], replay_id: UUID, *, limit: int = MAX_PARTS
-) -> Sequence[ReplayPart]:
+def list_replay_parts(
+    conn: Connection[Any], replay_id: UUID, *, limit: int = MAX_REPLAY_PARTS_LISTED
+) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts, largest first."""
-    with conn.cursor(row_factory=class_row(ReplayPart)) as cur:
+    with conn.cursor(row_factory=class_row(SubscriptionReplayProgress)) as cur:
         return cur.execute(_SQL.list_parts, {"id": replay_id, "limit": limit}).fetchall()
 
 
-def measure_parts(conn: Connection[Any], replay_id: UUID) -> Parts:
+def summarize_replay_parts(conn: Connection[Any], replay_id: UUID) -> ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
-    with conn.cursor(row_factory=class_row(Parts)) as cur:
-        return cur.execute(_SQL.measure_parts, {"id": replay_id}).fetchone() or Parts(0, 0, 0)
+    with conn.cursor(row_factory=class_row(ReplayPartsSummary)) as cur:
+        return cur.execute(_SQL.measure_parts, {"id": replay_id}).fetchone() or ReplayPartsSummary(
+            0, 0, 0
+        )
 
 
 def start_replay(
@@ -628,7 +653,7 @@ def start_replay(
     whole: Replay | None = None,
 ) -> Replay:
     """Start a replay like ``start``, optionally overriding or lifting its rate, and its order."""
-    if newest_first and MISSED_SINCE in get(conn, Replay, replay_id).filter:
+    if newest_first and MISSED_SINCE_KEY in get_action(conn, Replay, replay_id).filter:
         raise InvalidInputError("order", "order must be oldest_first for a backfill")
     return start(
         conn,
@@ -639,12 +664,12 @@ def start_replay(
         confirm=confirm,
         whole=whole,
         cleared=["rate_per_second"] if is_unlimited else [],
-        rate_per_second=check_rate(rate),
+        rate_per_second=check_replay_rate(rate),
         is_newest_first=newest_first,
     )
 
 
-def check_rate(rate: object) -> float | None:
+def check_replay_rate(rate: object) -> float | None:
     """Validate an optional replay rate."""
     if rate is None:
         return None
@@ -661,7 +686,7 @@ def check_rate(rate: object) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class PendingReplayWork:
     """Pending replay work."""
 
     due_in: float | None  # seconds until the next batch, or None if no replay is running
@@ -669,54 +694,54 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _SubscriptionCursor:
     subscription_id: UUID
     last_at: datetime | None
     last_id: UUID | None
     fraction: float
 
 
-def read_work(conn: Connection[Any]) -> Work:
+def read_pending_replay_work(conn: Connection[Any]) -> PendingReplayWork:
     """Return the pending replay work."""
-    with conn.cursor(row_factory=class_row(Work)) as cur:
-        return cur.execute(_SQL.read_work).fetchone() or Work(None, has_outcomes=False)
+    with conn.cursor(row_factory=class_row(PendingReplayWork)) as cur:
+        return cur.execute(_SQL.read_work).fetchone() or PendingReplayWork(None, has_outcomes=False)
 
 
-def take_due(conn: Connection[Any]) -> Replay | None:
+def lock_due_replay(conn: Connection[Any]) -> Replay | None:
     """Lock and return the most overdue running replay that is not locked already."""
-    query = sql.SQL(_SQL.take_due).format(columns=columns(Replay, "r"))
+    query = sql.SQL(_SQL.take_due).format(columns=column_list_sql(Replay, "r"))
     with conn.cursor(row_factory=class_row(Replay)) as cur:
         return cur.execute(query).fetchone()
 
 
 def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = None) -> Replay:
-    """Requeue one subscription's next batch, in the transaction of ``take_due``.
+    """Requeue one subscription's next batch, in the transaction of ``lock_due_replay``.
 
     Deliveries that have moved since the draft or can no longer be sent are skipped. Returns the
     updated replay, which is unchanged if no part is due or ``run_batch`` set deliveries aside.
     """
-    with conn.cursor(row_factory=class_row(_Part)) as cur:
+    with conn.cursor(row_factory=class_row(_SubscriptionCursor)) as cur:
         part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
     if part is None:
         return replay
     limit = limit or _batch_size(replay, part)
-    if MISSED_SINCE in replay.filter:
+    if MISSED_SINCE_KEY in replay.filter:
         return _backfill_batch(conn, replay, part, limit)
     of_part = {"replay_id": replay.id, "subscription_id": part.subscription_id}
     if conn.execute(_SQL.rewind_replay, of_part).rowcount:
         part = replace(part, last_at=None, last_id=None)
-    scope = _scope_of(replay)
-    period = replay.filter.get(FAILED_SINCE, ())
-    conditions, params = _where(scope, period)
+    scope = _delivery_filter_of(replay)
+    period = replay.filter.get(FAILED_SINCE_KEY, ())
+    conditions, params = _filter_to_sql(scope, period)
     # Failed deliveries have their own indexes. Using all conditions lets the scan use them, instead
     # of walking over everything that was delivered.
-    stretch = conditions if period else where(_index_range(scope))[0]
-    guard = unmoved_since_draft(Replay)
+    stretch = conditions if period else filter_to_sql(_indexed_part_of_filter(scope))[0]
+    guard = unchanged_since_draft_sql(Replay)
     picked = sql.SQL(_SQL.pick_to_replay).format(
         conditions=conditions,
         stretch=stretch,
-        keyset=sql.SQL(_keyset(replay, part, scope)),
-        order=sql.SQL(_order(replay, scope)),
+        keyset=sql.SQL(_keyset_condition(replay, part, scope)),
+        order=sql.SQL(_order_by_sql(replay, scope)),
         guard=guard,
     )
     params |= {
@@ -734,44 +759,54 @@ def requeue_batch(conn: Connection[Any], replay: Replay, limit: int | None = Non
     return run_batch(conn, replay, statement, params, picked=picked, moves=moves)
 
 
-def _batch_size(replay: Replay, part: _Part) -> int:
+def _batch_size(replay: Replay, part: _SubscriptionCursor) -> int:
     """Return about a second's worth of deliveries."""
     if replay.rate_per_second is None:
         return MAX_BATCH_SIZE
     return max(1, min(MAX_BATCH_SIZE, int(replay.rate_per_second * part.fraction)))
 
 
-def _index_range(scope: DeliveryFilter) -> DeliveryFilter:
+def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
     """Return the part of a scope that bounds the index scan. The rest is checked row by row."""
-    scope = scope.with_own_times()
+    scope = scope.with_indexable_times()
     states = scope.state if scope.is_by_entry else ()
     return replace(
         DeliveryFilter(), id=scope.id, state=states, since=scope.since, until=scope.until
     )
 
 
-def _keyset(replay: Replay, part: _Part, scope: DeliveryFilter) -> str:
+def _keyset_condition(replay: Replay, part: _SubscriptionCursor, scope: DeliveryFilter) -> str:
     if part.last_id is None:
-        return _PAGING.from_the_start
+        return _PAGING_SQL.from_the_start
     if scope.is_by_entry:
-        return _PAGING.entered_before if replay.is_newest_first else _PAGING.entered_after
-    return _PAGING.older_than if replay.is_newest_first else _PAGING.newer_than
+        return _PAGING_SQL.entered_before if replay.is_newest_first else _PAGING_SQL.entered_after
+    return _PAGING_SQL.older_than if replay.is_newest_first else _PAGING_SQL.newer_than
 
 
-def _order(replay: Replay, scope: DeliveryFilter) -> str:
+def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
     if scope.is_by_entry:
-        return _PAGING.last_entered_first if replay.is_newest_first else _PAGING.first_entered_first
-    return _PAGING.newest_first if replay.is_newest_first else _PAGING.oldest_first
+        return (
+            _PAGING_SQL.last_entered_first
+            if replay.is_newest_first
+            else _PAGING_SQL.first_entered_first
+        )
+    return _PAGING_SQL.newest_first if replay.is_newest_first else _PAGING_SQL.oldest_first
 
 
-def fold_outcomes(conn: Connection[Any]) -> None:
+def update_replay_counters(conn: Connection[Any]) -> None:
     """Add the outcomes that a trigger has collected to their replays' counters."""
-    conn.execute(_SQL.fold_outcomes, {"recent": RECENT, "shown": Replay.max_failures})
+    conn.execute(
+        _SQL.fold_outcomes, {"recent": AUTO_PAUSE_SAMPLE_SIZE, "shown": Replay.max_failures}
+    )
 
 
-def pause_failing(conn: Connection[Any], *, worker_id: str) -> list[tuple[UUID, str]]:
+def pause_failing_replays(conn: Connection[Any], *, worker_id: str) -> list[tuple[UUID, str]]:
     """Pause replays whose recent attempts mostly failed. Return their ids and the reasons."""
-    params = {"recent": RECENT, "maximum": MAX_FAILED, "worker_id": worker_id}
+    params = {
+        "recent": AUTO_PAUSE_SAMPLE_SIZE,
+        "maximum": AUTO_PAUSE_MAX_FAILURES,
+        "worker_id": worker_id,
+    }
     with conn.cursor(row_factory=tuple_row) as cur:
         rows = cur.execute(_SQL.pause_failing, params).fetchall()
     return [(UUID(id_), reason) for id_, reason in rows]
@@ -798,8 +833,8 @@ def draft_backfill(
     stored = {
         "sub": [str(sub.id)],
         "type": list(sub.event_types),
-        MISSED_SINCE: moment_texts(since),
-        "to": moment_texts(until or read_clock(conn)),
+        MISSED_SINCE_KEY: format_time_bound(since),
+        "to": format_time_bound(until or read_database_time(conn)),
     }
     return _draft_backfill(conn, sub, stored, reason, rate, actor=actor, portion_of=portion_of)
 
@@ -824,34 +859,36 @@ def _draft_backfill(
     actor: str,
     portion_of: UUID | None,
 ) -> Replay:
-    need_transaction(conn)
+    require_transaction(conn)
     params = _backfill_parameters(sub, stored) | {
         "filter": Jsonb(stored),
         "reason": check_reason(reason),
-        "rate": check_rate(rate),
+        "rate": check_replay_rate(rate),
         "actor": actor,
     }
     wanted = sql.SQL(_SQL.wanted).format(range=sql.SQL(_SQL.backfill_range))
-    return _store(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=wanted)
+    return _store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=wanted)
 
 
 def _backfill_parameters(sub: Subscription, stored: Mapping[str, list[str]]) -> dict[str, object]:
     return {
         "subscription_id": sub.id,
         "tenant": sub.tenant,
-        "patterns": [to_like(glob) for glob in sub.event_types],
-        "drafted_patterns": [to_like(glob) for glob in stored["type"]],
-        "since": time_in(stored, MISSED_SINCE),
-        "until": time_in(stored, "to"),
+        "patterns": [glob_to_sql_like(glob) for glob in sub.event_types],
+        "drafted_patterns": [glob_to_sql_like(glob) for glob in stored["type"]],
+        "since": time_from_filter(stored, MISSED_SINCE_KEY),
+        "until": time_from_filter(stored, "to"),
     }
 
 
-def _backfill_batch(conn: Connection[Any], replay: Replay, part: _Part, limit: int) -> Replay:
+def _backfill_batch(
+    conn: Connection[Any], replay: Replay, part: _SubscriptionCursor, limit: int
+) -> Replay:
     """Create a backfill's next deliveries, up to the confirmed count. On a lock, retry later."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
         range=sql.SQL(_SQL.backfill_range),
         wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_DELIVERIES_SQL.any_row)),
-        columns=columns(Replay, "r"),
+        columns=column_list_sql(Replay, "r"),
     )
     params: dict[str, object] = {
         "replay_id": replay.id,
@@ -859,7 +896,7 @@ def _backfill_batch(conn: Connection[Any], replay: Replay, part: _Part, limit: i
         "after": part.last_id or UUID(int=0),
         "remaining": replay.remaining,
         "limit": min(limit, replay.remaining),
-        "looks": BACKFILL_STRETCH,
+        "looks": BACKFILL_EVENTS_PER_BATCH,
     }
     try:
         with conn.transaction(), conn.cursor(row_factory=class_row(Replay)) as cur:
@@ -892,29 +929,31 @@ def draft_discard(
     )
 
 
-def is_any_running(conn: Connection[Any]) -> bool:
+def is_any_discard_running(conn: Connection[Any]) -> bool:
     """Return whether any discard is running."""
     with conn.cursor(row_factory=scalar_row) as cur:
         return bool(cur.execute(_SQL.is_any_running).fetchone())
 
 
-def take_running(conn: Connection[Any]) -> Discard | None:
+def lock_running_discard(conn: Connection[Any]) -> Discard | None:
     """Lock and return the oldest running discard that is not locked already."""
-    return next(iter(_query(conn, Discard, _SQL.take_running, {})), None)
+    return next(iter(_query_actions(conn, Discard, _SQL.take_running, {})), None)
 
 
-def discard_batch(conn: Connection[Any], discard: Discard, limit: int = DISCARD_BATCH) -> Discard:
+def discard_batch(
+    conn: Connection[Any], discard: Discard, limit: int = DISCARD_BATCH_SIZE
+) -> Discard:
     """Discard the next batch, skipping deliveries that have moved since the draft.
 
     Returns the updated discard, which is unchanged if only locked deliveries remain or
     ``run_batch`` set some aside.
     """
-    conditions, params = where(_scope_of(discard))
-    guard = unmoved_since_draft(Discard)
+    conditions, params = filter_to_sql(_delivery_filter_of(discard))
+    guard = unchanged_since_draft_sql(Discard)
     picked = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
     moves = sql.SQL(_DELIVERIES_SQL.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
-    params |= given_up(discard.started_by, discard.reason)
+    params |= discard_params(discard.started_by, discard.reason)
     conn.execute(_SQL.rewind_discard, params)
     return run_batch(conn, discard, _SQL.discard_batch, params, picked=picked, moves=moves)
 
@@ -922,25 +961,25 @@ def discard_batch(conn: Connection[Any], discard: Discard, limit: int = DISCARD_
 # A node's portion of a bulk action in a fleet. The caller logs changes, once for all nodes.
 
 
-def count_parts(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
+def count_by_subscription(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
     """Return a replay's eligible count for each subscription. A discard has no parts."""
     return dict(conn.execute(_SQL.count_parts, {"id": id_}).fetchall())
 
 
-def sole_tenants(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str | None]:
+def distinct_tenants_of(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str | None]:
     """Return the subscriptions' distinct tenants. None means deliveries may be on any node."""
     return fetch_column(conn, _SQL.sole_tenants, {"subs": list(subs)})
 
 
-def join_portion(
+def record_node_counts(
     conn: Connection[Any],
     portion: B,
     nodes: Mapping[str, int | None],
     fractions: Mapping[UUID, float],
 ) -> B:
     """Record every node's count in this node's drafted portion, which makes it startable."""
-    params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFE}
-    (joined,) = _query(conn, type(portion), _SQL.join_portion, params)
+    params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFETIME}
+    (joined,) = _query_actions(conn, type(portion), _SQL.join_portion, params)
     if fractions:
         conn.execute(
             _SQL.set_fractions,
@@ -949,62 +988,66 @@ def join_portion(
     return joined
 
 
-def follow(conn: Connection[Any], started: BulkAction) -> bool:
+def start_on_this_node(conn: Connection[Any], started: BulkAction) -> bool:
     """Start this node's portion with the settings of ``started``, even if its draft has expired.
 
     Returns False if the portion is no longer a draft.
     """
-    portion = lock(conn, type(started), started.id)
+    portion = lock_action(conn, type(started), started.id)
     if portion.state != "DRAFT":
         return False
-    _check_not_moving(conn, portion)
+    _check_tenant_not_moving(conn, portion)
     # The reason is None if a tenant reads an action that an operator started.
     values: dict[str, object] = {"state": "RUNNING", "reason": started.reason or "resumed"}
     if isinstance(started, Replay):
         values["rate_per_second"] = started.rate_per_second
         values["is_newest_first"] = started.is_newest_first
-    _change(conn, portion, _SQL.start, values, actor=started.started_by)
+    _update_action(conn, portion, _SQL.start, values, actor=started.started_by)
     return True
 
 
-def move_portion(conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: Move) -> bool:
+def change_state_on_node(
+    conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: Move
+) -> bool:
     """Pause, resume or cancel a portion. Return False if its state does not allow that."""
     from_states, values = TRANSITIONS[verb]
-    portion = lock(conn, kind, id_)
+    portion = lock_action(conn, kind, id_)
     if portion.state not in from_states:
         return False
-    _change(conn, portion, _SQL.move, values, from_states=from_states)
+    _update_action(conn, portion, _SQL.move, values, from_states=from_states)
     return True
 
 
-def release_tenant(conn: Connection[Any], tenant: str) -> None:
+def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
     """Expire the drafts that cover a tenant, in the transaction that begins its move.
 
     Raises:
         ConflictError: a running or paused bulk action covers it.
     """
-    need_transaction(conn)
+    require_transaction(conn)
     for kind in (Replay, Discard):
-        covers = _covers(kind, sql.Placeholder("tenant"))
+        covers = _covers_tenant_sql(kind, sql.Placeholder("tenant"))
         params = {"tenant": tenant}
         conn.execute(
-            sql.SQL(_SQL.expire_covering).format(table=_table(kind), covers=covers), params
+            sql.SQL(_SQL.expire_covering).format(table=_table_identifier(kind), covers=covers),
+            params,
         )
-        for action in _query(conn, kind, _SQL.find_covering, params, covers=covers):
+        for action in _query_actions(conn, kind, _SQL.find_covering, params, covers=covers):
             raise ConflictError(
-                f"{_name(action)} is {action.state} and may include deliveries of this tenant;"
+                f"{_action_label(action)} is {action.state} and may include deliveries of this"
+                " tenant;"
                 " let it finish or cancel it, then move the tenant."
             )
 
 
-def _check_not_moving(conn: Connection[Any], action: BulkAction) -> None:
-    covers = _covers(type(action), sql.Identifier("m", "tenant"))
-    query = sql.SQL(_SQL.find_moving).format(table=_table(type(action)), covers=covers)
+def _check_tenant_not_moving(conn: Connection[Any], action: BulkAction) -> None:
+    covers = _covers_tenant_sql(type(action), sql.Identifier("m", "tenant"))
+    query = sql.SQL(_SQL.find_moving).format(table=_table_identifier(type(action)), covers=covers)
     if tenant := fetch_value(conn, query, {"id": action.id}):
         whose = f"tenant {tenant}" if action.tenant is None else "this account"
         raise ConflictError(f"The deliveries of {whose} are being moved; try again after that.")
 
 
-def _covers(kind: type[BulkAction], tenant: sql.Composable) -> sql.Composed:
+def _covers_tenant_sql(kind: type[BulkAction], tenant: sql.Composable) -> sql.Composed:
     has = _SQL.replay_has_subscription if kind is Replay else _SQL.discard_has_subscription
     return sql.SQL(_SQL.covers).format(tenant=tenant, has_subscription=sql.SQL(has))

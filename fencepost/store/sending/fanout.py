@@ -16,32 +16,41 @@ from psycopg import Connection, sql
 from psycopg.rows import TupleRow, args_row, class_row, scalar_row, tuple_row
 
 from fencepost.models import Lease
-from fencepost.store.connections import GIVE_WAY
+from fencepost.store.connections import SHORT_LOCK_TIMEOUT_SQL
 from fencepost.store.history.events import RefsIndex, StoredRefs
-from fencepost.store.installation.environment import IS_OURS
-from fencepost.store.queries import bigints, byteas, load, run, texts, uuids
-from fencepost.store.sending.leases import Claimed, Room, SealedPayload
+from fencepost.store.installation.environment import IS_ACCEPTED_SQL
+from fencepost.store.queries import (
+    bigint_array,
+    bytea_array,
+    fetch_rows_fast,
+    load_sql_file,
+    text_array,
+    uuid_array,
+)
+from fencepost.store.sending.leases import ClaimedDelivery, FreeCapacity, SealedPayload
 
-_SQL = load("sending/fanout.sql")
-_IS_READY: Final = _SQL.is_ready.format(tenant="o.tenant")
-_OUTBOXES: Final = {
+_SQL = load_sql_file("sending/fanout.sql")
+_IS_EVENT_READY_SQL: Final = _SQL.is_ready.format(tenant="o.tenant")
+_OUTBOX_SUBQUERIES: Final = {
     "in_outbox": _SQL.waiting.format(
         outbox="webhook_outbox", is_ready=_SQL.is_ready.format(tenant="NULL::text")
     ),
-    "in_tenant_outbox": _SQL.waiting.format(outbox="webhook_tenant_outbox", is_ready=_IS_READY),
+    "in_tenant_outbox": _SQL.waiting.format(
+        outbox="webhook_tenant_outbox", is_ready=_IS_EVENT_READY_SQL
+    ),
 }
-_LOOK = _SQL.look.format(held=_SQL.held, is_ready=_IS_READY)
-_FAN_OUT = _SQL.fan_out.format(is_our_environment=IS_OURS)
+_POLL_OUTBOX_SQL = _SQL.look.format(held=_SQL.held, is_ready=_IS_EVENT_READY_SQL)
+_FAN_OUT_SQL = _SQL.fan_out.format(is_our_environment=IS_ACCEPTED_SQL)
 
-TENANT_SHARE: Final = 1000
+MAX_DELIVERIES_PER_TENANT: Final = 1000
 """The most deliveries of one tenant in a batch. It keeps batches short, as new events must wait."""
-TENANTS_PER_TURN: Final = 50
+TENANTS_PER_BATCH: Final = 50
 
-ROW_BYTES, BATCH_BYTES = 16 * 1024, 2 * 1024 * 1024
+MAX_INLINE_PAYLOAD_BYTES, MAX_BATCH_BYTES = 16 * 1024, 2 * 1024 * 1024
 """The largest payload read with its outbox row, and a batch's byte limit for larger payloads."""
 
-_FIRST_TOKEN: Final = 1
-_RECENT_SHARES: Final = 64
+_FIRST_FENCING_TOKEN: Final = 1
+_MAX_SUBSCRIPTION_SHARES: Final = 64
 """How many of the newest per-subscription shares a fan-out passes to the database. A larger share
 that is left out counts as the default, and a later claim leases the remaining deliveries."""
 
@@ -51,7 +60,7 @@ class OutboxRow:
     """A committed event awaiting fan-out.
 
     Its payload is in ``payload``, or in ``stored`` if the producer encrypted it. A large payload is
-    empty until ``with_payloads`` has read it.
+    empty until ``load_large_payloads`` has read it.
     """
 
     id: int
@@ -75,9 +84,11 @@ class OutboxRow:
     may_be_filtered: bool  # a subscription of its tenant, or for every tenant, has a filter
 
     @property
-    def needs_large_read(self) -> bool:
+    def needs_large_payload(self) -> bool:
         """Whether the payload is large and has to be read, to encrypt it or to apply a filter."""
-        return self.size > ROW_BYTES and (self.payload is not None or self.may_be_filtered)
+        return self.size > MAX_INLINE_PAYLOAD_BYTES and (
+            self.payload is not None or self.may_be_filtered
+        )
 
     @property
     def refs(self) -> StoredRefs | None:
@@ -88,7 +99,7 @@ class OutboxRow:
 
 
 @dataclass(slots=True)
-class Sealed:
+class NewlySealedPayload:
     """A payload encrypted at fan-out. ``mac`` fingerprints it if it has an idempotency key."""
 
     key_id: str
@@ -96,11 +107,13 @@ class Sealed:
     mac: bytes | None
 
 
-def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, maximum: int) -> list[OutboxRow]:
+def rows_within_delivery_limit(
+    conn: Connection[Any], rows: Sequence[OutboxRow], *, maximum: int
+) -> list[OutboxRow]:
     """Return the oldest rows that yield at most ``maximum`` deliveries, but at least one row.
 
     Unless an ordered subscription for every tenant forbids reordering, each tenant is limited to
-    ``TENANT_SHARE`` deliveries, and tenants with few deliveries go first.
+    ``MAX_DELIVERIES_PER_TENANT`` deliveries, and tenants with few deliveries go first.
     """
     if len(rows) <= 1:
         return list(rows)
@@ -108,17 +121,19 @@ def within(conn: Connection[Any], rows: Sequence[OutboxRow], *, maximum: int) ->
     if any(row.tenant for row in rows) and not _needs_global_order(conn):
         rows = _interleave_tenants(rows, sizes)
     fitting = takewhile(lambda total: total <= maximum, accumulate(sizes[row.id] for row in rows))
-    read = accumulate(row.size if row.needs_large_read else 0 for row in rows)
-    count = min(sum(1 for _ in fitting), sum(total <= BATCH_BYTES for total in read))
+    read = accumulate(row.size if row.needs_large_payload else 0 for row in rows)
+    count = min(sum(1 for _ in fitting), sum(total <= MAX_BATCH_BYTES for total in read))
     return sorted(rows[: max(1, count)], key=lambda row: row.id)
 
 
-def with_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
+def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
     """Read the large payloads that the fan-out needs, and drop rows that another worker took."""
-    if not (large := {row.event_id: row for row in rows if row.needs_large_read}):
+    if not (large := {row.event_id: row for row in rows if row.needs_large_payload}):
         return rows
     taken = set()  # events that another worker has fanned out since the rows were read
-    for id_, payload, stored in run(conn, _SQL.read_payloads, {"ids": uuids(large)}, tuple_row):
+    for id_, payload, stored in fetch_rows_fast(
+        conn, _SQL.read_payloads, {"ids": uuid_array(large)}, tuple_row
+    ):
         row = large[id_]
         if row.payload is None:
             row.stored = stored
@@ -144,7 +159,7 @@ def _query_by_type_and_tenant(
     """Run a query once per (event type, tenant), and pair each result row with that key."""
     newest = {(row.event_type, row.tenant): row.event_id for row in rows if not row.is_for_one}
     kinds = list(newest)
-    found = run(conn, query, {"ids": uuids(newest.values())}, tuple_row)
+    found = fetch_rows_fast(conn, query, {"ids": uuid_array(newest.values())}, tuple_row)
     return [(kinds[place - 1], rest) for place, *rest in found]
 
 
@@ -155,7 +170,7 @@ def _interleave_tenants(rows: Sequence[OutboxRow], sizes: dict[int, int]) -> lis
     for row in rows:
         is_first = row.tenant not in totals
         totals[row.tenant] += sizes[row.id]
-        if is_first or totals[row.tenant] <= TENANT_SHARE:
+        if is_first or totals[row.tenant] <= MAX_DELIVERIES_PER_TENANT:
             turns[row.id] = totals[row.tenant]
     others = (row for row in rows[1:] if row.id in turns)
     return [rows[0], *sorted(others, key=lambda row: turns[row.id])]
@@ -166,9 +181,9 @@ def _needs_global_order(conn: Connection[Any]) -> bool:
     return conn.execute(_SQL.keeps_one_order).fetchone() == (True,)
 
 
-def take_fan_out(conn: Connection[Any]) -> bool:
+def try_lock_fan_out(conn: Connection[Any]) -> bool:
     """Take the fan-out lock for this transaction. Return False if another worker holds it."""
-    row = conn.execute(_SQL.take_fan_out.format(give_way=GIVE_WAY)).fetchone()
+    row = conn.execute(_SQL.take_fan_out.format(give_way=SHORT_LOCK_TIMEOUT_SQL)).fetchone()
     return row is not None and bool(row[0])
 
 
@@ -177,20 +192,22 @@ def read_outbox(
 ) -> list[OutboxRow]:
     """Return the oldest outbox rows that are not set aside.
 
-    A payload above ``max_bytes`` is left for ``with_payloads``. With ``lock``, rows that another
-    session has locked are skipped. That preserves the order only under the fan-out lock.
+    A payload above ``max_bytes`` is left for ``load_large_payloads``. With ``lock``, rows that
+    another session has locked are skipped. That preserves the order only under the fan-out lock.
     """
     params = {"batch": batch, "max_bytes": max_bytes}
-    return run(conn, _describe(_SQL.oldest, lock=lock), params, args_row(OutboxRow))
+    return fetch_rows_fast(
+        conn, _outbox_rows_sql(_SQL.oldest, lock=lock), params, args_row(OutboxRow)
+    )
 
 
 @cache
-def _describe(rows: LiteralString, *, lock: bool) -> LiteralString:
+def _outbox_rows_sql(rows: LiteralString, *, lock: bool) -> LiteralString:
     clause: LiteralString = "FOR UPDATE OF o SKIP LOCKED" if lock else ""
-    return _SQL.describe.format(held=_SQL.held, rows=rows.format(lock=clause, **_OUTBOXES))
+    return _SQL.describe.format(held=_SQL.held, rows=rows.format(lock=clause, **_OUTBOX_SUBQUERIES))
 
 
-def add_turns(
+def add_other_tenants_rows(
     conn: Connection[Any],
     oldest: list[OutboxRow],
     *,
@@ -203,22 +220,24 @@ def add_turns(
     About as many rows are added as ``oldest`` has. Return all rows in publishing order, and the
     tenant to pass as ``after`` in the next call. Pass "" in the first call.
     """
-    found = conn.execute(_SQL.waiting_tenants, {"after": after, "maximum": TENANTS_PER_TURN})
+    found = conn.execute(_SQL.waiting_tenants, {"after": after, "maximum": TENANTS_PER_BATCH})
     tenants = [tenant for (tenant,) in found]
     if not tenants or _needs_global_order(conn):
         return oldest, ""
     params = {
-        "tenants": texts(tenants),
+        "tenants": text_array(tenants),
         "each": max(1, len(oldest) // len(tenants)),
         "max_bytes": max_bytes,
-        "known": bigints(row.id for row in oldest),
+        "known": bigint_array(row.id for row in oldest),
     }
-    others = run(conn, _describe(_SQL.turns, lock=lock), params, args_row(OutboxRow))
+    others = fetch_rows_fast(
+        conn, _outbox_rows_sql(_SQL.turns, lock=lock), params, args_row(OutboxRow)
+    )
     rows = sorted([*oldest, *others], key=lambda row: row.id)
-    return rows, tenants[-1] if len(tenants) == TENANTS_PER_TURN else ""
+    return rows, tenants[-1] if len(tenants) == TENANTS_PER_BATCH else ""
 
 
-class Filter(NamedTuple):
+class SubscriptionFilter(NamedTuple):
     """A subscription's filter, and the tenant that owns the subscription."""
 
     subscription_id: UUID
@@ -226,7 +245,7 @@ class Filter(NamedTuple):
     text: str
 
 
-class Filtered(NamedTuple):
+class FilteredOutEvent(NamedTuple):
     """An event that a subscription does not get, and the condition that was false."""
 
     event_id: UUID
@@ -234,25 +253,25 @@ class Filtered(NamedTuple):
     condition: str
 
 
-def list_filters(
+def list_filters_by_event(
     conn: Connection[Any], rows: Sequence[OutboxRow]
-) -> list[tuple[OutboxRow, list[Filter]]]:
+) -> list[tuple[OutboxRow, list[SubscriptionFilter]]]:
     """Return the events that match a subscription with a filter, each with those filters."""
     filters = defaultdict(list)
     for kind, one in _query_by_type_and_tenant(conn, _SQL.list_filters, rows):
-        filters[kind].append(Filter(*one))
+        filters[kind].append(SubscriptionFilter(*one))
     return [(row, found) for row in rows if (found := filters.get((row.event_type, row.tenant)))]
 
 
 @dataclass(frozen=True, slots=True)
-class Leasing:
+class LeaseAllowance:
     """How many of a fan-out's new deliveries the worker may lease at once.
 
     The worker's claims wait while a fan-out leases. So with ``is_bounded``, the fan-out creates at
-    most ``TENANT_SHARE`` deliveries.
+    most ``MAX_DELIVERIES_PER_TENANT`` deliveries.
     """
 
-    room: Room
+    room: FreeCapacity
     lease: timedelta = timedelta()
     environment: str | None = None
     is_bounded: bool = True
@@ -261,27 +280,27 @@ class Leasing:
         """Return the leasing arguments of the SQL function ``webhook_fan_out``."""
         room = self.room
         rooms = {id_: share for id_, share in room.shares.items() if share < room.share}
-        rooms.update(list(room.shares.items())[-_RECENT_SHARES:])
+        rooms.update(list(room.shares.items())[-_MAX_SUBSCRIPTION_SHARES:])
         rooms |= {id_: room.shares.get(id_, room.share) - held for id_, held in room.held.items()}
         return {
-            "max_deliveries": TENANT_SHARE if self.is_bounded else None,
+            "max_deliveries": MAX_DELIVERIES_PER_TENANT if self.is_bounded else None,
             "lease": self.lease,
             "environment": self.environment,
             "slots": room.slots,
             "room": room.share,
-            "subscriptions": uuids(rooms),
-            "rooms": bigints(rooms.values()),
+            "subscriptions": uuid_array(rooms),
+            "rooms": bigint_array(rooms.values()),
             "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
-            "tenants": texts(room.tenant_rooms),
-            "tenant_rooms": bigints(room.tenant_rooms.values()),
+            "tenants": text_array(room.tenant_rooms),
+            "tenant_rooms": bigint_array(room.tenant_rooms.values()),
         }
 
 
-NO_LEASING: Final = Leasing(Room(slots=0, share=0), is_bounded=False)
+NO_LEASE_ALLOWANCE: Final = LeaseAllowance(FreeCapacity(slots=0, share=0), is_bounded=False)
 
 
 @dataclass(slots=True)
-class FannedOut:
+class FanOutResult:
     """The result of ``fan_out``.
 
     Nothing was written if another worker has ``taken`` one of the events or the fan-out lock,
@@ -292,20 +311,20 @@ class FannedOut:
     outcome: Literal["done", "taken", "locked", "too_many"]
     deliveries: int
     now: datetime
-    claimed: list[Claimed] = field(default_factory=list)
+    claimed: list[ClaimedDelivery] = field(default_factory=list)
     payloads: dict[UUID, SealedPayload] = field(default_factory=dict)
     endpoint_versions: dict[UUID, str] = field(default_factory=dict)
 
 
 def fan_out(
     conn: Connection[Any],
-    rows: Sequence[tuple[OutboxRow, Sealed | None]],
+    rows: Sequence[tuple[OutboxRow, NewlySealedPayload | None]],
     *,
     worker_id: str,
     refs: RefsIndex | None = None,
-    filtered: Sequence[Filtered] = (),
-    leasing: Leasing = NO_LEASING,
-) -> FannedOut:
+    filtered: Sequence[FilteredOutEvent] = (),
+    leasing: LeaseAllowance = NO_LEASE_ALLOWANCE,
+) -> FanOutResult:
     """Turn outbox rows into deliveries, and lease those that nothing holds back.
 
     ``rows`` are in publishing order, and each plaintext row is paired with its encrypted payload.
@@ -313,33 +332,35 @@ def fan_out(
     """
     params = {
         "worker_id": worker_id,
-        "event_ids": uuids(row.event_id for row, _ in rows),
-        "positions": bigints(row.id for row, _ in rows),
-        "key_ids": texts((sealed or row).key_id for row, sealed in rows),
-        "payloads": byteas(sealed.sealed if sealed else None for _, sealed in rows),
-        "macs": byteas(sealed.mac if sealed else None for _, sealed in rows),
+        "event_ids": uuid_array(row.event_id for row, _ in rows),
+        "positions": bigint_array(row.id for row, _ in rows),
+        "key_ids": text_array((sealed or row).key_id for row, sealed in rows),
+        "payloads": bytea_array(sealed.sealed if sealed else None for _, sealed in rows),
+        "macs": bytea_array(sealed.mac if sealed else None for _, sealed in rows),
         **(refs or RefsIndex()).parameters(),
-        "checked": uuids(row.event_id for row, _ in rows if row.is_checked),
-        "filtered_events": uuids(one.event_id for one in filtered),
-        "filtered_subscriptions": uuids(one.subscription_id for one in filtered),
-        "conditions": texts(one.condition for one in filtered),
+        "checked": uuid_array(row.event_id for row, _ in rows if row.is_checked),
+        "filtered_events": uuid_array(one.event_id for one in filtered),
+        "filtered_subscriptions": uuid_array(one.subscription_id for one in filtered),
+        "conditions": text_array(one.condition for one in filtered),
         **leasing.parameters(),
     }
-    results = run(conn, _FAN_OUT, params, tuple_row)
+    results = fetch_rows_fast(conn, _FAN_OUT_SQL, params, tuple_row)
     return _parse_fan_out_result(rows, results, worker_id)
 
 
 def _parse_fan_out_result(
-    rows: Sequence[tuple[OutboxRow, Sealed | None]], results: Sequence[TupleRow], worker_id: str
-) -> FannedOut:
+    rows: Sequence[tuple[OutboxRow, NewlySealedPayload | None]],
+    results: Sequence[TupleRow],
+    worker_id: str,
+) -> FanOutResult:
     """Parse the result of ``fan_out``: each row has the totals, followed by at most one lease."""
-    made = FannedOut(*results[0][:4])
+    made = FanOutResult(*results[0][:4])
     leases = sorted((result[4:-1] for result in results if result[4]), key=itemgetter(1))
     for id_, place, subscription, attempts, tenant, version in leases:
         row, sealed = rows[place - 1]
-        lease = Lease(id_, worker_id, _FIRST_TOKEN)
+        lease = Lease(id_, worker_id, _FIRST_FENCING_TOKEN)
         made.claimed.append(
-            Claimed(
+            ClaimedDelivery(
                 lease, row.event_id, row.event_type, subscription, 0, 0, attempts, None,
                 is_suspect=False, tenant=tenant,
             )
@@ -349,7 +370,7 @@ def _parse_fan_out_result(
     return made
 
 
-def _payload_to_send(row: OutboxRow, sealed: Sealed | None) -> SealedPayload:
+def _payload_to_send(row: OutboxRow, sealed: NewlySealedPayload | None) -> SealedPayload:
     payload = SealedPayload(
         row.event_id,
         row.content_type,
@@ -369,7 +390,7 @@ def _payload_to_send(row: OutboxRow, sealed: Sealed | None) -> SealedPayload:
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class OutboxPoll:
     """One poll of the outbox, from a single snapshot."""
 
     is_waiting: bool  # there are events to fan out
@@ -380,34 +401,34 @@ class Look:
     )
 
 
-def look(conn: Connection[Any]) -> Look:
+def poll_outbox(conn: Connection[Any]) -> OutboxPoll:
     """Poll the outbox."""
-    with conn.cursor(row_factory=class_row(Look)) as cur:
-        return cast("Look", cur.execute(_LOOK).fetchone())
+    with conn.cursor(row_factory=class_row(OutboxPoll)) as cur:
+        return cast("OutboxPoll", cur.execute(_POLL_OUTBOX_SQL).fetchone())
 
 
-def fall_asleep(conn: Connection[Any], *, seconds: int) -> int:
+def request_notifications(conn: Connection[Any], *, seconds: int) -> int:
     """Set the sleep mark. Return a transaction id above those of producers that did not see it."""
     with conn.cursor(row_factory=scalar_row) as cur:
         return cast("int", cur.execute(_SQL.fall_asleep, {"seconds": seconds}).fetchone())
 
 
-def stay_asleep(conn: Connection[Any], *, seconds: int) -> None:
+def renew_notification_request(conn: Connection[Any], *, seconds: int) -> None:
     """Renew the sleep mark."""
     conn.execute(_SQL.stay_asleep, {"seconds": seconds})
 
 
-def wake_up(conn: Connection[Any]) -> None:
+def cancel_notification_request(conn: Connection[Any]) -> None:
     """Clear the sleep mark, so that producers stop notifying."""
     conn.execute(_SQL.wake_up)
 
 
-def ring(conn: Connection[Any]) -> None:
+def send_test_notification(conn: Connection[Any]) -> None:
     """Send a test notification."""
     conn.execute(_SQL.ring)
 
 
-def listen(conn: Connection[Any]) -> None:
+def listen_for_notifications(conn: Connection[Any]) -> None:
     """Listen for notifications. The connection must not go through a pooler."""
     with conn.cursor(row_factory=scalar_row) as cur:
         name = cast("str", cur.execute(_SQL.bell).fetchone())

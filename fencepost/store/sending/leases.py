@@ -23,37 +23,37 @@ from psycopg.rows import TupleRow, args_row, class_row, dict_row, tuple_row
 from fencepost.deliveries import crashes
 from fencepost.deliveries.retry import RetryPolicy
 from fencepost.models import Lease
-from fencepost.store.installation.environment import IS_OURS
+from fencepost.store.installation.environment import IS_ACCEPTED_SQL
 from fencepost.store.queries import (
-    bigints,
-    floats,
-    jsonbs,
-    load,
-    moments,
-    positional,
-    run,
-    texts,
-    uuids,
+    bigint_array,
+    fetch_rows_fast,
+    float_array,
+    jsonb_array,
+    load_sql_file,
+    text_array,
+    timestamp_array,
+    to_positional_params,
+    uuid_array,
 )
-from fencepost.store.schema import head
+from fencepost.store.schema import head_revision
 from fencepost.store.sending.refused_rows import (
-    is_about_no_row,
+    is_server_or_network_error,
     is_transient,
-    note_refused,
-    write_batch,
+    record_refused_rows,
+    write_batch_bisecting,
 )
-from fencepost.subscriptions.options import Sending
+from fencepost.subscriptions.options import SendingOptions
 
-_SQL = load("sending/leases.sql")
-_CLAIM = _SQL.claim_due.format(
+_SQL = load_sql_file("sending/leases.sql")
+_CLAIM_SQL = _SQL.claim_due.format(
     visited=_SQL.visited_without_tenants,
     able=_SQL.able_without_tenants,
     summary=_SQL.summary_without_tenants,
     by_key="",
     is_open=_SQL.is_open,
-    is_our_environment=IS_OURS,
+    is_our_environment=IS_ACCEPTED_SQL,
 )
-_CLAIM_WITH_TENANTS = _SQL.claim_due.format(
+_CLAIM_WITH_TENANTS_SQL = _SQL.claim_due.format(
     visited=_SQL.visited_with_tenants.format(
         waits_with_tenant=_SQL.waits_with_tenant, by_due_time=_SQL.by_due_time, is_open=_SQL.is_open
     ),
@@ -61,49 +61,49 @@ _CLAIM_WITH_TENANTS = _SQL.claim_due.format(
     summary=_SQL.summary_with_tenants,
     by_key="OFFSET 0",  # without this, each claim would hash thousands of subscriptions
     is_open=_SQL.is_open,
-    is_our_environment=IS_OURS,
+    is_our_environment=IS_ACCEPTED_SQL,
 )
-_READ_ENDPOINTS = _SQL.read_endpoints.format(
-    options=", ".join(f"s.{each.name}" for each in fields(Sending))
+_READ_ENDPOINTS_SQL = _SQL.read_endpoints.format(
+    options=", ".join(f"s.{each.name}" for each in fields(SendingOptions))
 )
 
 Party = UUID | str
 """A subscription (a UUID) or a tenant (a string). Claims serve parties in turn, within limits."""
 
-FIRST = UUID(int=0)
-_LAST = UUID(int=2**128 - 1)
+START_CURSOR = UUID(int=0)
+_MAX_UUID = UUID(int=2**128 - 1)
 
-_LATE = timedelta(seconds=1)
+_BEHIND_THRESHOLD = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
-_TURN_DEPTH, _UNLIMITED_DEPTH = 16, 2**31 - 1
+_SUBSCRIPTIONS_PER_TENANT, _NO_SUBSCRIPTION_LIMIT = 16, 2**31 - 1
 """How many subscriptions with due deliveries a tenant's turn visits: normally, and when a claim
 that leased nothing is repeated. A tenant with little room gets half of the normal number, because
 other tenants are waiting and each visited endpoint has to be read and decrypted."""
 
-_MAX_SKIPS_PER_TURN = 32
+_MAX_IDLE_SKIPS_PER_TENANT = 32
 """A tenant's turn skips this many subscriptions with nothing due, then searches by due time."""
 
-_SEARCHED_ROWS = 10_000
-"""The most deliveries that one call of ``find_live`` reads, over all its subscriptions."""
+_MAX_DELIVERIES_SEARCHED = 10_000
+"""The most deliveries that one call of ``find_backlog_ends`` reads, over all its subscriptions."""
 
 
 # Claiming
 
 
-class Interrupted(NamedTuple):
+class SplitClaimCursor(NamedTuple):
     """A claim cursor among the tenants, plus where to resume the subscriptions without a tenant."""
 
     tenant: str
     subscription: UUID
 
 
-Cursor = Party | Interrupted
+Cursor = Party | SplitClaimCursor
 """Where a claim starts. A pass visits the subscriptions without a tenant, then the tenants."""
 
 
 @dataclass(frozen=True, slots=True)
-class LiveStart:
+class BacklogEnd:
     """Where a subscription's live (newly published) deliveries begin, after its backlog."""
 
     due_at: datetime | None = None  # no live delivery is due earlier; None before the first search
@@ -111,7 +111,7 @@ class LiveStart:
 
 
 @dataclass(slots=True)
-class Claimed:
+class ClaimedDelivery:
     """A delivery that this worker has just leased."""
 
     lease: Lease
@@ -130,7 +130,7 @@ class Claimed:
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class FreeCapacity:
     """A worker's free capacity. Times are database times.
 
     Attributes:
@@ -161,12 +161,12 @@ class Room:
 
 
 @dataclass(frozen=True, slots=True)
-class Claims:
+class ClaimResult:
     """The result of one claim.
 
     Attributes:
         visited: how many parties with waiting deliveries were examined.
-        cursor: the party after which the next claim starts, or ``FIRST`` after a full pass.
+        cursor: the party after which the next claim starts, or ``START_CURSOR`` after a full pass.
         kept_back: the parties held back by a limit that spans workers, each with the limit's name:
             ``slot``, ``rate`` or ``order``.
         ready_in: seconds until the next rate-limit token, if a delivery is waiting for one.
@@ -176,7 +176,7 @@ class Claims:
         has_tenants: whether any tenant exists. Passing it to the next claim saves a statement.
     """
 
-    claimed: tuple[Claimed, ...]
+    claimed: tuple[ClaimedDelivery, ...]
     now: datetime
     visited: int
     cursor: Cursor
@@ -188,47 +188,47 @@ class Claims:
     has_tenants: bool = False
 
 
-def claim_due(
+def claim_due_deliveries(
     conn: Connection[Any],
     *,
     worker_id: str,
     lease: timedelta,
-    room: Room,
-    cursor: Cursor = FIRST,
+    room: FreeCapacity,
+    cursor: Cursor = START_CURSOR,
     visits: int = 200,
     turn: int = 0,
-    live: Mapping[UUID, LiveStart] | None = None,
+    live: Mapping[UUID, BacklogEnd] | None = None,
     has_tenants: bool = False,
     environment: str | None = None,
-) -> Claims:
+) -> ClaimResult:
     """Lease a share of the due deliveries of up to ``visits`` parties after ``cursor``.
 
     ``turn``, from 0 to 4, decides whether live deliveries or replays get the slots that are left
     after dividing by five. It must be random: a counter could fall in step with the cursor and
-    starve some subscriptions. ``live`` comes from ``find_live`` and marks the deliveries that
-    overtake their subscription's backlog. Nothing is leased if ``environment`` is not the
+    starve some subscriptions. ``live`` comes from ``find_backlog_ends`` and marks the deliveries
+    that overtake their subscription's backlog. Nothing is leased if ``environment`` is not the
     database's.
     """
     params = {
         "worker_id": worker_id,
         "lease": lease,
-        "late": _LATE,
-        "skips": _MAX_SKIPS_PER_TURN,
+        "late": _BEHIND_THRESHOLD,
+        "skips": _MAX_IDLE_SKIPS_PER_TENANT,
         "visits": visits,
-        "revision": head(),
+        "revision": head_revision(),
         "environment": environment,
         "turn": turn,
         **_cursor_parameters(cursor, is_common_full=has_tenants and room.common_room == 0),
-        **_room_parameters(room),
-        **_party_parameters(room, live or {}),
+        **_capacity_parameters(room),
+        **_subscription_tenant_params(room, live or {}),
     }
 
     def claim(only: Sequence[UUID] | None) -> tuple[dict[str, Any], list[TupleRow]]:
         nonlocal has_tenants
-        statement = _CLAIM_WITH_TENANTS if has_tenants else _CLAIM
-        params["only"] = None if only is None else uuids(only)
+        statement = _CLAIM_WITH_TENANTS_SQL if has_tenants else _CLAIM_SQL
+        params["only"] = None if only is None else uuid_array(only)
         with RawCursor(conn, row_factory=tuple_row) as cur:
-            rows = cur.execute(*positional(statement, params), binary=True).fetchall()
+            rows = cur.execute(*to_positional_params(statement, params), binary=True).fetchall()
             summary = dict_row(cur)(rows.pop([row[0] is None for row in rows].index(True)))
         if summary["has_tenants"] and not has_tenants:
             has_tenants = True
@@ -244,49 +244,56 @@ def claim_due(
             if room.tenant_rooms.keys() >= set(unsearched):
                 summary["due_in"] = 0.0
             else:
-                params["depth"] = _UNLIMITED_DEPTH
+                params["depth"] = _NO_SUBSCRIPTION_LIMIT
                 summary, rows = claim(None)
-        return _claims((summary, rows), worker_id, room, cursor, visits)
+        return _parse_claim_result((summary, rows), worker_id, room, cursor, visits)
     except psycopg.Error as error:
-        if is_about_no_row(conn, error) or conn.info.transaction_status != TransactionStatus.IDLE:
+        if (
+            is_server_or_network_error(conn, error)
+            or conn.info.transaction_status != TransactionStatus.IDLE
+        ):
             raise
         trial, _ = claim(())
         picked: dict[UUID, UUID] = dict(trial["picked"])
         if not picked:
             raise
-    accepted = _set_aside_refused(conn, list(picked), claim)
-    claims = _claims(claim(accepted), worker_id, room, cursor, visits)
+    accepted = _skip_refused_deliveries(conn, list(picked), claim)
+    claims = _parse_claim_result(claim(accepted), worker_id, room, cursor, visits)
     # The refused rows used up their subscription's turn, and more deliveries may be due behind
     # them. So advance the cursor, and have the worker claim again at once.
     if tenant := trial.get("picked_tenant"):
-        return replace(claims, cursor=_join(_split(claims.cursor)[0], tenant), due_in=0.0)
+        return replace(
+            claims, cursor=_join_cursor(_split_cursor(claims.cursor)[0], tenant), due_in=0.0
+        )
     return replace(claims, cursor=max(picked.values()), due_in=0.0)
 
 
 def _cursor_parameters(cursor: Cursor, *, is_common_full: bool) -> dict[str, object]:
     """Return the cursors, skipping the subscriptions without a tenant if full or out of turn."""
-    after, after_tenant = _split(cursor)
+    after, after_tenant = _split_cursor(cursor)
     skips_common = is_common_full or after_tenant is not None
-    return {"cursor": _LAST if skips_common else after, "tenant_cursor": after_tenant or ""}
+    return {"cursor": _MAX_UUID if skips_common else after, "tenant_cursor": after_tenant or ""}
 
 
-def _room_parameters(room: Room) -> dict[str, object]:
-    has_little_room = room.tenant_room and room.tenant_room <= _TURN_DEPTH
+def _capacity_parameters(room: FreeCapacity) -> dict[str, object]:
+    has_little_room = room.tenant_room and room.tenant_room <= _SUBSCRIPTIONS_PER_TENANT
     return {
         "slots": room.slots,
         "share": room.share,
         "free": room.free,
         "common_room": room.common_room,
         "tenant_room": room.slots if room.tenant_room is None else room.tenant_room,
-        "depth": _TURN_DEPTH // 2 if has_little_room else _TURN_DEPTH,
+        "depth": _SUBSCRIPTIONS_PER_TENANT // 2 if has_little_room else _SUBSCRIPTIONS_PER_TENANT,
         "takes_replays": room.takes_replays,
-        "suspects": crashes.MAX_GROUP_SIZE if room.may_take_suspect else 0,
-        "suspect_from": crashes.SUSPECT_FROM,
+        "suspects": crashes.MAX_SUSPECTS_PER_CLAIM if room.may_take_suspect else 0,
+        "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
         "slots_full_at": room.slots_full_at,
     }
 
 
-def _party_parameters(room: Room, live: Mapping[UUID, LiveStart]) -> dict[str, object]:
+def _subscription_tenant_params(
+    room: FreeCapacity, live: Mapping[UUID, BacklogEnd]
+) -> dict[str, object]:
     """Return what the worker knows of subscriptions and tenants, as parallel arrays."""
     waited = dict(room.waited)
     of_tenants = _tenant_parameters(room, waited)
@@ -296,48 +303,50 @@ def _party_parameters(room: Room, live: Mapping[UUID, LiveStart]) -> dict[str, o
     waits = [waited.pop(id_, (None, None)) for id_ in known] + list(waited.values())
     starts = [live.get(id_) for id_ in known] if live else []
     return of_tenants | {
-        "known_subscriptions": uuids([*known, *cast("Iterable[UUID]", waited)]),
-        "known_held": bigints(room.held.get(id_, 0) for id_ in known),
-        "known_shares": bigints(room.shares.get(id_) for id_ in known),
-        "known_waited_for": texts(reason for reason, _ in waits),
-        "known_waited_at": moments(at for _, at in waits),
-        "known_live_at": moments(start.due_at if start else None for start in starts),
-        "known_live_positions": bigints(start.position if start else None for start in starts),
+        "known_subscriptions": uuid_array([*known, *cast("Iterable[UUID]", waited)]),
+        "known_held": bigint_array(room.held.get(id_, 0) for id_ in known),
+        "known_shares": bigint_array(room.shares.get(id_) for id_ in known),
+        "known_waited_for": text_array(reason for reason, _ in waits),
+        "known_waited_at": timestamp_array(at for _, at in waits),
+        "known_live_at": timestamp_array(start.due_at if start else None for start in starts),
+        "known_live_positions": bigint_array(start.position if start else None for start in starts),
     }
 
 
-def _tenant_parameters(room: Room, waited: dict[Party, tuple[str, datetime]]) -> dict[str, object]:
+def _tenant_parameters(
+    room: FreeCapacity, waited: dict[Party, tuple[str, datetime]]
+) -> dict[str, object]:
     """Return the per-tenant array parameters, and remove the tenants from ``waited``."""
     tenants = list({*room.tenant_rooms, *(party for party in waited if isinstance(party, str))})
     waits = [waited.pop(tenant, (None, None)) for tenant in tenants]
     return {
-        "known_tenants": texts(tenants),
-        "tenant_rooms": bigints(room.tenant_rooms.get(tenant) for tenant in tenants),
-        "tenant_waited_for": texts(reason for reason, _ in waits),
-        "tenant_waited_at": moments(at for _, at in waits),
+        "known_tenants": text_array(tenants),
+        "tenant_rooms": bigint_array(room.tenant_rooms.get(tenant) for tenant in tenants),
+        "tenant_waited_for": text_array(reason for reason, _ in waits),
+        "tenant_waited_at": timestamp_array(at for _, at in waits),
     }
 
 
-def find_live(
-    conn: Connection[Any], starts: Mapping[UUID, LiveStart], *, since: datetime
-) -> dict[UUID, LiveStart]:
+def find_backlog_ends(
+    conn: Connection[Any], starts: Mapping[UUID, BacklogEnd], *, since: datetime
+) -> dict[UUID, BacklogEnd]:
     """Find the first live delivery of each active, unordered subscription that is still behind.
 
     ``starts`` holds the previous results and must not be empty. Events published before the
     database time ``since`` count as backlog.
     """
     params = {
-        "subscriptions": uuids(starts),
-        "starts": moments(start.due_at for start in starts.values()),
+        "subscriptions": uuid_array(starts),
+        "starts": timestamp_array(start.due_at for start in starts.values()),
         "since": since,
-        "late": _LATE,
-        "rows": max(1, _SEARCHED_ROWS // len(starts)),
+        "late": _BEHIND_THRESHOLD,
+        "rows": max(1, _MAX_DELIVERIES_SEARCHED // len(starts)),
     }
     rows = conn.execute(_SQL.find_live, params)
-    return {id_: LiveStart(due_at, position) for id_, due_at, position in rows}
+    return {id_: BacklogEnd(due_at, position) for id_, due_at, position in rows}
 
 
-def _set_aside_refused(
+def _skip_refused_deliveries(
     conn: Connection[Any], ids: Sequence[UUID], claim: Callable[[Sequence[UUID]], object]
 ) -> list[UUID]:
     """Set aside the deliveries that the database refuses to lease, and return the remaining ids.
@@ -351,25 +360,25 @@ def _set_aside_refused(
             conn.execute("SET CONSTRAINTS ALL IMMEDIATE")
         return some
 
-    accepted, refused = write_batch(conn, ids, try_out)
-    note_refused(conn, "claim", dict(refused))
+    accepted, refused = write_batch_bisecting(conn, ids, try_out)
+    record_refused_rows(conn, "claim", dict(refused))
     return accepted
 
 
-def _split(cursor: Cursor) -> tuple[UUID, str | None]:
+def _split_cursor(cursor: Cursor) -> tuple[UUID, str | None]:
     """Return the subscription and the tenant (None before the tenants' turn) to start after."""
-    if isinstance(cursor, Interrupted):
+    if isinstance(cursor, SplitClaimCursor):
         return cursor.subscription, cursor.tenant
-    return (FIRST, cursor) if isinstance(cursor, str) else (cursor, None)
+    return (START_CURSOR, cursor) if isinstance(cursor, str) else (cursor, None)
 
 
-def _join(subscription: UUID, tenant: str | None) -> Cursor:
+def _join_cursor(subscription: UUID, tenant: str | None) -> Cursor:
     if tenant is None:
         return subscription
-    return tenant if subscription == FIRST else Interrupted(tenant, subscription)
+    return tenant if subscription == START_CURSOR else SplitClaimCursor(tenant, subscription)
 
 
-def _advance(
+def _advance_cursor(
     cursor: Cursor,
     summary: Mapping[str, Any],
     served: Mapping[int, Party],
@@ -388,17 +397,17 @@ def _advance(
         return last or cursor
     is_over = summary["visited"] < visits
     if not summary["has_tenants"]:
-        return FIRST if is_over else summary["last"]
-    after, tenant = _split(cursor)
+        return START_CURSOR if is_over else summary["last"]
+    after, tenant = _split_cursor(cursor)
     common = max((party for party in served.values() if isinstance(party, UUID)), default=None)
     if tenant is None:
         is_cut_short = is_common_full or (is_full and last == common)
         after = _next_cursor_without_tenant(after, common, summary, is_cut_short=is_cut_short)
     if is_full:
-        return _join(after, last if isinstance(last, str) else "")
+        return _join_cursor(after, last if isinstance(last, str) else "")
     if is_over or not (common or summary["is_walk_over"]):
         return after
-    return _join(after, summary["last_tenant"])
+    return _join_cursor(after, summary["last_tenant"])
 
 
 def _next_cursor_without_tenant(
@@ -406,27 +415,27 @@ def _next_cursor_without_tenant(
 ) -> UUID:
     """Return the subscription after which the subscriptions without a tenant resume."""
     if not is_cut_short:
-        return FIRST if summary["is_walk_over"] else cast("UUID", summary["last"])
+        return START_CURSOR if summary["is_walk_over"] else cast("UUID", summary["last"])
     if last_served is None:
         return after
     is_at_end = summary["is_walk_over"] and last_served == summary["last"]
-    return FIRST if is_at_end else last_served
+    return START_CURSOR if is_at_end else last_served
 
 
-def _claims(
+def _parse_claim_result(
     result: tuple[Mapping[str, Any], Sequence[TupleRow]],
     worker_id: str,
-    room: Room,
+    room: FreeCapacity,
     cursor: Cursor,
     visits: int,
-) -> Claims:
+) -> ClaimResult:
     summary, rows = result
     claimed = []
     behind = {}
     served: dict[int, Party] = {}
     for row in rows:
         id_, token, turn, is_late = row[:4]
-        one = Claimed(Lease(id_, worker_id, token), *row[4:14])
+        one = ClaimedDelivery(Lease(id_, worker_id, token), *row[4:14])
         claimed.append(one)
         if is_late:
             behind[one.subscription_id.int] = one.subscription_id  # a UUID is slow to hash
@@ -442,11 +451,11 @@ def _claims(
     kept_back.update(
         zip(summary.get("tenants") or (), summary.get("tenant_reasons") or (), strict=True)
     )
-    return Claims(
+    return ClaimResult(
         claimed=tuple(claimed),
         now=summary["now"],
         visited=summary["visited"],
-        cursor=_advance(
+        cursor=_advance_cursor(
             cursor, summary, served, is_full=is_full, is_common_full=is_common_full, visits=visits
         ),
         kept_back=kept_back,
@@ -462,7 +471,7 @@ def _claims(
 
 
 @dataclass(slots=True)
-class Attempted:
+class AttemptStartResult:
     """The result of recording an attempt. If a flag is set, only ``id`` is valid: do not send.
 
     Attributes:
@@ -496,43 +505,45 @@ def _attempt_detail(url: object, version: object, method: object = "POST") -> di
     return detail if method == "POST" else detail | {"method": method}
 
 
-def attempt_many(
+def record_attempt_starts(
     conn: Connection[Any],
     attempts: Sequence[Attempt],
     *,
     worker_id: str,
     lease: timedelta,
-) -> dict[UUID, Attempted]:
+) -> dict[UUID, AttemptStartResult]:
     """Validate and renew leases, and count their attempts. Commit before sending.
 
     A delivery missing from the result has lost its lease and must not be sent; the fenced write is
     recorded.
     """
 
-    def write(query: LiteralString, some: Sequence[Attempt]) -> list[Attempted]:
+    def write(query: LiteralString, some: Sequence[Attempt]) -> list[AttemptStartResult]:
         numbers: dict[tuple[object, ...], int] = {}
         endpoints = [numbers.setdefault(one[1:], len(numbers) + 1) for one in some]
         params = {
             "worker_id": worker_id,
             "lease": lease,
-            "ids": uuids([one[0].delivery_id for one in some]),
-            "tokens": bigints([one[0].fencing_token for one in some]),
-            "endpoints": bigints(endpoints),
-            "details": jsonbs(_attempt_detail(*target) for target in numbers),
+            "ids": uuid_array([one[0].delivery_id for one in some]),
+            "tokens": bigint_array([one[0].fencing_token for one in some]),
+            "endpoints": bigint_array(endpoints),
+            "details": jsonb_array(_attempt_detail(*target) for target in numbers),
         }
-        return run(conn, query, params, args_row(Attempted))
+        return fetch_rows_fast(conn, query, params, args_row(AttemptStartResult))
 
-    rows, refused = write_batch(conn, attempts, partial(write, _SQL.attempt_many))
-    missed: list[Attempted] = []
+    rows, refused = write_batch_bisecting(conn, attempts, partial(write, _SQL.attempt_many))
+    missed: list[AttemptStartResult] = []
     if len(rows) + len(refused) < len(attempts):
-        missed, unchecked = write_batch(conn, attempts, partial(write, _SQL.check_attempts))
+        missed, unchecked = write_batch_bisecting(
+            conn, attempts, partial(write, _SQL.check_attempts)
+        )
         refused += unchecked
     if refused:
         errors = {lease_.delivery_id: error for (lease_, *_), error in refused}
-        note_refused(conn, "attempt", errors)
+        record_refused_rows(conn, "attempt", errors)
         _, now = read_server_start(conn)
         missed += [
-            Attempted(
+            AttemptStartResult(
                 id_,
                 0,
                 now,
@@ -559,14 +570,14 @@ def _select_leases(
     conn: Connection[Any], query: LiteralString, leases: Collection[Lease], **params: object
 ) -> frozenset[Lease]:
     """Run a statement on leases and return those that it selects."""
-    params["ids"] = uuids(held.delivery_id for held in leases)
-    params["tokens"] = bigints(held.fencing_token for held in leases)
+    params["ids"] = uuid_array(held.delivery_id for held in leases)
+    params["tokens"] = bigint_array(held.fencing_token for held in leases)
     named = set(conn.execute(query, params).fetchall())
     return frozenset(held for held in leases if (held.delivery_id, held.fencing_token) in named)
 
 
 @dataclass(frozen=True, slots=True)
-class Reaped:
+class ReclaimedDelivery:
     """A delivery reclaimed after its lease expired."""
 
     id: UUID
@@ -576,7 +587,7 @@ class Reaped:
     reason: str | None
 
 
-class _Expired(NamedTuple):
+class _ExpiredLease(NamedTuple):
     id: UUID
     token: int
     expiries: int
@@ -606,7 +617,7 @@ def reap_expired(
     silence: timedelta = timedelta(),
     batch: int = 200,
     rng: Random | None = None,
-) -> list[Reaped]:
+) -> list[ReclaimedDelivery]:
     """Reclaim up to ``batch`` expired leases. ``deliveries.crashes`` decides what follows.
 
     ``kept`` exempts the leases that this worker still renews, which can expire while their rows are
@@ -614,27 +625,27 @@ def reap_expired(
     """
     params = {
         "worker_id": worker_id,
-        "kept_ids": uuids(lease.delivery_id for lease in kept),
-        "kept_tokens": bigints(lease.fencing_token for lease in kept),
+        "kept_ids": uuid_array(lease.delivery_id for lease in kept),
+        "kept_tokens": bigint_array(lease.fencing_token for lease in kept),
         "silence": silence,
         "batch": batch,
     }
-    if not (expired := run(conn, _SQL.find_expired, params, args_row(_Expired))):
+    if not (expired := fetch_rows_fast(conn, _SQL.find_expired, params, args_row(_ExpiredLease))):
         return []
     jitter = rng or Random()  # noqa: S311 - no secret
 
-    def reap(some: Sequence[_Expired]) -> list[Reaped]:
+    def reap(some: Sequence[_ExpiredLease]) -> list[ReclaimedDelivery]:
         verdicts = {
             "worker_id": worker_id,
-            "suspect_from": crashes.SUSPECT_FROM,
-            "ids": uuids(one.id for one in some),
-            "tokens": bigints(one.token for one in some),
-            "delays": floats(one.delay(jitter) for one in some),
+            "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
+            "ids": uuid_array(one.id for one in some),
+            "tokens": bigint_array(one.token for one in some),
+            "delays": float_array(one.delay(jitter) for one in some),
         }
-        return run(conn, _SQL.reap_expired, verdicts, args_row(Reaped))
+        return fetch_rows_fast(conn, _SQL.reap_expired, verdicts, args_row(ReclaimedDelivery))
 
-    reaped, refused = write_batch(conn, expired, reap)
-    note_refused(conn, "reap", {one.id: error for one, error in refused})
+    reaped, refused = write_batch_bisecting(conn, expired, reap)
+    record_refused_rows(conn, "reap", {one.id: error for one, error in refused})
     return reaped
 
 
@@ -672,7 +683,7 @@ class SealedPayload:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SealedEndpoint(Sending):
+class SealedEndpoint(SendingOptions):
     """A subscription as the sender needs it, its secrets newest first."""
 
     id: UUID
@@ -697,8 +708,8 @@ def read_payloads(
     conn: Connection[Any], event_ids: Collection[UUID], *, max_bytes: int | None = None
 ) -> dict[UUID, SealedPayload]:
     """Read payloads by event id. For a payload above ``max_bytes``, read only its size."""
-    params = {"event_ids": uuids(event_ids), "max_bytes": max_bytes}
-    rows = run(conn, _SQL.read_payloads, params, args_row(SealedPayload))
+    params = {"event_ids": uuid_array(event_ids), "max_bytes": max_bytes}
+    rows = fetch_rows_fast(conn, _SQL.read_payloads, params, args_row(SealedPayload))
     return {row.event_id: row for row in rows}
 
 
@@ -707,5 +718,5 @@ def read_endpoints(
 ) -> dict[UUID, SealedEndpoint]:
     """Read the endpoint configuration of these subscriptions, by subscription id."""
     with conn.cursor(row_factory=class_row(SealedEndpoint), binary=True) as cur:
-        cur.execute(_READ_ENDPOINTS, {"subscription_ids": uuids(subscription_ids)})
+        cur.execute(_READ_ENDPOINTS_SQL, {"subscription_ids": uuid_array(subscription_ids)})
         return {row.id: row for row in cur.fetchall()}

@@ -1,8 +1,8 @@
 """Writing batches in which the database refuses some rows.
 
 The cause may be a custom trigger or constraint, a corrupted page or a lock.
-``write_batch`` isolates such rows and ``note_refused`` records them, so that later batches skip
-them for a while. ``fencepost doctor`` and the dashboard show the records.
+``write_batch_bisecting`` isolates such rows and ``record_refused_rows`` records them, so that later
+batches skip them for a while. ``fencepost doctor`` and the dashboard show the records.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 
 from fencepost.store.connections import is_outage
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
 log = logging.getLogger(__name__)
 
-_SQL = load("sending/refused_rows.sql")
+_SQL = load_sql_file("sending/refused_rows.sql")
 
 Row = TypeVar("Row")
 Done = TypeVar("Done")
@@ -34,7 +34,7 @@ Step = Literal[
     "claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard", "expire"
 ]
 
-_VERBS: Final[Mapping[str, str]] = {
+_STEP_WORDING: Final[Mapping[str, str]] = {
     "attempt": "start the attempt of",
     "renew": "renew the lease of",
     "settle": "record the outcome of",
@@ -44,22 +44,22 @@ _VERBS: Final[Mapping[str, str]] = {
 }
 """Wording for the steps whose names an operator would not understand."""
 
-MIN_WAIT: Final = timedelta(seconds=5)
-MAX_WAIT: Final = timedelta(minutes=5)
+MIN_RETRY_DELAY: Final = timedelta(seconds=5)
+MAX_RETRY_DELAY: Final = timedelta(minutes=5)
 """Bounds of a refused row's retry delay, which equals the time since its first refusal."""
 
-_MEMORY: Final = timedelta(minutes=2)
+_RECORD_RETENTION: Final = timedelta(minutes=2)
 """How long a refusal's record is kept after its retry time. Another refusal extends that."""
 
 _LOCK_TIMEOUT: Final = "100ms"
 """The lock timeout for each part while a refused batch is bisected."""
 
 
-_MAX_REASONS: Final = 5
+_MAX_REASONS_LISTED: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class RefusedGroup:
     """Rows that are set aside for the same reason.
 
     Attributes:
@@ -84,7 +84,7 @@ class Refused:
         """Return what failed and why, without a capital or a full stop."""
         plural = "events" if self.thing == "event" else "deliveries"
         rows = f"{self.count:,} {self.thing if self.count == 1 else plural}"
-        return f"could not {_VERBS.get(self.step, self.step)} {rows}: {self.error}"
+        return f"could not {_STEP_WORDING.get(self.step, self.step)} {rows}: {self.error}"
 
     @property
     def advice(self) -> str:
@@ -96,7 +96,7 @@ class Refused:
         return "fix the cause in the database; workers retry automatically"
 
 
-def is_about_no_row(conn: Connection[Any], error: psycopg.Error) -> bool:
+def is_server_or_network_error(conn: Connection[Any], error: psycopg.Error) -> bool:
     """Return whether an error is due to the server or the connection rather than a row."""
     return conn.closed or conn.broken or is_outage(error)
 
@@ -106,7 +106,7 @@ def is_transient(error: psycopg.Error) -> bool:
     return error.sqlstate in {"55P03", "57014", "40P01", "40001"}
 
 
-def wait_after_timeouts(count: int) -> timedelta:
+def transient_retry_delay(count: int) -> timedelta:
     """Return the delay after ``count`` transient errors: a second, doubling up to about 30.
 
     Most locks are released quickly. A lasting lock stalls its step at every try, hence the backoff.
@@ -119,7 +119,7 @@ def limit_lock_waits(conn: Connection[Any]) -> None:
     conn.execute("SELECT set_config('lock_timeout', %s, true)", (_LOCK_TIMEOUT,))
 
 
-def write_batch(
+def write_batch_bisecting(
     conn: Connection[Any], rows: Sequence[Row], write: Callable[[Sequence[Row]], Iterable[Done]]
 ) -> tuple[list[Done], list[tuple[Row, psycopg.Error]]]:
     """Write rows in order with one statement, bisecting the batch if the database refuses it.
@@ -136,40 +136,42 @@ def write_batch(
         with conn.transaction() if is_nested else nullcontext():
             return list(write(rows)), []
     except psycopg.Error as error:
-        if is_about_no_row(conn, error):
+        if is_server_or_network_error(conn, error):
             raise
         first_error = error
-    _write_part(conn, (), write)
+    _write_sub_batch(conn, (), write)
     if len(rows) == 1:
         return [], [(rows[0], first_error)]
     done: list[Done] = []
     refused: list[tuple[Row, psycopg.Error]] = []
-    parts = _halves(rows)
+    parts = _split_in_half(rows)
     while parts:
         part = parts.pop()
         try:
-            done += _write_part(conn, part, write)
+            done += _write_sub_batch(conn, part, write)
         except psycopg.Error as error:
-            if is_about_no_row(conn, error):
+            if is_server_or_network_error(conn, error):
                 raise
             if len(part) == 1:
                 refused.append((part[0], error))
             else:
-                parts += _halves(part)
+                parts += _split_in_half(part)
     return done, refused
 
 
-def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycopg.Error]) -> None:
+def record_refused_rows(
+    conn: Connection[Any], step: Step, errors: Mapping[UUID, psycopg.Error]
+) -> None:
     """Make ``step`` skip these deliveries or events for a while, and log why."""
     if not errors:
         return
-    reasons = {id_: reason_of(error) for id_, error in errors.items()}
+    reasons = {id_: first_line_of_error(error) for id_, error in errors.items()}
     params = {
         "step": step,
         "ids": list(reasons),
         "errors": list(reasons.values()),
-        "shortest": MIN_WAIT,
-        "longest": MAX_WAIT,
+        "shortest": MIN_RETRY_DELAY,
+        "longest": MAX_RETRY_DELAY,
     }
     conn.execute(_SQL.note_refused, params)
     for reason in dict.fromkeys(reasons.values()):
@@ -177,36 +179,36 @@ def note_refused(conn: Connection[Any], step: Step, errors: Mapping[UUID, psycop
         log.error("row.refused step=%s count=%d first=%s error=%r", step, len(ids), ids[0], reason)
 
 
-def read_refused(conn: Connection[Any]) -> Sequence[Refused]:
+def read_refused_groups(conn: Connection[Any]) -> Sequence[RefusedGroup]:
     """Read what is set aside, by step and reason, the most frequent reasons first."""
-    with conn.cursor(row_factory=class_row(Refused)) as cur:
-        return cur.execute(_SQL.read_refused, {"few": _MAX_REASONS}).fetchall()
+    with conn.cursor(row_factory=class_row(RefusedGroup)) as cur:
+        return cur.execute(_SQL.read_refused, {"few": _MAX_REASONS_LISTED}).fetchall()
 
 
-def read_refusals(conn: Connection[Any], id_: UUID) -> Sequence[Refused]:
+def read_refusals_of_row(conn: Connection[Any], id_: UUID) -> Sequence[RefusedGroup]:
     """Read why one delivery or event is set aside, if it is."""
-    with conn.cursor(row_factory=class_row(Refused)) as cur:
+    with conn.cursor(row_factory=class_row(RefusedGroup)) as cur:
         return cur.execute(_SQL.read_refusals, {"steps": [*get_args(Step)], "id": id_}).fetchall()
 
 
-def clear_refused(conn: Connection[Any], step: Step, ids: Sequence[UUID]) -> None:
+def clear_written_rows(conn: Connection[Any], step: Step, ids: Sequence[UUID]) -> None:
     """Delete the records of rows that have now been written."""
     if ids:
         conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
 
 
-def forget_refused(conn: Connection[Any]) -> None:
+def delete_stale_refusals(conn: Connection[Any]) -> None:
     """Delete the records of rows that are no longer refused."""
-    conn.execute(_SQL.forget_refused, {"after": _MEMORY})
+    conn.execute(_SQL.forget_refused, {"after": _RECORD_RETENTION})
 
 
-def _halves(rows: Sequence[Row]) -> list[Sequence[Row]]:
+def _split_in_half(rows: Sequence[Row]) -> list[Sequence[Row]]:
     """Split rows for a stack, with the first half on top."""
     middle = len(rows) // 2
     return [rows[middle:], rows[:middle]]
 
 
-def _write_part(
+def _write_sub_batch(
     conn: Connection[Any], part: Sequence[Row], write: Callable[[Sequence[Row]], Iterable[Done]]
 ) -> list[Done]:
     with conn.transaction():
@@ -214,6 +216,6 @@ def _write_part(
         return list(write(part))
 
 
-def reason_of(error: psycopg.Error) -> str:
+def first_line_of_error(error: psycopg.Error) -> str:
     """Return only the first line of an error, because its details may quote the row's data."""
     return error.diag.message_primary or str(error).partition("\n")[0] or type(error).__name__

@@ -13,23 +13,34 @@ from psycopg.rows import args_row, class_row, scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.states import Cause, Fact, State, move
-from fencepost.models import COUNT_CAP, ErrorClass, Keyless, Lease
+from fencepost.models import MAX_ROWS_COUNTED, DeliveriesMissingKey, ErrorClass, Lease
 from fencepost.store import queries
-from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, run, texts, uuids
-from fencepost.store.sending.refused_rows import write_batch
+from fencepost.store.queries import (
+    bigint_array,
+    bool_array,
+    bytea_array,
+    fetch_rows_fast,
+    float_array,
+    jsonb_array,
+    text_array,
+    uuid_array,
+)
+from fencepost.store.sending.refused_rows import write_batch_bisecting
 
-_SQL = queries.load("sending/settlements.sql")
+_SQL = queries.load_sql_file("sending/settlements.sql")
 
-_OUTCOMES = frozenset({Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE})
-_PLAIN_SUCCESS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
+_ATTEMPT_OUTCOME_CAUSES = frozenset(
+    {Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE}
+)
+_PLAIN_SUCCESS_FIELDS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
 
-_MAX_REASONS: Final = 5
-_MEMORY: Final = timedelta(hours=1)
+_MAX_MISSING_KEYS_LISTED: Final = 5
+_MISSING_KEY_RETENTION: Final = timedelta(hours=1)
 """How long a missing-key record is kept: much longer than a worker's retry delay."""
 
 
 @dataclass(slots=True)  # built for every delivery, and frozen dataclasses are slow to build
-class Settlement:
+class LeaseOutcome:
     """How a lease ends.
 
     Attributes:
@@ -61,13 +72,13 @@ class Settlement:
 
 
 @dataclass(slots=True)
-class Settled:
+class SettleResult:
     """The result of one settlement. If no flag is set, an earlier try had already written it.
 
     Attributes:
         locked: another session has locked the row, so the write must be retried.
         fenced: the lease was lost, and the write was recorded as fenced.
-        still_to_pause: a subscription to pass to ``pause_gone``. This write could not pause it,
+        still_to_pause: a subscription for ``pause_after_410_gone``. This write could not pause it,
             because it was locked or already paused.
     """
 
@@ -80,75 +91,79 @@ class Settled:
     still_to_pause: UUID | None = None
 
 
-def settle_many(
-    conn: Connection[Any], settlements: Sequence[Settlement], *, worker_id: str
-) -> list[Settled]:
+def record_lease_outcomes(
+    conn: Connection[Any], settlements: Sequence[LeaseOutcome], *, worker_id: str
+) -> list[SettleResult]:
     """Record outcomes, refusals and releases, each guarded by its own lease.
 
     State and trail are written by one idempotent statement that skips locked rows. A lost lease
     only adds a fenced write. Pass each lease at most once; batches of 100 to 400 are cheapest.
     """
     if not settlements or not all(map(_is_plain_success, settlements)):
-        return _settle(conn, settlements, worker_id)
+        return _write_lease_outcomes(conn, settlements, worker_id)
     leases = [item.lease for item in settlements]
     params = {
         "worker_id": worker_id,
-        "numbers": bigints(range(len(leases))),
-        "ids": uuids([lease.delivery_id for lease in leases]),
-        "tokens": bigints([lease.fencing_token for lease in leases]),
-        "statuses": bigints([item.status for item in settlements]),
-        "latencies": bigints([item.latency_ms for item in settlements]),
+        "numbers": bigint_array(range(len(leases))),
+        "ids": uuid_array([lease.delivery_id for lease in leases]),
+        "tokens": bigint_array([lease.fencing_token for lease in leases]),
+        "statuses": bigint_array([item.status for item in settlements]),
+        "latencies": bigint_array([item.latency_ms for item in settlements]),
         "details": Jsonb([item.detail for item in settlements], queries.to_json),
     }
-    (numbers,) = run(conn, _SQL.deliver_many, params, scalar_row)
-    settled = [Settled(lease.delivery_id, lease.fencing_token) for lease in leases]
+    (numbers,) = fetch_rows_fast(conn, _SQL.deliver_many, params, scalar_row)
+    settled = [SettleResult(lease.delivery_id, lease.fencing_token) for lease in leases]
     if len(numbers) < len(leases):
         written = {leases[n] for n in numbers}
         missed = {n: item for n, item in enumerate(settlements) if item.lease not in written}
-        for n, row in zip(missed, _settle(conn, [*missed.values()], worker_id), strict=True):
+        for n, row in zip(
+            missed, _write_lease_outcomes(conn, [*missed.values()], worker_id), strict=True
+        ):
             settled[n] = row
     return settled
 
 
-def _is_plain_success(item: Settlement) -> bool:
-    return (item.state, item.cause, item.response, item.message) == _PLAIN_SUCCESS
+def _is_plain_success(item: LeaseOutcome) -> bool:
+    return (item.state, item.cause, item.response, item.message) == _PLAIN_SUCCESS_FIELDS
 
 
-def _settle(
-    conn: Connection[Any], settlements: Sequence[Settlement], worker_id: str
-) -> list[Settled]:
+def _write_lease_outcomes(
+    conn: Connection[Any], settlements: Sequence[LeaseOutcome], worker_id: str
+) -> list[SettleResult]:
     moves = [move(item.state, item.cause) for item in settlements]
     params = {
         "worker_id": worker_id,
-        "ids": uuids(item.lease.delivery_id for item in settlements),
-        "tokens": bigints(item.lease.fencing_token for item in settlements),
-        "from_states": texts(item.state for item in settlements),
-        "to_states": texts(step.to for step in moves),
-        "facts": texts(step.rows[0] if isinstance(step.rows[0], Fact) else None for step in moves),
-        "is_outcomes": bools(item.cause in _OUTCOMES for item in settlements),
-        "delays": floats(
+        "ids": uuid_array(item.lease.delivery_id for item in settlements),
+        "tokens": bigint_array(item.lease.fencing_token for item in settlements),
+        "from_states": text_array(item.state for item in settlements),
+        "to_states": text_array(step.to for step in moves),
+        "facts": text_array(
+            step.rows[0] if isinstance(step.rows[0], Fact) else None for step in moves
+        ),
+        "is_outcomes": bool_array(item.cause in _ATTEMPT_OUTCOME_CAUSES for item in settlements),
+        "delays": float_array(
             None if item.delay is None else item.delay.total_seconds() for item in settlements
         ),
-        "refunds": bigints(item.is_ours for item in settlements),
-        "statuses": bigints(item.status for item in settlements),
-        "latencies": bigints(item.latency_ms for item in settlements),
-        "errors": texts(item.error and item.error.stored for item in settlements),
-        "messages": texts(item.message for item in settlements),
-        "details": jsonbs(_detail(item) for item in settlements),
-        "reasons": texts(item.reason for item in settlements),
-        "responses": byteas(item.response for item in settlements),
-        "pauses": bools(item.pauses for item in settlements),
-        "notes": texts(
+        "refunds": bigint_array(item.is_ours for item in settlements),
+        "statuses": bigint_array(item.status for item in settlements),
+        "latencies": bigint_array(item.latency_ms for item in settlements),
+        "errors": text_array(item.error and item.error.stored for item in settlements),
+        "messages": text_array(item.message for item in settlements),
+        "details": jsonb_array(_trail_row_detail(item) for item in settlements),
+        "reasons": text_array(item.reason for item in settlements),
+        "responses": bytea_array(item.response for item in settlements),
+        "pauses": bool_array(item.pauses for item in settlements),
+        "notes": text_array(
             "heartbeat" if item.was_aborted else step.to
             for item, step in zip(settlements, moves, strict=True)
         ),
     }
-    rows = run(conn, _SQL.settle_many, params, args_row(Settled))
+    rows = fetch_rows_fast(conn, _SQL.settle_many, params, args_row(SettleResult))
     by_lease = {(row.id, row.token): row for row in rows}
     return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
 
 
-def _detail(item: Settlement) -> Mapping[str, object]:
+def _trail_row_detail(item: LeaseOutcome) -> Mapping[str, object]:
     detail: dict[str, object] = {}
     if item.error is not None:
         detail["class"] = detail["code"] = item.error
@@ -157,14 +172,16 @@ def _detail(item: Settlement) -> Mapping[str, object]:
     return {**detail, **item.detail} if detail else item.detail
 
 
-def pause_gone(conn: Connection[Any], ids: Collection[UUID], *, worker_id: str) -> set[UUID]:
+def pause_after_410_gone(
+    conn: Connection[Any], ids: Collection[UUID], *, worker_id: str
+) -> set[UUID]:
     """Pause subscriptions that returned 410 Gone. Return those that are still locked."""
     with conn.cursor(row_factory=scalar_row) as cur:
         rows = cur.execute(_SQL.pause_gone, {"worker_id": worker_id, "ids": list(ids)})
         return set(rows.fetchall())
 
 
-def note_keyless(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
+def record_missing_keys(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
     """Record which missing key each delivery was released for."""
 
     def write(ids: Sequence[UUID]) -> Sequence[UUID]:
@@ -172,17 +189,17 @@ def note_keyless(conn: Connection[Any], whys: Mapping[UUID, str]) -> None:
         return ids
 
     # If the database refuses a record, drop it: the delivery's trail has the same reason.
-    write_batch(conn, list(whys), write)
+    write_batch_bisecting(conn, list(whys), write)
 
 
-def read_keyless(conn: Connection[Any]) -> Sequence[Keyless]:
+def read_missing_keys(conn: Connection[Any]) -> Sequence[DeliveriesMissingKey]:
     """Return the few missing keys that block the most deliveries."""
-    with conn.cursor(row_factory=class_row(Keyless)) as cur:
+    with conn.cursor(row_factory=class_row(DeliveriesMissingKey)) as cur:
         return cur.execute(
-            _SQL.read_keyless, {"maximum": COUNT_CAP + 1, "few": _MAX_REASONS}
+            _SQL.read_keyless, {"maximum": MAX_ROWS_COUNTED + 1, "few": _MAX_MISSING_KEYS_LISTED}
         ).fetchall()
 
 
-def forget_keyless(conn: Connection[Any]) -> None:
+def prune_missing_key_records(conn: Connection[Any]) -> None:
     """Delete old missing-key records, whose deliveries have since been sent or discarded."""
-    conn.execute(_SQL.forget_keyless, {"after": _MEMORY})
+    conn.execute(_SQL.forget_keyless, {"after": _MISSING_KEY_RETENTION})

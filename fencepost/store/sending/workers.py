@@ -13,25 +13,25 @@ from psycopg.types.json import Jsonb
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import Purpose
-from fencepost.models import SILENT_AFTER, FencedWrite, Slowdown, Worker
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, EndpointSlowdown, FencedWrite, Worker
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load, uuids
-from fencepost.store.schema import head
+from fencepost.store.queries import load_sql_file, uuid_array
+from fencepost.store.schema import head_revision
 from fencepost.subscriptions.conventions import Conventions
 
-_SQL = load("sending/workers.sql")
+_SQL = load_sql_file("sending/workers.sql")
 
-LATE_AFTER: Final = timedelta(seconds=15)
+HEARTBEAT_LATE_AFTER: Final = timedelta(seconds=15)
 """A heartbeat older than this is late. Heartbeats are a third of a lease apart, 10 s by default."""
-_MAX_WORKERS: Final = 500
+_MAX_WORKERS_LISTED: Final = 500
 
 
 def list_workers(conn: Connection[Any]) -> Sequence[Worker]:
     """List the workers, latest heartbeat first and stopped ones last."""
-    return fetch_all(conn, Worker, _SQL.list_workers, {"limit": _MAX_WORKERS})
+    return fetch_all(conn, Worker, _SQL.list_workers, {"limit": _MAX_WORKERS_LISTED})
 
 
-def list_fenced(conn: Connection[Any], *, limit: int = 50) -> Sequence[FencedWrite]:
+def list_fenced_writes(conn: Connection[Any], *, limit: int = 50) -> Sequence[FencedWrite]:
     """List the stale writes that fencing refused, newest first."""
     return fetch_all(conn, FencedWrite, _SQL.list_fenced, {"limit": limit})
 
@@ -40,9 +40,9 @@ def health_of(worker: Worker, now: datetime) -> str:
     """Return ``alive``, ``late``, ``silent`` or ``stopped``. ``now`` is the database's time."""
     if worker.state == "stopped" and not worker.leases:
         return "stopped"
-    if worker.beat_at is None or now - worker.beat_at > SILENT_AFTER:
+    if worker.beat_at is None or now - worker.beat_at > WORKER_HEARTBEAT_TIMEOUT:
         return "silent"
-    return "late" if now - worker.beat_at > LATE_AFTER else "alive"
+    return "late" if now - worker.beat_at > HEARTBEAT_LATE_AFTER else "alive"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,10 +84,10 @@ class FailingJob(NamedTuple):
     worker_id: str
 
 
-def beat(conn: Connection[Any], what: Beat) -> Sequence[str]:
+def record_heartbeat(conn: Connection[Any], what: Beat) -> Sequence[str]:
     """Record a worker's heartbeat, and return the environments that the database belongs to."""
     params = asdict(what) | {
-        "revision": head(),
+        "revision": head_revision(),
         "conventions": Jsonb(what.conventions),
         "failing_jobs": Jsonb(what.failing_jobs),
     }
@@ -101,20 +101,24 @@ def has_work(conn: Connection[Any]) -> bool:
 
 def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingJob]:
     """List each job that keeps failing, with one of the workers where it does."""
-    return fetch_all(conn, FailingJob, _SQL.list_failing_jobs, {"silence": SILENT_AFTER})
+    return fetch_all(
+        conn, FailingJob, _SQL.list_failing_jobs, {"silence": WORKER_HEARTBEAT_TIMEOUT}
+    )
 
 
-def find_unlike_workers(conn: Connection[Any], conventions: Conventions) -> dict[str, list[str]]:
+def find_settings_mismatches(
+    conn: Connection[Any], conventions: Conventions
+) -> dict[str, list[str]]:
     """Return the running workers whose conventions differ, each with the settings that differ."""
-    ours = conventions.of_workers
-    params = {"ours": Jsonb(ours), "silence": SILENT_AFTER}
+    ours = conventions.worker_overrides
+    params = {"ours": Jsonb(ours), "silence": WORKER_HEARTBEAT_TIMEOUT}
     return {
         id_: [f"FENCEPOST_{k.upper()}" for k in sorted(ours | its) if ours.get(k) != its.get(k)]
         for id_, its in conn.execute(_SQL.find_unlike_workers, params)
     }
 
 
-class Failure(NamedTuple):
+class SlowdownCause(NamedTuple):
     """The outcome that halved a subscription's share."""
 
     error: str
@@ -122,17 +126,17 @@ class Failure(NamedTuple):
     has_retry_after: bool
 
 
-class Slowed(NamedTuple):
+class SlowdownReport(NamedTuple):
     """One worker's report of a slowed-down subscription. ``since`` is on that worker's clock."""
 
     since: float
     share: int
-    failure: Failure
+    failure: SlowdownCause
 
 
 def write_slowdowns(
     conn: Connection[Any],
-    changed: Mapping[UUID, Slowed],
+    changed: Mapping[UUID, SlowdownReport],
     *,
     current: Collection[UUID],
     worker_id: str,
@@ -143,20 +147,20 @@ def write_slowdowns(
         {"id": str(id_), "age": now - one.since, "share": one.share, **one.failure._asdict()}
         for id_, one in changed.items()
     ]
-    params = {"changed": Jsonb(rows), "current": uuids(current), "worker_id": worker_id}
+    params = {"changed": Jsonb(rows), "current": uuid_array(current), "worker_id": worker_id}
     conn.execute(_SQL.write_slowdowns, params)
 
 
 def read_slowdowns(
     conn: Connection[Any], subscription_ids: Collection[UUID]
-) -> dict[UUID, Slowdown]:
+) -> dict[UUID, EndpointSlowdown]:
     """Return those of the subscriptions that a running worker has slowed down."""
-    params = {"ids": uuids(subscription_ids), "silence": SILENT_AFTER}
-    found = fetch_all(conn, Slowdown, _SQL.read_slowdowns, params)
+    params = {"ids": uuid_array(subscription_ids), "silence": WORKER_HEARTBEAT_TIMEOUT}
+    found = fetch_all(conn, EndpointSlowdown, _SQL.read_slowdowns, params)
     return {slowdown.subscription_id: slowdown for slowdown in found}
 
 
-def forget_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:
+def delete_stale_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:
     """Delete workers whose last heartbeat is older than ``after``."""
     conn.execute(_SQL.forget_workers, {"after": after})
 
@@ -167,10 +171,10 @@ def find_workers_without_key(
     """Return the running workers that lack the sealing key, unless they can load it from KMS."""
     if keyring.is_kms_first:
         return []
-    params = {"check": keyring.checks(purpose)[0], "silence": SILENT_AFTER}
+    params = {"check": keyring.checks(purpose)[0], "silence": WORKER_HEARTBEAT_TIMEOUT}
     return fetch_column(conn, _SQL.find_workers_without_key, params)
 
 
 def keyring_for_workers(conn: Connection[Any], keyring: Keyring, purpose: Purpose) -> Keyring:
     """Return a keyring that seals with the first key workers have, or raise KeyUnavailableError."""
-    return keyring.for_workers(conn.execute(_SQL.read_worker_keys).fetchall(), purpose)
+    return keyring.preferring_worker_keys(conn.execute(_SQL.read_worker_keys).fetchall(), purpose)

@@ -17,51 +17,57 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.causes import Causes, merge
-from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, Tally
+from fencepost.deliveries.causes import Causes, causes_from_tallies
+from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, FailureTally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.models import COUNT_CAP, SILENT_AFTER
-from fencepost.stats.figures import Window
+from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT
+from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
-from fencepost.store.each_node import add_capped, earliest, latest, merge_by_key
-from fencepost.store.history.deliveries import count_capped, find_reach, scan_limit
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value, read_clock
-from fencepost.store.queries import load, uuids
-from fencepost.store.statistics.figures import COUNTERS, read_figures, read_sources
+from fencepost.store.each_node import earliest, latest, merge_by_key, sum_capped_counts
+from fencepost.store.history.deliveries import count_capped, find_scan_end, scan_limit
+from fencepost.store.lists import (
+    fetch_all,
+    fetch_column,
+    fetch_one,
+    fetch_value,
+    read_database_time,
+)
+from fencepost.store.queries import load_sql_file, uuid_array
+from fencepost.store.statistics.figures import COUNTERS_ONLY, read_figures, read_rollup_ids
 
-_SQL = load("statistics/backlog.sql")
+_SQL = load_sql_file("statistics/backlog.sql")
 
-CAP_OF_EACH: Final = 1_000
-"""Replaces ``COUNT_CAP`` when many subscriptions are counted separately."""
+COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
+"""Replaces ``MAX_ROWS_COUNTED`` when many subscriptions are counted separately."""
 
-PHASES: Final = ("waiting", "held", "sleeping", "in_flight")
-EXACT_UPTO: Final = 100_000
-SAMPLED_PAGES: Final = 4_000
+DELIVERY_PHASES: Final = ("waiting", "held", "sleeping", "in_flight")
+MAX_EXACT_COUNT: Final = 100_000
+SAMPLED_TABLE_PAGES: Final = 4_000
 """A larger backlog is estimated from this many pages of the table, which are 32 MB."""
 
-LATELY: Final = timedelta(hours=1)
+RECENT_PERIOD: Final = timedelta(hours=1)
 
-NEWEST: Final = 50
+RECENT_DELIVERIES_SEARCHED: Final = 50
 """How many of a subscription's deliveries are searched for its last failure or response."""
 
 STATUS_SAMPLE_SIZE: Final = 2_000
-"""The sample size of ``count_statuses``. Each row may cost a disk read."""
+"""The sample size of ``count_by_http_status``. Each row may cost a disk read."""
 
 _DISCARDED_SCAN_LIMIT: Final = 100
 
-FEW: Final = 10_000
+MAX_DLQ_COUNTED_LIVE: Final = 10_000
 """Up to this many dead letters are counted live (about 10 ms). Larger counts come from a worker."""
 
-MAX_GROUPS: Final = 50
+MAX_DLQ_GROUPS: Final = 50
 
-MAX_TALLIES: Final = 1_000
+MAX_DLQ_GROUPS_MERGED: Final = 1_000
 """How many groups of dead letters are merged into causes."""
 
-FAILED: Final = 3_000
+MAX_FAILURES_SEARCHED: Final = 3_000
 """How many of the newest failed deliveries are searched for those that are being retried."""
 
-_ROLLUPS_SEARCHED: Final = 1_000  # rollups searched for the last success; as hours, 41 days
+_MAX_ROLLUPS_SEARCHED: Final = 1_000  # rollups searched for the last success; as hours, 41 days
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +79,7 @@ class Backlog:
         held: waiting on a paused subscription or tenant.
         sleeping: not due yet.
         dead: in the DLQ and not discarded.
-        dead_lately: the part of ``dead`` that entered within ``LATELY``.
+        dead_lately: the part of ``dead`` that entered within ``RECENT_PERIOD``.
         oldest_due_at: ignores held deliveries.
         oldest_dead_at: also None if too many discarded deliveries precede it.
     """
@@ -91,9 +97,9 @@ class Backlog:
     @classmethod
     def merged(cls, parts: Sequence[Backlog]) -> Backlog:
         """Return the backlog of several nodes."""
-        counts = (*PHASES, "dead", "dead_lately")
+        counts = (*DELIVERY_PHASES, "dead", "dead_lately")
         return cls(
-            **_add_up(parts, counts, COUNT_CAP),
+            **_sum_capped_fields(parts, counts, MAX_ROWS_COUNTED),
             oldest_due_at=earliest(part.oldest_due_at for part in parts),
             next_due_at=earliest(part.next_due_at for part in parts),
             oldest_dead_at=earliest(part.oldest_dead_at for part in parts),
@@ -101,8 +107,8 @@ class Backlog:
 
 
 @dataclass(frozen=True, slots=True)
-class StandingOfOne:
-    """The backlog of one subscription, with counts capped at ``CAP_OF_EACH``."""
+class SubscriptionBacklog:
+    """The backlog of one subscription, with counts capped at ``COUNT_CAP_PER_SUBSCRIPTION``."""
 
     id: UUID
     waiting: int
@@ -110,33 +116,42 @@ class StandingOfOne:
     dead: int
 
     @classmethod
-    def merged(cls, parts: Sequence[StandingOfOne]) -> StandingOfOne:
+    def merged(cls, parts: Sequence[SubscriptionBacklog]) -> SubscriptionBacklog:
         """Merge one subscription's backlogs from several nodes."""
-        return cls(parts[0].id, **_add_up(parts, ("waiting", "sleeping", "dead"), CAP_OF_EACH))
+        return cls(
+            parts[0].id,
+            **_sum_capped_fields(
+                parts, ("waiting", "sleeping", "dead"), COUNT_CAP_PER_SUBSCRIPTION
+            ),
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
-    """A subscription's number of due deliveries, up to ``CAP_OF_EACH``, and the oldest due time."""
+class DueDeliveryCount:
+    """A subscription's capped number of due deliveries, and the oldest due time."""
 
     id: UUID
     count: int
     since: datetime
 
     @classmethod
-    def merged(cls, parts: Sequence[Sequence[Waiting]]) -> Sequence[Waiting]:
+    def merged(cls, parts: Sequence[Sequence[DueDeliveryCount]]) -> Sequence[DueDeliveryCount]:
         """Merge the lists of several nodes."""
 
-        def add(same: Sequence[Waiting]) -> Waiting:
+        def add(same: Sequence[DueDeliveryCount]) -> DueDeliveryCount:
             since = min(each.since for each in same)
-            return replace(same[0], since=since, **_add_up(same, ("count",), CAP_OF_EACH))
+            return replace(
+                same[0],
+                since=since,
+                **_sum_capped_fields(same, ("count",), COUNT_CAP_PER_SUBSCRIPTION),
+            )
 
         rows = merge_by_key(add, ({row.id: row for row in part} for part in parts))
         return sorted(rows.values(), key=lambda row: (-row.count, row.since, row.id))
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class LastFailure:
     """A subscription's last known failure. ``attempt`` is 0 if no request was sent."""
 
     id: UUID
@@ -148,7 +163,7 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True)
-class LastKnown:
+class SubscriptionHealth:
     """A subscription's last known response, and since when it has been paused or failing."""
 
     id: UUID
@@ -162,23 +177,25 @@ class LastKnown:
     changed_at: datetime | None = None  # when the subscription was last edited
 
     @classmethod
-    def merged(cls, parts: Sequence[LastKnown]) -> LastKnown:
+    def merged(cls, parts: Sequence[SubscriptionHealth]) -> SubscriptionHealth:
         """Merge one subscription's state from several nodes. It is paused if any node paused it."""
         answered = [(part.at, place) for place, part in enumerate(parts) if part.at]
         streaks = [
-            Streak(part.id, part.failing_since, None if part.failing_since else part.at, part.at)
+            FailureStreak(
+                part.id, part.failing_since, None if part.failing_since else part.at, part.at
+            )
             for part in parts
         ]
         return replace(
             parts[max(answered)[1] if answered else 0],
             paused_at=earliest(part.paused_at for part in parts),
             tenant_paused_at=parts[0].tenant_paused_at,
-            failing_since=Streak.merged(streaks).failing_since,
+            failing_since=FailureStreak.merged(streaks).failing_since,
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Streak:
+class FailureStreak:
     """Since when a subscription has only failed, and its last known success."""
 
     id: UUID
@@ -187,10 +204,10 @@ class Streak:
     last_failure_at: datetime | None  # None unless the subscription is failing
 
     @classmethod
-    def merged(cls, parts: Sequence[Streak]) -> Streak:
+    def merged(cls, parts: Sequence[FailureStreak]) -> FailureStreak:
         """Merge the streaks from several nodes. A success on any node ends earlier failures."""
 
-        def since(part: Streak) -> datetime | None:
+        def since(part: FailureStreak) -> datetime | None:
             success = latest(other.last_success_at for other in parts if other is not part)
             is_over = success and part.last_failure_at and part.last_failure_at < success
             return None if is_over else latest((part.failing_since, success))
@@ -204,19 +221,23 @@ class Streak:
 
 
 @dataclass(frozen=True, slots=True)
-class Fenced:
-    """Recent stale writes that fencing refused, counted up to ``CAP_OF_EACH``."""
+class FencedWriteCount:
+    """Recent stale writes that fencing refused, counted up to ``COUNT_CAP_PER_SUBSCRIPTION``."""
 
     count: int
     last_at: datetime | None
     last_id: UUID | None = None  # the delivery of the latest fenced write
 
     @classmethod
-    def merged(cls, parts: Sequence[Fenced]) -> Fenced:
+    def merged(cls, parts: Sequence[FencedWriteCount]) -> FencedWriteCount:
         """Return the count of several nodes."""
         last_at = latest(part.last_at for part in parts)
         last_id = next((part.last_id for part in parts if part.last_at == last_at), None)
-        return cls(last_at=last_at, last_id=last_id, **_add_up(parts, ("count",), CAP_OF_EACH))
+        return cls(
+            last_at=last_at,
+            last_id=last_id,
+            **_sum_capped_fields(parts, ("count",), COUNT_CAP_PER_SUBSCRIPTION),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,8 +260,8 @@ class StatusCount:
         )
 
 
-def _add_up(parts: Sequence[object], names: Iterable[str], cap: int) -> dict[str, Any]:
-    return {name: add_capped((getattr(part, name) for part in parts), cap) for name in names}
+def _sum_capped_fields(parts: Sequence[object], names: Iterable[str], cap: int) -> dict[str, Any]:
+    return {name: sum_capped_counts((getattr(part, name) for part in parts), cap) for name in names}
 
 
 def read_backlog(
@@ -251,8 +272,8 @@ def read_backlog(
     counts_dead: bool = True,
     cap: int | None = None,
 ) -> Backlog:
-    """Return the backlog. Counts stop one above ``cap``, which is ``COUNT_CAP`` by default."""
-    maximum = (cap or COUNT_CAP) + 1
+    """Return the backlog. Counts stop one above ``cap``, by default ``MAX_ROWS_COUNTED``."""
+    maximum = (cap or MAX_ROWS_COUNTED) + 1
     scope = by_time = sql.SQL(_SQL.everything if sub is None else _SQL.of_one).format()
     lanes = sql.SQL(_SQL.busy_lanes)
     lane = sql.SQL("lane")
@@ -267,40 +288,42 @@ def read_backlog(
     params = {
         "sub": sub,
         "tenant": tenant,
-        "subs": list(read_sources(conn, sub, tenant)),
+        "subs": list(read_rollup_ids(conn, sub, tenant)),
         "maximum": maximum,
         "max_dead": maximum if counts_dead else 0,
-        "lately": LATELY,
+        "lately": RECENT_PERIOD,
         "few": _DISCARDED_SCAN_LIMIT,
     }
     return cast("Backlog", fetch_one(conn, Backlog, query, params))
 
 
-def measure_backlog(conn: Connection[Any]) -> Backlog:
-    """Return the whole backlog, without dead letters. Above ``EXACT_UPTO`` it is estimated."""
-    counted = read_backlog(conn, counts_dead=False, cap=EXACT_UPTO)
-    if not (capped := [name for name in PHASES if getattr(counted, name) > EXACT_UPTO]):
+def count_or_estimate_backlog(conn: Connection[Any]) -> Backlog:
+    """Return the whole backlog, without dead letters. Above ``MAX_EXACT_COUNT`` it is estimated."""
+    counted = read_backlog(conn, counts_dead=False, cap=MAX_EXACT_COUNT)
+    if not (
+        capped := [name for name in DELIVERY_PHASES if getattr(counted, name) > MAX_EXACT_COUNT]
+    ):
         return counted
-    percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": SAMPLED_PAGES}))
+    percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": SAMPLED_TABLE_PAGES}))
     with conn.cursor(row_factory=dict_row) as cur:
         (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
     sizes: dict[str, Any] = {
-        name: max(EXACT_UPTO + 1, round(int(sample[name]) * 100 / percent)) for name in capped
+        name: max(MAX_EXACT_COUNT + 1, round(int(sample[name]) * 100 / percent)) for name in capped
     }
     return replace(counted, **sizes)
 
 
-def read_backlogs(
+def read_subscription_backlogs(
     conn: Connection[Any], subs: Collection[UUID], *, tenant: str | None = None
-) -> Mapping[UUID, StandingOfOne]:
+) -> Mapping[UUID, SubscriptionBacklog]:
     """Return the backlog of each subscription. Pass ``tenant`` if the request is bound to one."""
-    query = _in_lanes(_SQL.read_backlogs, tenant)
-    params = {"subs": uuids(subs), "tenant": tenant, "maximum": CAP_OF_EACH + 1}
-    rows = fetch_all(conn, StandingOfOne, query, params)
+    query = _fill_lanes_into_sql(_SQL.read_backlogs, tenant)
+    params = {"subs": uuid_array(subs), "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
+    rows = fetch_all(conn, SubscriptionBacklog, query, params)
     return {row.id: row for row in rows}
 
 
-def _in_lanes(statement: str, tenant: str | None) -> sql.Composed:
+def _fill_lanes_into_sql(statement: str, tenant: str | None) -> sql.Composed:
     """Fill in the lanes to scan. The per-tenant index has the tenant in place of the lane."""
     return sql.SQL(statement).format(
         lane=sql.SQL("lane" if tenant is None else "tenant"),
@@ -308,59 +331,86 @@ def _in_lanes(statement: str, tenant: str | None) -> sql.Composed:
     )
 
 
-def count_waiting(conn: Connection[Any], *, tenant: str | None = None) -> Sequence[Waiting]:
-    """List the subscriptions with due deliveries, largest count (up to ``CAP_OF_EACH``) first."""
+def count_due_by_subscription(
+    conn: Connection[Any], *, tenant: str | None = None
+) -> Sequence[DueDeliveryCount]:
+    """List the subscriptions with due deliveries, largest capped count first."""
     lanes = _SQL.busy_lanes if tenant is None else _SQL.tenant_lanes
     query = sql.SQL(_SQL.count_waiting).format(
         lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.everything)),
         lane=sql.SQL("lane" if tenant is None else "tenant"),
     )
-    subs = list(read_sources(conn, None, tenant))
-    params = {"subs": subs, "tenant": tenant, "maximum": CAP_OF_EACH + 1}
-    return fetch_all(conn, Waiting, query, params)
+    subs = list(read_rollup_ids(conn, None, tenant))
+    params = {"subs": subs, "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
+    return fetch_all(conn, DueDeliveryCount, query, params)
 
 
-def read_streaks(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Streak]:
+def read_failure_streaks(
+    conn: Connection[Any], subs: Collection[UUID]
+) -> Mapping[UUID, FailureStreak]:
     """Return each subscription's failure streak. Its last success may be early, but never late."""
-    params = {"subs": uuids(subs), "newest": NEWEST, "rollups": _ROLLUPS_SEARCHED}
-    return {row.id: row for row in fetch_all(conn, Streak, _SQL.read_streaks, params)}
+    params = {
+        "subs": uuid_array(subs),
+        "newest": RECENT_DELIVERIES_SEARCHED,
+        "rollups": _MAX_ROLLUPS_SEARCHED,
+    }
+    return {row.id: row for row in fetch_all(conn, FailureStreak, _SQL.read_streaks, params)}
 
 
-def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, Failure]:
+def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, LastFailure]:
     """Return each subscription's last failure among its recent failures and dead letters."""
     rows = fetch_all(
-        conn, Failure, _SQL.read_last_failures, {"subs": uuids(subs), "newest": NEWEST}
+        conn,
+        LastFailure,
+        _SQL.read_last_failures,
+        {"subs": uuid_array(subs), "newest": RECENT_DELIVERIES_SEARCHED},
     )
     return {row.id: row for row in rows}
 
 
-def read_health(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, LastKnown]:
+def read_subscription_health(
+    conn: Connection[Any], subs: Collection[UUID]
+) -> Mapping[UUID, SubscriptionHealth]:
     """Return the pauses and last response of each subscription. See also ``read_diagnoses``."""
-    rows = fetch_all(conn, LastKnown, _SQL.read_health, {"subs": uuids(subs), "newest": NEWEST})
+    rows = fetch_all(
+        conn,
+        SubscriptionHealth,
+        _SQL.read_health,
+        {"subs": uuid_array(subs), "newest": RECENT_DELIVERIES_SEARCHED},
+    )
     return {row.id: row for row in rows}
 
 
 def has_workers(conn: Connection[Any]) -> bool:
     """Return whether any worker is running. This also works for a request bound to a tenant."""
-    return bool(fetch_value(conn, _SQL.has_workers, {"silent_after": SILENT_AFTER}))
+    return bool(fetch_value(conn, _SQL.has_workers, {"silent_after": WORKER_HEARTBEAT_TIMEOUT}))
 
 
-def count_fenced(
+def count_fenced_writes(
     conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
-) -> Fenced:
-    """Count the stale writes that fencing refused within ``LATELY``."""
-    params = {"sub": sub, "tenant": tenant, "maximum": CAP_OF_EACH + 1, "lately": LATELY}
-    found = cast("Fenced", fetch_one(conn, Fenced, _SQL.count_fenced, params))
-    if (sub or tenant) and count_fenced(conn).count > CAP_OF_EACH:  # others' writes hit the cap
-        now = read_clock(conn)
+) -> FencedWriteCount:
+    """Count the stale writes that fencing refused within ``RECENT_PERIOD``."""
+    params = {
+        "sub": sub,
+        "tenant": tenant,
+        "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1,
+        "lately": RECENT_PERIOD,
+    }
+    found = cast("FencedWriteCount", fetch_one(conn, FencedWriteCount, _SQL.count_fenced, params))
+    if (sub or tenant) and count_fenced_writes(
+        conn
+    ).count > COUNT_CAP_PER_SUBSCRIPTION:  # others' writes hit the cap
+        now = read_database_time(conn)
         rolled = read_figures(
-            conn, Window(now - LATELY, now), sub, of=COUNTERS, tenant=tenant
+            conn, TimeWindow(now - RECENT_PERIOD, now), sub, of=COUNTERS_ONLY, tenant=tenant
         ).fenced
-        return replace(found, count=min(max(found.count, rolled), CAP_OF_EACH + 1))
+        return replace(found, count=min(max(found.count, rolled), COUNT_CAP_PER_SUBSCRIPTION + 1))
     return found
 
 
-def count_statuses(conn: Connection[Any], sub: UUID, window: Window) -> Sequence[StatusCount]:
+def count_by_http_status(
+    conn: Connection[Any], sub: UUID, window: TimeWindow
+) -> Sequence[StatusCount]:
     """Count a sample of a window's newest deliveries by last status, most frequent first."""
     params = {
         "sub": sub,
@@ -371,43 +421,43 @@ def count_statuses(conn: Connection[Any], sub: UUID, window: Window) -> Sequence
     return fetch_all(conn, StatusCount, _SQL.count_statuses, params)
 
 
-def list_affected(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
+def list_tenants_of(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
     """Return the tenants of these subscriptions, once each and in the same order."""
-    return fetch_column(conn, _SQL.list_affected, {"subs": uuids(subs)}) if subs else []
+    return fetch_column(conn, _SQL.list_affected, {"subs": uuid_array(subs)}) if subs else []
 
 
 # Dead letter groups
 
 
-def is_due(conn: Connection[Any]) -> bool:
+def is_dlq_recount_due(conn: Connection[Any]) -> bool:
     """Return whether the dead letters are due for a recount."""
     return bool(fetch_value(conn, _SQL.is_due))
 
 
-def recount(conn: Connection[Any]) -> None:
+def recount_dead_letters(conn: Connection[Any]) -> None:
     """Recount all groups unless another worker is doing so. Needs a transaction of its own.
 
     Unlike a running total, a full count cannot drift, and it only reads the dead letter index.
     """
-    if not fetch_value(conn, _SQL.take_count) or not is_due(conn):
+    if not fetch_value(conn, _SQL.take_count) or not is_dlq_recount_due(conn):
         return
-    as_of = read_clock(conn)
+    as_of = read_database_time(conn)
     conn.execute(_SQL.pin_plan)
     conn.execute(_SQL.recount)
     conn.execute(_SQL.note_counted, {"as_of": as_of})
 
 
-def read_groups(
-    conn: Connection[Any], scope: DeliveryFilter, *, maximum: int = MAX_GROUPS, tallies: int = 0
+def read_dead_letter_groups(
+    conn: Connection[Any], scope: DeliveryFilter, *, maximum: int = MAX_DLQ_GROUPS, tallies: int = 0
 ) -> DeadGroups:
     """Return up to ``maximum`` groups of the matching dead letters, excluding discarded ones.
 
     A large set is read from a worker's cached counts if the filter uses only subscription, error
     and status. Otherwise the newest dead letters are counted live, within the scan limit of a
     list's first page. Up to ``tallies`` groups are also returned without a sample, for
-    ``read_causes``.
+    ``read_failure_causes``.
     """
-    scope = replace(lists.pin(conn, scope), state=(State.DLQ,), discarded=False)
+    scope = replace(lists.resolve_relative_times(conn, scope), state=(State.DLQ,), discarded=False)
     as_of = None
     is_all = True
     conditions, params = _cached_count_conditions(scope)
@@ -415,18 +465,22 @@ def read_groups(
         as_of = _read_cached_count_time(conn, conditions, params)
     newest = None
     if as_of is None:
-        conditions, params = lists.where(scope)
-        keyset, order = lists.from_the_start(is_by_entry=True)
-        reach = find_reach(conn, scope, keyset=keyset, order=order, place={})
+        conditions, params = lists.filter_to_sql(scope)
+        keyset, order = lists.first_page_clauses(is_by_entry=True)
+        reach = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
         if reach is not None:
             newest = scan_limit(scope)
             params |= {"reach_id": reach.id, "reach_at": reach.at}
-            bound = lists.bound_of(is_by_entry=True, ascending=False)
+            bound = lists.scan_end_condition(is_by_entry=True, ascending=False)
             conditions = sql.SQL("{} AND {}").format(conditions, bound)
     statement = _SQL.of_latest if as_of is None else _SQL.of_tally
     query = sql.SQL(statement).format(conditions=conditions)
     with conn.cursor(row_factory=dict_row) as cur:
-        params |= {"maximum": max(maximum + 1, tallies), "shown": maximum + 1, "newest": FEW}
+        params |= {
+            "maximum": max(maximum + 1, tallies),
+            "shown": maximum + 1,
+            "newest": MAX_DLQ_COUNTED_LIVE,
+        }
         rows = cur.execute(query, params, binary=True).fetchall()
         for row in rows:
             is_all = row.pop("is_all")
@@ -439,56 +493,66 @@ def read_groups(
         for row in rows[:maximum]
         if row["sample_id"] in samples  # drop a group whose sample was just deleted
     ]
-    newest = newest if is_all else FEW
-    columns = itemgetter(*(field.name for field in fields(Tally)))
-    counted = [Tally(*columns(row)) for row in rows[:tallies]]
+    newest = newest if is_all else MAX_DLQ_COUNTED_LIVE
+    columns = itemgetter(*(field.name for field in fields(FailureTally)))
+    counted = [FailureTally(*columns(row)) for row in rows[:tallies]]
     return DeadGroups(
         groups, as_of=as_of, newest=newest, is_cut=len(rows) > maximum, tallies=counted
     )
 
 
-def read_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) -> Causes:
+def read_failure_causes(conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups) -> Causes:
     """Merge the tallies of ``dead`` and the failures that are being retried, by cause."""
-    scope = replace(lists.pin(conn, scope), state=(State.RETRIED,), discarded=None)
-    conditions, params = lists.where(scope)
+    scope = replace(
+        lists.resolve_relative_times(conn, scope), state=(State.RETRIED,), discarded=None
+    )
+    conditions, params = lists.filter_to_sql(scope)
     one_of_each = DeliveryFilter(
         sub=scope.sub if len(scope.sub) == 1 else (),
         tenant=scope.tenant if len(scope.tenant) == 1 else (),
     )
     query = sql.SQL(_SQL.count_retrying).format(
-        indexed=lists.where(one_of_each)[0], conditions=conditions
+        indexed=lists.filter_to_sql(one_of_each)[0], conditions=conditions
     )
-    rows = conn.execute(query, params | {"newest": FAILED}).fetchall()
-    oldest = uuids(id_ for *_, id_, _ in rows if id_)
+    rows = conn.execute(query, params | {"newest": MAX_FAILURES_SEARCHED}).fetchall()
+    oldest = uuid_array(id_ for *_, id_, _ in rows if id_)
     began = dict(conn.execute(_SQL.read_first_attempts, {"ids": oldest}).fetchall())
     retrying = [
-        Tally(sub, error, status, count, min(first_at, began.get(id_, first_at)), last_at)
+        FailureTally(sub, error, status, count, min(first_at, began.get(id_, first_at)), last_at)
         for sub, error, status, count, first_at, last_at, id_, _ in rows
     ]
     subs = {each.subscription_id for each in (*dead.tallies, *retrying)}
-    about = conn.execute(_SQL.list_origins, {"subs": uuids(subs)}, binary=True).fetchall()
+    about = conn.execute(_SQL.list_origins, {"subs": uuid_array(subs)}, binary=True).fetchall()
     origins = {id_: origin for id_, origin, _ in about}
     removed = {id_ for id_, _, is_removed in about if is_removed}
-    is_all_dead = not (dead.as_of or dead.newest) and len(dead.tallies) < MAX_TALLIES
+    is_all_dead = not (dead.as_of or dead.newest) and len(dead.tallies) < MAX_DLQ_GROUPS_MERGED
     is_exact = is_all_dead and all(row[-1] for row in rows)
-    return Causes(merge(dead.tallies, retrying, origins, removed)[:MAX_GROUPS], is_exact)
+    return Causes(
+        causes_from_tallies(dead.tallies, retrying, origins, removed)[:MAX_DLQ_GROUPS], is_exact
+    )
 
 
-def count_dead(conn: Connection[Any]) -> tuple[int, datetime | None]:
+def count_dead_letters(conn: Connection[Any]) -> tuple[int, datetime | None]:
     """Return the number of undiscarded dead letters, and when a worker counted them.
 
-    The time is None for a live count, which stops at ``FEW + 1``.
+    The time is None for a live count, which stops at ``MAX_DLQ_COUNTED_LIVE + 1``.
     """
     conditions, params = _cached_count_conditions(DeliveryFilter())
     as_of = _read_cached_count_time(conn, conditions, params)
     if as_of is None:
-        return count_capped(conn, DeliveryFilter(state=(State.DLQ,), discarded=False), FEW), None
+        return count_capped(
+            conn, DeliveryFilter(state=(State.DLQ,), discarded=False), MAX_DLQ_COUNTED_LIVE
+        ), None
     return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
 
 
-def read_last_entry(conn: Connection[Any], *, tenant: str | None = None) -> datetime | None:
+def read_last_dlq_entry_time(
+    conn: Connection[Any], *, tenant: str | None = None
+) -> datetime | None:
     """Return the minute (the hour, for old data) of the latest entry into the DLQ."""
-    return fetch_value(conn, _SQL.read_last_entry, {"subs": list(read_sources(conn, None, tenant))})
+    return fetch_value(
+        conn, _SQL.read_last_entry, {"subs": list(read_rollup_ids(conn, None, tenant))}
+    )
 
 
 def _can_use_cached_counts(scope: DeliveryFilter) -> bool:
@@ -503,7 +567,7 @@ def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[
     conditions = [_SQL.everything, *(each for each, values in wanted.items() if values)]
     params = {
         "f_sub": list(scope.sub),
-        "f_err": [str(error) for error in scope.stored_err],
+        "f_err": [str(error) for error in scope.stored_error_classes],
         "f_answered": scope.has_5xx_status,
         "f_code_low": [codes.low for codes in scope.code],
         "f_code_high": [codes.high for codes in scope.code],
@@ -514,6 +578,6 @@ def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[
 def _read_cached_count_time(
     conn: Connection[Any], conditions: sql.Composed, params: Mapping[str, Any]
 ) -> datetime | None:
-    """Return the time of the cached count if it has more than ``FEW`` matches."""
+    """Return the time of the cached count if it has more than ``MAX_DLQ_COUNTED_LIVE`` matches."""
     query = sql.SQL(_SQL.read_counted).format(conditions=conditions)
-    return fetch_value(conn, query, {**params, "few": FEW})
+    return fetch_value(conn, query, {**params, "few": MAX_DLQ_COUNTED_LIVE})

@@ -15,7 +15,7 @@ Clocks play no part: a row that commits an hour late is still added to its own m
 transaction delays nothing else. A row's contribution depends only on itself and its predecessor,
 which is immutable and committed first, so it does not matter which run counts it.
 
-Call ``roll_up``, ``fold`` and the sums in the READ COMMITTED transaction of ``take_rollup``.
+Call ``roll_up``, ``fold`` and the sums in the READ COMMITTED transaction of ``try_lock_rollups``.
 """
 
 from __future__ import annotations
@@ -31,29 +31,38 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.deliveries.timeline import RULES
+from fencepost.deliveries.timeline import SEGMENT_RULES
 from fencepost.stats import figures
-from fencepost.stats.figures import BY_KIND, BY_WAIT, DAY, LENGTHS, MINUTE, WIDTH, Measure, floor
-from fencepost.stats.histograms import LAST, LOG_GAMMA, MIN_MS
+from fencepost.stats.figures import (
+    CELLS_PER_MEASURE,
+    DAY,
+    MEASURE_BY_SEGMENT_KIND,
+    MEASURE_BY_WAIT_REASON,
+    MINUTE,
+    ROLLUP_PERIOD_LENGTHS,
+    DurationKind,
+    floor,
+)
+from fencepost.stats.histograms import LOG_BUCKET_RATIO, OVERFLOW_BUCKET, ZERO_THRESHOLD_MS
 from fencepost.store.lists import fetch_one, fetch_value
-from fencepost.store.queries import load
+from fencepost.store.queries import load_sql_file
 
-_SQL = load("statistics/rollups.sql")
+_SQL = load_sql_file("statistics/rollups.sql")
 
-EVERYTHING: Final = UUID(int=0)
+ALL_SUBSCRIPTIONS_ID: Final = UUID(int=0)
 """The subscription id under which the totals of all subscriptions are stored."""
 
-MINUTES_KEPT: Final = timedelta(hours=25)
+MINUTE_ROLLUP_RETENTION: Final = timedelta(hours=25)
 """Older minutes are folded into hours.
 
 A busy subscription's minute has about 80 cells (0.8 kB). That makes 1.2 MB for the minutes, 1.5 MB
 for 30 days of hours, and a sixth of that for days and weeks.
 """
 
-TYPES_BATCH = 100_000
-FOLD_BATCH: Final = 2_000
+EVENT_TYPE_SCAN_BATCH_SIZE = 100_000
+COMPACTION_BATCH_SIZE: Final = 2_000
 
-_ENDLESS: Final = 2**63 - 1
+_MAX_XID: Final = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,27 +92,27 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
-class Rolled:
+class RollupResult:
     """The number of trail rows that a run counted, and whether none are left to count."""
 
     rows: int
     is_caught_up: bool
 
 
-def read_idle_time(conn: Connection[Any]) -> timedelta:
+def read_time_since_last_run(conn: Connection[Any]) -> timedelta:
     """Return the time since any worker's last run."""
     idle = fetch_value(conn, _SQL.read_idle_time)
     return timedelta.max if idle is None else idle
 
 
-def take_rollup(conn: Connection[Any]) -> bool:
+def try_lock_rollups(conn: Connection[Any]) -> bool:
     """Take the rollup lock for this transaction. Return False if another worker holds it."""
     return bool(fetch_value(conn, _SQL.take_rollup))
 
 
 def read_progress(conn: Connection[Any]) -> Progress:
     """Return how much of the trail has been counted."""
-    params = {"kept": MINUTES_KEPT, "everything": EVERYTHING}
+    params = {"kept": MINUTE_ROLLUP_RETENTION, "everything": ALL_SUBSCRIPTIONS_ID}
     progress = fetch_one(
         conn, Progress, _SQL.read_progress.format(is_restored=_SQL.is_restored), params
     )
@@ -112,7 +121,7 @@ def read_progress(conn: Connection[Any]) -> Progress:
     return progress
 
 
-def roll_up(conn: Connection[Any], *, transactions: int) -> Rolled:
+def roll_up(conn: Connection[Any], *, transactions: int) -> RollupResult:
     """Count the rows committed since the last run, from at most ``transactions`` transactions.
 
     Also record the types of newly published events.
@@ -121,77 +130,86 @@ def roll_up(conn: Connection[Any], *, transactions: int) -> Rolled:
     # Planner statistics are stale during a backlog, and a plan made for an empty trail would scan
     # the whole table.
     conn.execute(_SQL.pin_plan)
-    conn.execute(_SQL.note_types, {"batch": TYPES_BATCH}, prepare=False)
-    stop = _ENDLESS if at.is_restored else at.upto + transactions
+    conn.execute(_SQL.note_types, {"batch": EVENT_TYPE_SCAN_BATCH_SIZE}, prepare=False)
+    stop = _MAX_XID if at.is_restored else at.upto + transactions
     params = {"upto": at.upto, "stop": stop, "pending": at.pending, "begun_at": at.begun_at}
-    with conn.cursor(row_factory=class_row(Rolled)) as cur:
-        result = cur.execute(_composed("roll_up"), params, prepare=False).fetchone()
+    with conn.cursor(row_factory=class_row(RollupResult)) as cur:
+        result = cur.execute(_compose_sql("roll_up"), params, prepare=False).fetchone()
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
     if at.is_restored:
         conn.execute(
             _SQL.restart_after_restore, params | {"ran_at": at.ran_at, "noted_in": at.noted_in}
         )
-        return Rolled(result.rows, is_caught_up=False)
+        return RollupResult(result.rows, is_caught_up=False)
     return result
 
 
-def fold(conn: Connection[Any], *, before: datetime, keep: timedelta) -> bool:
+def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: timedelta) -> bool:
     """Fold a batch of minutes into hours and expire hours after ``keep``. Return True when done."""
-    params = {"before": before, "batch": FOLD_BATCH}
-    folded = fetch_value(conn, _composed("fold_minutes"), params) or 0
-    if folded == FOLD_BATCH:
+    params = {"before": before, "batch": COMPACTION_BATCH_SIZE}
+    folded = fetch_value(conn, _compose_sql("fold_minutes"), params) or 0
+    if folded == COMPACTION_BATCH_SIZE:
         return False
-    conn.execute(_composed("forget_hours"), {"before": before - keep})
+    conn.execute(_compose_sql("forget_hours"), {"before": before - keep})
     conn.execute(_SQL.note_folded, {"upto": before})
     return True
 
 
-def sum_up(conn: Connection[Any], day: datetime) -> None:
+def write_day_and_longer_sums(conn: Connection[Any], day: datetime) -> None:
     """Write the sums of a day, and of each longer period that ends with it."""
     until = day + DAY
-    for part, length in pairwise(LENGTHS):
+    for part, length in pairwise(ROLLUP_PERIOD_LENGTHS):
         if floor(until, length) == until:
             params = {"part": part // MINUTE, "length": length // MINUTE, "of_each": True}
-            conn.execute(_composed("sum_up"), {**params, "since": until - length, "until": until})
+            conn.execute(
+                _compose_sql("sum_up"), {**params, "since": until - length, "until": until}
+            )
     conn.execute(_SQL.note_summed, {"upto": until})
 
 
-def sum_halves(conn: Connection[Any]) -> None:
-    """Sum the ``EVERYTHING`` rollups by half hour, so that a day is 48 rows, not 1,440."""
-    ((since, until),) = conn.execute(_composed("take_halves"))
+def write_half_hour_sums(conn: Connection[Any]) -> None:
+    """Sum the rollups of all subscriptions by half hour, so that a day is 48 rows, not 1,440."""
+    ((since, until),) = conn.execute(_compose_sql("take_halves"))
     params = {"part": 1, "length": figures.HALF_HOUR // MINUTE, "of_each": False}
-    conn.execute(_composed("sum_up"), {**params, "since": since, "until": until})
+    conn.execute(_compose_sql("sum_up"), {**params, "since": since, "until": until})
 
 
 @cache
-def _composed(name: str) -> sql.Composed:
+def _compose_sql(name: str) -> sql.Composed:
     """Fill the segment rules, cell numbers and bucket bounds into a statement."""
     rules = sql.SQL(", ").join(
         sql.SQL("({}, {}, {})").format(
-            sql.Literal(str(rule.state)), sql.Literal(str(rule.part)), int(BY_KIND[rule.kind])
+            sql.Literal(str(rule.state)),
+            sql.Literal(str(rule.part)),
+            int(MEASURE_BY_SEGMENT_KIND[rule.kind]),
         )
-        for rule in RULES
+        for rule in SEGMENT_RULES
     )
     parts = {
         "rules": rules,
-        **{kind.name.lower(): int(measure) for kind, measure in BY_KIND.items()},
-        "waits": _case(BY_WAIT.items(), Measure.WAITING),
-        "reasons": _case(figures.REASONS.items(), figures.OTHER_REASON),
-        "total": int(Measure.TOTAL),
-        "width": WIDTH,
-        "cell": sql.SQL(_SQL.cell).format(
-            width=WIDTH, last=LAST, log_gamma=LOG_GAMMA, smallest=MIN_MS / 1000
+        **{kind.name.lower(): int(measure) for kind, measure in MEASURE_BY_SEGMENT_KIND.items()},
+        "waits": _case_branches_sql(MEASURE_BY_WAIT_REASON.items(), DurationKind.WAITING),
+        "reasons": _case_branches_sql(
+            figures.CELL_BY_DLQ_REASON.items(), figures.OTHER_DLQ_REASON_CELL
         ),
-        "everything": EVERYTHING,
-        "lengths": [length // MINUTE for length in LENGTHS],
+        "total": int(DurationKind.TOTAL),
+        "width": CELLS_PER_MEASURE,
+        "cell": sql.SQL(_SQL.cell).format(
+            width=CELLS_PER_MEASURE,
+            last=OVERFLOW_BUCKET,
+            log_gamma=LOG_BUCKET_RATIO,
+            smallest=ZERO_THRESHOLD_MS / 1000,
+        ),
+        "everything": ALL_SUBSCRIPTIONS_ID,
+        "lengths": [length // MINUTE for length in ROLLUP_PERIOD_LENGTHS],
         "rows": sql.SQL(_SQL.rows).format(columns=sql.SQL("r.*")),
         "add": sql.SQL(_SQL.add),
     }
     return sql.SQL(dict(_SQL)[name]).format(**parts)
 
 
-def _case(numbers: Iterable[tuple[str, int]], otherwise: int) -> sql.Composed:
+def _case_branches_sql(numbers: Iterable[tuple[str, int]], otherwise: int) -> sql.Composed:
     """Build the branches of a ``CASE`` expression."""
     branch = sql.SQL("WHEN {} THEN {}")
     branches = [branch.format(sql.Literal(str(text)), int(number)) for text, number in numbers]

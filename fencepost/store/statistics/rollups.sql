@@ -140,7 +140,7 @@ finish AS MATERIALIZED (
     SELECT p.* FROM pair p
      WHERE p.state = 'DELIVERED' OR (p.state = 'DLQ' AND p.last_state <> 'DISCARDED')
 ),
--- The segment that each row ends, split by timeline.RULES, and the total time of finished deliveries.
+-- The segment that each row ends, split by timeline.SEGMENT_RULES, and the total time of finished deliveries.
 span AS (
     SELECT p.subscription_id, p.minute,
            CASE WHEN r.measure = {waiting} THEN CASE p.note {waits} END ELSE r.measure END AS measure,

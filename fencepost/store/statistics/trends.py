@@ -11,18 +11,24 @@ from uuid import UUID
 from psycopg import Connection, sql
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.stats.figures import MINUTE, Measure, Window, floor
-from fencepost.stats.trends import MAX_COUNTED, TREND_WINDOW, Trend
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value, read_clock, where
-from fencepost.store.queries import load
-from fencepost.store.statistics.figures import read_as_of, read_figures, read_sources
+from fencepost.stats.figures import MINUTE, DurationKind, TimeWindow, floor
+from fencepost.stats.trends import MAX_BACKLOG_COUNTED, TREND_WINDOW, BacklogTrend
+from fencepost.store.lists import (
+    fetch_all,
+    fetch_one,
+    fetch_value,
+    filter_to_sql,
+    read_database_time,
+)
+from fencepost.store.queries import load_sql_file
+from fencepost.store.statistics.figures import read_figures, read_rolled_up_until, read_rollup_ids
 
-_SQL = load("statistics/trends.sql")
-_BACKLOG = load("statistics/backlog.sql")
+_SQL = load_sql_file("statistics/trends.sql")
+_BACKLOG_SQL = load_sql_file("statistics/backlog.sql")
 
 
 @dataclass(frozen=True, slots=True)
-class Overdue:
+class OverdueDelivery:
     """A delivery that is due and not leased."""
 
     id: UUID
@@ -34,26 +40,28 @@ class Overdue:
 
 
 @dataclass(frozen=True, slots=True)
-class OutboxHead:
+class OldestOutboxEvent:
     """The oldest event that has not been fanned out."""
 
     event_id: UUID
     created_at: datetime
 
 
-def read_trend(
+def read_backlog_trend(
     conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
-) -> Trend:
+) -> BacklogTrend:
     """Return the backlog (waiting, sleeping and in flight) and how it is changing."""
-    scope, params = _scope(sub, tenant)
-    query = sql.SQL(_SQL.count_unfinished).format(scope=scope, lane=_lane(tenant))
-    size = cast("int", fetch_value(conn, query, params | {"maximum": MAX_COUNTED + 1}))
+    scope, params = _filter_conditions(sub, tenant)
+    query = sql.SQL(_SQL.count_unfinished).format(scope=scope, lane=_lane_or_tenant_column(tenant))
+    size = cast("int", fetch_value(conn, query, params | {"maximum": MAX_BACKLOG_COUNTED + 1}))
     if not size:
-        return Trend(0)
-    now = read_clock(conn)
-    window = Window(floor(now - TREND_WINDOW, MINUTE), now)
-    recent = read_figures(conn, window, sub, of=(Measure.PARKED,), tenant=tenant)
-    return Trend.of(min(size, MAX_COUNTED + 1), recent, read_as_of(conn) - window.since)
+        return BacklogTrend(0)
+    now = read_database_time(conn)
+    window = TimeWindow(floor(now - TREND_WINDOW, MINUTE), now)
+    recent = read_figures(conn, window, sub, of=(DurationKind.PARKED,), tenant=tenant)
+    return BacklogTrend.of(
+        min(size, MAX_BACKLOG_COUNTED + 1), recent, read_rolled_up_until(conn) - window.since
+    )
 
 
 def list_overdue(
@@ -63,38 +71,40 @@ def list_overdue(
     tenant: str | None = None,
     is_live: bool = False,
     limit: int,
-) -> Sequence[Overdue]:
+) -> Sequence[OverdueDelivery]:
     """List due deliveries, longest overdue first, except those of paused subscriptions and tenants.
 
     ``is_live`` excludes the same deliveries as the alert ``queue.old``: Fencepost's own events, and
     replays. With ``tenant``, replays are included, because the per-tenant index has no lanes.
     """
-    scope, params = _scope(sub, None)
-    lanes = _BACKLOG.busy_lanes if tenant is None else _BACKLOG.tenant_lanes
+    scope, params = _filter_conditions(sub, None)
+    lanes = _BACKLOG_SQL.busy_lanes if tenant is None else _BACKLOG_SQL.tenant_lanes
     query = sql.SQL(_SQL.list_overdue).format(
         lanes=sql.SQL(lanes).format(scope=scope),
-        due=sql.SQL(_SQL.due).format(lane=_lane(tenant)),
+        due=sql.SQL(_SQL.due).format(lane=_lane_or_tenant_column(tenant)),
         wanted=sql.SQL(_SQL.live_lane if is_live and tenant is None else "true"),
     )
-    subs = list(read_sources(conn, sub, tenant))
+    subs = list(read_rollup_ids(conn, sub, tenant))
     params |= {"subs": subs, "tenant": tenant, "is_live": is_live, "limit": limit}
-    return fetch_all(conn, Overdue, query, params)
+    return fetch_all(conn, OverdueDelivery, query, params)
 
 
-def merge_overdue(parts: Sequence[Sequence[Overdue]]) -> Sequence[Overdue]:
+def merge_overdue(parts: Sequence[Sequence[OverdueDelivery]]) -> Sequence[OverdueDelivery]:
     """Merge the nodes' ``list_overdue``. A delivery that is being moved is listed once."""
     rows = {row.id: row for part in parts for row in part}
     return sorted(rows.values(), key=lambda row: (row.next_attempt_at, row.id))
 
 
-def read_outbox_head(conn: Connection[Any]) -> OutboxHead | None:
+def read_oldest_outbox_event(conn: Connection[Any]) -> OldestOutboxEvent | None:
     """Return the oldest event in the outbox, ignoring our own."""
-    return fetch_one(conn, OutboxHead, _SQL.read_outbox_head)
+    return fetch_one(conn, OldestOutboxEvent, _SQL.read_outbox_head)
 
 
-def _scope(sub: UUID | None, tenant: str | None) -> tuple[sql.Composed, dict[str, Any]]:
-    return where(DeliveryFilter(sub=(sub,) if sub else (), tenant=(tenant,) if tenant else ()))
+def _filter_conditions(sub: UUID | None, tenant: str | None) -> tuple[sql.Composed, dict[str, Any]]:
+    return filter_to_sql(
+        DeliveryFilter(sub=(sub,) if sub else (), tenant=(tenant,) if tenant else ())
+    )
 
 
-def _lane(tenant: str | None) -> sql.SQL:
+def _lane_or_tenant_column(tenant: str | None) -> sql.SQL:
     return sql.SQL("lane" if tenant is None else "tenant")

@@ -19,7 +19,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from fencepost.store.sending import bulk
-from fencepost.worker.bulk import IDLE_SECONDS, DiscardStep
+from fencepost.worker.bulk import IDLE_POLL_SECONDS, DiscardStep
 from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import acting_as, bury, deliver, fail, replay_during
@@ -61,7 +61,7 @@ def finish(db: Connection[Any], step: DiscardStep, found: Discard) -> Discard:
     now = found
     for _ in range(50):
         step()
-        now = bulk.get(db, Discard, found.id)
+        now = bulk.get_action(db, Discard, found.id)
         db.commit()
         if now.state == "DONE":
             return now
@@ -95,7 +95,7 @@ def test_what_was_counted_is_given_up_and_nothing_else(
     bury(db, late := make_deliveries(db, sub))
     start(db, found, confirm=5)
     assert step() == 0
-    assert bulk.get(db, Discard, found.id).discarded == 2
+    assert bulk.get_action(db, Discard, found.id).discarded == 2
     done = finish(db, step, found)
     assert (done.discarded, done.skipped, done.remaining) == (5, 0, 0)
     assert done.finished_at is not None
@@ -109,7 +109,7 @@ def test_what_was_counted_is_given_up_and_nothing_else(
         ("discard.start", 5), ("discard.draft", 0),
     ]  # fmt: skip
     db.commit()
-    assert step() == IDLE_SECONDS
+    assert step() == IDLE_POLL_SECONDS
 
 
 def test_it_passes_over_what_moved_since_the_draft(db: Connection[Any], step: DiscardStep) -> None:
@@ -132,7 +132,7 @@ def test_a_row_that_moves_while_its_batch_runs_is_skipped(
     found = draft(db)
     start(db, found)
     replay_during(step, superuser_url, dead[1])
-    done = bulk.get(db, Discard, found.id)
+    done = bulk.get_action(db, Discard, found.id)
     assert (done.state, done.discarded, done.skipped) == ("DONE", 2, 1)
     assert get_delivery(db, dead[1]).current_state is State.RETRIED
 
@@ -188,10 +188,10 @@ def test_a_cancel_ends_it_between_two_batches(
     start(db, found)
     step()
     with acting_as(db, "dashboard"):
-        bulk.move(db, Discard, found.id, "cancel", actor=DANA)
+        bulk.pause_resume_or_cancel(db, Discard, found.id, "cancel", actor=DANA)
     db.commit()
-    assert step() == IDLE_SECONDS
-    now = bulk.move(db, Discard, found.id, "cancel", actor=DANA)
+    assert step() == IDLE_POLL_SECONDS
+    now = bulk.pause_resume_or_cancel(db, Discard, found.id, "cancel", actor=DANA)
     assert (now.state, now.discarded, now.remaining) == ("CANCELLED", 2, 4)
     with pytest.raises(ConflictError, match="not running"), db.transaction():
         bulk.discard_batch(db, found)
@@ -211,7 +211,7 @@ def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
     db.execute("UPDATE webhook_discards SET filter = %s WHERE id = %s", (unreadable, broken.id))
     db.commit()
     finish(db, step, sound)
-    failed = bulk.get(db, Discard, broken.id)
+    failed = bulk.get_action(db, Discard, broken.id)
     assert failed.state == "FAILED"
     assert "state" in (failed.failure or "")
 
@@ -223,7 +223,7 @@ def test_two_workers_never_make_the_same_batch(
     found = draft(db)
     start(db, found)
     with psycopg.connect(superuser_url) as other:
-        assert bulk.take_running(other) is not None
-        assert step() == IDLE_SECONDS
+        assert bulk.lock_running_discard(other) is not None
+        assert step() == IDLE_POLL_SECONDS
         other.rollback()
     assert finish(db, step, found).discarded == 3

@@ -10,7 +10,7 @@ import pytest
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.filters import ActionFilter
+from fencepost.deliveries.filters import AuditLogFilter
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
 from fencepost.models import Delivery
@@ -228,8 +228,8 @@ def test_every_action_is_logged_once_and_none_that_was_refused(
     assert (oldest.actor, oldest.action, oldest.target) == (ACTOR, "delivery.discard", str(made))
     assert oldest.params == {"reason": "why", "from_state": "ENCRYPTED"}
     assert (newest.action, newest.affected, newest.outcome) == ("delivery.replay", 1, "done")
-    assert list_actions(db, ActionFilter(actor="user eve")).rows == []
-    assert len(list_actions(db, ActionFilter(target=str(made)), limit=1).rows) == 1
+    assert list_actions(db, AuditLogFilter(actor="user eve")).rows == []
+    assert len(list_actions(db, AuditLogFilter(target=str(made)), limit=1).rows) == 1
     log_action(db, actor="user eve", action="delivery.replay", target=str(made), outcome="denied")
     page = list_actions(db, limit=2)
     assert page.rows[0].outcome == "denied"

@@ -17,7 +17,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk
 from fencepost.store.sending.leases import reap_expired
-from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.bulk import ReplayStep
 from support.factories import make_deliveries, make_subscription, stop_time
 from support.moves import DANA, attempt, bury, deliver, draft, fail, finish, lease, make_due, start
@@ -41,7 +41,7 @@ def test_outcomes_are_counted_as_they_come(db: Connection[Any], replay_step: Rep
     def counts() -> tuple[int, ...]:
         db.commit()
         replay_step()
-        now = bulk.get(db, Replay, found.id)
+        now = bulk.get_action(db, Replay, found.id)
         db.commit()
         return now.delivered, now.failed, now.passed_on, now.in_flight
 
@@ -56,7 +56,7 @@ def test_outcomes_are_counted_as_they_come(db: Connection[Any], replay_step: Rep
     assert counts() == (2, 2, 0, 2)
     bury(db, make_due(db, [dead[0]]))
     assert counts() == (2, 3, 0, 1)
-    now = bulk.get(db, Replay, found.id)
+    now = bulk.get_action(db, Replay, found.id)
     assert set(now.first_failures[:2]) == {dead[3], dead[4]}  # of one batch, in any order
     assert now.first_failures[2:] == [dead[0]]
     shown = replay_json(now)
@@ -81,7 +81,7 @@ def test_one_that_another_replay_takes_over_is_that_ones(
     deliver(db, make_due(db, dead[:2]))
     db.commit()
     replay_step()
-    before, after = (bulk.get(db, Replay, one.id) for one in (first, second))
+    before, after = (bulk.get_action(db, Replay, one.id) for one in (first, second))
     assert (before.delivered, before.passed_on, before.in_flight) == (1, 1, 1)
     assert (after.delivered, after.passed_on, after.in_flight) == (2, 0, 0)
 
@@ -93,9 +93,9 @@ def test_what_is_not_an_answer_is_no_failure(db: Connection[Any], replay_step: R
     start(db, found)
     finish(db, replay_step, found)
     (released,) = lease(db, make_due(db, dead[:1]))
-    settle_many(
+    record_lease_outcomes(
         db,
-        [Settlement(released, State.LEASED, Cause.RELEASE, delay=timedelta(0), reason="limited")],
+        [LeaseOutcome(released, State.LEASED, Cause.RELEASE, delay=timedelta(0), reason="limited")],
         worker_id=released.worker_id,
     )
     attempt(db, make_due(db, dead))
@@ -103,7 +103,7 @@ def test_what_is_not_an_answer_is_no_failure(db: Connection[Any], replay_step: R
     assert len(reap_expired(db, worker_id="w-2")) == 2
     db.commit()
     replay_step()
-    now = bulk.get(db, Replay, found.id)
+    now = bulk.get_action(db, Replay, found.id)
     assert (now.delivered, now.failed, now.in_flight, now.first_failures) == (0, 0, 2, [])
 
 
@@ -121,15 +121,15 @@ def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
     fail(db, make_due(db, dead[10:49]))
     db.commit()
     replay_step()
-    assert bulk.get(db, Replay, found.id).state == "RUNNING"  # too few to judge by
+    assert bulk.get_action(db, Replay, found.id).state == "RUNNING"  # too few to judge by
     bury(db, make_due(db, dead[49:50]))
     db.commit()
     replay_step()
-    assert bulk.get(db, Replay, found.id).state == "RUNNING"  # 40 of 50
+    assert bulk.get_action(db, Replay, found.id).state == "RUNNING"  # 40 of 50
     fail(db, make_due(db, dead[50:51]))
     db.commit()
     replay_step()
-    now = bulk.get(db, Replay, found.id)
+    now = bulk.get_action(db, Replay, found.id)
     assert (now.state, now.paused_reason) == ("PAUSED", "41 of its last 50 attempts failed")
     assert len(set(now.first_failures) & set(dead[10:49])) == 5
     assert replay_json(now)["paused_reason"] == now.paused_reason
@@ -137,9 +137,9 @@ def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
     assert (noted.actor, noted.action, noted.target) == ("worker w-1", "replay.pause", str(now.id))
     assert noted.params == {"reason": now.paused_reason}
     # Who goes on all the same gives it another fifty.
-    resumed = bulk.move(db, Replay, found.id, "resume", actor=DANA)
+    resumed = bulk.pause_resume_or_cancel(db, Replay, found.id, "resume", actor=DANA)
     assert (resumed.state, resumed.paused_reason) == ("RUNNING", None)
     fail(db, make_due(db, dead[51:60]))
     db.commit()
     replay_step()
-    assert bulk.get(db, Replay, found.id).state == "RUNNING"
+    assert bulk.get_action(db, Replay, found.id).state == "RUNNING"

@@ -16,7 +16,7 @@ from fencepost.models import Replay
 from fencepost.store.history import audit
 from fencepost.store.history.audit import list_actions
 from fencepost.store.sending import bulk
-from fencepost.worker.bulk import IDLE_SECONDS, ReplayStep
+from fencepost.worker.bulk import IDLE_POLL_SECONDS, ReplayStep
 from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, stop_time, trail
 from support.moves import DANA, EVE, acting_as, bury, draft, finish, make_step, start, states
@@ -60,7 +60,7 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
     another = make_step(link)
 
     def requeued() -> int:
-        count = bulk.get(db, Replay, found.id).requeued
+        count = bulk.get_action(db, Replay, found.id).requeued
         db.commit()
         return count
 
@@ -70,19 +70,19 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
 
     assert replay_step() == 0
     assert requeued() == 2
-    assert another() == IDLE_SECONDS
+    assert another() == IDLE_POLL_SECONDS
     assert requeued() == 2
     tick(1)
     assert another() == 0
-    assert replay_step() == IDLE_SECONDS
+    assert replay_step() == IDLE_POLL_SECONDS
     assert requeued() == 4
-    bulk.move(db, Replay, found.id, "pause", actor=DANA)
+    bulk.pause_resume_or_cancel(db, Replay, found.id, "pause", actor=DANA)
     tick(3600)
-    assert replay_step() == IDLE_SECONDS
-    bulk.move(db, Replay, found.id, "resume", actor=DANA)
+    assert replay_step() == IDLE_POLL_SECONDS
+    bulk.pause_resume_or_cancel(db, Replay, found.id, "resume", actor=DANA)
     db.commit()
     replay_step()
-    assert replay_step() == IDLE_SECONDS  # the hour of the pause is not caught up on
+    assert replay_step() == IDLE_POLL_SECONDS  # the hour of the pause is not caught up on
     assert requeued() == 6
     link.close()
 
@@ -99,9 +99,9 @@ def test_the_rate_is_that_of_each_subscription(
     db.commit()
     while replay_step() == 0:
         pass
-    parts = bulk.list_parts(db, found.id)
+    parts = bulk.list_replay_parts(db, found.id)
     assert [(part.requeued, part.is_done) for part in parts] == [(2, False)] * 3
-    assert bulk.measure_parts(db, found.id) == bulk.Parts(3, 5, 3)
+    assert bulk.summarize_replay_parts(db, found.id) == bulk.ReplayPartsSummary(3, 5, 3)
 
 
 def test_it_pauses_resumes_and_is_cancelled(
@@ -113,14 +113,20 @@ def test_it_pauses_resumes_and_is_cancelled(
     start(db, found)
     replay_step()
     with acting_as(db, "dashboard"):
-        assert bulk.move(db, Replay, found.id, "pause", actor=DANA).state == "PAUSED"
-        assert bulk.move(db, Replay, found.id, "pause", actor=DANA).state == "PAUSED"
+        assert (
+            bulk.pause_resume_or_cancel(db, Replay, found.id, "pause", actor=DANA).state == "PAUSED"
+        )
+        assert (
+            bulk.pause_resume_or_cancel(db, Replay, found.id, "pause", actor=DANA).state == "PAUSED"
+        )
     db.commit()
-    assert replay_step() == IDLE_SECONDS
-    assert bulk.move(db, Replay, found.id, "resume", actor=DANA).state == "RUNNING"
+    assert replay_step() == IDLE_POLL_SECONDS
+    assert (
+        bulk.pause_resume_or_cancel(db, Replay, found.id, "resume", actor=DANA).state == "RUNNING"
+    )
     db.commit()
     replay_step()
-    cancelled = bulk.move(db, Replay, found.id, "cancel", actor=DANA)
+    cancelled = bulk.pause_resume_or_cancel(db, Replay, found.id, "cancel", actor=DANA)
     db.commit()
     assert (cancelled.state, cancelled.requeued, cancelled.remaining) == ("CANCELLED", 4, 2)
     assert cancelled.finished_at is not None
@@ -130,7 +136,7 @@ def test_it_pauses_resumes_and_is_cancelled(
     assert states(db, sorted(dead)) == [State.RETRIED] * 4 + [State.DLQ] * 2
     for verb in ("pause", "resume"):
         with pytest.raises(ConflictError, match=r"(?i)cancelled"):
-            bulk.move(db, Replay, found.id, verb, actor=DANA)
+            bulk.pause_resume_or_cancel(db, Replay, found.id, verb, actor=DANA)
     with pytest.raises(ConflictError, match=r"(?i)cancelled"):
         bulk.start_replay(db, found.id, actor=DANA)
     assert [action.action for action in list_actions(db).rows] == [
@@ -150,17 +156,17 @@ def test_several_take_turns(
         start(db, one)
     for _ in range(4):
         replay_step()
-    assert [bulk.get(db, Replay, one.id).requeued for one in found] == [2, 2]
+    assert [bulk.get_action(db, Replay, one.id).requeued for one in found] == [2, 2]
 
 
 def test_two_workers_never_make_the_same_batch(db: Connection[Any], superuser_url: str) -> None:
     bury(db, make_deliveries(db, make_subscription(db)))
     start(db, draft(db))
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
-        assert bulk.take_due(one) is not None
-        assert bulk.take_due(other) is None
+        assert bulk.lock_due_replay(one) is not None
+        assert bulk.lock_due_replay(other) is None
         one.rollback()
-        assert bulk.take_due(other) is not None
+        assert bulk.lock_due_replay(other) is not None
 
 
 def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
@@ -173,11 +179,11 @@ def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
     db.execute('UPDATE webhook_replays SET filter = \'{"sub": "x"}\' WHERE id = %s', (broken.id,))
     db.commit()
     finish(db, replay_step, sound)
-    found = bulk.get(db, Replay, broken.id)
+    found = bulk.get_action(db, Replay, broken.id)
     assert found.state == "FAILED"
     assert found.failure == "sub must be a UUID"
     assert trail(db, made[0]).count("REPLAYED") == 1
 
 
 def test_nothing_to_do_is_waited_for(replay_step: ReplayStep) -> None:
-    assert replay_step() == IDLE_SECONDS
+    assert replay_step() == IDLE_POLL_SECONDS

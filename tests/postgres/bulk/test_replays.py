@@ -81,9 +81,9 @@ def test_a_draft_says_why_the_others_cannot_be_sent_and_who_gets_how_many(
         "removed": 3, "erased": 1, "discarded": 1, "held": 1, "replayed": 1, "waiting": 1,
     }  # fmt: skip
     assert (found.matched, found.eligible, found.already_delivered) == (15, 7, 2)
-    parts = bulk.list_parts(db, found.id)
+    parts = bulk.list_replay_parts(db, found.id)
     assert [(part.subscription_id, part.eligible) for part in parts] == [(sub, 4), (other, 3)]
-    assert bulk.measure_parts(db, found.id) == bulk.Parts(2, 4, 4)
+    assert bulk.summarize_replay_parts(db, found.id) == bulk.ReplayPartsSummary(2, 4, 4)
     shown = detailed_replay_json(found, parts)
     assert shown["not_eligible"] == found.not_eligible
     assert shown["subscriptions"][0] == {
@@ -152,18 +152,18 @@ def test_a_draft_with_nothing_to_send_again_is_not_started(db: Connection[Any]) 
 
 def test_an_unknown_replay_is_not_found(db: Connection[Any]) -> None:
     with pytest.raises(NotFoundError):
-        bulk.get(db, Replay, uuid4())
+        bulk.get_action(db, Replay, uuid4())
     with pytest.raises(NotFoundError):
         bulk.start_replay(db, uuid4(), actor=DANA)
     with pytest.raises(NotFoundError):
-        bulk.move(db, Replay, uuid4(), "cancel", actor=DANA)
+        bulk.pause_resume_or_cancel(db, Replay, uuid4(), "cancel", actor=DANA)
 
 
 def test_replays_are_listed_newest_first_without_drafts(db: Connection[Any]) -> None:
     bury(db, make_deliveries(db, make_subscription(db)))
     found = [start(db, draft(db)) for _ in range(3)]
     draft(db)
-    bulk.move(db, Replay, draft(db).id, "cancel", actor=DANA)
+    bulk.pause_resume_or_cancel(db, Replay, draft(db).id, "cancel", actor=DANA)
     page = bulk.list_started(db, Replay, limit=2)
     assert [one.id for one in page.rows] == [found[2].id, found[1].id]
     rest = bulk.list_started(db, Replay, limit=2, after=page.next)

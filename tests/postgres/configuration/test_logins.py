@@ -15,7 +15,7 @@ from psycopg import Connection
 
 from fencepost.errors import NotFoundError, NotInTransactionError
 from fencepost.store.access import accounts, logins
-from fencepost.store.access.logins import Client, Device
+from fencepost.store.access.logins import ClientInfo, KnownBrowser
 from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, HASH, HERE, PASSWORD, add, log_in, wait
 
@@ -43,7 +43,7 @@ def test_a_wrong_name_and_a_wrong_password_look_alike(
     db: Connection[Any], name: str, password: str
 ) -> None:
     add(db)
-    assert log_in(db, name, password) == logins.Login()
+    assert log_in(db, name, password) == logins.LoginResult()
 
 
 def test_a_disabled_user_is_not_let_in(db: Connection[Any]) -> None:
@@ -69,7 +69,7 @@ def test_no_connection_is_held_while_a_password_is_hashed(
         assert not is_open
         return True
 
-    monkeypatch.setattr(logins, "is_password", is_password)
+    monkeypatch.setattr(logins, "password_matches", is_password)
     assert logins.log_in(transactions, "dana", "any").user is not None
 
 
@@ -82,8 +82,8 @@ def test_a_password_that_changes_while_it_is_checked_is_wrong(
         accounts.set_password(db, user.id, HASH + "x", actor=ACTOR)
         return True
 
-    monkeypatch.setattr(logins, "is_password", is_password)
-    assert log_in(db, "dana") == logins.Login()
+    monkeypatch.setattr(logins, "password_matches", is_password)
+    assert log_in(db, "dana") == logins.LoginResult()
 
 
 # the throttle
@@ -93,7 +93,7 @@ def test_a_password_that_changes_while_it_is_checked_is_wrong(
 def clock(db: Connection[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """Time stands still, and a password is compared at once: neither is the point here."""
     wait(db, 0)
-    monkeypatch.setattr(logins, "is_password", lambda typed, kept: kept and typed == PASSWORD)
+    monkeypatch.setattr(logins, "password_matches", lambda typed, kept: kept and typed == PASSWORD)
 
 
 @pytest.mark.usefixtures("clock")
@@ -124,14 +124,14 @@ def test_a_name_that_does_not_exist_is_throttled_alike(db: Connection[Any]) -> N
 @pytest.mark.usefixtures("clock")
 def test_nobody_is_locked_out_by_others_who_guess(db: Connection[Any]) -> None:
     user, other = add(db), add(db, "eve")
-    own = Device(user.id, "the laptop at home")
+    own = KnownBrowser(user.id, "the laptop at home")
     for _ in range(30):
         log_in(db, "dana", "guess")
     assert log_in(db, "dana").wait_seconds > 0
     assert log_in(db, "dana", device=own).user == user
     assert log_in(db, "dana").wait_seconds > 0  # it has not opened the door to the others
     # A browser counts for its own user alone, and is throttled as well.
-    assert log_in(db, "dana", device=Device(other.id, "eve's")).wait_seconds > 0
+    assert log_in(db, "dana", device=KnownBrowser(other.id, "eve's")).wait_seconds > 0
     waits = [log_in(db, "dana", "guess", device=own).wait_seconds for _ in range(6)]
     assert waits == [0, 0, 0, 0, 0, 1]
 
@@ -195,11 +195,11 @@ def test_a_session_ends_when_it_idles_and_after_half_a_day(db: Connection[Any]) 
 
 def test_a_user_sees_where_they_are_logged_in_and_ends_it(db: Connection[Any]) -> None:
     user, other = add(db), add(db, "eve")
-    here = logins.open_session(db, user.id, client=Client(HERE, "Firefox\0/" + "x" * 500))
+    here = logins.open_session(db, user.id, client=ClientInfo(HERE, "Firefox\0/" + "x" * 500))
     there = logins.open_session(db, user.id)
     wait(db, 61)
     assert logins.read_session(db, here) == user
-    first, second = logins.list_sessions(db, user.id, current=logins.session_key(here))
+    first, second = logins.list_sessions(db, user.id, current=logins.hash_session_token(here))
     assert (first.address, first.is_current, second.is_current) == (HERE, True, False)
     assert first.agent is not None
     assert first.agent.startswith(r"Firefox\x00/")
@@ -212,7 +212,7 @@ def test_a_user_sees_where_they_are_logged_in_and_ends_it(db: Connection[Any]) -
     logins.end_session(db, user.id, second.id, actor=ACTOR)
     assert logins.read_session(db, there) is None
     again = [logins.open_session(db, user.id) for _ in range(3)]
-    assert logins.end_sessions(db, user.id, actor=ACTOR, but=logins.session_key(here)) == 3
+    assert logins.end_sessions(db, user.id, actor=ACTOR, but=logins.hash_session_token(here)) == 3
     assert logins.read_session(db, here) == user
     assert [logins.read_session(db, each) for each in again] == [None] * 3
     assert logins.end_sessions(db, user.id, actor=ACTOR) == 1
@@ -232,7 +232,7 @@ def test_logging_out_ends_one_session_and_is_logged_once(db: Connection[Any]) ->
 @pytest.mark.parametrize("token", ["", "garbage", "\0", "\ud800", "x" * 5000])
 def test_a_made_up_session_is_nobodys(db: Connection[Any], token: str) -> None:
     assert logins.read_session(db, token) is None
-    assert logins.use_login_link(db, token) == logins.Login()
+    assert logins.use_login_link(db, token) == logins.LoginResult()
 
 
 def test_a_login_link_is_good_once_and_not_for_long(db: Connection[Any]) -> None:

@@ -103,7 +103,7 @@ def test_a_change_of_a_user_logs_them_out_and_is_logged(db: Connection[Any], act
     CHANGES[action](db, user)
     assert logins.read_session(db, theirs) is None
     assert logins.read_session(db, not_theirs) == other
-    assert logins.use_login_link(db, link) == logins.Login()
+    assert logins.use_login_link(db, link) == logins.LoginResult()
     logged = next(row for row in list_actions(db).rows if row.action == action)
     assert (logged.actor, logged.target) == (ACTOR, str(user.id))
     assert "argon2" not in str(logged)

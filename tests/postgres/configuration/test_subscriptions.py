@@ -19,7 +19,7 @@ from fencepost.shapes.convert import subscription_json
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import events
 from fencepost.store.history.audit import list_actions
-from fencepost.store.publishing.publish import publish_test
+from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending.fanout import fan_out, read_outbox
 from fencepost.store.sending.leases import SealedEndpoint, read_endpoints
 from fencepost.subscriptions import signing
@@ -196,7 +196,7 @@ def test_a_scheme_that_the_secret_cannot_sign_in_is_refused(
         patch(db, endpoint_keyring, found.id, signature_scheme="standard")
     assert caught.value.field == "signature_scheme"
     subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
-    subscriptions.revoke_secret(db, found.id, actor=ACTOR)
+    subscriptions.revoke_old_secrets(db, found.id, actor=ACTOR)
     changed = patch(db, endpoint_keyring, found.id, signature_scheme="standard")
     assert changed.signature_scheme == "standard"
 
@@ -245,7 +245,7 @@ def test_a_removed_subscription_is_gone_but_for_its_history(
         lambda: subscriptions.resume_subscription(db, found.id, actor=ACTOR),
         lambda: subscriptions.remove_subscription(db, found.id, actor=ACTOR),
         lambda: subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR),
-        lambda: subscriptions.revoke_secret(db, found.id, actor=ACTOR),
+        lambda: subscriptions.revoke_old_secrets(db, found.id, actor=ACTOR),
         lambda: patch(db, endpoint_keyring, found.id, name="x"),
     ]
     for act in acts:
@@ -324,10 +324,10 @@ def test_revoking_ends_the_old_ones_at_once_and_never_the_current(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, _ = add()
-    assert subscriptions.revoke_secret(db, found.id, actor=ACTOR) == 0
+    assert subscriptions.revoke_old_secrets(db, found.id, actor=ACTOR) == 0
     subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
     _, last = subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
-    assert subscriptions.revoke_secret(db, found.id, actor=ACTOR) == 2
+    assert subscriptions.revoke_old_secrets(db, found.id, actor=ACTOR) == 2
     assert valid_secrets(db, endpoint_keyring, found.id) == [last]
 
 
@@ -384,7 +384,7 @@ def test_a_test_event_meets_its_subscription_alone(
     found, _ = add(event_types=["nothing.else"])
     add(name="another", event_types=["*"])
     producer = Producer(keyring)
-    event_id = publish_test(db, found.id, producer=producer, actor=ACTOR)
+    event_id = publish_test_event(db, found.id, producer=producer, actor=ACTOR)
     event = events.get_event(db, event_id)
     assert (event.event_type, event.only_subscription_id) == ("fencepost.test", found.id)
     assert not event.is_fanned_out
@@ -401,7 +401,7 @@ def test_a_test_event_meets_its_subscription_alone(
 
 def test_only_a_subscription_that_is_there_is_tested(db: Connection[Any], keyring: Keyring) -> None:
     with pytest.raises(NotFoundError):
-        publish_test(db, uuid4(), producer=Producer(keyring), actor=ACTOR)
+        publish_test_event(db, uuid4(), producer=Producer(keyring), actor=ACTOR)
 
 
 def test_a_change_needs_a_transaction(db_url: str, endpoint_keyring: Keyring) -> None:

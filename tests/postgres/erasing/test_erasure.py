@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.filters import ActionFilter
+from fencepost.deliveries.filters import AuditLogFilter
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.models import Event
 from fencepost.store.history import deliveries
@@ -68,7 +68,7 @@ def test_payload_and_answers_go_and_the_trail_stays(db: Connection[Any], event: 
         deliveries.replay_delivery(db, delivery, actor="user dana")
     erase(db, event)
     assert get_event(db, event) == erased, "nothing more is changed"
-    (logged,) = list_actions(db, ActionFilter(action="event.erase")).rows
+    (logged,) = list_actions(db, AuditLogFilter(action="event.erase")).rows
     assert (logged.actor, logged.target) == ("user dana", str(event))
     assert logged.params == {"reason": "asked to", "bytes": 2, "answers": 1}
 

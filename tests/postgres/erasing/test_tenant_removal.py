@@ -9,12 +9,12 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.store.configuration import tenants
-from fencepost.store.configuration.subscriptions import open_urls
+from fencepost.store.configuration.subscriptions import unseal_urls
 from fencepost.store.history.events import index_refs
 from fencepost.store.history.retention import expire_events
 from fencepost.store.sending import bulk
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import ERASURE_SECONDS, Erasure
+from fencepost.worker.upkeep import ERASURE_POLL_SECONDS, TenantErasureStep
 from support.factories import fan_out, pass_time
 from support.invariants import check
 from support.moves import acting_as
@@ -72,7 +72,7 @@ def test_only_the_skeleton_stays(records, keyring, endpoint_keyring):
 
     assert not any(kept(records, event) for event in events)
     assert kept(records, foreign) == set(TABLES)
-    assert open_urls(records.conn, endpoint_keyring, [sub.id, other.id]).keys() == {other.id}
+    assert unseal_urls(records.conn, endpoint_keyring, [sub.id, other.id]).keys() == {other.id}
     for query, expected in {
         "responses": 0,
         "signing_secrets": 1,
@@ -126,7 +126,7 @@ def test_a_late_commit_is_erased_but_nothing_after_creating_it_again(records):
         change(records, tenants.create_tenant, {})
         sub = records.subscription(tenant="acme")
     new = publish(records, "a")
-    assert tenants.pick_to_erase(records.conn) == "acme"
+    assert tenants.next_tenant_to_erase(records.conn) == "acme"
     assert erase(records).state == "active"
     assert new != first
     assert not kept(records, late)
@@ -147,8 +147,8 @@ def test_a_worker_continues_where_a_batch_ended(records, db_url):
     with pytest.raises(ConflictError, match="still erasing"):
         change(records, tenants.create_tenant, {})
     db = StepConnection(db_url, name="test")
-    step = Erasure(db, clock=lambda: 0)
-    assert step() < step() == ERASURE_SECONDS
+    step = TenantErasureStep(db, clock=lambda: 0)
+    assert step() < step() == ERASURE_POLL_SECONDS
     db.close()
     assert tenants.get_tenant(records.conn, "acme").state == "removed"
 

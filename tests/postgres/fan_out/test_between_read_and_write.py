@@ -8,12 +8,12 @@ import pytest
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
-from fencepost.store.history.deliveries import find
+from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.sending import fanout
-from fencepost.store.sending.refused_rows import read_refused
+from fencepost.store.sending.refused_rows import read_refused_groups
 from fencepost.worker.fanout import FanOut, IdleWait
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import MissedReferences
+from fencepost.worker.upkeep import IndexMissedReferencesStep
 from support.factories import make_subscription, pass_time
 from support.invariants import check
 from support.postgres import rows_read
@@ -41,7 +41,7 @@ def worker(link, keyring):
     def make(name, meanwhile=lambda: None):
         def write_late(_, write):
             meanwhile()
-            return write(fanout.NO_LEASING)
+            return write(fanout.NO_LEASE_ALLOWANCE)
 
         return FanOut(
             link(),
@@ -77,14 +77,14 @@ def fanned_out(db):
 
 
 def found(db, keyring, text):
-    return {UUID(hit.id) for hit in find(db, text, keyring=keyring).hits}
+    return {UUID(hit.id) for hit in search_exact_or_prefix(db, text, keyring=keyring).hits}
 
 
 def test_a_worker_that_freezes_there_holds_up_no_other(db, worker, send):
     events = [send(), send()]
     worker("frozen", meanwhile=worker("other"))()
     assert fanned_out(db) == [(event, "other") for event in events]
-    assert read_refused(db) == []
+    assert read_refused_groups(db) == []
     check(db)
 
 
@@ -92,7 +92,7 @@ def test_a_batch_that_another_worker_took_in_part_is_read_again(db, worker, send
     def take_one():
         with monkeypatch.context() as patch:
             patch.setattr("fencepost.worker.fanout.MAX_BATCH_SIZE", 1)
-            patch.setattr(fanout, "add_turns", lambda _, rows, **__: (rows, ""))
+            patch.setattr(fanout, "add_other_tenants_rows", lambda _, rows, **__: (rows, ""))
             other()
 
     first, second = send(), send()
@@ -131,7 +131,7 @@ def test_locked_events_wait_while_more_than_a_batch_of_them_is_passed(
         assert fanned_out(db) == [(free, "w")]
     step(), step()
     assert [event for event, _ in fanned_out(db)] == [free, *locked]
-    assert read_refused(db) == []
+    assert read_refused_groups(db) == []
 
 
 def test_references_are_found_after_a_restore_has_lost_the_key_of_their_hashes(
@@ -153,7 +153,7 @@ def test_references_without_their_key_are_indexed_by_a_worker_that_has_it(db, wo
     worker("w")()
     assert (len(fanned_out(db)), found(db, theirs, "order:1")) == (1, set())
     pass_time(db, 61)
-    MissedReferences(link(), theirs)()
+    IndexMissedReferencesStep(link(), theirs)()
     assert found(db, theirs, "order:1") == {event}
 
 

@@ -11,14 +11,14 @@ import psycopg
 import pytest
 
 from fencepost.errors import DatabaseUnavailableError, IdempotencyConflictError
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.publish import Producer, publish
 from fencepost.store.configuration.subscriptions import rotate_secret
-from fencepost.store.history.deliveries import find
+from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.history.events import read_payload
 from fencepost.store.sending import fanout
-from fencepost.store.sending.leases import Room
-from fencepost.store.sending.refused_rows import read_refused
+from fencepost.store.sending.leases import FreeCapacity
+from fencepost.store.sending.refused_rows import read_refused_groups
 from fencepost.worker import hooks
 from fencepost.worker.loop import Loop, StepConnection
 from support import factories
@@ -60,7 +60,7 @@ def test_a_subscription_with_a_pause_limit_or_order_is_left_to_the_claim(conn, s
     made = fan_out_and_lease(conn)
     assert made.deliveries == 2
     assert [(one.subscription_id, one.tenant) for one in made.claimed] == [(free, tenant)]
-    assert not fanout.look(conn).is_waiting
+    assert not fanout.poll_outbox(conn).is_waiting
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_due_deliveries_are_not_overtaken_but_sleeping_ones_are(conn, send):
 def test_each_subscription_gets_its_oldest_deliveries_up_to_its_share(conn, send):
     new, grown, over = (make_subscription(conn) for _ in range(3))
     events = send(conn, 5)
-    room = Room(slots=100, share=2, shares={grown: 4, over: 1}, held={grown: 1, over: 3})
+    room = FreeCapacity(slots=100, share=2, shares={grown: 4, over: 1}, held={grown: 1, over: 3})
     made = fan_out_and_lease(conn, room)
     assert Counter(one.subscription_id for one in made.claimed) == {new: 2, grown: 3}
     assert list(made.payloads) == events[:3]
@@ -125,14 +125,14 @@ def test_tenants_share_the_slots_and_keep_to_their_room(conn, send, limits, leas
 def test_a_batch_with_too_many_deliveries_to_lease_is_untouched(
     conn, send, monkeypatch, maximum, outcome
 ):
-    monkeypatch.setattr(fanout, "TENANT_SHARE", maximum)
+    monkeypatch.setattr(fanout, "MAX_DELIVERIES_PER_TENANT", maximum)
     make_subscription(conn)
     send(conn, 2)
     rows = [(row, None) for row in fanout.read_outbox(conn, 9)]
-    leasing = fanout.Leasing(ROOM, LEASE)
+    leasing = fanout.LeaseAllowance(ROOM, LEASE)
     assert fanout.fan_out(conn, rows, worker_id="w", leasing=leasing).outcome == outcome
     is_written = conn.execute("SELECT FROM webhook_delivery_attempts").rowcount > 0
-    assert (is_written, fanout.look(conn).is_waiting) == (maximum == 2, maximum == 1)
+    assert (is_written, fanout.poll_outbox(conn).is_waiting) == (maximum == 2, maximum == 1)
 
 
 def test_a_worker_of_the_release_before_is_told_to_use_its_own_fan_out(conn, send):
@@ -143,7 +143,7 @@ def test_a_worker_of_the_release_before_is_told_to_use_its_own_fan_out(conn, sen
         "'w', '30 s', 9, 9, 9, 9, '{}', '{}', 9, '{}', '{}')"
     )
     assert conn.execute(query).fetchall() == [("declined", None)]
-    assert fanout.look(conn).is_waiting
+    assert fanout.poll_outbox(conn).is_waiting
 
 
 # A whole worker
@@ -179,7 +179,7 @@ def worker(db, db_url, settings, sent):
 def deliver(worker):
     worker.steps["fanout"]()
     for lease in list(worker.desk.open):
-        worker.desk.answer(lease, Reply(200))
+        worker.desk.answer(lease, AttemptResult(200))
         worker.steps["settle"]()
 
 
@@ -197,7 +197,7 @@ def test_requests_leave_without_a_claim_after_one_durable_commit(
         subscribe(db, endpoint_keyring, URL)
     send(db)
     with db.transaction():
-        assert fanout.take_fan_out(db)
+        assert fanout.try_lock_fan_out(db)
         deliver(worker)
     assert len(sent) == 0
     deliver(worker)
@@ -228,7 +228,9 @@ def test_an_event_as_the_readme_publishes_it_leaves_without_a_claim(
     assert [(request.body, told[-2:]) for request, told in sent] == [
         (body, ["LEASED", "ATTEMPTED"])
     ]
-    assert [UUID(hit.id) for hit in find(db, "order:7", keyring=keyring).hits] == [event]
+    assert [
+        UUID(hit.id) for hit in search_exact_or_prefix(db, "order:7", keyring=keyring).hits
+    ] == [event]
     assert read_payload(db, keyring, event) == body
     for table in ("webhook_filtered", "webhook_unchecked_events"):
         assert db.execute(f"SELECT event_id FROM {table}").fetchall() == [(event,)]
@@ -263,7 +265,7 @@ def test_a_refused_row_stops_no_other(db, worker, sent, send, endpoint_keyring, 
     worker.steps["fanout"]()
     worker.steps["claim"]()
     assert [request.body for request, _ in sent] == [b"[1]"]
-    assert [note.step for note in read_refused(db)] == [step]
+    assert [note.step for note in read_refused_groups(db)] == [step]
     check(db)
 
 
@@ -304,13 +306,13 @@ def test_a_large_fan_out_keeps_no_claim_waiting_and_later_events_are_leased_agai
     db.execute(
         "INSERT INTO webhook_subscriptions (id, name, endpoint_sealed, endpoint_origin,"
         " endpoint_masked) SELECT gen_random_uuid(), n, '', '', '' FROM generate_series(0, %s) n",
-        [fanout.TENANT_SHARE],
+        [fanout.MAX_DELIVERIES_PER_TENANT],
     )
     subscribe(db, endpoint_keyring, URL, tenant="acme")
     send(db)
     deliver(worker)
     states = db.execute("SELECT current_state, count(*) FROM webhook_deliveries GROUP BY 1")
-    assert states.fetchall() == [("ENCRYPTED", fanout.TENANT_SHARE + 1)]
+    assert states.fetchall() == [("ENCRYPTED", fanout.MAX_DELIVERIES_PER_TENANT + 1)]
     send(db, tenant="nobody")
     deliver(worker)
     send(db, tenant="acme")
@@ -338,7 +340,7 @@ def test_a_response_wakes_the_claim_only_if_something_may_wait(
     for step in ("fanout", "claim", "claim"):
         worker.steps[step]()
     with mock.patch.object(Loop, "wake", autospec=True) as wake:
-        worker.desk.answer(next(iter(worker.desk.open)), Reply(status))
+        worker.desk.answer(next(iter(worker.desk.open)), AttemptResult(status))
         worker.steps["settle"]()
     assert ("claim" in [call.args[0].name for call in wake.mock_calls]) == is_woken
 
@@ -357,7 +359,7 @@ def test_a_full_subscription_does_not_make_others_wake_the_claim(
     for step in ("fanout", "claim", "claim"):
         worker.steps[step]()
     alone, full, _ = worker.desk.open
-    worker.desk.answer(alone, Reply(200))
-    assert not worker.wants_room
-    worker.desk.answer(full, Reply(200))
-    assert worker.wants_room
+    worker.desk.answer(alone, AttemptResult(200))
+    assert not worker.is_waiting_for_capacity
+    worker.desk.answer(full, AttemptResult(200))
+    assert worker.is_waiting_for_capacity

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.events import to_like
+from fencepost.events import glob_to_sql_like
 from fencepost.publish import Producer
 from fencepost.publish import publish as publish_sealed
 from fencepost.store.sending import fanout
@@ -26,7 +26,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 def subscribe(conn: Connection[Any], *globs: str) -> UUID:
-    return make_subscription(conn, event_type_patterns=[to_like(glob) for glob in globs])
+    return make_subscription(conn, event_type_patterns=[glob_to_sql_like(glob) for glob in globs])
 
 
 def publish(conn: Connection[Any], event_type: str, *, only: UUID | None = None) -> None:
@@ -41,7 +41,9 @@ def publish(conn: Connection[Any], event_type: str, *, only: UUID | None = None)
 def fan_out(conn: Connection[Any], *, maximum: int = 100) -> int:
     """Fan one batch out; give how many events it was."""
     with conn.transaction():
-        rows = fanout.within(conn, fanout.read_outbox(conn, 200), maximum=maximum)
+        rows = fanout.rows_within_delivery_limit(
+            conn, fanout.read_outbox(conn, 200), maximum=maximum
+        )
         fanout.fan_out(conn, [(row, None) for row in rows], worker_id="w")
     return len(rows)
 

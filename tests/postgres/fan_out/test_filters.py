@@ -9,15 +9,15 @@ import psycopg
 import pytest
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.expressions.sandbox import Body, Sandbox
-from fencepost.models import Reply
+from fencepost.expressions.sandbox import Sandbox, TransformedBody
+from fencepost.models import AttemptResult
 from fencepost.publish import Producer, publish
 from fencepost.store.configuration import keys
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.history.events import erase_event
 from fencepost.store.sending import bodies, bulk, fanout
-from fencepost.store.sending.leases import Room, claim_due
-from fencepost.subscriptions.options import Sending
+from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.subscriptions.options import SendingOptions
 from fencepost.worker.loop import StepConnection
 from support import factories
 from support.factories import make_subscription, pass_time, subscribe, trail
@@ -73,8 +73,8 @@ def work(db, worker):
                 worker.steps[step]()
             for request, _ in list(worker.desk.open.values()):
                 requests.append(request)
-                worker.desk.answer(request.lease, Reply(status))
-            if len(worker.in_flight.to_renew()) > worker.in_flight.slots_used:
+                worker.desk.answer(request.lease, AttemptResult(status))
+            if len(worker.in_flight.leases_to_renew()) > worker.in_flight.slots_used:
                 worker.steps["settle"]()
         return requests
 
@@ -130,7 +130,9 @@ def test_a_filter_decides_who_gets_a_delivery(db, add, send, work, tenant, owner
     assert len(work()) == 4
     met = db.execute("SELECT event_id, subscription_id FROM webhook_deliveries").fetchall()
     assert set(met) == {(large, filtered), (large, plain), (small, plain), (in_clear, plain)}
-    assert [bodies.list_filtered(db, event) for event in (large, small, in_clear)] == [
+    assert [
+        bodies.list_filtered_subscriptions(db, event) for event in (large, small, in_clear)
+    ] == [
         [],
         [bodies.FilteredSubscription(filtered, "large", "payload.total > 100")],
         [bodies.FilteredSubscription(filtered, "large", 'event.type.startsWith("invoice.")')],
@@ -220,9 +222,11 @@ def test_a_filter_holds_back_neither_a_retry_nor_an_event_for_this_subscription(
 
 
 def try_expressions(db, keyring, condition, transform, **options):
-    options = {"event_types": ["*"], "tenant": None, "limit": bodies.TRIED} | options
-    samples = bodies.read_samples(db, keyring, **options)
-    return bodies.try_samples(samples, Sending(filter=condition, transform=transform), owner="")
+    options = {"event_types": ["*"], "tenant": None, "limit": bodies.DEFAULT_TRIAL_EVENTS} | options
+    samples = bodies.read_sample_events(db, keyring, **options)
+    return bodies.try_expressions_on_samples(
+        samples, SendingOptions(filter=condition, transform=transform), owner=""
+    )
 
 
 def take(worker, *steps):
@@ -262,7 +266,7 @@ def test_a_delivery_that_waits_for_its_expression_is_released(db, add, send, wor
     add(tenant="slow", filter=ENDLESS), send(list(range(1000)), tenant="slow")
     take(worker, "fanout", "claim")
     clock.now += 31
-    assert len(worker.in_flight.to_renew()) == 1
+    assert len(worker.in_flight.leases_to_renew()) == 1
     if ending == "drain":
         worker.begin_to_drain()
     else:
@@ -270,7 +274,7 @@ def test_a_delivery_that_waits_for_its_expression_is_released(db, add, send, wor
     take(worker, "settle")
     assert states(db) == {("RETRIED", None, 0)}
     assert worker.steps["slow_lane"]() > 0
-    assert not worker.in_flight.to_renew()
+    assert not worker.in_flight.leases_to_renew()
 
 
 @pytest.mark.slow
@@ -303,7 +307,7 @@ def test_retries_send_the_same_bytes_and_a_replay_starts_afresh(
     for request in (first, second):
         assert request.body == b"Paid: in_1"
         assert dict(request.headers)["Content-Type"] == "text/plain; charset=utf-8"
-    assert bodies.read_body(db, keyring, first.lease.delivery_id).data == first.body
+    assert bodies.read_transformed_body(db, keyring, first.lease.delivery_id).data == first.body
     replay(db)
     (third,) = work(503)
     pass_time(db, 7200)
@@ -325,16 +329,16 @@ def test_what_a_filter_leaves_out_of_a_backfill_is_no_failure(db, add, send, wor
     for number in range(100):
         send({"total": 1 if number % 10 else 500})
     work()
-    since = bulk.read_past(db, "since", "-1h")
+    since = bulk.parse_past_time(db, "since", "-1h")
     with db.transaction():
         draft = bulk.draft_backfill(db, add(filter=LARGE), since, actor="dana")
         bulk.start_replay(db, draft.id, actor="dana", confirm=100, reason="new endpoint")
     with db.transaction():
-        bulk.requeue_batch(db, bulk.take_due(db), 90)
+        bulk.requeue_batch(db, bulk.lock_due_replay(db), 90)
     assert len(work()) == 9
     with db.transaction():
-        bulk.fold_outcomes(db)
-        bulk.pause_failing(db, worker_id="w")
+        bulk.update_replay_counters(db)
+        bulk.pause_failing_replays(db, worker_id="w")
     counts = db.execute("SELECT paused_reason, delivered, failed, passed_on FROM webhook_replays")
     assert counts.fetchall() == [(None, 9, 0, 81)]
 
@@ -342,14 +346,18 @@ def test_what_a_filter_leaves_out_of_a_backfill_is_no_failure(db, add, send, wor
 def test_only_the_holder_of_the_lease_stores_a_body(db, add, send, keyring):
     add(transform=PAID), send({})
     fan_out_unfiltered(db)
-    (claimed,) = claim_due(db, worker_id="w", lease=LEASE, room=Room(slots=1, share=1)).claimed
-    id_, sent = claimed.lease.delivery_id, Body("text/plain", b"sent")
+    (claimed,) = claim_due_deliveries(
+        db, worker_id="w", lease=LEASE, room=FreeCapacity(slots=1, share=1)
+    ).claimed
+    id_, sent = claimed.lease.delivery_id, TransformedBody("text/plain", b"sent")
     assert bodies.store_bodies(db, keyring, [(claimed, sent)]) == ({id_}, {})
     for stale in ({"fencing_token": 0}, {"worker_id": "other"}):
         late = replace(claimed, lease=claimed.lease._replace(**stale))
-        stored, _ = bodies.store_bodies(db, keyring, [(late, Body("text/plain", b"late"))])
+        stored, _ = bodies.store_bodies(
+            db, keyring, [(late, TransformedBody("text/plain", b"late"))]
+        )
         assert not stored
-    assert bodies.read_body(db, keyring, id_) == sent
+    assert bodies.read_transformed_body(db, keyring, id_) == sent
 
 
 @pytest.mark.slow
@@ -371,13 +379,16 @@ def test_a_body_is_sealed_rotated_and_erased_with_its_payload(
     (request,) = work()
     assert b"in_1" not in db.execute("SELECT sealed FROM webhook_bodies").fetchone()[0]
     new = Keyring.generate().replace("key1", "key2", 1)
-    (kind,) = (kind for kind in keys.KINDS if kind.name == "transformed bodies")
+    (kind,) = (kind for kind in keys.REWRAPPABLE_DATA_KINDS if kind.name == "transformed bodies")
     both = Keyring.parse(f"{new},{environ()['FENCEPOST_KEYS']}")
     assert [batch.done for batch in keys.rewrap(db, both, kind)] == [1]
-    assert bodies.read_body(db, Keyring.parse(new), request.lease.delivery_id).data == request.body
+    assert (
+        bodies.read_transformed_body(db, Keyring.parse(new), request.lease.delivery_id).data
+        == request.body
+    )
     with db.transaction():
         erase_event(db, event, actor="dana")
-    assert bodies.read_body(db, keyring, request.lease.delivery_id) is None
+    assert bodies.read_transformed_body(db, keyring, request.lease.delivery_id) is None
 
 
 def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db, send, keyring):
@@ -400,7 +411,7 @@ def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db,
 
 
 def test_a_trial_ends_when_its_time_is_spent(db, send, keyring, monkeypatch):
-    monkeypatch.setattr(bodies, "TRIAL_SECONDS", 0)
+    monkeypatch.setattr(bodies, "TRIAL_TIMEOUT_SECONDS", 0)
     send({}), send({})
     trials = try_expressions(db, keyring, "true", None)
     assert [trial.outcome for trial in trials] == ["sent", "not_tried"]

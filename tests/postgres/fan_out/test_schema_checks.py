@@ -22,9 +22,9 @@ from fencepost import (
 from fencepost.catalogue.json_schemas import compile_schema, find_mismatch
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent, Producer, publish_sealed_many
-from fencepost.store.history.events import get_event, list_findings, read_finding
+from fencepost.store.history.events import get_event, list_schema_findings, read_schema_finding
 from fencepost.store.history.retention import expire_events
-from fencepost.store.publishing.publish import publish_test
+from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.statistics import rollups
 from fencepost.worker import fanout, payload_checks
 from fencepost.worker.worker import Worker
@@ -186,8 +186,8 @@ def test_a_noted_event_is_delivered_and_only_checked_types_are_decrypted(db, pro
     ids = [each.id for each in publish_sealed_many(db, events, producer=producer)]
     watched = Mock(wraps=keyring)
     fan_out(db, watched)
-    assert [read_finding(db, id_) for id_ in ids] == [None, FINDING, None]
-    assert [(each.event_id, each.message) for each in list_findings(db, TYPE)] == [
+    assert [read_schema_finding(db, id_) for id_ in ids] == [None, FINDING, None]
+    assert [(each.event_id, each.message) for each in list_schema_findings(db, TYPE)] == [
         (ids[1], FINDING)
     ]
     assert watched.open_payload.call_count == 2
@@ -208,10 +208,10 @@ def test_what_a_producer_cannot_refuse_is_noted_until_it_expires(
     db.execute("DROP FUNCTION webhook_refusing_schema")
     publish(db, TYPE, BAD, producer=Producer(keyring))
     fan_out(db, keyring)
-    assert [each.message for each in list_findings(db, TYPE)] == [FINDING] * 4
+    assert [each.message for each in list_schema_findings(db, TYPE)] == [FINDING] * 4
     factories.pass_time(db, timedelta(days=3).total_seconds())
     assert expire_events(db, keep=timedelta(days=1)).events == 4
-    assert not list_findings(db, TYPE)
+    assert not list_schema_findings(db, TYPE)
 
 
 @pytest.mark.parametrize("lacking", ["key", "schema", "time"])
@@ -223,9 +223,9 @@ def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
     describe(db, schema=schema, validation="note" if lacking == "time" else "refuse")
     payload = ["a" * 16] * 10_000 if lacking == "time" else GOOD
     event_id = publish(db, TYPE, payload, producer=producer)
-    monkeypatch.setattr(payload_checks, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(payload_checks, "SECOND_TRY_CPU_SECONDS", 0.01)
     fan_out(db, Keyring([("other", bytes(range(32)))]) if lacking == "key" else keyring)
-    assert read_finding(db, event_id).startswith("not checked: ")
+    assert read_schema_finding(db, event_id).startswith("not checked: ")
     assert get_event(db, event_id).is_fanned_out
 
 
@@ -235,7 +235,7 @@ def test_a_slow_check_goes_after_the_others(db, producer, keyring, monkeypatch, 
         db, schema={"type": "array", "items": {"not": {"pattern": BACKTRACKING}}}, validation="note"
     )
     slow, quick = (publish(db, TYPE, each, producer=producer) for each in (["a" * 16] * 10_000, {}))
-    monkeypatch.setattr(payload_checks, "CHECK_SECONDS", 0.01)
+    monkeypatch.setattr(payload_checks, "SECOND_TRY_CPU_SECONDS", 0.01)
     fan_out(db, keyring)
     assert [each.args[1] for each in caplog.records if "findings" in each.msg] == [quick, slow]
 
@@ -247,7 +247,7 @@ def test_a_running_worker_checks_what_it_fans_out(db_url, settings, producer):
         for _ in range(2):  # the second finds the step asleep
             with conn.transaction():
                 event_id = publish(conn, TYPE, BAD, producer=producer)
-            assert eventually(partial(read_finding, conn, event_id)) == FINDING
+            assert eventually(partial(read_schema_finding, conn, event_id)) == FINDING
 
 
 def test_published_types_include_history_and_late_events(db, producer, monkeypatch):
@@ -263,10 +263,10 @@ def test_published_types_include_history_and_late_events(db, producer, monkeypat
         aged = Producer(producer.keyring, clock=lambda: producer.clock() - age * SECOND)
         return get_event(db, publish(db, name, {}, producer=aged)).created_at
 
-    monkeypatch.setattr(rollups, "TYPES_BATCH", 2)
+    monkeypatch.setattr(rollups, "EVENT_TYPE_SCAN_BATCH_SIZE", 2)
     ages = [("old", 99_999), ("old", 99_998), ("older", 999_999), ("new", 1), ("new", 0)]
     expected = {name: send(name, age) for name, age in ages}
-    publish_test(db, make_subscription(db), producer=producer, actor="dana")
+    publish_test_event(db, make_subscription(db), producer=producer, actor="dana")
     assert record(1) == expected
     expected["late"] = send("late", 1800)
     assert record(3600) == expected
@@ -284,10 +284,12 @@ def test_a_test_of_a_type_sends_its_example_and_says_that_it_is_a_test(
         id_, _ = factories.subscribe(conn, endpoint_keyring, receiver.url)
         for name in ("unknown", "a\0", "fencepost.dlq.growing", "x" * 128, 7):
             with pytest.raises(InvalidInputError) as refused:
-                publish_test(conn, id_, producer=producer, actor="dana", event_type=name)
+                publish_test_event(conn, id_, producer=producer, actor="dana", event_type=name)
             assert refused.value.field == "event_type"
         for name in (TYPE, "bare", None):
-            event_id = publish_test(conn, id_, producer=producer, actor="dana", event_type=name)
+            event_id = publish_test_event(
+                conn, id_, producer=producer, actor="dana", event_type=name
+            )
             assert get_event(conn, event_id).event_type.startswith("fencepost.test")
         conn.commit()
         with WorkerThread(Worker(settings(db_url))):

@@ -61,13 +61,13 @@ def test_a_drain_counts_neither_its_start_nor_its_end(
 def test_an_arrival_counts_from_the_first_event_to_the_last_outcome(
     superuser: Connection[Any], since: object
 ) -> None:
-    assert results.arrived_per_second(superuser, since) == pytest.approx(101 / 4.8)
+    assert results.end_to_end_per_second(superuser, since) == pytest.approx(101 / 4.8)
 
 
 def test_waits_begin_when_a_delivery_could_be_sent(
     superuser: Connection[Any], since: object, subscription: UUID
 ) -> None:
-    found = results.waits(superuser, since, [subscription])
+    found = results.queue_and_ingest_latency(superuser, since, [subscription])
     assert found is not None
     wait, ingest = map(asdict, found)
     assert wait == pytest.approx({"p50": 50, "p95": 95, "p99": 99})
@@ -77,5 +77,5 @@ def test_waits_begin_when_a_delivery_could_be_sent(
 def test_where_nothing_happened_there_is_no_figure(superuser: Connection[Any]) -> None:
     subscription = make_subscription(superuser)
     assert results.drained_per_second(superuser, "infinity") is None
-    assert results.arrived_per_second(superuser, "infinity") is None
-    assert results.waits(superuser, "-infinity", [subscription]) is None
+    assert results.end_to_end_per_second(superuser, "infinity") is None
+    assert results.queue_and_ingest_latency(superuser, "-infinity", [subscription]) is None

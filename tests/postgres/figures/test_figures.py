@@ -14,34 +14,41 @@ import psycopg
 import pytest
 from psycopg import Connection, sql
 
-from fencepost.deliveries.timeline import SegmentKind, WaitedFor
+from fencepost.deliveries.timeline import SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.stats.figures import (
-    BY_KIND,
-    BY_WAIT,
+    CELL_BY_DLQ_REASON,
+    CELLS_PER_MEASURE,
     DAY,
     HOUR,
-    MEASURES,
+    MEASURE_BY_SEGMENT_KIND,
+    MEASURE_BY_WAIT_REASON,
+    MEASURES_IN_SEGMENT,
     MINUTE,
-    OTHER_REASON,
-    REASONS,
+    OTHER_DLQ_REASON_CELL,
     WEEK,
-    WIDTH,
+    DurationKind,
     Figures,
-    Measure,
-    Window,
+    TimeWindow,
     floor,
 )
-from fencepost.stats.histograms import LAST, LOG_GAMMA, MIN_MS, Histogram, bucket_of, value_of
-from fencepost.store.lists import read_clock
+from fencepost.stats.histograms import (
+    LOG_BUCKET_RATIO,
+    OVERFLOW_BUCKET,
+    ZERO_THRESHOLD_MS,
+    Histogram,
+    bucket_duration_ms,
+    bucket_of,
+)
+from fencepost.store.lists import read_database_time
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
-    COUNTERS,
-    read_as_of,
+    COUNTERS_ONLY,
+    read_change_checksum,
     read_figures,
-    read_figures_of_each,
-    read_pulse,
-    read_series,
+    read_rolled_up_until,
+    read_subscription_figures,
+    read_time_series,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, deliver, roll
@@ -69,8 +76,8 @@ def add(
 
 def fold(db: Connection[Any], before: datetime, *, keep: timedelta = KEEP) -> bool:
     with db.transaction(), acting_as(db, "worker"):
-        assert rollups.take_rollup(db)
-        return rollups.fold(db, before=before, keep=keep)
+        assert rollups.try_lock_rollups(db)
+        return rollups.compact_minutes_to_hours(db, before=before, keep=keep)
 
 
 def kept(db: Connection[Any]) -> list[tuple[int, datetime]]:
@@ -82,17 +89,17 @@ def kept(db: Connection[Any]) -> list[tuple[int, datetime]]:
 
 
 def in_flight(ms: float) -> int:
-    return Measure.IN_FLIGHT * WIDTH + bucket_of(ms)
+    return DurationKind.IN_FLIGHT * CELLS_PER_MEASURE + bucket_of(ms)
 
 
 def test_a_window_begins_with_a_whole_minute_and_ends_before_its_end(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     for n in range(4):
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1})
-    window = Window(NOON + timedelta(seconds=90), NOON + 3 * MINUTE)
+    window = TimeWindow(NOON + timedelta(seconds=90), NOON + 3 * MINUTE)
     assert read_figures(db, window, sub).delivered == 110
-    assert read_figures(db, Window(NOON, NOON), sub) == Figures()
-    assert read_figures(db, Window(NOON, NOON + MINUTE), uuid4()) == Figures()
+    assert read_figures(db, TimeWindow(NOON, NOON), sub) == Figures()
+    assert read_figures(db, TimeWindow(NOON, NOON + MINUTE), uuid4()) == Figures()
 
 
 def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connection[Any]) -> None:
@@ -102,17 +109,17 @@ def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connec
         for n in chance.sample(range(180), 100):
             cells = {in_flight(10**e): chance.randint(1, 9) for e in range(4)}
             add(db, sub, NOON + n * MINUTE, delivered=n, cells=cells)
-    window = Window(NOON, NOON + 3 * HOUR)
-    before = read_figures_of_each(db, window, subs)
+    window = TimeWindow(NOON, NOON + 3 * HOUR)
+    before = read_subscription_figures(db, window, subs)
     assert fold(db, NOON + 2 * HOUR)
     assert {at for minutes, at in kept(db) if minutes == 60} == {NOON, NOON + HOUR}
     assert min(at for minutes, at in kept(db) if minutes == 1) >= NOON + 2 * HOUR
-    assert read_figures_of_each(db, window, subs) == before
+    assert read_subscription_figures(db, window, subs) == before
     # What commits late goes to its minute, and joins the hour at the next turn.
     add(db, subs[0], NOON + 5 * MINUTE, delivered=1000, cells={in_flight(1): 1, 3: 1})
     late = read_figures(db, window, subs[0])
     assert late.delivered == before[subs[0]].delivered + 1000
-    assert late.dead_by_reason == {"tls": 1}
+    assert late.dead_letters_by_reason == {"tls": 1}
     assert fold(db, NOON + 2 * HOUR)
     assert read_figures(db, window, subs[0]) == late
     assert (1, NOON + 5 * MINUTE) not in kept(db)
@@ -121,14 +128,14 @@ def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connec
 def test_folding_takes_turns_and_old_hours_go(
     db: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rollups, "FOLD_BATCH", 25)
+    monkeypatch.setattr(rollups, "COMPACTION_BATCH_SIZE", 25)
     sub = make_subscription(db)
     for n in range(60):
         add(db, sub, NOON + n * MINUTE, delivered=1, cells={in_flight(3): 2})
-    window = Window(NOON, NOON + HOUR)
+    window = TimeWindow(NOON, NOON + HOUR)
     assert [fold(db, NOON + HOUR) for _ in range(3)] == [False, False, True]
     found = read_figures(db, window, sub)
-    assert (found.delivered, found.histogram(Measure.IN_FLIGHT).total) == (60, 120)
+    assert (found.delivered, found.histogram(DurationKind.IN_FLIGHT).total) == (60, 120)
     assert kept(db) == [(60, NOON)]
     assert fold(db, NOON + KEEP)
     assert kept(db) == [(60, NOON)]
@@ -150,8 +157,8 @@ def sum_up(db: Connection[Any]) -> list[datetime]:
     done: list[datetime] = []
     while (day := rollups.read_progress(db).whole_day) is not None:
         with db.transaction(), acting_as(db, "worker"):
-            assert rollups.take_rollup(db)
-            rollups.sum_up(db, day)
+            assert rollups.try_lock_rollups(db)
+            rollups.write_day_and_longer_sums(db, day)
         done.append(day)
     return done
 
@@ -163,14 +170,14 @@ def scatter(db: Connection[Any], subs: list[UUID], chance: random.Random) -> Non
             cells = {in_flight(10 ** chance.randint(0, 4)): chance.randint(1, 9), 8: 1}
             add(db, sub, NOON + n * MINUTE, delivered=chance.randint(0, 99), cells=cells)
     for (at,) in db.execute("SELECT DISTINCT starts_at FROM webhook_rollups").fetchall():
-        add(db, rollups.EVERYTHING, at, cells={})
+        add(db, rollups.ALL_SUBSCRIPTIONS_ID, at, cells={})
 
 
-def windows(chance: random.Random) -> Iterator[Window]:
+def windows(chance: random.Random) -> Iterator[TimeWindow]:
     """Give windows of whole hours: what they are made of changes nothing in them."""
     for _ in range(30):
         first, last = sorted(chance.sample(range(-5, 10 * 7 * 24 + 5), 2))
-        yield Window(NOON + first * HOUR, NOON + last * HOUR)
+        yield TimeWindow(NOON + first * HOUR, NOON + last * HOUR)
 
 
 @pytest.fixture
@@ -183,19 +190,19 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
     chance = random.Random(13)
     scatter(db, subs, chance)
     asked = list(windows(chance))
-    told = [read_figures_of_each(db, window, subs) for window in asked]
+    told = [read_subscription_figures(db, window, subs) for window in asked]
     assert fold(db, NOON + 10 * WEEK, keep=10 * WEEK)
-    assert [read_figures_of_each(db, window, subs) for window in asked] == told
+    assert [read_subscription_figures(db, window, subs) for window in asked] == told
     days = sum_up(db)
     assert days == [floor(NOON, DAY) + n * DAY for n in range(70)]
     assert {minutes for minutes, _ in kept(db)} == {60, 1440, 10080, 40320}
-    assert [read_figures_of_each(db, window, subs) for window in asked] == told
+    assert [read_subscription_figures(db, window, subs) for window in asked] == told
     for window, step in product(asked, (HOUR, DAY, 2 * DAY, WEEK, 4 * WEEK)):
         begins_at = floor(window.since, step)
-        course = read_series(db, window, step, subs[0], begins_at=begins_at)
+        course = read_time_series(db, window, step, subs[0], begins_at=begins_at)
         assert course.whole == read_figures(db, window, subs[0])
         for at, figures in course.steps[:3]:
-            exact = Window(max(at, window.since), min(at + step, window.until))
+            exact = TimeWindow(max(at, window.since), min(at + step, window.until))
             assert figures == read_figures(db, exact, subs[0])
 
 
@@ -209,14 +216,14 @@ def test_what_comes_late_is_in_every_window_that_it_belongs_to(
     assert fold(db, before, keep=10 * WEEK)
     days = sum_up(db)
     asked = list(windows(chance))
-    told = [read_figures_of_each(db, window, subs) for window in asked]
+    told = [read_subscription_figures(db, window, subs) for window in asked]
     late = NOON + timedelta(days=30, minutes=7)
     add(db, subs[0], late, delivered=1000, cells={in_flight(1): 1})
     # As a minute, as part of an hour of a day that has lost its sum, and with the sums made anew.
     for turn in (None, lambda: fold(db, before, keep=10 * WEEK), lambda: sum_up(db) == days[30:]):
         assert turn is None or turn()
         for window, was in zip(asked, told, strict=True):
-            found = read_figures_of_each(db, window, subs)
+            found = read_subscription_figures(db, window, subs)
             is_in = window.since <= late < window.until
             assert found[subs[0]].delivered == was[subs[0]].delivered + 1000 * is_in
             assert found[subs[1]] == was[subs[1]]
@@ -246,18 +253,18 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     add(db, sub, NOON, delivered=1, cells={in_flight(1): 1})
     add(db, sub, NOON + 4 * MINUTE, delivered=2, cells={in_flight(100): 2})
     add(db, sub, NOON + 14 * MINUTE, delivered=4, cells={in_flight(5): 4, 9: 4})
-    window = Window(NOON + timedelta(seconds=5), NOON + timedelta(minutes=14, seconds=1))
-    found = read_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
+    window = TimeWindow(NOON + timedelta(seconds=5), NOON + timedelta(minutes=14, seconds=1))
+    found = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [(at, one.delivered) for at, one in found.steps] == [
         (NOON, 3), (NOON + 5 * MINUTE, 0), (NOON + 10 * MINUTE, 4),
     ]  # fmt: skip
-    assert found.steps[0][1].histogram(Measure.IN_FLIGHT) == Histogram.of([1, 100, 100])
-    assert found.steps[2][1].dead_by_reason == {"http_5xx": 4}
+    assert found.steps[0][1].histogram(DurationKind.IN_FLIGHT) == Histogram.of([1, 100, 100])
+    assert found.steps[2][1].dead_letters_by_reason == {"http_5xx": 4}
     assert found.whole == read_figures(db, window, sub)
     assert found.whole.delivered == 7
-    assert found.whole.histogram(Measure.IN_FLIGHT).total == 7
+    assert found.whole.histogram(DurationKind.IN_FLIGHT).total == 7
     assert fold(db, NOON + HOUR)
-    folded = read_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
+    folded = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [one.delivered for _, one in folded.steps] == [7, 0, 0]
     assert folded.whole == found.whole == read_figures(db, window, sub)
 
@@ -266,43 +273,43 @@ def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connectio
     sub = make_subscription(db)
     for n in range(8):
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1, 9: 1})
-    window = Window(NOON + 3 * MINUTE, NOON + 8 * MINUTE)
-    for of in (MEASURES[SegmentKind.IN_FLIGHT], ()):
-        found = read_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
+    window = TimeWindow(NOON + 3 * MINUTE, NOON + 8 * MINUTE)
+    for of in (MEASURES_IN_SEGMENT[SegmentKind.IN_FLIGHT], ()):
+        found = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
         assert [one.delivered for _, one in found.steps] == [11000, 11100000]
         assert found.whole == read_figures(db, window, sub, of=of)
         assert found.whole.delivered == 11111000
-        assert found.whole.dead_by_reason == {"http_5xx": 5}
-    counters = read_figures(db, window, sub, of=COUNTERS)
+        assert found.whole.dead_letters_by_reason == {"http_5xx": 5}
+    counters = read_figures(db, window, sub, of=COUNTERS_ONLY)
     assert counters == replace(found.whole, cells={})
-    early = Window(NOON + 3 * MINUTE, NOON + 4 * MINUTE)
-    alone = read_series(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
+    early = TimeWindow(NOON + 3 * MINUTE, NOON + 4 * MINUTE)
+    alone = read_time_series(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
     assert (alone.whole, alone.steps) == (Figures(), [(NOON, Figures())])
 
 
 def test_a_pulse_beats_with_whatever_is_counted(db: Connection[Any]) -> None:
     sub = make_subscription(db)
-    window = Window(NOON, NOON + HOUR)
-    seen = [read_pulse(db, window, sub)]
+    window = TimeWindow(NOON, NOON + HOUR)
+    seen = [read_change_checksum(db, window, sub)]
     for at in (NOON, NOON + MINUTE):
         add(db, sub, at, cells={in_flight(5): 1})
-        seen.append(read_pulse(db, window, sub))
+        seen.append(read_change_checksum(db, window, sub))
     db.execute("UPDATE webhook_rollups SET counts = '{2}' WHERE starts_at = %s", (NOON,))
-    seen.append(read_pulse(db, window, sub))
+    seen.append(read_change_checksum(db, window, sub))
     assert len(set(seen)) == 4
     add(db, sub, NOON + HOUR, cells={})
-    assert read_pulse(db, window, sub) == seen[-1]
+    assert read_change_checksum(db, window, sub) == seen[-1]
 
 
 def test_only_the_durations_that_are_asked_for_are_read(db: Connection[Any]) -> None:
     sub = make_subscription(db)
-    waiting = Measure.WAITING_WORKER * WIDTH + 5
+    waiting = DurationKind.WAITING_WORKER * CELLS_PER_MEASURE + 5
     add(db, sub, NOON, delivered=1, cells={8: 1, waiting: 2, in_flight(5): 3})
-    window = Window(NOON, NOON + MINUTE)
-    found = read_figures(db, window, sub, of=MEASURES[SegmentKind.WAITING])
+    window = TimeWindow(NOON, NOON + MINUTE)
+    found = read_figures(db, window, sub, of=MEASURES_IN_SEGMENT[SegmentKind.WAITING])
     assert [one.kind for one in found.percentiles()] == ["waiting"]
     assert [(one.kind, one.count) for one in found.waits()] == [("worker", 2)]
-    assert (found.delivered, found.dead_by_reason) == (1, {"http_4xx": 1})
+    assert (found.delivered, found.dead_letters_by_reason) == (1, {"http_4xx": 1})
 
 
 def test_everything_together_is_the_sum_of_all_subscriptions(db: Connection[Any]) -> None:
@@ -310,15 +317,15 @@ def test_everything_together_is_the_sum_of_all_subscriptions(db: Connection[Any]
     for n, sub in enumerate(subs):
         deliver(db, make_deliveries(db, sub, n + 1))
     roll(db)
-    now = read_clock(db)
-    window = Window(now - HOUR, now + HOUR)
+    now = read_database_time(db)
+    window = TimeWindow(now - HOUR, now + HOUR)
     with db.transaction(), acting_as(db, "dashboard"):
-        each = read_figures_of_each(db, window, subs)
+        each = read_subscription_figures(db, window, subs)
         whole = read_figures(db, window)
-        assert now - read_as_of(db) < MINUTE
+        assert now - read_rolled_up_until(db) < MINUTE
     assert [each[sub].delivered for sub in subs] == [1, 2, 3]
     assert whole.delivered == 6
-    for parts in MEASURES.values():
+    for parts in MEASURES_IN_SEGMENT.values():
         merged = sum((each[sub].histogram(*parts) for sub in subs), Histogram())
         assert merged == whole.histogram(*parts)
 
@@ -327,19 +334,19 @@ def test_postgresql_and_python_agree_on_buckets(db: Connection[Any]) -> None:
     query = sql.SQL(
         "SELECT least({last}, ceil(ln(greatest(1, ms / {smallest})) / {log_gamma}))::integer"
         " FROM unnest(%s::double precision[]) AS ms"
-    ).format(last=LAST, smallest=MIN_MS, log_gamma=LOG_GAMMA)
+    ).format(last=OVERFLOW_BUCKET, smallest=ZERO_THRESHOLD_MS, log_gamma=LOG_BUCKET_RATIO)
     chance = random.Random(3)
-    durations = [0.0, MIN_MS, 1e300, *map(value_of, range(800))]
+    durations = [0.0, ZERO_THRESHOLD_MS, 1e300, *map(bucket_duration_ms, range(800))]
     durations += [10 ** chance.uniform(-4, 12) for _ in range(2000)]
     found = [row[0] for row in db.execute(query, (durations,))]
     assert found == [bucket_of(ms) for ms in durations]
 
 
 def test_every_number_means_one_thing() -> None:
-    assert set(REASONS) == set(ErrorClass)
-    assert len({OTHER_REASON, *REASONS.values()}) == len(REASONS) + 1
-    assert max(REASONS.values()) < WIDTH
-    assert set(BY_WAIT) == set(WaitedFor)
-    assert set(BY_KIND) == set(SegmentKind) - {SegmentKind.FENCED}
-    shown = [measure for parts in MEASURES.values() for measure in parts]
-    assert sorted(shown) == sorted(Measure)
+    assert set(CELL_BY_DLQ_REASON) == set(ErrorClass)
+    assert len({OTHER_DLQ_REASON_CELL, *CELL_BY_DLQ_REASON.values()}) == len(CELL_BY_DLQ_REASON) + 1
+    assert max(CELL_BY_DLQ_REASON.values()) < CELLS_PER_MEASURE
+    assert set(MEASURE_BY_WAIT_REASON) == set(WaitReason)
+    assert set(MEASURE_BY_SEGMENT_KIND) == set(SegmentKind) - {SegmentKind.FENCED}
+    shown = [measure for parts in MEASURES_IN_SEGMENT.values() for measure in parts]
+    assert sorted(shown) == sorted(DurationKind)

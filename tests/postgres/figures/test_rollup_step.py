@@ -14,13 +14,13 @@ from psycopg import Connection
 
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
-from fencepost.stats.figures import Window, floor
-from fencepost.store.lists import read_clock
+from fencepost.stats.figures import TimeWindow, floor
+from fencepost.store.lists import read_database_time
 from fencepost.store.statistics import rollups
-from fencepost.store.statistics.figures import read_as_of, read_figures, read_series
+from fencepost.store.statistics.figures import read_figures, read_rolled_up_until, read_time_series
 from fencepost.worker import upkeep
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import INTERVAL, RollupStep
+from fencepost.worker.upkeep import ROLLUP_INTERVAL, RollupStep
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.moves import deliver
@@ -51,8 +51,10 @@ def make_step(db_url: str) -> Iterator[MakeStep]:
 
 
 def delivered(db: Connection[Any]) -> int:
-    now = read_clock(db)
-    return read_figures(db, Window(now - timedelta(hours=2), now + timedelta(hours=2))).delivered
+    now = read_database_time(db)
+    return read_figures(
+        db, TimeWindow(now - timedelta(hours=2), now + timedelta(hours=2))
+    ).delivered
 
 
 def test_it_runs_every_few_seconds_over_all_workers(
@@ -64,10 +66,10 @@ def test_it_runs_every_few_seconds_over_all_workers(
         pass
     assert delivered(db) == 3
     deliver(db, make_deliveries(db, make_subscription(db)))
-    assert 0 < other() <= INTERVAL.total_seconds()
+    assert 0 < other() <= ROLLUP_INTERVAL.total_seconds()
     assert delivered(db) == 3
-    pass_time(db, INTERVAL.total_seconds())
-    assert other() == INTERVAL.total_seconds()
+    pass_time(db, ROLLUP_INTERVAL.total_seconds())
+    assert other() == ROLLUP_INTERVAL.total_seconds()
     assert delivered(db) == 4
 
 
@@ -75,8 +77,8 @@ def test_who_comes_second_leaves_it_to_the_first(db: Connection[Any], make_step:
     deliver(db, make_deliveries(db, make_subscription(db)))
     step = make_step()
     with db.transaction():
-        assert rollups.take_rollup(db)
-        assert step() == INTERVAL.total_seconds()
+        assert rollups.try_lock_rollups(db)
+        assert step() == ROLLUP_INTERVAL.total_seconds()
         assert delivered(db) == 0
     while step() == 0:  # transactions since the template was made, of which there may be many
         pass
@@ -86,61 +88,63 @@ def test_who_comes_second_leaves_it_to_the_first(db: Connection[Any], make_step:
 def test_a_backlog_is_worked_off_at_once_and_in_larger_parts(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "FIRST_BATCH_SIZE", 4)
+    monkeypatch.setattr(upkeep, "FIRST_ROLLUP_TRANSACTIONS", 4)
     sub = make_subscription(db)
-    step, as_of = make_step(), read_as_of(db)
+    step, as_of = make_step(), read_rolled_up_until(db)
     for _ in range(20):
         deliver(db, make_deliveries(db, sub))
     runs = 1
     while step() == 0:
-        assert read_as_of(db) == as_of  # not before all of it is counted
+        assert read_rolled_up_until(db) == as_of  # not before all of it is counted
         runs += 1
     assert delivered(db) == 20
     assert 2 < runs < 20
-    assert read_as_of(db) > as_of
+    assert read_rolled_up_until(db) > as_of
 
 
 def test_days_that_are_over_are_added_up(db: Connection[Any], make_step: MakeStep) -> None:
-    day = read_clock(db).replace(hour=0, minute=0, second=0, microsecond=0) - timedelta(days=4)
+    day = read_database_time(db).replace(hour=0, minute=0, second=0, microsecond=0) - timedelta(
+        days=4
+    )
     db.execute(
         "INSERT INTO webhook_rollups SELECT %s, 1, %s + n * interval '20 minutes',"
         " 1, 1, 1, 0, 1, 1, 0, 0, 0, 0, 0, 0, '{}', '{}' FROM generate_series(0, 143) AS n",
-        (rollups.EVERYTHING, day),
+        (rollups.ALL_SUBSCRIPTIONS_ID, day),
     )
-    window = Window(day, day + timedelta(days=2))
+    window = TimeWindow(day, day + timedelta(days=2))
     step, found = make_step(), read_figures(db, window)
     assert found.delivered == 144
     for _ in range(3):
         while step() == 0:
             pass
-        pass_time(db, INTERVAL.total_seconds())
+        pass_time(db, ROLLUP_INTERVAL.total_seconds())
     query = "SELECT starts_at, delivered FROM webhook_rollup_sums WHERE minutes = 1440 ORDER BY 1"
     assert db.execute(query).fetchall() == [(day, 72), (day + timedelta(days=1), 72)]
     assert read_figures(db, window) == found
 
 
 def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
-    now, step, chance, runs = read_clock(db), make_step(), random.Random(3), count()
+    now, step, chance, runs = read_database_time(db), make_step(), random.Random(3), count()
     db.execute(
         "INSERT INTO webhook_rollups SELECT %s, 1, date_trunc('minute', %s) - n * interval '7 min',"
         " 1, 1, 1, 0, n, 1, 0, 0, 0, 0, 0, 0, ARRAY[10000 + n %% 3], ARRAY[n]"
         " FROM generate_series(1, 230) AS n",
-        (rollups.EVERYTHING, now),
+        (rollups.ALL_SUBSCRIPTIONS_ID, now),
     )
     starts = [now - timedelta(minutes=chance.randrange(200, 1400)) for _ in range(10)]
-    windows = [Window(at, at + (now - at) * chance.uniform(0.7, 1)) for at in starts]
-    windows.append(Window(now - timedelta(days=2), now))
+    windows = [TimeWindow(at, at + (now - at) * chance.uniform(0.7, 1)) for at in starts]
+    windows.append(TimeWindow(now - timedelta(days=2), now))
 
     def read():
         steps = (timedelta(minutes=n) for n in (10, 30, 120))
         return [read_figures(db, window) for window in windows] + [
-            read_series(db, window, length, begins_at=floor(window.since, length))
+            read_time_series(db, window, length, begins_at=floor(window.since, length))
             for length, window in product(steps, windows[:-1])
         ]
 
     def catch_up():
         for _ in range(3):
-            pass_time(db, next(runs) * INTERVAL.total_seconds())
+            pass_time(db, next(runs) * ROLLUP_INTERVAL.total_seconds())
             while step() == 0:
                 pass
 
@@ -161,13 +165,13 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
 def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "FIRST_BATCH_SIZE", 64)
-    monkeypatch.setattr(upkeep, "ENOUGH", 40)
+    monkeypatch.setattr(upkeep, "FIRST_ROLLUP_TRANSACTIONS", 64)
+    monkeypatch.setattr(upkeep, "TARGET_ROWS_PER_ROLLUP", 40)
     asked: list[int] = []
     limit = 0
     roll_up = rollups.roll_up
 
-    def limited(conn: Connection[Any], *, transactions: int) -> rollups.Rolled:
+    def limited(conn: Connection[Any], *, transactions: int) -> rollups.RollupResult:
         asked.append(transactions)
         conn.execute("SELECT set_config('statement_timeout', %s, true)", (f"{limit}us",))
         return roll_up(conn, transactions=transactions)
@@ -180,7 +184,7 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     for _ in range(30):
         deliver(db, make_deliveries(db, sub, 5))
     asked.clear()
-    pass_time(db, INTERVAL.total_seconds())
+    pass_time(db, ROLLUP_INTERVAL.total_seconds())
     while step() == 0:
         pass
     assert asked[:2] == [64, 32]
@@ -188,12 +192,12 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     limit, small = 1000, asked[-1]
     for _ in range(300):  # more than a millisecond's work
         make_deliveries(db, sub, 20)
-    pass_time(db, 2 * INTERVAL.total_seconds())
+    pass_time(db, 2 * ROLLUP_INTERVAL.total_seconds())
     with pytest.raises(psycopg.errors.QueryCanceled):
         step()
     limit = 0
     step()
-    assert asked[-1] == max(upkeep.MIN_BATCH_SIZE, small // 4)
+    assert asked[-1] == max(upkeep.MIN_ROLLUP_TRANSACTIONS, small // 4)
 
 
 @pytest.mark.slow

@@ -12,13 +12,18 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.timeline import WaitedFor
-from fencepost.stats.figures import MEASURES, Figures, Measure, Window
-from fencepost.stats.histograms import MIN_MS, RELATIVE_ERROR, Histogram
-from fencepost.store.lists import read_clock
+from fencepost.deliveries.timeline import WaitReason
+from fencepost.stats.figures import MEASURES_IN_SEGMENT, DurationKind, Figures, TimeWindow
+from fencepost.stats.histograms import RELATIVE_ERROR, ZERO_THRESHOLD_MS, Histogram
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending.leases import reap_expired
-from fencepost.store.statistics.figures import read_figures, read_figures_of_each, read_stats
-from fencepost.store.statistics.rollups import Rolled, read_progress, roll_up, take_rollup
+from fencepost.store.statistics.figures import read_figures, read_stats, read_subscription_figures
+from fencepost.store.statistics.rollups import (
+    RollupResult,
+    read_progress,
+    roll_up,
+    try_lock_rollups,
+)
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import ALL_TRANSACTIONS, attempt, bury, deliver, fail, roll
 from support.trails import Told, Walker, insert, tell
@@ -48,8 +53,8 @@ def db(connect: Connect) -> Connection[Any]:
 
 
 def figures(conn: Connection[Any], sub: UUID | None = None) -> Figures:
-    now = read_clock(conn)
-    window = Window(now - timedelta(days=365), now + timedelta(days=365))
+    now = read_database_time(conn)
+    window = TimeWindow(now - timedelta(days=365), now + timedelta(days=365))
     return read_figures(conn, window, sub)
 
 
@@ -57,12 +62,12 @@ def agree(found: Figures, told: Told) -> None:
     """Compare counts exactly, percentiles within the stated error."""
     for name, count in told.counts.items():
         assert getattr(found, name) == count, name
-    assert found.dead_by_reason == dict(told.dead)
-    for kind, measures in MEASURES.items():
+    assert found.dead_letters_by_reason == dict(told.dead)
+    for kind, measures in MEASURES_IN_SEGMENT.items():
         compare(found.histogram(*measures), told, kind)
-    for reason in WaitedFor:
-        if reason is not WaitedFor.PAUSED:
-            measure = Measure[f"WAITING_{reason.upper()}"]
+    for reason in WaitReason:
+        if reason is not WaitReason.PAUSED:
+            measure = DurationKind[f"WAITING_{reason.upper()}"]
             compare(found.histogram(measure), told, f"waiting_{reason}")
 
 
@@ -70,7 +75,7 @@ def compare(histogram: Histogram, told: Told, kind: str) -> None:
     assert histogram.total == len(told.durations[kind]), kind
     for share in SHARES if histogram.total else ():
         assert histogram.percentile(share) == pytest.approx(
-            told.nearest_rank(kind, share), rel=RELATIVE_ERROR * (1 + 1e-6), abs=MIN_MS
+            told.nearest_rank(kind, share), rel=RELATIVE_ERROR * (1 + 1e-6), abs=ZERO_THRESHOLD_MS
         ), (kind, share)
 
 
@@ -84,7 +89,7 @@ def walkers(db: Connection[Any], sub: UUID, count: int, chance: random.Random) -
         "        'ENCRYPTED', 2, 5, fencepost_now() FROM generate_series(1, %s) AS n RETURNING id",
         (sub, count),
     ).fetchall()
-    now = read_clock(db)
+    now = read_database_time(db)
     return [Walker(row[0], now - timedelta(days=9 * chance.random()), chance) for row in rows]
 
 
@@ -131,7 +136,7 @@ def test_a_first_success_is_counted_wherever_the_runs_divide_its_trail(db):
     ids = [one.id for one in walkers(db, sub, 16, chance)]
     details = {"RECEIVED": "{}", "ENCRYPTED": "{}", "LEASED": '{"waited_for": "rate"}'}
     details |= {"ATTEMPTED": '{"attempt": 1}', "DELIVERED": "{}"}
-    start = read_clock(db) - timedelta(hours=1)
+    start = read_database_time(db) - timedelta(hours=1)
     for run in range(5):
         for cuts, id_ in enumerate(ids):  # one bit for each gap between two rows
             for n, (state, detail) in enumerate(details.items()):
@@ -156,7 +161,7 @@ def test_a_commit_that_comes_late_is_added_to_its_own_minute(
     slow.execute("BEGIN")
     (late,) = ids[:1]
     slow.execute("SELECT FROM webhook_deliveries WHERE id = %s FOR UPDATE", (late,))
-    began = read_clock(slow)
+    began = read_database_time(slow)
     fail_late(slow, late)
     deliver(db, ids[1:])
     pass_time(db, 7200)  # two hours on, many transactions later
@@ -168,7 +173,7 @@ def test_a_commit_that_comes_late_is_added_to_its_own_minute(
     slow.execute("COMMIT")
     roll(db)
     assert not read_progress(db).pending
-    then = Window(began, began + timedelta(minutes=2))
+    then = TimeWindow(began, began + timedelta(minutes=2))
     found = read_figures(db, then, sub)
     assert (found.failed, found.attempts, found.retries) == (1, 2, 0)
     roll(db)
@@ -200,10 +205,10 @@ def test_only_one_of_two_workers_counts(db: Connection[Any], connect: Connect) -
     deliver(db, make_deliveries(db, sub := make_subscription(db), 3))
     other = connect()
     with db.transaction():
-        assert take_rollup(db)
+        assert try_lock_rollups(db)
         roll_up(db, transactions=ALL_TRANSACTIONS)
         with other.transaction():
-            assert not take_rollup(other)
+            assert not try_lock_rollups(other)
         assert figures(other, sub).delivered == 0
     roll(other)
     assert figures(other, sub).delivered == 3
@@ -215,7 +220,7 @@ def test_a_crash_between_leaves_all_of_it_to_the_next(
     deliver(db, make_deliveries(db, sub := make_subscription(db), 3))
     dying = connect()
     dying.execute("BEGIN")
-    assert take_rollup(dying)
+    assert try_lock_rollups(dying)
     assert roll_up(dying, transactions=ALL_TRANSACTIONS).rows == 15
     db.execute("SELECT pg_terminate_backend(%s, 5000)", (dying.info.backend_pid,))
     with pytest.raises(psycopg.OperationalError):
@@ -234,7 +239,7 @@ def test_nothing_new_changes_nothing(db: Connection[Any]) -> None:
     roll(db)
     before = figures(db)
     again = roll(db)
-    assert (again, figures(db)) == (Rolled(0, is_caught_up=True), before)
+    assert (again, figures(db)) == (RollupResult(0, is_caught_up=True), before)
 
 
 def test_a_backlog_is_counted_in_parts(db: Connection[Any]) -> None:
@@ -245,7 +250,7 @@ def test_a_backlog_is_counted_in_parts(db: Connection[Any]) -> None:
     assert not roll(db, 12).is_caught_up
     counted = figures(db, sub).received
     assert 0 < counted < 10
-    runs: Sequence[Rolled] = [roll(db, 12)]
+    runs: Sequence[RollupResult] = [roll(db, 12)]
     while not runs[-1].is_caught_up:
         runs = [*runs, roll(db, 12)]
     assert len(runs) > 1
@@ -261,9 +266,9 @@ def test_every_visit_counts_by_itself(db: Connection[Any]) -> None:
     deliver(db, ids)
     roll(db)
     found = figures(db, sub)
-    assert found.histogram(Measure.IN_FLIGHT).total == 4
-    assert found.histogram(Measure.SLEEPING).total == 3
-    assert found.histogram(Measure.TOTAL).total == 1
+    assert found.histogram(DurationKind.IN_FLIGHT).total == 4
+    assert found.histogram(DurationKind.SLEEPING).total == 3
+    assert found.histogram(DurationKind.TOTAL).total == 1
     assert (found.ended, found.retries, found.first_delivered) == (4, 3, 0)
     assert (found.retry_rate, found.first_try_rate, found.tries_per_delivery) == (0.75, 0, 4)
     agree(found, tell(db, ids))
@@ -282,9 +287,9 @@ def test_expiries_and_refused_writes_are_counted(db: Connection[Any]) -> None:
         ids[:1],
     )
     roll(db)
-    now = read_clock(db)
-    window = Window(now - timedelta(hours=1), now + timedelta(hours=1))
-    found = read_figures_of_each(db, window, [sub, other])
+    now = read_database_time(db)
+    window = TimeWindow(now - timedelta(hours=1), now + timedelta(hours=1))
+    found = read_subscription_figures(db, window, [sub, other])
     assert (found[sub].lease_expiries, found[sub].fenced, found[sub].ended) == (2, 1, 2)
     assert found[other] == Figures()
     assert figures(db).fenced == 1
@@ -324,7 +329,7 @@ def test_what_an_older_version_wrote_is_left_out(db: Connection[Any]) -> None:
     deliver(db, ids)
     roll(db)
     assert (figures(db).received, figures(db).delivered) == (0, 1)
-    assert figures(db).histogram(Measure.WAITING_WORKER).total == 1
+    assert figures(db).histogram(DurationKind.WAITING_WORKER).total == 1
 
 
 @pytest.mark.parametrize(

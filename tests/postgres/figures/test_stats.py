@@ -20,9 +20,9 @@ from fencepost.stats.figures import Figures
 from fencepost.stats.histograms import RELATIVE_ERROR
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import list_deliveries, read_trail
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from fencepost.store.statistics.figures import read_stats
-from fencepost.store.statistics.rollups import EVERYTHING
+from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, bury, deliver, fail, roll
 from support.postgres import rows_read
@@ -64,7 +64,7 @@ def test_a_window_counts_what_was_received_and_what_happened(db: Connection[Any]
     figures = found.figures
     assert (figures.attempts, figures.delivered, figures.failed) == (5, 3, 2)
     assert (figures.dead, figures.discarded, figures.replayed) == (1, 1, 0)
-    assert figures.dead_by_reason == {"http_4xx": 1}
+    assert figures.dead_letters_by_reason == {"http_4xx": 1}
     assert figures.retry_rate == pytest.approx(1 / 5)
     assert figures.first_try_rate == pytest.approx(2 / 4)
     assert figures.tries_per_delivery == pytest.approx(5 / 4)
@@ -93,12 +93,12 @@ def test_only_the_window_counts(db: Connection[Any]) -> None:
     before = read_stats(db, until=timedelta(hours=1))
     assert (before.received, before.figures.attempts) == (5, 5)
     assert before.window.until - before.window.since == timedelta(hours=24)
-    assert read_stats(db, since=read_clock(db) - timedelta(hours=3)).received == 5
+    assert read_stats(db, since=read_database_time(db) - timedelta(hours=3)).received == 5
 
 
 @pytest.mark.slow
 def test_states_are_those_of_the_table_in_every_window(db: Connection[Any], sub: UUID) -> None:
-    chance, began = random.Random(21), read_clock(db)
+    chance, began = random.Random(21), read_database_time(db)
     subs = [sub, make_subscription(db)]
     for turn in range(60):
         fate = chance.choice((deliver, deliver, deliver, partial(fail, delay=10**7), bury))
@@ -106,7 +106,7 @@ def test_states_are_those_of_the_table_in_every_window(db: Connection[Any], sub:
         pass_time(db, 3000 * turn)
     roll(db)
     make_deliveries(db, sub, 2)  # not counted yet
-    now = read_clock(db)
+    now = read_database_time(db)
     assert now - began > timedelta(hours=40)
     for _ in range(30):
         since, until = sorted(began + chance.random() * (now - began) for _ in range(2))
@@ -134,7 +134,7 @@ def test_segments_take_as_long_as_in_the_timelines(db: Connection[Any], sub: UUI
     deliver(db, waiting)
     roll(db)
     expected: dict[str, list[int]] = defaultdict(list)
-    now = read_clock(db)
+    now = read_database_time(db)
     for delivery in list_deliveries(db, DeliveryFilter()).rows:
         timeline = build(read_trail(db, delivery.id), delivery=delivery, fenced=(), now=now)
         for segment in timeline.segments:
@@ -188,7 +188,7 @@ def test_a_year_is_counted_without_reading_its_deliveries(db, days_of_rollups):
     sub = make_subscription(db, tenant="acme")
     db.execute("ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_start")
     db.execute(YEAR, (sub,))
-    db.execute(HOURS, ([sub, EVERYTHING], days_of_rollups))
+    db.execute(HOURS, ([sub, ALL_SUBSCRIPTIONS_ID], days_of_rollups))
     db.execute("UPDATE webhook_rollup_progress SET begun_at = '2000-01-01'")
     db.execute("VACUUM ANALYZE webhook_deliveries")
     truth = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from fencepost.health.alerts import AlertKind
-from fencepost.stats.figures import DAY, HOUR, Window, floor
+from fencepost.stats.figures import DAY, HOUR, TimeWindow, floor
 from fencepost.store.health import alerts
 from fencepost.store.statistics import backlog, figures, rollups
 from support.factories import pass_time
@@ -24,11 +24,11 @@ def test_history_from_before_the_tenant_is_left_out(records):
     records.deliveries(old.id)
     for sub, hours, count in ((old, -1, 1000), (every, 1, 100), (old, 2, 10), (new, -2, 1)):
         add_minute(records, sub.id, noon + hours * HOUR, delivered=count)
-    assert rollups.fold(conn, before=now - DAY, keep=30 * DAY)
-    rollups.sum_up(conn, floor(noon, DAY))
+    assert rollups.compact_minutes_to_hours(conn, before=now - DAY, keep=30 * DAY)
+    rollups.write_day_and_longer_sums(conn, floor(noon, DAY))
     stats = figures.read_stats(conn, since=timedelta(days=7), tenant="acme")
     assert (stats.figures.delivered, stats.received) == (11, 1)
-    week = Window(now - 7 * DAY, now)
+    week = TimeWindow(now - 7 * DAY, now)
     assert figures.read_figures(conn, week, old.id).delivered == 1010
     assert figures.read_figures(conn, week, every.id, tenant="acme").delivered == 0
     standing = backlog.read_backlog(conn, tenant="acme")
@@ -37,7 +37,7 @@ def test_history_from_before_the_tenant_is_left_out(records):
 
 def test_a_paused_tenant_is_not_late_but_its_paused_subscription_is_reported(records):
     def kinds():
-        return {each.kind for each in alerts.read_wrong(records.conn)}
+        return {each.kind for each in alerts.read_threshold_breaches(records.conn)}
 
     records.deliveries(records.subscription(tenant="acme").id)
     pass_time(records.conn, 120)
@@ -55,4 +55,6 @@ def test_a_paused_tenant_is_not_late_but_its_paused_subscription_is_reported(rec
 def test_a_tenants_event_that_is_not_fanned_out_is_late(records):
     records.value("SELECT webhook_publish('invoice.paid', '{}', tenant => 'acme')")
     pass_time(records.conn, 120)
-    assert AlertKind.QUEUE_OLD in {each.kind for each in alerts.read_wrong(records.conn)}
+    assert AlertKind.QUEUE_OLD in {
+        each.kind for each in alerts.read_threshold_breaches(records.conn)
+    }

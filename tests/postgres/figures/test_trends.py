@@ -6,10 +6,10 @@ from datetime import timedelta
 
 import pytest
 
-from fencepost.stats.figures import HOUR, MINUTE, Figures, Measure, Window
-from fencepost.stats.trends import MAX_COUNTED, Trend, sizes_before
+from fencepost.stats.figures import HOUR, MINUTE, DurationKind, Figures, TimeWindow
+from fencepost.stats.trends import MAX_BACKLOG_COUNTED, BacklogTrend, past_backlog_sizes
 from fencepost.store.statistics.figures import read_figures
-from fencepost.store.statistics.trends import read_trend
+from fencepost.store.statistics.trends import read_backlog_trend
 from support.factories import stop_time
 from support.moves import roll
 from support.records import Records, add_minute
@@ -35,8 +35,10 @@ def test_the_rollups_add_up_to_the_backlog_after_every_kind_of_move(records: Rec
     for move, size in moves:
         move()
         roll(records.conn)
-        figures = read_figures(records.conn, Window(now - HOUR, now + HOUR), of=(Measure.PARKED,))
-        assert (figures.growth, read_trend(records.conn).size) == (size, size)
+        figures = read_figures(
+            records.conn, TimeWindow(now - HOUR, now + HOUR), of=(DurationKind.PARKED,)
+        )
+        assert (figures.growth, read_backlog_trend(records.conn).size) == (size, size)
 
 
 def test_each_subscription_has_its_own_trend(records: Records) -> None:
@@ -48,13 +50,13 @@ def test_each_subscription_has_its_own_trend(records: Records) -> None:
     records.conn.execute("UPDATE webhook_rollup_progress SET as_of = %s", (now,))
     add_minute(records, draining, now - MINUTE, received=5, delivered=30)
     add_minute(records, filling, now - 2 * MINUTE, received=10)
-    assert read_trend(records.conn, draining).in_words == (
+    assert read_backlog_trend(records.conn, draining).in_words == (
         "shrinking by 5 a minute, empty in about 4 min"
     )
-    assert read_trend(records.conn, filling) == Trend(10, 2)
-    assert read_trend(records.conn, tenant="nobody") == Trend(0)
+    assert read_backlog_trend(records.conn, filling) == BacklogTrend(10, 2)
+    assert read_backlog_trend(records.conn, tenant="nobody") == BacklogTrend(0)
     stop_time(records.conn, now + HOUR)
-    assert read_trend(records.conn, filling).in_words == "trend unknown"
+    assert read_backlog_trend(records.conn, filling).in_words == "trend unknown"
 
 
 @pytest.mark.parametrize(
@@ -62,17 +64,17 @@ def test_each_subscription_has_its_own_trend(records: Records) -> None:
     [
         (200, Figures(received=300_000, delivered=299_900), "steady"),
         (900, Figures(received=6_000), "growing by 1,200 a minute"),
-        (MAX_COUNTED + 1, Figures(delivered=500),
+        (MAX_BACKLOG_COUNTED + 1, Figures(delivered=500),
          "shrinking by 100 a minute, empty in more than 17 h"),
     ],
 )  # fmt: skip
 def test_a_trend_ignores_noise_and_admits_a_capped_count(
     size: int, recent: Figures, words: str
 ) -> None:
-    assert Trend.of(size, recent, timedelta(minutes=5)).in_words == words
+    assert BacklogTrend.of(size, recent, timedelta(minutes=5)).in_words == words
 
 
 def test_past_sizes_are_counted_back_from_now_and_never_negative() -> None:
-    assert sizes_before(7, [5, -2, 1], is_capped=False) == [8, 6, 7]
-    assert sizes_before(100, [0, 150, 50], is_capped=True) == [0, 150, 200]
-    assert sizes_before(100, [0, 150, 50], is_capped=False) == [0, 50, 100]
+    assert past_backlog_sizes(7, [5, -2, 1], is_capped=False) == [8, 6, 7]
+    assert past_backlog_sizes(100, [0, 150, 50], is_capped=True) == [0, 150, 200]
+    assert past_backlog_sizes(100, [0, 150, 50], is_capped=False) == [0, 50, 100]

@@ -18,13 +18,13 @@ from psycopg import Connection
 from conftest import MakeSettings
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
-from fencepost.health.alerts import RULES, AlertKind, Reading
+from fencepost.health.alerts import RULES, AlertKind, Measurement
 from fencepost.publish import Producer
 from fencepost.store.health import alerts
-from fencepost.store.health.diagnoses import Released, note_releases
+from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.sending import fanout
-from fencepost.store.sending.workers import Beat, beat
-from fencepost.worker.health import Alerts
+from fencepost.store.sending.workers import Beat, record_heartbeat
+from fencepost.worker.health import UpdateAlertsStep
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
@@ -44,7 +44,7 @@ class Watch:
         self.conn = conn
         self.seconds = 0.0
         self.link = StepConnection(url, name="test alerts")
-        self.step = Alerts(
+        self.step = UpdateAlertsStep(
             self.link,
             producer=Producer(keyring),
             keep=timedelta(days=30),
@@ -99,7 +99,9 @@ def report(conn: Connection[Any], *, ahead: float = 0) -> None:
     """Let a worker say that it is alive, and what time it has."""
     row = conn.execute("SELECT extract(epoch FROM clock_timestamp())::float8").fetchone()
     assert row is not None
-    beat(conn, Beat("a-1", "a", "1", "curl", 1, 0, "running", 0, None, None, row[0] + ahead))
+    record_heartbeat(
+        conn, Beat("a-1", "a", "1", "curl", 1, 0, "running", 0, None, None, row[0] + ahead)
+    )
 
 
 # What goes wrong, minute by minute; closed, it is well again.
@@ -166,7 +168,7 @@ def keyless(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
     try:
         while True:
             settle(conn, lease(conn, [id_])[0], Cause.RELEASE, delay=timedelta(seconds=30))
-            note_releases(conn, [Released(id_, "key_unavailable", "no key k1")])
+            record_release_reasons(conn, [ReleasedDelivery(id_, "key_unavailable", "no key k1")])
             yield
     finally:
         deliver(conn, [id_])
@@ -236,9 +238,9 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] 
 
 
 def test_counts_and_times_are_followed_together(watch):
-    wrong = [Reading(kind, None, value) for kind, value in zip(RULES, cycle([1, 0.5]))]
+    wrong = [Measurement(kind, None, value) for kind, value in zip(RULES, cycle([1, 0.5]))]
     with watch.conn.transaction():
-        opened = alerts.follow(watch.conn, wrong)
+        opened = alerts.open_and_close_alerts(watch.conn, wrong)
     assert AlertKind.SOURCE_REFUSED in {alert.kind for alert in opened}
 
 
@@ -268,7 +270,7 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
     is_about_one = kind in (AlertKind.SUBSCRIPTION_FAILING, AlertKind.SUBSCRIPTION_PAUSED)
     assert opened["subscription_id"] == (str(sub) if is_about_one else None)
     assert of_kind(watch.look(6, faults)) == []
-    assert kind in {one.kind for one in alerts.read_open(watch.conn)}
+    assert kind in {one.kind for one in alerts.read_open_alerts(watch.conn)}
     faults.close()
     (closed,) = of_kind(watch.look(17))
     assert closed["state"] == "closed"
@@ -276,7 +278,7 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
     assert [closed[name] for name in ("id", "since", "opened_at")] == [
         opened[name] for name in ("id", "since", "opened_at")
     ]
-    assert alerts.read_open(watch.conn) == []
+    assert alerts.read_open_alerts(watch.conn) == []
 
 
 @pytest.mark.slow
@@ -299,7 +301,7 @@ def test_what_comes_back_before_it_was_well_for_long_is_the_same_alert(watch: Wa
     faults.close()
     assert watch.look(3) == []
     assert watch.look(10, waits(watch.conn, sub, "invoice.paid")) == []
-    assert len(alerts.read_open(watch.conn)) == 1
+    assert len(alerts.read_open_alerts(watch.conn)) == 1
 
 
 @pytest.mark.slow
@@ -335,14 +337,16 @@ def test_of_workers_that_look_at_once_one_tells(
 ) -> None:
     links = [StepConnection(db_url, name="another") for _ in range(4)]
     steps = [
-        Alerts(link, producer=Producer(keyring), keep=timedelta(1), incidents=tracker(link))
+        UpdateAlertsStep(
+            link, producer=Producer(keyring), keep=timedelta(1), incidents=tracker(link)
+        )
         for link in links
     ]
     for n in range(5):
         pause(watch.conn, make_subscription(watch.conn, name=f"s{n}"))
     with ThreadPoolExecutor(len(steps)) as pool:
         pauses = list(pool.map(lambda step: step(), steps))
-    assert pauses == [alerts.INTERVAL.total_seconds()] * 4
+    assert pauses == [alerts.EVALUATION_INTERVAL.total_seconds()] * 4
     assert len(watch.told()) == 5
     for link in links:
         link.close()
@@ -384,7 +388,7 @@ def test_c52_one_that_pauses_itself_is_told_once_to_who_asked(
     endpoint_keyring: Keyring,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(alerts, "INTERVAL", timedelta(milliseconds=50))
+    monkeypatch.setattr(alerts, "EVALUATION_INTERVAL", timedelta(milliseconds=50))
     wants = {"event_types": ["fencepost.*"], "event_type_patterns": ["fencepost.%"]}
     with Receiver() as pager, Receiver(410) as gone:
         subscribe(watch.conn, endpoint_keyring, pager.url, **wants)

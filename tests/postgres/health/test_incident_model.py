@@ -18,15 +18,22 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.states import Cause, State
-from fencepost.health.incidents import LASTING, MANY, PAUSE_AFTER, QUIET, RECOVERY, TELL_AFTER
+from fencepost.health.incidents import (
+    AUTO_PAUSE_AFTER,
+    FAILING_TIME_TO_OPEN,
+    FAILURES_TO_OPEN,
+    NOTIFY_AFTER,
+    QUIET_TIME_TO_RECOVER,
+    RELAPSE_WINDOW,
+)
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.health import incidents, notices, tracking
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.sending.settlements import Settlement, settle_many
-from fencepost.worker.health import Incidents, Notices
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
+from fencepost.worker.health import SendNoticesStep, TrackIncidentsStep
 from fencepost.worker.loop import StepConnection
 from support.factories import stop_time
 
@@ -67,8 +74,8 @@ class World:
         self.workers = []
         for name in "abc":
             link = stack.enter_context(closing(StepConnection(db_url, name=f"test {name}")))
-            tracker = Incidents(link, worker_id=name)
-            teller = Notices(link, Producer(keyring), incidents=tracker, operators=())
+            tracker = TrackIncidentsStep(link, worker_id=name)
+            teller = SendNoticesStep(link, Producer(keyring), incidents=tracker, operators=())
             self.workers.append((tracker, teller))
 
     def wait(self, seconds):
@@ -95,8 +102,8 @@ class World:
         status = 200
         if self.chance.random() < self.failure_rates[sub]:
             status = self.chance.choices((503, 401, 410), (30, 8, 1))[0]
-        settlement = Settlement(lease, State.ATTEMPTED, status=status, **OUTCOMES[status])
-        settle_many(conn, [settlement], worker_id=lease.worker_id)
+        settlement = LeaseOutcome(lease, State.ATTEMPTED, status=status, **OUTCOMES[status])
+        record_lease_outcomes(conn, [settlement], worker_id=lease.worker_id)
 
     def send(self, sub):
         for _ in range(self.chance.choice((1, 1, 2, 6))):
@@ -135,7 +142,7 @@ class World:
     def crash(self, _sub):
         """Let a worker do all of a step's work, and die before it commits."""
         module, name, step = self.chance.choice(
-            ((tracking, "track", 0), (notices, "publish_notices", 1))
+            ((tracking, "update_incidents", 0), (notices, "publish_notices", 1))
         )
         work = getattr(module, name)
 
@@ -191,23 +198,32 @@ class World:
             assert incident.began_at in failed_at
             self.check_account(incident)
         for earlier, later in pairwise(found):
-            assert later.opened_at >= earlier.recovered_at + RECOVERY, "flapping is one incident"
+            assert later.opened_at >= earlier.recovered_at + RELAPSE_WINDOW, (
+                "flapping is one incident"
+            )
 
-        if len(streak) >= MANY or (streak and streak[-1] - streak[0] >= LASTING):
+        if len(streak) >= FAILURES_TO_OPEN or (
+            streak and streak[-1] - streak[0] >= FAILING_TIME_TO_OPEN
+        ):
             assert last.is_open, "lasting failures are an incident"
         if len(failed_at) < 2 and not is_paused and not resumed_at:
             assert not found, "a single failure is none"
         is_proven = trail and not streak and trail[-1][0] >= (resumed_at or trail[-1][0])
-        if last and is_proven and not is_paused and self.now - failed_at[-1] >= QUIET:
+        if (
+            last
+            and is_proven
+            and not is_paused
+            and self.now - failed_at[-1] >= QUIET_TIME_TO_RECOVER
+        ):
             assert not last.is_open, "a success ends it, whichever worker had it"
 
         if is_paused and reason.startswith("failing"):
-            assert streak[-1] - streak[0] >= PAUSE_AFTER
-            assert self.now - (resumed_at or streak[0]) >= PAUSE_AFTER
+            assert streak[-1] - streak[0] >= AUTO_PAUSE_AFTER
+            assert self.now - (resumed_at or streak[0]) >= AUTO_PAUSE_AFTER
         if not is_paused and last and last.is_open and streak:
             began = max(streak[0], last.opened_at, resumed_at or streak[0])
-            assert streak[-1] - began < PAUSE_AFTER, "five days of failures pause it"
-            if self.now - last.began_at >= TELL_AFTER:
+            assert streak[-1] - began < AUTO_PAUSE_AFTER, "five days of failures pause it"
+            if self.now - last.began_at >= NOTIFY_AFTER:
                 assert last.told_at, "it is told after ten minutes"
 
     def check_account(self, incident):
@@ -219,7 +235,7 @@ class World:
             "                  AND a.state = 'FAILED' AND a.created_at BETWEEN %s AND %s)",
             *(incident.subscription_id, end, incident.began_at, end),
         )
-        account = incidents.read_account(self.db, incident.id)
+        account = incidents.count_by_outcome(self.db, incident.id)
         assert account.missing >= lost
         assert bool(incident.settled_at) == bool(incident.recovered_at and not account.missing)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from fencepost.store.configuration import tenants
-from fencepost.store.health.tracking import forget_incidents
+from fencepost.store.health.tracking import delete_old_incidents
 from support.factories import pass_time
 from support.moves import make_failing, track
 
@@ -15,7 +15,7 @@ DAY = 86_400
 def kept_after(records, days):
     pass_time(records.conn, days * DAY)
     track(records.conn)
-    forget_incidents(records.conn, keep=timedelta(days=30))
+    delete_old_incidents(records.conn, keep=timedelta(days=30))
     return {id_ for (id_,) in records.conn.execute("SELECT id FROM webhook_incidents")}
 
 

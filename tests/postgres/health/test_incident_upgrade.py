@@ -12,7 +12,7 @@ from fencepost.publish import Producer
 from fencepost.store.health import incidents
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.schema import migrate
-from fencepost.worker.health import Notices
+from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import StepConnection
 from support.factories import pass_time, subscribe
 from support.moves import tracker
@@ -98,11 +98,11 @@ def test_what_the_release_before_has_begun_goes_on(
         with closing(StepConnection(empty_db_url, name="test")) as link:
             for seconds in (0, 700, 1400):
                 pass_time(db, seconds)
-                Notices(link, Producer(keyring), incidents=tracker(link))()
+                SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
         found = incidents.list_incidents(db, IncidentFilter(), limit=10).rows
         stages = {each.subscription_id: each.stage for each in found}
         assert stages == {early: "told", late: "told", paused: "paused"}
-        assert [incidents.read_account(db, each.id).dead for each in found] == [1, 1, 1]
+        assert [incidents.count_by_outcome(db, each.id).dead for each in found] == [1, 1, 1]
         assert told(db, keyring) == [("gone", "gone"), ("late", "failing")]
 
         # The worker before reads the same from its own tables.

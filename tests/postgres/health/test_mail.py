@@ -18,19 +18,19 @@ import trustme
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
-from fencepost.cli.doctor import check_mail, check_mail_tried
-from fencepost.deliveries.customer_wording import NO_TLS
+from fencepost.cli.doctor import check_recent_mail_attempt, check_unsent_mail
+from fencepost.deliveries.customer_wording import NO_TLS_MESSAGE
 from fencepost.errors import InvalidInputError, SettingsError
-from fencepost.health.alerts import AlertKind, Reading
+from fencepost.health.alerts import AlertKind, Measurement
 from fencepost.models import ErrorClass
 from fencepost.publish import Producer, publish_own
 from fencepost.shapes.convert import alert_json
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import resume_subscription
 from fencepost.store.health import alerts, mail
-from fencepost.store.sending.settlements import pause_gone
+from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.worker import smtp
-from fencepost.worker.health import Alerts, Notices
+from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.mail import SendMail
 from fencepost.worker.worker import Worker
@@ -127,7 +127,7 @@ def at(db, db_url, keyring, configured, inbox):
         def run(seconds, **more):
             pass_time(db, seconds)
             known, send = len(inbox.messages), SendMail(link, configured(**more))
-            Notices(link, Producer(keyring), incidents=tracker(link), operators=())()
+            SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
             while send() == 0:
                 pass
             return [each["Subject"].removeprefix("[acme] ") for each in inbox.messages[known:]]
@@ -142,7 +142,7 @@ def set_contacts(db, *contacts):
 
 def pause(db, name="erp"):
     sub = make_subscription(db, tenant="acme", name=name)
-    pause_gone(db, [sub], worker_id="a")
+    pause_after_410_gone(db, [sub], worker_id="a")
     return sub
 
 
@@ -175,7 +175,7 @@ def test_each_incident_is_told_although_its_reason_is_the_same(db, at):
     with db.transaction():
         resume_subscription(db, sub, actor="test")
     at(MINUTE), at(DAY)
-    pause_gone(db, [sub], worker_id="a")
+    pause_after_410_gone(db, [sub], worker_id="a")
     assert at(DAY + 20 * MINUTE) == ["Your webhook endpoint erp was paused"]
 
 
@@ -199,7 +199,9 @@ def test_a_message_names_its_account(db, at, inbox):
     with db.transaction():
         tenants.create_tenant(db, "acme-sandbox", {"contacts": ["ops@acme.test"]}, actor="test")
     pause(db)
-    pause_gone(db, [make_subscription(db, tenant="acme-sandbox", name="erp")], worker_id="a")
+    pause_after_410_gone(
+        db, [make_subscription(db, tenant="acme-sandbox", name="erp")], worker_id="a"
+    )
     at(0)
     by_subject = {each["Subject"]: each for each in inbox.messages}
     for tenant in ("acme", "acme-sandbox"):
@@ -209,7 +211,7 @@ def test_a_message_names_its_account(db, at, inbox):
 
 def test_a_message_has_the_hint_for_its_very_failure(db, at, inbox):
     sub = make_subscription(db, tenant="acme")
-    how = {"status": None, "error": ErrorClass.TLS, "message": NO_TLS}
+    how = {"status": None, "error": ErrorClass.TLS, "message": NO_TLS_MESSAGE}
     for seconds in (0, 7200):
         pass_time(db, seconds)
         fail(db, make_deliveries(db, sub), delay=9e6, **how)
@@ -262,11 +264,11 @@ def test_a_message_waits_for_the_server(db, at, inbox, serve, fault):
     }.get(fault, inbox.url)
     pause(db)
     assert at(0, smtp_url=url) == impostor.messages == []
-    (finding,) = check_mail(db)
+    (finding,) = check_unsent_mail(db)
     assert "1 e-mail was not sent" in str(finding)
     inbox.refusal = None
     assert [len(at(seconds)) for seconds in (30, 90, 900)] == [0, 1, 0]
-    assert not list(check_mail(db))
+    assert not list(check_unsent_mail(db))
 
 
 def test_a_refused_address_is_given_up_and_a_former_contact_gets_nothing(db, at, inbox):
@@ -282,7 +284,7 @@ def test_a_refused_address_is_given_up_and_a_former_contact_gets_nothing(db, at,
     with db.transaction():
         tenants.remove_tenant(db, "acme", actor="test")
     assert at(50 * MINUTE) == []
-    mail.forget_mail(db, keep=timedelta(days=30))
+    mail.delete_old_mail(db, keep=timedelta(days=30))
     assert db.execute("SELECT count(*) FROM webhook_mail").fetchone() == (0,)
 
 
@@ -324,23 +326,23 @@ def test_a_refusal_is_judged_by_its_meaning(inbox, step, reply, is_final):
 )
 def test_it_greets_with_a_qualified_name(monkeypatch, host, name):
     monkeypatch.setattr(socket, "getfqdn", lambda: host)
-    assert smtp.own_name("shop.test") == name
+    assert smtp.ehlo_host_name("shop.test") == name
 
 
 def test_a_test_message_says_what_the_server_said_and_hastens_the_others(db, at, inbox, configured):
-    assert list(check_mail_tried(db, configured()))
+    assert list(check_recent_mail_attempt(db, configured()))
     inbox.refusal = "554 5.7.1 Relay access denied"
     pause(db)
     for seconds in (0, 61, 200, 500, 1000):
         assert at(seconds) == []
-    failed = mail.add_test(db, "me@shop.test")
+    failed = mail.queue_test_message(db, "me@shop.test")
     assert at(1001) == []
-    assert "Relay access denied" in mail.read_test(db, failed).last_error
+    assert "Relay access denied" in mail.read_test_status(db, failed).last_error
     inbox.refusal = None
-    sent = mail.add_test(db, "me@shop.test")
+    sent = mail.queue_test_message(db, "me@shop.test")
     assert at(1002) == ["This is a test message", "Your webhook endpoint erp was paused"]
-    assert [mail.read_test(db, each).state for each in (failed, sent)] == ["failed", "sent"]
-    assert not [*check_mail(db), *check_mail_tried(db, configured())]
+    assert [mail.read_test_status(db, each).state for each in (failed, sent)] == ["failed", "sent"]
+    assert not [*check_unsent_mail(db), *check_recent_mail_attempt(db, configured())]
 
 
 def test_line_breaks_reach_no_header(db, at, inbox, settings):
@@ -359,7 +361,7 @@ def test_an_operators_alerts_are_gathered(db, db_url, keyring, at, inbox):
     emails = {"alert_emails": "oncall@shop.test"}
     subjects = []
     with closing(StepConnection(db_url, name="test alerts")) as link:
-        step = Alerts(
+        step = UpdateAlertsStep(
             link,
             producer=Producer(keyring),
             keep=timedelta(1),
@@ -370,7 +372,7 @@ def test_an_operators_alerts_are_gathered(db, db_url, keyring, at, inbox):
             pass_time(db, seconds)
             sub = make_subscription(db, name=f"s{seconds}")
             bury(db, make_deliveries(db, sub), status=410)
-            pause_gone(db, [sub], worker_id="a")
+            pause_after_410_gone(db, [sub], worker_id="a")
             step()
             subjects += at(seconds, **emails)
     assert [each[:12] for each in subjects] == ["s0 is paused"]
@@ -398,9 +400,9 @@ def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
         sub = records.subscription(
             url=pagerduty.url, event_types=["fencepost.*"], ordered=True, **given
         )
-        for wrong in ([Reading(AlertKind.SUBSCRIPTION_PAUSED, sub.id, 0, "é" * 2000)], []):
+        for wrong in ([Measurement(AlertKind.SUBSCRIPTION_PAUSED, sub.id, 0, "é" * 2000)], []):
             with db.transaction():
-                (alert,) = alerts.follow(db, wrong)
+                (alert,) = alerts.open_and_close_alerts(db, wrong)
                 events = [
                     ("fencepost.endpoint.paused", {}),
                     (alert.kind.event_type, alert_json(alert)),

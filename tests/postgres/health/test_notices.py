@@ -8,13 +8,13 @@ from contextlib import closing
 
 import pytest
 
-from fencepost.health.notices import MAX_TOLD
+from fencepost.health.notices import MAX_RECIPIENTS
 from fencepost.publish import Producer
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.health.notices import claim_notices
 from fencepost.store.sending import fanout
-from fencepost.store.sending.settlements import pause_gone
-from fencepost.worker.health import Notices
+from fencepost.store.sending.settlements import pause_after_410_gone
+from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import StepConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
@@ -39,7 +39,7 @@ def due(db):
     track(db)
     with db.transaction():
         db.execute("SET LOCAL ROLE fencepost_worker")
-        return [(one.kind, one.reason) for one in claim_notices(db) if one.is_event]
+        return [(one.kind, one.reason) for one in claim_notices(db) if one.is_published_as_event]
 
 
 def act(db, action, sub, **arguments):
@@ -80,11 +80,11 @@ def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyrin
     for tenant in (None, "*", "globex"):
         make_subscription(db, tenant=tenant)
     ours = [make_subscription(db, tenant=tenant) for tenant in (None, "*")]
-    pause_gone(db, [sub, *ours], worker_id="a")
+    pause_after_410_gone(db, [sub, *ours], worker_id="a")
 
     def step(_):
         with closing(StepConnection(db_url, name="test notices")) as link:
-            Notices(link, Producer(keyring), incidents=tracker(link))()
+            SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(step, range(4)))
@@ -97,7 +97,7 @@ def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyrin
 
 
 def test_each_pause_is_told_once_unless_it_is_the_customers_own(db, sub):
-    pause_gone(db, [sub], worker_id="a")
+    pause_after_410_gone(db, [sub], worker_id="a")
     assert [due(db), due(db)] == [[("paused", "gone")], []]
     act(db, resume_subscription, sub)
     with db.transaction():
@@ -137,10 +137,10 @@ def test_a_batch_that_dies_at_once_is_told_within_ten_minutes(db, sub):
 
 
 def test_of_many_endpoints_the_healthy_are_told(db, sub):
-    others = [make_subscription(db, tenant="acme") for _ in range(MAX_TOLD + 2)]
+    others = [make_subscription(db, tenant="acme") for _ in range(MAX_RECIPIENTS + 2)]
     for failing in others[:2]:
         bury(db, make_deliveries(db, failing, 2))
     track(db)
-    pause_gone(db, [sub], worker_id="a")
+    pause_after_410_gone(db, [sub], worker_id="a")
     (notice,) = claim_notices(db)
     assert set(notice.recipients) == set(others[2:])

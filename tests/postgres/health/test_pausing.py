@@ -44,7 +44,7 @@ def test_a_success_on_any_worker_begins_the_days_again(records, sub):
 
 @pytest.mark.parametrize("acts", [[pause_subscription], [pause_subscription, resume_subscription]])
 def test_what_an_operator_does_at_the_last_moment_holds(records, sub, monkeypatch, acts):
-    follow, left = incidents.follow, list(acts)
+    follow, left = incidents.apply_attempt_outcomes, list(acts)
 
     def after_the_operator(*args, **options):
         with psycopg.connect(records.url) as other:
@@ -52,6 +52,6 @@ def test_what_an_operator_does_at_the_last_moment_holds(records, sub, monkeypatc
                 left.pop(0)(other, sub, actor="test")
         return follow(*args, **options)
 
-    monkeypatch.setattr(incidents, "follow", after_the_operator)
+    monkeypatch.setattr(incidents, "apply_attempt_outcomes", after_the_operator)
     assert "failing" not in (fail_at(records, sub, 6 * DAY) or "")
     assert records.value(PAUSES) == 0

@@ -11,14 +11,14 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
 from fencepost.store.history import deliveries
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
-from fencepost.store.sending.refused_rows import forget_refused, read_refused
-from fencepost.store.sending.settlements import note_keyless, read_keyless
+from fencepost.store.sending.refused_rows import delete_stale_refusals, read_refused_groups
+from fencepost.store.sending.settlements import read_missing_keys, record_missing_keys
 from fencepost.worker.bulk import DiscardStep
-from fencepost.worker.fanout import IDLE_SECONDS, FanOut, IdleWait
+from fencepost.worker.fanout import NO_NOTIFY_POLL_SECONDS, FanOut, IdleWait
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import Upkeep
+from fencepost.worker.upkeep import DeleteStaleRecordsStep
 from support.factories import (
     make_deliveries,
     make_subscription,
@@ -80,12 +80,12 @@ def work(db, link, run):
     step = make_step(link) if run.thing == "replay" else DiscardStep(link)
     for _ in range(8):
         step()
-    found = bulk.get(db, type(run), run.id)
+    found = bulk.get_action(db, type(run), run.id)
     return found.state, found.done, found.skipped
 
 
 def noted(db):
-    return [(each.step, each.error, each.count, each.example) for each in read_refused(db)]
+    return [(each.step, each.error, each.count, each.example) for each in read_refused_groups(db)]
 
 
 @pytest.mark.slow
@@ -105,14 +105,14 @@ def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring
         other.execute("SELECT FROM webhook_events WHERE id = %s FOR UPDATE", (bad,))
     idle_wait = IdleWait(is_listening=lambda: False, clock=lambda: 0.0)
     step = FanOut(link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait)
-    began = read_clock(db)
+    began = read_database_time(db)
     for seconds in (0, 1000):
         stop_time(db, began + timedelta(seconds=seconds))
         events += publish(db, "a.b")
         step()
-        assert step() == IDLE_SECONDS
+        assert step() == NO_NOTIFY_POLL_SECONDS
         assert fanned_out() == sorted(events)
-        (note,) = read_refused(db)
+        (note,) = read_refused_groups(db)
         assert (note.step, note.count, note.example) == ("fan-out", 1, bad)
     other.rollback()
     db.execute("DROP FUNCTION IF EXISTS refuse CASCADE")
@@ -130,12 +130,12 @@ def test_a_bulk_action_skips_a_refused_delivery_and_keeps_the_reason(db, link, k
     assert work(db, link, run) == ("DONE", 5, 2)
     assert [trail(db, one).count(MOVES[kind]) for one in dead] == [1, 0, 1, 1, 1, 1, 0]
     pass_time(db, 3600)
-    forget_refused(db)
+    delete_stale_refusals(db)
     assert noted(db) == [(kind, "not this one", 2, dead[1])]
     db.execute("DROP FUNCTION refuse CASCADE")
     with db.transaction():
         deliveries.replay_delivery(db, dead[1], actor=DANA)
-    forget_refused(db)
+    delete_stale_refusals(db)
     assert noted(db) == [(kind, "not this one", 1, dead[6])]
 
 
@@ -154,7 +154,7 @@ def test_a_bulk_action_comes_back_to_a_locked_delivery(db, other, link, kind):
 
 
 def test_a_bulk_action_fails_when_too_much_is_refused(db, link, kind, monkeypatch):
-    monkeypatch.setattr(bulk, "MAX_SET_ASIDE", 3)
+    monkeypatch.setattr(bulk, "MAX_SKIPPED_DELIVERIES", 3)
     run, _ = start(db, kind, 7)
     refuse(db, "UPDATE ON webhook_deliveries", "true")
     assert work(db, link, run) == ("FAILED", 0, 0)
@@ -171,16 +171,16 @@ def test_the_role_of_the_command_line_can_set_a_delivery_aside(db):
 def test_a_refused_note_of_a_missing_key_loses_no_other(db):
     ids = make_deliveries(db, make_subscription(db), 3)
     refuse(db, "INSERT ON webhook_keyless_deliveries", f"NEW.delivery_id = '{ids[1]}'")
-    note_keyless(db, dict.fromkeys(ids, "no key"))
-    assert [each.count for each in read_keyless(db)] == [2]
+    record_missing_keys(db, dict.fromkeys(ids, "no key"))
+    assert [each.count for each in read_missing_keys(db)] == [2]
 
 
 def test_upkeep_goes_on_after_a_refused_row_and_past_a_locked_one(db, other, link, keyring):
     report_worker(db, keyring)
-    note_keyless(db, dict.fromkeys(make_deliveries(db, make_subscription(db), 3), "no key"))
+    record_missing_keys(db, dict.fromkeys(make_deliveries(db, make_subscription(db), 3), "no key"))
     refuse(db, "DELETE ON webhook_workers", "true")
     pass_time(db, 30 * 86_400)
     other.execute("SELECT FROM webhook_keyless_deliveries LIMIT 1 FOR UPDATE")
     with pytest.raises(psycopg.errors.RaiseException):
-        Upkeep(link, keep=timedelta(days=30))()
-    assert [each.count for each in read_keyless(db)] == [1]
+        DeleteStaleRecordsStep(link, keep=timedelta(days=30))()
+    assert [each.count for each in read_missing_keys(db)] == [1]

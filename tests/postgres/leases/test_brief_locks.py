@@ -6,7 +6,7 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.worker.loop import StepConnection
 from support.factories import pass_time, publish, subscribe
 from support.invariants import check
@@ -48,7 +48,7 @@ class Scene:
         for _ in range(3):
             self.step("heartbeat", "claim", "quick_lane", "slow_lane", "claim")
             for lease in list(self._worker.desk.open):
-                self._worker.desk.answer(lease, Reply(status))
+                self._worker.desk.answer(lease, AttemptResult(status))
             self.step("settle")
 
     def releases(self):
@@ -73,7 +73,7 @@ class Scene:
 
 @pytest.fixture
 def scene(records, db_url, superuser_url, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.settle.IDLE_WAIT_SECONDS", 0)
     terms = {"transform": '{"a": 1}', "max_attempts": 1}
     subscribe(records.conn, endpoint_keyring, "https://example.com/", **terms)
     with closing(StepConnection(db_url, name="w")) as link, psycopg.connect(superuser_url) as other:

@@ -10,9 +10,9 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.crashes import MAX_GROUP_SIZE
+from fencepost.deliveries.crashes import MAX_SUSPECTS_PER_CLAIM
 from fencepost.models import Lease
-from fencepost.store.sending.leases import FIRST, Room, claim_due
+from fencepost.store.sending.leases import START_CURSOR, FreeCapacity, claim_due_deliveries
 from support.factories import make_deliveries, make_subscription, trail
 from support.moves import LEASE, claim
 
@@ -43,15 +43,20 @@ def test_the_cursor_goes_round_so_that_the_last_subscription_is_served(
     subs = sorted(make_subscription(db) for _ in range(5))
     for sub in subs:
         make_deliveries(db, sub, 10)
-    cursor, seen = FIRST, []
+    cursor, seen = START_CURSOR, []
     for _ in range(3):
-        found = claim_due(
-            db, worker_id="a", lease=LEASE, room=Room(slots=100, share=1), cursor=cursor, visits=2
+        found = claim_due_deliveries(
+            db,
+            worker_id="a",
+            lease=LEASE,
+            room=FreeCapacity(slots=100, share=1),
+            cursor=cursor,
+            visits=2,
         )
         cursor = found.cursor
         seen += [one.subscription_id for one in found.claimed]
     assert seen == subs
-    assert cursor == FIRST
+    assert cursor == START_CURSOR
 
 
 def test_a_claim_says_how_many_subscriptions_it_took_to_fill_the_slots(
@@ -60,7 +65,9 @@ def test_a_claim_says_how_many_subscriptions_it_took_to_fill_the_slots(
     for _ in range(5):
         make_deliveries(db, make_subscription(db), 3)
     needed = [
-        claim_due(db, worker_id="a", lease=LEASE, room=Room(slots=slots, share=2)).needed
+        claim_due_deliveries(
+            db, worker_id="a", lease=LEASE, room=FreeCapacity(slots=slots, share=2)
+        ).needed
         for slots in (3, 6, 8)
     ]
     # Two of each; what is left of the first ones is one, then nothing: the last claim runs dry.
@@ -73,10 +80,10 @@ def test_backlogs_that_fill_all_slots_still_take_turns(db: Connection[Any]) -> N
         make_deliveries(db, sub, 40)
     held: Counter[UUID] = Counter()
     served: Counter[UUID] = Counter()
-    cursor = FIRST
+    cursor = START_CURSOR
     for _ in range(20):
-        room = Room(slots=4 - held.total(), share=2, held=dict(held))
-        found = claim_due(db, worker_id="a", lease=LEASE, room=room, cursor=cursor)
+        room = FreeCapacity(slots=4 - held.total(), share=2, held=dict(held))
+        found = claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room, cursor=cursor)
         cursor = found.cursor
         held.update(one.subscription_id for one in found.claimed)
         served.update(one.subscription_id for one in found.claimed)
@@ -159,8 +166,8 @@ def test_replays_get_a_fifth_and_the_live_ones_the_rest(
     sub = make_subscription(db)
     make_deliveries(db, sub, 20)
     lane = set(make_deliveries(db, sub, 20, lane=1))
-    found = claim_due(
-        db, worker_id="a", lease=LEASE, room=Room(slots=10, share=10), turn=turn
+    found = claim_due_deliveries(
+        db, worker_id="a", lease=LEASE, room=FreeCapacity(slots=10, share=10), turn=turn
     ).claimed
     assert len(found) == 10
     assert len({one.lease.delivery_id for one in found} & lane) == replays
@@ -171,7 +178,9 @@ def test_one_slot_goes_to_a_replay_in_one_of_five_turns(db: Connection[Any]) -> 
     make_deliveries(db, sub, 20)
     lane = set(make_deliveries(db, sub, 20, lane=1))
     taken = [
-        claim_due(db, worker_id="a", lease=LEASE, room=Room(slots=1, share=1), turn=turn).claimed
+        claim_due_deliveries(
+            db, worker_id="a", lease=LEASE, room=FreeCapacity(slots=1, share=1), turn=turn
+        ).claimed
         for turn in range(5)
     ]
     assert [len(some) for some in taken] == [1] * 5
@@ -195,9 +204,9 @@ def test_replays_alone_get_all_the_room(db: Connection[Any]) -> None:
 def test_a_worker_takes_one_group_of_suspects_at_a_time(db: Connection[Any]) -> None:
     for _ in range(3):
         make_deliveries(db, make_subscription(db), 50, lane=2)
-    assert [one.is_suspect for one in claim(db)] == [True] * MAX_GROUP_SIZE
+    assert [one.is_suspect for one in claim(db)] == [True] * MAX_SUSPECTS_PER_CLAIM
     assert claim(db, may_take_suspect=False) == ()
-    assert len(claim(db, "b")) == MAX_GROUP_SIZE
+    assert len(claim(db, "b")) == MAX_SUSPECTS_PER_CLAIM
 
 
 def test_two_workers_never_claim_the_same(db_url: str) -> None:

@@ -6,8 +6,8 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.states import Cause
-from fencepost.store.sending.leases import FIRST, Room, claim_due
-from fencepost.store.sending.refused_rows import read_refused
+from fencepost.store.sending.leases import START_CURSOR, FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.refused_rows import read_refused_groups
 from fencepost.worker.claim import Backlogs
 from support.factories import make_deliveries, make_subscription, pass_time, publish
 from support.moves import LEASE, attempt_claimed, claim, settle
@@ -52,7 +52,7 @@ def test_a_refused_delivery_is_set_aside_and_the_others_are_claimed(db, limit, l
     refuse(db, f"id = '{bad}'", timing)
     pass_time(db, 1)
     assert ids(claim(db)) == set(good)
-    (noted,) = read_refused(db)
+    (noted,) = read_refused_groups(db)
     assert (noted.step, noted.error, noted.count, noted.example) == ("claim", "no", 1, bad)
     db.execute("DROP FUNCTION refuse CASCADE")
     assert claim(db) == ()
@@ -76,9 +76,11 @@ def test_a_subscription_that_is_refused_entirely_does_not_keep_the_turn(db):
     make_deliveries(db, bad, 10)
     others = make_deliveries(db, good, 2)
     refuse(db, f"subscription_id = '{bad}'")
-    cursor = FIRST
+    cursor = START_CURSOR
     for expected in ([], others):
-        found = claim_due(db, worker_id="a", lease=LEASE, room=Room(2, 2), cursor=cursor)
+        found = claim_due_deliveries(
+            db, worker_id="a", lease=LEASE, room=FreeCapacity(2, 2), cursor=cursor
+        )
         assert ids(found.claimed) == set(expected)
         cursor = found.cursor
 
@@ -107,7 +109,9 @@ class Worker:
     def work(self, cause=Cause.REFUSE, **more):
         self.wait(2)
         live = self.backlogs.live(self.db)
-        found = claim_due(self.db, worker_id="a", lease=LEASE, room=Room(64, 10), live=live)
+        found = claim_due_deliveries(
+            self.db, worker_id="a", lease=LEASE, room=FreeCapacity(64, 10), live=live
+        )
         self.backlogs.note_claim(found)
         if cause is Cause.RETRY:
             attempt_claimed(self.db, *found.claimed)

@@ -17,12 +17,12 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.retry import PRESETS, RetryPolicy
 from fencepost.deliveries.states import Cause
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.models import ErrorClass, Reply
+from fencepost.models import AttemptResult, ErrorClass
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.sending.leases import reap_expired
-from fencepost.store.statistics.backlog import DeadGroups, read_causes
+from fencepost.store.statistics.backlog import DeadGroups, read_failure_causes
 from fencepost.worker import hooks
-from fencepost.worker.in_flight import SUSPECT_SECONDS
+from fencepost.worker.in_flight import CRASH_SUSPECT_GAP_SECONDS
 from support.factories import (
     fan_out,
     make_deliveries,
@@ -51,7 +51,7 @@ TERMS = (
 
 @pytest.fixture
 def simulation(fresh_database, settings, endpoint_keyring, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)
+    monkeypatch.setattr("fencepost.worker.settle.IDLE_WAIT_SECONDS", 0)
     monkeypatch.setattr(hooks, "_listeners", {})
     with (
         fresh_database() as url,
@@ -82,7 +82,9 @@ def freeze_until_the_deadline(simulation, worker):
     worker.steps["stalls"]()
     simulation.wait(LEASE / 2)
     for lease in list(worker.desk.open):
-        worker.desk.answer(lease, Reply(None, ErrorClass.TIMEOUT, latency_ms=int(LEASE * 500)))
+        worker.desk.answer(
+            lease, AttemptResult(None, ErrorClass.TIMEOUT, latency_ms=int(LEASE * 500))
+        )
 
 
 def live(simulation, worker):
@@ -95,7 +97,7 @@ def live(simulation, worker):
     for step in ("heartbeat", "reaper", "fanout", "claim", "heartbeat"):
         worker.steps[step]()
     while worker.desk.open:
-        worker.desk.answer(next(iter(worker.desk.open)), Reply(200))
+        worker.desk.answer(next(iter(worker.desk.open)), AttemptResult(200))
     worker.steps["settle"]()
 
 
@@ -103,7 +105,7 @@ def live(simulation, worker):
 @pytest.mark.parametrize(
     "fault", [kill, cut_off_until_reaped, freeze_until_reaped, freeze_until_the_deadline]
 )
-@pytest.mark.parametrize("moment", sorted(hooks.MOMENTS))
+@pytest.mark.parametrize("moment", sorted(hooks.HOOK_POINTS))
 def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(simulation, moment, fault):
     for terms in TERMS:
         simulation.subscribe(**terms)
@@ -127,7 +129,7 @@ def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(simulation, moment,
         def is_victims_turn(other=simulation.workers[1]):
             return simulation.workers[1] is not other
 
-        hooks.listen(moment, strike)
+        hooks.add_listener(moment, strike)
         with suppress(CrashError, DatabaseUnavailableError):
             live(simulation, worker)
         assert len(times) == 1, f"no worker gets to {moment!r} here"
@@ -165,7 +167,7 @@ def fail_once(simulation, reply):
     simulation.work(worker)
     for lease in list(worker.desk.open):
         worker.desk.answer(
-            lease, reply if lease.delivery_id == retry_of(simulation).id else Reply(200)
+            lease, reply if lease.delivery_id == retry_of(simulation).id else AttemptResult(200)
         )
     worker.steps["settle"]()
 
@@ -236,7 +238,7 @@ def attempted_and_killed(simulation):
 )
 def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(simulation, wait):
     """The receiver asks for 23 hours each time, so three days hold exactly four attempts."""
-    busy = Reply(503, headers=(("Retry-After", str(23 * 3600)),))
+    busy = AttemptResult(503, headers=(("Retry-After", str(23 * 3600)),))
     simulation.subscribe(retry_preset="three-days", max_attempts=24)
     simulation.publish(1)
     simulation.workers[0].steps["fanout"]()
@@ -256,7 +258,7 @@ def test_a_failure_without_a_stall_still_counts(simulation):
     worker.steps["stalls"]()
     simulation.wait(1)
     simulation.work(worker)
-    while simulation.answer(0, Reply(None, ErrorClass.TIMEOUT, latency_ms=10)):
+    while simulation.answer(0, AttemptResult(None, ErrorClass.TIMEOUT, latency_ms=10)):
         worker.steps["settle"]()
     used = simulation.root.execute("SELECT attempt_count - budget_start FROM webhook_deliveries")
     assert used.fetchall() == [(1,), (1,)]
@@ -282,9 +284,9 @@ def test_suspects_do_not_wait_for_those_that_hang(simulation):
         simulation.wait(LEASE + 1)
     worker = simulation.workers[0]
     for wait, sent in (
-        (0, crashes.MAX_GROUP_SIZE),
-        (0, crashes.MAX_GROUP_SIZE),
-        (SUSPECT_SECONDS, 100),
+        (0, crashes.MAX_SUSPECTS_PER_CLAIM),
+        (0, crashes.MAX_SUSPECTS_PER_CLAIM),
+        (CRASH_SUSPECT_GAP_SECONDS, 100),
     ):
         simulation.wait(wait)
         simulation.work(worker)
@@ -342,14 +344,14 @@ def test_a_suspect_lives_as_long_as_its_preset_promises(preset):
 def test_a_worker_that_lives_on_has_not_crashed(db, proof, keyring):
     (id_,) = make_deliveries(db, make_subscription(db))
     workers = Crashes(db)
-    for n in range(1, crashes.FREE_EXPIRIES + 2):
+    for n in range(1, crashes.EXPIRIES_WITHOUT_BACKOFF + 2):
         holder = {"heartbeat": "w", "its own reaper": "r"}.get(proof)
         (held,) = workers.lose(holder=holder)
         if proof == "late write":
             assert settle(db, held.lease, Cause.SUCCEED) == (False, True)
         elif proof == "heartbeat":
             report_worker(db, keyring)
-        assert (wait_of(row_of(db, id_)) > 0) == (n > crashes.FREE_EXPIRIES)
+        assert (wait_of(row_of(db, id_)) > 0) == (n > crashes.EXPIRIES_WITHOUT_BACKOFF)
 
 
 def test_the_time_without_a_worker_is_given_back_to_the_schedule(db):
@@ -369,7 +371,7 @@ def test_a_cause_began_at_its_first_attempt_although_the_schedule_has_moved(db):
         times += [row.now for row in attempt_claimed(db, held).values()]
         settle(db, held.lease, Cause.RETRY, status=503, error=ErrorClass.HTTP_5XX)
         pass_time(db, AWAY)
-    (cause,) = read_causes(db, DeliveryFilter(), DeadGroups([])).rows
+    (cause,) = read_failure_causes(db, DeliveryFilter(), DeadGroups([])).rows
     assert cause.first_at == times[0]
 
 

@@ -15,33 +15,39 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause, State
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.sending.leases import (
-    Claimed,
-    Claims,
-    Room,
-    attempt_many,
-    claim_due,
+    ClaimedDelivery,
+    ClaimResult,
+    FreeCapacity,
+    claim_due_deliveries,
     reap_expired,
+    record_attempt_starts,
 )
-from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.waiting import eventually
 
 LEASE = timedelta(seconds=30)
 
 
-def claim(db: Connection[Any], worker: str = "a", *, slots: int = 100, share: int = 100) -> Claims:
-    return claim_due(db, worker_id=worker, lease=LEASE, room=Room(slots=slots, share=share))
+def claim(
+    db: Connection[Any], worker: str = "a", *, slots: int = 100, share: int = 100
+) -> ClaimResult:
+    return claim_due_deliveries(
+        db, worker_id=worker, lease=LEASE, room=FreeCapacity(slots=slots, share=share)
+    )
 
 
-def finish(db: Connection[Any], one: Claimed, cause: Cause = Cause.SUCCEED, **more: Any) -> None:
+def finish(
+    db: Connection[Any], one: ClaimedDelivery, cause: Cause = Cause.SUCCEED, **more: Any
+) -> None:
     worker = one.lease.worker_id
-    attempt_many(db, [(one.lease, "u", 1)], worker_id=worker, lease=LEASE)
+    record_attempt_starts(db, [(one.lease, "u", 1)], worker_id=worker, lease=LEASE)
     if cause is Cause.RETRY:
         more.setdefault("delay", timedelta(hours=1))
     if cause is Cause.REJECT:
         more.setdefault("reason", "test")
-    (row,) = settle_many(
-        db, [Settlement(one.lease, State.ATTEMPTED, cause, **more)], worker_id=worker
+    (row,) = record_lease_outcomes(
+        db, [LeaseOutcome(one.lease, State.ATTEMPTED, cause, **more)], worker_id=worker
     )
     assert row.settled
 
@@ -57,7 +63,7 @@ def in_order(db: Connection[Any], sub: UUID, count: int) -> list[UUID]:
     return ids
 
 
-def ids(found: Claims) -> list[UUID]:
+def ids(found: ClaimResult) -> list[UUID]:
     return [one.lease.delivery_id for one in found.claimed]
 
 
@@ -121,8 +127,8 @@ def test_what_a_limit_kept_back_says_why_it_waited(db: Connection[Any]) -> None:
     assert 0 < found.ready_in <= 1
     pass_time(db, 1.01)
     waited = {sub: ("rate", found.now)}
-    (one,) = claim_due(
-        db, worker_id="a", lease=LEASE, room=Room(slots=9, share=9, waited=waited)
+    (one,) = claim_due_deliveries(
+        db, worker_id="a", lease=LEASE, room=FreeCapacity(slots=9, share=9, waited=waited)
     ).claimed
     row = db.execute(
         "SELECT detail ->> 'waited_for' FROM webhook_delivery_attempts"
@@ -245,8 +251,8 @@ def test_a_suspect_at_the_head_is_taken_by_who_may(db: Connection[Any]) -> None:
     sub = make_subscription(db, ordered=True)
     first, _ = in_order(db, sub, 2)
     db.execute("UPDATE webhook_deliveries SET lane = 2 WHERE id = %s", (first,))
-    room = Room(slots=9, share=9, may_take_suspect=False)
-    assert claim_due(db, worker_id="a", lease=LEASE, room=room).claimed == ()
+    room = FreeCapacity(slots=9, share=9, may_take_suspect=False)
+    assert claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room).claimed == ()
     (one,) = claim(db).claimed
     assert one.is_suspect
 

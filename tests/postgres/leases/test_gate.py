@@ -10,15 +10,15 @@ from fencepost.cli.session import Session
 from fencepost.operations import subscriptions
 from fencepost.publish import Producer, publish
 from fencepost.store.configuration.subscriptions import find_subscription
-from fencepost.store.schema import head
-from fencepost.store.sending.leases import Room, claim_due
+from fencepost.store.schema import head_revision
+from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
 from fencepost.subscriptions.options import OPTIONS
 from fencepost.worker.prepare import Preparer
 from support.commands import Commands
 from support.fan_outs import fan_out_and_lease
 from support.moves import LEASE
 
-ROOM = Room(slots=100, share=100)
+ROOM = FreeCapacity(slots=100, share=100)
 CLIENT = {"token_url": "https://a.example/token", "client_id": "a", "client_secret": "b"}
 
 
@@ -28,7 +28,7 @@ def need(records, sub, revision):
 
 
 def claim(records):
-    return claim_due(records.conn, worker_id="w", lease=LEASE, room=ROOM).claimed
+    return claim_due_deliveries(records.conn, worker_id="w", lease=LEASE, room=ROOM).claimed
 
 
 def needs(records):
@@ -46,11 +46,17 @@ def edit(records, settings, db_url):
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
 def test_a_claim_skips_what_needs_a_later_revision(records, tenant):
-    subs = {each: records.subscription(str(each), tenant=tenant) for each in (None, head(), "9999")}
+    subs = {
+        each: records.subscription(str(each), tenant=tenant)
+        for each in (None, head_revision(), "9999")
+    }
     for revision, sub in subs.items():
         need(records, sub, revision)
         records.deliveries(sub.id)
-    assert {one.subscription_id for one in claim(records)} == {subs[None].id, subs[head()].id}
+    assert {one.subscription_id for one in claim(records)} == {
+        subs[None].id,
+        subs[head_revision()].id,
+    }
 
     records.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
     assert [one.subscription_id for one in claim(records)] == [subs["9999"].id], "for the DLQ"
@@ -58,7 +64,7 @@ def test_a_claim_skips_what_needs_a_later_revision(records, tenant):
 
 def test_the_fan_out_leases_what_the_workers_revision_can_send(records, keyring):
     known, newer = records.subscription("known"), records.subscription("newer")
-    need(records, known, head())
+    need(records, known, head_revision())
     need(records, newer, "9999")
     records.beat("w")
     with records.conn.transaction():
@@ -84,7 +90,7 @@ def test_an_edit_after_the_claim_releases_the_delivery(
 def test_a_subscription_needs_the_revision_of_its_newest_option(
     records, edit, environ, db_url, monkeypatch
 ):
-    for name, since in (("max_in_flight", "0085"), ("deadline_seconds", head())):
+    for name, since in (("max_in_flight", "0085"), ("deadline_seconds", head_revision())):
         monkeypatch.setitem(OPTIONS, name, replace(OPTIONS[name], since=since))
     Commands(environ, db_url).json(
         "subscription", "add", "a", "https://a.example", "--max-in-flight=2"
@@ -92,9 +98,9 @@ def test_a_subscription_needs_the_revision_of_its_newest_option(
     assert needs(records) == "0085"
     sub = find_subscription(records.conn, "a")
     edit(sub, deadline_seconds=5)
-    assert needs(records) == head()
+    assert needs(records) == head_revision()
     edit(sub, name="renamed")
-    assert needs(records) == head()
+    assert needs(records) == head_revision()
     edit(sub, max_in_flight=None, deadline_seconds=None)
     assert needs(records) is None
 

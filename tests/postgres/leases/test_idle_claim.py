@@ -14,16 +14,21 @@ from psycopg import Connection
 
 from conftest import MakeSettings
 from fencepost.expressions.lanes import Lanes
-from fencepost.store.sending.leases import Room, claim_due
-from fencepost.worker.claim import LOOK_SECONDS, SOONEST_SECONDS, Claim, ReplayThrottle
-from fencepost.worker.expressions import Expressions
+from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.worker.claim import (
+    IDLE_SECONDS_PER_CLAIM,
+    MIN_WAIT_SECONDS,
+    ClaimStep,
+    ReplayThrottle,
+)
+from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.in_flight import InFlight
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.oauth import Tokens
-from fencepost.worker.payloads import Payloads
+from fencepost.worker.oauth import TokenCache
+from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import Preparer
 from fencepost.worker.send import Sender
-from fencepost.worker.start import Starter
+from fencepost.worker.start import DeliveryStarter
 from fencepost.worker.transport import make_transport
 from support.factories import DUE, make_deliveries, make_subscription
 
@@ -39,13 +44,13 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 @pytest.fixture
-def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
+def claim(db_url: str, settings: MakeSettings) -> Iterator[ClaimStep]:
     """A claim step; its clock stands still, and so does the database's."""
     link, chosen = StepConnection(db_url, name="claim"), settings(db_url)
     endpoint_keyring = chosen.endpoint_keyring()
     in_flight = InFlight(concurrency=8, share=8, backlog=8, clock=lambda: 0.0)
     transport = make_transport(chosen)
-    starter = Starter(
+    starter = DeliveryStarter(
         worker_id="w",
         lease=timedelta(seconds=30),
         in_flight=in_flight,
@@ -55,8 +60,8 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
             endpoint_keyring=endpoint_keyring,
             clock=lambda: 0.0,
         ),
-        payloads=Payloads(in_flight, budget=chosen.max_bytes_in_flight),
-        expressions=Expressions(
+        payloads=PayloadMemoryBudget(in_flight, budget=chosen.max_bytes_in_flight),
+        expressions=ExpressionQueue(
             Lanes(),
             keyring=chosen.keyring(),
             in_flight=in_flight,
@@ -64,7 +69,9 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
             on_done=lambda: None,
             clock=lambda: 0.0,
         ),
-        tokens=Tokens(transport, in_flight=in_flight, on_answer=lambda: None, clock=lambda: 0.0),
+        tokens=TokenCache(
+            transport, in_flight=in_flight, on_answer=lambda: None, clock=lambda: 0.0
+        ),
         sender=Sender(
             transport,
             in_flight=in_flight,
@@ -82,7 +89,7 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[Claim]:
         patience=30,
         clock=lambda: 0.0,
     )
-    yield Claim(
+    yield ClaimStep(
         link,
         worker_id="w",
         lease=timedelta(seconds=30),
@@ -103,7 +110,9 @@ def sleeping(db: Connection[Any], sub: UUID, seconds: float, *, lane: int = 0) -
 
 
 def next_due(db: Connection[Any]) -> float | None:
-    found = claim_due(db, worker_id="w", lease=timedelta(seconds=30), room=Room(slots=8, share=8))
+    found = claim_due_deliveries(
+        db, worker_id="w", lease=timedelta(seconds=30), room=FreeCapacity(slots=8, share=8)
+    )
     return found.due_in
 
 
@@ -140,10 +149,10 @@ def test_what_is_due_and_cannot_start_is_not_waited_for(db: Connection[Any]) -> 
 
 @pytest.mark.parametrize(
     ("seconds", "wait"),
-    [(60, LOOK_SECONDS), (0.125, 0.125), (0.001, SOONEST_SECONDS)],
+    [(60, IDLE_SECONDS_PER_CLAIM), (0.125, 0.125), (0.001, MIN_WAIT_SECONDS)],
 )
 def test_an_idle_worker_looks_again_when_a_retry_is_due(
-    db: Connection[Any], claim: Claim, seconds: float, wait: float
+    db: Connection[Any], claim: ClaimStep, seconds: float, wait: float
 ) -> None:
     sleeping(db, make_subscription(db), seconds)
     assert claim() == wait

@@ -16,32 +16,37 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass, Lease
 from fencepost.store.sending.leases import (
-    FIRST,
-    Claimed,
-    Claims,
-    Room,
-    claim_due,
+    START_CURSOR,
+    ClaimedDelivery,
+    ClaimResult,
+    FreeCapacity,
+    claim_due_deliveries,
     reap_expired,
     renew_many,
 )
-from fencepost.store.sending.settlements import Settled, Settlement, pause_gone, settle_many
+from fencepost.store.sending.settlements import (
+    LeaseOutcome,
+    SettleResult,
+    pause_after_410_gone,
+    record_lease_outcomes,
+)
 from fencepost.worker.in_flight import InFlight
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import LEASE, attempt_claimed, claim, fenced
 
 
-def failed(lease: Lease, **more: Any) -> Settlement:
+def failed(lease: Lease, **more: Any) -> LeaseOutcome:
     """The outcome of a request that may be tried again in 15 s."""
     told: dict[str, Any] = {"status": 503, "error": ErrorClass.HTTP_5XX, **more}
-    return Settlement(lease, State.ATTEMPTED, Cause.RETRY, delay=timedelta(seconds=15), **told)
+    return LeaseOutcome(lease, State.ATTEMPTED, Cause.RETRY, delay=timedelta(seconds=15), **told)
 
 
-def delivered(lease: Lease) -> Settlement:
-    return Settlement(lease, State.ATTEMPTED, Cause.SUCCEED, status=200, latency_ms=1)
+def delivered(lease: Lease) -> LeaseOutcome:
+    return LeaseOutcome(lease, State.ATTEMPTED, Cause.SUCCEED, status=200, latency_ms=1)
 
 
-def settle(db: Connection[Any], *settlements: Settlement) -> list[Settled]:
-    return settle_many(db, settlements, worker_id=settlements[0].lease.worker_id)
+def settle(db: Connection[Any], *settlements: LeaseOutcome) -> list[SettleResult]:
+    return record_lease_outcomes(db, settlements, worker_id=settlements[0].lease.worker_id)
 
 
 # fairness
@@ -52,14 +57,14 @@ class Traffic:
 
     def __init__(self, db: Connection[Any], *, share: int) -> None:
         self._db, self._share = db, share
-        self._cursor, self._chance = FIRST, random.Random(1)
+        self._cursor, self._chance = START_CURSOR, random.Random(1)
 
-    def claim(self, slots: int) -> Sequence[Claimed]:
-        found = claim_due(
+    def claim(self, slots: int) -> Sequence[ClaimedDelivery]:
+        found = claim_due_deliveries(
             self._db,
             worker_id="a",
             lease=LEASE,
-            room=Room(slots=slots, share=self._share),
+            room=FreeCapacity(slots=slots, share=self._share),
             cursor=self._cursor,
             turn=self._chance.randrange(5),
         )
@@ -128,16 +133,16 @@ def test_a_lease_found_lost_leaves_its_successor_alone() -> None:
     board = InFlight(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
     id_, sub = uuid4(), uuid4()
     old, new = (
-        Claimed(Lease(id_, "a", token), uuid4(), "x", sub, 0, 0, 5, None, is_suspect=False)
+        ClaimedDelivery(Lease(id_, "a", token), uuid4(), "x", sub, 0, 0, 5, None, is_suspect=False)
         for token in (1, 2)
     )
     now = datetime(2026, 11, 30, tzinfo=UTC)
-    found = Claims(
-        (old, new), now, visited=1, cursor=FIRST, kept_back={}, ready_in=None, due_in=None
+    found = ClaimResult(
+        (old, new), now, visited=1, cursor=START_CURSOR, kept_back={}, ready_in=None, due_in=None
     )
     board.take(found, until=9)
     assert board.lose([old.lease]) == [old.lease]
-    assert board.to_renew() == [new.lease]
+    assert board.leases_to_renew() == [new.lease]
 
 
 def test_two_outcomes_of_one_delivery_in_one_batch_are_told_apart(db: Connection[Any]) -> None:
@@ -162,7 +167,7 @@ def test_what_its_own_reaper_wrote_is_no_outcome_of_a_worker(
     late = (
         failed(old.lease)
         if cause is Cause.RETRY
-        else Settlement(old.lease, State.ATTEMPTED, cause, reason="x", error=ErrorClass.TIMEOUT)
+        else LeaseOutcome(old.lease, State.ATTEMPTED, cause, reason="x", error=ErrorClass.TIMEOUT)
     )
     told = trail(db, id_)
     (row,) = settle(db, late)
@@ -214,7 +219,7 @@ def test_a_locked_subscription_holds_up_no_outcome_and_is_paused_afterwards(db_u
         rows = settle(
             conn,
             *(
-                Settlement(
+                LeaseOutcome(
                     one.lease, State.ATTEMPTED, Cause.REJECT, status=410, reason="x", pauses=True
                 )
                 if one.subscription_id == gone
@@ -224,10 +229,10 @@ def test_a_locked_subscription_holds_up_no_outcome_and_is_paused_afterwards(db_u
         )
         assert [row.settled for row in rows] == [True, True]
         assert {row.still_to_pause for row in rows} == {gone, None}
-        assert pause_gone(conn, [gone], worker_id="a") == {gone}
+        assert pause_after_410_gone(conn, [gone], worker_id="a") == {gone}
         operator.rollback()
-        assert pause_gone(conn, [gone], worker_id="a") == set()
-        assert pause_gone(conn, [gone], worker_id="a") == set()
+        assert pause_after_410_gone(conn, [gone], worker_id="a") == set()
+        assert pause_after_410_gone(conn, [gone], worker_id="a") == set()
         found = conn.execute("SELECT id, state FROM webhook_subscriptions ORDER BY id").fetchall()
         assert found == [(gone, "paused"), (well, "active")]
         row = conn.execute("SELECT count(*) FROM webhook_operator_actions").fetchone()
@@ -248,7 +253,7 @@ def test_two_workers_that_hear_the_same_two_410s_never_wait_for_each_other(
             attempt_claimed(conn, *claims)
             conn.commit()
             gone = [
-                Settlement(
+                LeaseOutcome(
                     one.lease, State.ATTEMPTED, Cause.REJECT, status=410, reason="x", pauses=True
                 )
                 for one in claims

@@ -13,10 +13,10 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import Lease
-from fencepost.store.sending.leases import attempt_many, reap_expired, renew_many
-from fencepost.store.sending.refused_rows import write_batch
-from fencepost.store.sending.settlements import Settlement, settle_many
-from fencepost.worker.heartbeat import Reaper
+from fencepost.store.sending.leases import reap_expired, record_attempt_starts, renew_many
+from fencepost.store.sending.refused_rows import write_batch_bisecting
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
+from fencepost.worker.heartbeat import ExpiredLeaseReaper
 from fencepost.worker.loop import StepConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import LEASE, attempt_claimed, claim, fenced, row_of, settle
@@ -85,8 +85,10 @@ def test_a_success_counts_only_after_its_attempt(db):
     make_deliveries(db, make_subscription(db), 2)
     early, sent = claim(db)
     attempt_claimed(db, sent)
-    ends = [Settlement(one.lease, State.ATTEMPTED, Cause.SUCCEED) for one in (early, sent)]
-    rows = {row.id: (row.settled, row.fenced) for row in settle_many(db, ends, worker_id="a")}
+    ends = [LeaseOutcome(one.lease, State.ATTEMPTED, Cause.SUCCEED) for one in (early, sent)]
+    rows = {
+        row.id: (row.settled, row.fenced) for row in record_lease_outcomes(db, ends, worker_id="a")
+    }
     assert rows == {early.lease.delivery_id: (False, True), sent.lease.delivery_id: (True, False)}
 
 
@@ -99,7 +101,7 @@ def test_each_attempt_of_a_batch_records_its_own_number_and_endpoint(db):
     make_deliveries(db, sub, 3)
     claims = claim(db)
     attempts = list(zip([one.lease for one in claims], "xyxx", (1, 1, 2, 1), strict=True))
-    attempt_many(db, attempts, worker_id="a", lease=LEASE)
+    record_attempt_starts(db, attempts, worker_id="a", lease=LEASE)
     for lease, url, version in attempts:
         (detail,) = db.execute(
             "SELECT detail FROM webhook_delivery_attempts WHERE delivery_id = %s ORDER BY seq DESC",
@@ -134,7 +136,7 @@ def test_each_part_of_a_lease_is_asked_for(
         attempt_claimed(db, held)
     before = row_of(db, id_)
     wrong = Lease(id_, worker, token)
-    assert attempt_many(db, [(wrong, "u", 1)], worker_id=worker, lease=LEASE) == {}
+    assert record_attempt_starts(db, [(wrong, "u", 1)], worker_id=worker, lease=LEASE) == {}
     assert renew_many(db, [wrong], worker_id=worker, lease=LEASE) == {wrong}
     causes = (Cause.SUCCEED, Cause.RETRY) if attempted else (Cause.RELEASE, Cause.REFUSE)
     for cause in causes:
@@ -238,9 +240,9 @@ def test_a_lease_that_changed_after_the_reaper_found_it_stays(db, monkeypatch, m
             settle(db, claimed.lease, Cause.RELEASE, delay=timedelta())
             claim(db, "b")
             pass_time(db, 62)
-        return write_batch(*args)
+        return write_batch_bisecting(*args)
 
-    monkeypatch.setattr("fencepost.store.sending.leases.write_batch", write_later)
+    monkeypatch.setattr("fencepost.store.sending.leases.write_batch_bisecting", write_later)
     assert reap_expired(db, worker_id="r") == []
 
 
@@ -280,7 +282,7 @@ def test_a_reaper_waits_one_lease_after_its_own_heartbeats_were_late(superuser_u
         (id_,) = make_deliveries(db, make_subscription(db))
         claim(db)
         fresh = iter([False, True, True])
-        reap = Reaper(
+        reap = ExpiredLeaseReaper(
             link, worker_id="b", lease=LEASE, may_reap=fresh.__next__, kept=list, on_new=list
         )
         for leases, state in ((2, "LEASED"), (4, "LEASED"), (6, "RETRIED")):

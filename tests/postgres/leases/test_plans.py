@@ -20,15 +20,15 @@ from psycopg.types.numeric import Int8Dumper
 from conftest import _create
 from fencepost.store.connections import prefer_indexes
 from fencepost.store.installation import environment
-from fencepost.store.queries import load
-from fencepost.store.schema import head
+from fencepost.store.queries import load_sql_file
+from fencepost.store.schema import head_revision
 from fencepost.store.sending.leases import (
-    _CLAIM,
-    _CLAIM_WITH_TENANTS,
-    FIRST,
-    Room,
-    attempt_many,
-    claim_due,
+    _CLAIM_SQL,
+    _CLAIM_WITH_TENANTS_SQL,
+    START_CURSOR,
+    FreeCapacity,
+    claim_due_deliveries,
+    record_attempt_starts,
 )
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver
@@ -70,11 +70,13 @@ def hold(conn: Connection[Any], name: str) -> list[UUID]:
     """Bring a batch to where the statement expects it: what nobody held when ANALYZE ran."""
     if name in ("claim_due", "find_live", "find_expired"):
         return []
-    room = Room(slots=BATCH, share=BATCH)
-    claims = claim_due(conn, worker_id="w", lease=LEASE, room=room).claimed
+    room = FreeCapacity(slots=BATCH, share=BATCH)
+    claims = claim_due_deliveries(conn, worker_id="w", lease=LEASE, room=room).claimed
     assert len(claims) == BATCH
     if name != "attempt_many":
-        attempt_many(conn, [(one.lease, "u", 1) for one in claims], worker_id="w", lease=LEASE)
+        record_attempt_starts(
+            conn, [(one.lease, "u", 1) for one in claims], worker_id="w", lease=LEASE
+        )
     return [one.lease.delivery_id for one in claims]
 
 
@@ -86,8 +88,8 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
         "claim_due": {
             "worker_id": "w",
             "lease": LEASE,
-            "revision": head(),
-            "cursor": FIRST,
+            "revision": head_revision(),
+            "cursor": START_CURSOR,
             "tenant_cursor": "",
             "common_room": BATCH,
             "depth": 16,
@@ -99,7 +101,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "tenant_waited_for": [],
             "tenant_waited_at": [],
             "visits": 200,
-            "environment": environment.join(conn, "production")[0],
+            "environment": environment.register_if_accepted(conn, "production")[0],
             "turn": 0,
             "slots": BATCH,
             "share": 32,
@@ -185,11 +187,11 @@ def test_no_plan_reads_a_table_or_a_whole_index(
     statistics: Explained, file: str, name: str, mode: str
 ) -> None:
     explained, conn = statistics, statistics.conn
-    claims = {"claim_due": _CLAIM, "claim_with_tenants": _CLAIM_WITH_TENANTS}
+    claims = {"claim_due": _CLAIM_SQL, "claim_with_tenants": _CLAIM_WITH_TENANTS_SQL}
     text, name = (
         (claims[name], "claim_due")
         if name in claims
-        else (getattr(load(f"sending/{file}"), name), name)
+        else (getattr(load_sql_file(f"sending/{file}"), name), name)
     )
     with conn.transaction(force_rollback=True):
         params = parameters(conn, name, hold(conn, name))

@@ -12,10 +12,10 @@ import pytest
 from psycopg import Connection
 
 from fencepost.store.sending.refused_rows import (
-    forget_refused,
-    note_refused,
-    read_refused,
-    write_batch,
+    delete_stale_refusals,
+    read_refused_groups,
+    record_refused_rows,
+    write_batch_bisecting,
 )
 from support.factories import pass_time, stop_time
 
@@ -43,7 +43,7 @@ def test_only_the_refused_rows_of_a_batch_are_not_written(
     db: Connection[Any], *, is_nested: bool
 ) -> None:
     def write_all() -> tuple[list[int], list[tuple[int, psycopg.Error]]]:
-        return write_batch(db, range(10), lambda rows: write(db, rows))
+        return write_batch_bisecting(db, range(10), lambda rows: write(db, rows))
 
     if is_nested:
         with db.transaction():
@@ -60,14 +60,14 @@ def test_only_the_refused_rows_of_a_batch_are_not_written(
 def test_a_statement_that_fails_without_rows_blames_none(db: Connection[Any]) -> None:
     db.execute("DROP TABLE numbers")
     with pytest.raises(psycopg.errors.UndefinedTable):
-        write_batch(db, [1], lambda rows: write(db, rows))
+        write_batch_bisecting(db, [1], lambda rows: write(db, rows))
 
 
 def test_a_refused_row_waits_longer_each_time_and_is_forgotten_once_written(
     db: Connection[Any],
 ) -> None:
     id_ = uuid4()
-    ((_, error),) = write_batch(db, [3], lambda rows: write(db, rows))[1]
+    ((_, error),) = write_batch_bisecting(db, [3], lambda rows: write(db, rows))[1]
 
     def wait() -> float:
         row = db.execute(
@@ -79,14 +79,14 @@ def test_a_refused_row_waits_longer_each_time_and_is_forgotten_once_written(
     waits, began = [], datetime.now(UTC)
     for seconds in (0, 30, 100, 1000):
         stop_time(db, began + timedelta(seconds=seconds))
-        note_refused(db, "claim", {id_: error})
+        record_refused_rows(db, "claim", {id_: error})
         waits.append(round(wait()))
     assert waits == [5, 30, 100, 300]
-    (noted,) = read_refused(db)
+    (noted,) = read_refused_groups(db)
     assert (noted.step, noted.count, noted.example) == ("claim", 1, id_)
     assert "neither_3_nor_7" in noted.error
-    forget_refused(db)
-    assert read_refused(db)
+    delete_stale_refusals(db)
+    assert read_refused_groups(db)
     pass_time(db, 1500)
-    forget_refused(db)
-    assert read_refused(db) == []
+    delete_stale_refusals(db)
+    assert read_refused_groups(db) == []

@@ -13,8 +13,8 @@ from psycopg import Connection
 
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
-from fencepost.models import Reply
-from fencepost.store.sending.refused_rows import read_refused
+from fencepost.models import AttemptResult
+from fencepost.store.sending.refused_rows import read_refused_groups
 from support.simulation import LEASE, Simulation
 
 pytestmark = pytest.mark.slow
@@ -27,7 +27,9 @@ def simulation(
     endpoint_keyring: Keyring,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Simulation]:
-    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
+    monkeypatch.setattr(
+        "fencepost.worker.settle.IDLE_WAIT_SECONDS", 0
+    )  # nobody else lays anything down
     with closing(Simulation(db_url, settings, endpoint_keyring)) as found:
         for worker in found.workers:  # what waits for a lock gives up sooner
             with worker.link.use() as conn:
@@ -43,7 +45,7 @@ def other(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 def answer_all(simulation: Simulation) -> None:
-    while simulation.answer(0, Reply(200)):
+    while simulation.answer(0, AttemptResult(200)):
         pass
 
 
@@ -170,7 +172,7 @@ def test_a_delivery_that_the_database_refuses_is_noted_and_holds_up_no_other(
     elif step == "reap":
         simulation.crash(simulation.workers[1])
     let_time_pass(simulation)
-    (noted,) = read_refused(simulation.root)
+    (noted,) = read_refused_groups(simulation.root)
     assert (noted.step, noted.error, noted.count, noted.example) == (step, "not this one", 1, bad)
     assert {id_ for id_, state in states(simulation).items() if state != "DELIVERED"} <= {bad}
     simulation.root.execute("DROP TRIGGER odd ON webhook_deliveries")

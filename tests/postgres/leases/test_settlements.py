@@ -10,7 +10,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
-from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.factories import make_deliveries, make_subscription, trail
 from support.moves import attempt_claimed, claim, fenced, row_of, settle
 
@@ -62,10 +62,10 @@ def test_a_410_pauses_its_subscription_once_and_says_why(db: Connection[Any]) ->
     make_deliveries(db, sub, 3)
     claims = claim(db)
     attempt_claimed(db, *claims)
-    rows = settle_many(
+    rows = record_lease_outcomes(
         db,
         [
-            Settlement(
+            LeaseOutcome(
                 one.lease, State.ATTEMPTED, Cause.REJECT, status=410, reason="x", pauses=True
             )
             for one in claims

@@ -11,16 +11,27 @@ import psycopg
 import pytest
 from psycopg.types.numeric import Int8Dumper
 
-from fencepost.deliveries.explanation import describe
+from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.deliveries.states import Cause
 from fencepost.health.alerts import AlertKind
 from fencepost.store.configuration.tenants import remove_tenant
 from fencepost.store.connections import prefer_indexes
-from fencepost.store.fleet.moves import _LIST_BACKLOG
-from fencepost.store.health.alerts import _composed
-from fencepost.store.history.timelines import read_detailed
-from fencepost.store.sending.leases import FIRST, LiveStart, Room, claim_due, find_live
-from fencepost.worker.in_flight import LONG_TURN, SHORT_TURN, AdaptiveLimits, InFlight
+from fencepost.store.fleet.moves import _LIST_BACKLOG_SQL
+from fencepost.store.health.alerts import _compose_rule_query
+from fencepost.store.history.timelines import read_detailed_delivery
+from fencepost.store.sending.leases import (
+    START_CURSOR,
+    BacklogEnd,
+    FreeCapacity,
+    claim_due_deliveries,
+    find_backlog_ends,
+)
+from fencepost.worker.in_flight import (
+    REDUCED_CLAIM_LIMIT,
+    TENANT_CLAIM_LIMIT,
+    AdaptiveLimits,
+    InFlight,
+)
 from fencepost.worker.prepare import Preparer
 from support import factories
 from support.factories import make_deliveries, make_subscription, refuse, stop_time
@@ -54,8 +65,10 @@ def change(db, assignments):
 
 
 def claim(db, room=None, worker="a", **more):
-    room = room or Room(slots=100, share=100)
-    return claim_due(db, worker_id=worker, lease=LEASE, room=room, has_tenants=True, **more)
+    room = room or FreeCapacity(slots=100, share=100)
+    return claim_due_deliveries(
+        db, worker_id=worker, lease=LEASE, room=room, has_tenants=True, **more
+    )
 
 
 def by_tenant(claims):
@@ -73,9 +86,9 @@ def by_subscription(claims):
 def test_tenants_take_turns_and_so_do_their_subscriptions(db, visits):
     big = endpoints(db, "acme", 2) + endpoints(db, "acme", ordered=True)
     others = endpoints(db, "*") + endpoints(db, "zeta")
-    served, cursor = Counter(), FIRST
+    served, cursor = Counter(), START_CURSOR
     for _ in range(30):
-        claims = claim(db, Room(slots=1, share=5), cursor=cursor, visits=visits)
+        claims = claim(db, FreeCapacity(slots=1, share=5), cursor=cursor, visits=visits)
         served, cursor = served + by_subscription(claims), claims.cursor
         if served.total() == 9:
             break
@@ -92,7 +105,7 @@ def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
     assert 20 <= in_flight.slots_used <= 26
     endpoints(db, "zeta", each=1)
     assert by_tenant(claim(db, in_flight.room(400))) == {"zeta": 1}
-    in_flight.drop(in_flight.to_renew())
+    in_flight.drop(in_flight.leases_to_renew())
     assert in_flight.room(400).tenant_rooms == {}
 
 
@@ -100,10 +113,10 @@ def test_turns_are_short_while_others_are_served(db):
     now = 0.0
     in_flight = InFlight(concurrency=1000, share=32, backlog=100, clock=lambda: now)
     for pause, tenant, turn in (
-        (0, "acme", LONG_TURN),
-        (1, "zeta", SHORT_TURN),
-        (1, "acme", SHORT_TURN),
-        (60, "acme", LONG_TURN),
+        (0, "acme", TENANT_CLAIM_LIMIT),
+        (1, "zeta", REDUCED_CLAIM_LIMIT),
+        (1, "acme", REDUCED_CLAIM_LIMIT),
+        (60, "acme", TENANT_CLAIM_LIMIT),
     ):
         now += pause
         endpoints(db, tenant)
@@ -122,14 +135,14 @@ def test_an_endpoint_that_timed_out_does_not_queue_behind_all_of_another_tenant(
 def test_a_due_delivery_is_found_behind_subscriptions_that_cannot_start(db):
     endpoints(db, "acme", 20, each=1, due=TOMORROW)
     *full, last = endpoints(db, "acme", 40, each=1)
-    claims = claim(db, Room(slots=9, share=1, held=dict.fromkeys(full, 1)))
+    claims = claim(db, FreeCapacity(slots=9, share=1, held=dict.fromkeys(full, 1)))
     assert by_subscription(claims) == {last: 1}
     assert claims.due_in == pytest.approx(86_400, abs=600)
 
 
 def test_a_tenant_with_open_requests_is_searched_in_steps(db):
     *full, last = endpoints(db, "acme", 20, each=1)
-    room = Room(slots=9, share=1, held=dict.fromkeys(full, 1), tenant_rooms={"acme": 9})
+    room = FreeCapacity(slots=9, share=1, held=dict.fromkeys(full, 1), tenant_rooms={"acme": 9})
     first = claim(db, room)
     assert (first.claimed, first.due_in) == ((), 0)
     assert by_subscription(claim(db, room)) == {last: 1}
@@ -188,7 +201,7 @@ def reads(db, mode, share=2):
     with db.transaction(force_rollback=True):
         db.execute(f"SET LOCAL plan_cache_mode = {mode}")
         rows, buffers = db.execute(query).fetchone()
-        claims = claim(db, Room(slots=32, share=share, tenant_room=8), visits=16)
+        claims = claim(db, FreeCapacity(slots=32, share=share, tenant_room=8), visits=16)
         after = db.execute(query).fetchone()
     assert by_tenant(claims)["acme"] == 8
     return after[0] - rows, after[1] - buffers
@@ -254,8 +267,8 @@ def test_other_searches_of_a_tenants_backlog_stop_at_their_limit_too(own, search
     crowd(own, "'acme'", 500, is_analysed=False)
     change(own, "paused_reason = 'operator', paused_at = now()")
     query, params = {
-        "alert": (_composed(AlertKind.TENANT_PAUSED), {"least": 0}),
-        "move": (_LIST_BACKLOG, {"tenant": "acme", "after": FIRST, "maximum": 1}),
+        "alert": (_compose_rule_query(AlertKind.TENANT_PAUSED), {"least": 0}),
+        "move": (_LIST_BACKLOG_SQL, {"tenant": "acme", "after": START_CURSOR, "maximum": 1}),
     }[search]
     with own.transaction():
         before = rows_read(own, "webhook_deliveries")
@@ -297,7 +310,7 @@ def test_backlogs_among_sleeping_retries_take_turns(own):
         make_deliveries(own, sub, 30, due="now() - n * interval '1 second'")
     served = Counter()
     for _ in range(20):
-        served += by_subscription(claim(own, Room(slots=1, share=1)))
+        served += by_subscription(claim(own, FreeCapacity(slots=1, share=1)))
     assert (served.total(), served.keys()) == (20, set(busy))
 
 
@@ -366,12 +379,12 @@ def test_a_rate_holds_over_workers_and_the_trail_names_it(db):
     change(db, "rate_limit_per_second = 8")
     first = claim(db)
     assert (len(first.claimed), first.kept_back, first.due_in) == (1, {"acme": "rate"}, 0.125)
-    room = Room(slots=100, share=100, waited={"acme": ("rate", began)})
+    room = FreeCapacity(slots=100, share=100, waited={"acme": ("rate", began)})
     for seconds, count in ((0, 0), (0.25, 2), (20, 4)):
         stop_time(db, began + timedelta(seconds=seconds))
         claimed = claim(db, room, worker=f"w{count}").claimed
         assert len(claimed) == count
-    story = read_detailed(db, claimed[0].lease.delivery_id)
+    story = read_detailed_delivery(db, claimed[0].lease.delivery_id)
     assert story.about.tenant_rate == 8
     assert "its tenant's rate limit" in story.explanation.causes[0]
 
@@ -386,18 +399,20 @@ def test_a_paused_tenant_waits_and_then_its_new_events_overtake_the_backlog(db):
     change(db, "paused_reason = 'unpaid'")
     before = claim(db)
     assert (by_tenant(before), before.due_in) == ({"zeta": 5}, None)
-    story = read_detailed(db, held[0])
+    story = read_detailed_delivery(db, held[0])
     assert "tenant is paused (unpaid)" in story.explanation.state
     assert story.timeline.segments[-1].is_tenant_wait
 
     change(db, "paused_reason = NULL, resumed_at = fencepost_now()")
-    after = claim(db, Room(slots=1, share=1))
+    after = claim(db, FreeCapacity(slots=1, share=1))
     assert after.behind == {sub}
-    story = read_detailed(db, after.claimed[0].lease.delivery_id)
-    assert "its tenant to be resumed" in describe(story.timeline.rows[-1])
+    story = read_detailed_delivery(db, after.claimed[0].lease.delivery_id)
+    assert "its tenant to be resumed" in describe_trail_row(story.timeline.rows[-1])
     new = make_deliveries(db, sub)
-    live = find_live(db, {sub: LiveStart()}, since=before.now - timedelta(days=1))
-    assert [one.lease.delivery_id for one in claim(db, Room(1, 1), live=live).claimed] == new
+    live = find_backlog_ends(db, {sub: BacklogEnd()}, since=before.now - timedelta(days=1))
+    assert [
+        one.lease.delivery_id for one in claim(db, FreeCapacity(1, 1), live=live).claimed
+    ] == new
 
 
 def test_a_removal_and_an_edit_of_a_subscription_do_not_deadlock(own, superuser_url):

@@ -14,14 +14,14 @@ from psycopg.types.numeric import Int8Dumper
 
 from conftest import _create
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.health.alerts import MAX_COUNTED, AlertKind
+from fencepost.health.alerts import MAX_DEAD_LETTERS_COUNTED, AlertKind
 from fencepost.store.health import alerts
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.backlog import read_groups, recount
+from fencepost.store.statistics.backlog import read_dead_letter_groups, recount_dead_letters
 from fencepost.worker.loop import StepConnection
-from fencepost.worker.upkeep import CountDead
+from fencepost.worker.upkeep import CountDeadLettersStep
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, bury
 from support.postgres import Explained
@@ -45,11 +45,11 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two are many already."""
-    monkeypatch.setattr(backlog, "FEW", 1)
+    monkeypatch.setattr(backlog, "MAX_DLQ_COUNTED_LIVE", 1)
 
 
 def counted(conn: Connection[Any], **params: list[str]) -> list[tuple[object, ...]]:
-    found = read_groups(conn, DeliveryFilter.from_params(params))
+    found = read_dead_letter_groups(conn, DeliveryFilter.from_params(params))
     return [(row.subscription_id, row.error, row.status, row.count) for row in found.rows]
 
 
@@ -71,7 +71,7 @@ def test_few_are_counted_now_by_any_filter(conn: Connection[Any]) -> None:
     deliveries.discard_delivery(conn, first[0], actor="a")
     assert counted(conn) == actually(conn)
     assert [row[3] for row in actually(conn)] == [2, 2, 1]
-    found = read_groups(conn, DeliveryFilter(sub=(shop,)))
+    found = read_dead_letter_groups(conn, DeliveryFilter(sub=(shop,)))
     assert (found.as_of, found.newest, found.is_cut) == (None, None, False)
     by_status = {row.status: row for row in found.rows}
     assert by_status[503].subscription == "shop"
@@ -80,15 +80,15 @@ def test_few_are_counted_now_by_any_filter(conn: Connection[Any]) -> None:
     assert {by_status[404].first_at, by_status[404].last_at} == entries
     assert by_status[404].sample_id in first[1:]
     assert counted(conn, id=[str(first[1])]) == [(shop, "http_4xx", 404, 1)]
-    assert [row.obstacle for row in read_groups(conn, DeliveryFilter(sub=(gone,))).rows] == [
-        "The subscription was removed: there is nowhere to send them."
-    ]
+    assert [
+        row.obstacle for row in read_dead_letter_groups(conn, DeliveryFilter(sub=(gone,))).rows
+    ] == ["The subscription was removed: there is nowhere to send them."]
 
 
 def test_a_group_is_a_filter_that_finds_its_rows(conn: Connection[Any]) -> None:
     make_some(conn)
     chosen = DeliveryFilter.from_params({"state": ["dlq"], "discarded": ["0"]})
-    for row in read_groups(conn, chosen).rows:
+    for row in read_dead_letter_groups(conn, chosen).rows:
         scope = row.scope(chosen)
         assert scope is not None
         assert len(list_deliveries(conn, scope).rows) == row.count
@@ -98,21 +98,21 @@ def test_a_group_is_a_filter_that_finds_its_rows(conn: Connection[Any]) -> None:
 def test_many_are_read_as_a_worker_counted_them(conn: Connection[Any]) -> None:
     shop, gone, first = make_some(conn)
     with acting_as(conn, "worker"):
-        recount(conn)
-    found = read_groups(conn, DeliveryFilter())
+        recount_dead_letters(conn)
+    found = read_dead_letter_groups(conn, DeliveryFilter())
     assert found.as_of is not None
     assert counted(conn) == actually(conn)
     assert counted(conn, sub=[str(gone)], code=["404"]) == [(gone, "http_4xx", 404, 1)]
     assert counted(conn, err=["http_5xx"]) == [(shop, "http_5xx", 503, 2)]
     assert counted(conn, sub=[str(shop)], code=["5xx"]) == [(shop, "http_5xx", 503, 2)]
-    now = read_groups(conn, DeliveryFilter(sub=(shop,)))
+    now = read_dead_letter_groups(conn, DeliveryFilter(sub=(shop,)))
     assert {row.sample_id for row in now.rows if row.status == 404} <= set(first)
 
 
 @pytest.mark.usefixtures("few")
 def test_a_group_that_is_empty_since_the_count_is_left_out(conn: Connection[Any]) -> None:
     shop, gone, first = make_some(conn)
-    recount(conn)
+    recount_dead_letters(conn)
     for one in first:
         deliveries.replay_delivery(conn, one, actor="a")
     assert counted(conn) == [(shop, "http_5xx", 503, 2), (gone, "http_4xx", 404, 1)]
@@ -121,17 +121,17 @@ def test_a_group_that_is_empty_since_the_count_is_left_out(conn: Connection[Any]
 @pytest.mark.usefixtures("few")
 def test_many_that_nobody_counted_are_represented_by_the_latest(conn: Connection[Any]) -> None:
     make_some(conn)
-    found = read_groups(conn, DeliveryFilter())
+    found = read_dead_letter_groups(conn, DeliveryFilter())
     assert (found.as_of, found.newest) == (None, 1)
     assert sum(row.count for row in found.rows) == 1
-    recount(conn)
+    recount_dead_letters(conn)
     # The tally does not know types.
-    assert read_groups(conn, DeliveryFilter(type=("invoice.*",))).newest == 1
+    assert read_dead_letter_groups(conn, DeliveryFilter(type=("invoice.*",))).newest == 1
 
 
 def test_the_smaller_groups_are_cut_off_and_it_says_so(conn: Connection[Any]) -> None:
     shop, _, _ = make_some(conn)
-    found = read_groups(conn, DeliveryFilter(), maximum=1)
+    found = read_dead_letter_groups(conn, DeliveryFilter(), maximum=1)
     assert found.is_cut
     assert [(row.subscription_id, row.count) for row in found.rows] == [(shop, 3)]
 
@@ -140,22 +140,22 @@ def test_a_recount_forgets_what_is_gone_and_writes_only_what_changed(
     conn: Connection[Any],
 ) -> None:
     shop, _, first = make_some(conn)
-    recount(conn)
+    recount_dead_letters(conn)
     written = "SELECT error, status, xmin::text FROM webhook_dead_groups WHERE subscription_id = %s"
     assert len(conn.execute(written, (shop,)).fetchall()) == 2
     for one in first:
         deliveries.discard_delivery(conn, one, actor="a")
     pass_time(conn, 3600)
-    recount(conn)
+    recount_dead_letters(conn)
     assert [row[:2] for row in conn.execute(written, (shop,))] == [("http_5xx", 503)]
 
 
 def test_it_is_counted_every_ten_seconds_over_all_workers(
     db: Connection[Any], db_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "FEW", 0)
+    monkeypatch.setattr(backlog, "MAX_DLQ_COUNTED_LIVE", 0)
     link = StepConnection(db_url, name="test")
-    one, other = CountDead(link), CountDead(link)
+    one, other = CountDeadLettersStep(link), CountDeadLettersStep(link)
     shop = make_subscription(db)
     with db.transaction():
         bury(db, make_deliveries(db, shop, 2))
@@ -210,13 +210,13 @@ def crowd(crowded):
 
 def test_a_crowd_is_counted_from_the_index_alone(crowd: Explained) -> None:
     with crowd.conn.transaction():
-        recount(crowd.conn)
+        recount_dead_letters(crowd.conn)
     (scan,) = [node for node in crowd.nodes() if "deliveries" in node.get("Relation Name", "")]
     assert scan["Node Type"] == "Index Only Scan"
     assert scan["Index Name"] == "webhook_deliveries_dead_of_group"
     assert scan["Heap Fetches"] == 0
     crowd.plans.clear()
-    found = read_groups(crowd.conn, DeliveryFilter(), maximum=200)
+    found = read_dead_letter_groups(crowd.conn, DeliveryFilter(), maximum=200)
     assert found.as_of is not None
     assert counted(crowd.conn) == actually(crowd.conn)[:50]
     assert sum(row.count for row in found.rows) == DEAD
@@ -224,10 +224,10 @@ def test_a_crowd_is_counted_from_the_index_alone(crowd: Explained) -> None:
 
 def test_a_page_of_groups_and_the_rows_of_one_touch_few_pages(crowd: Explained) -> None:
     with crowd.conn.transaction():
-        recount(crowd.conn)
+        recount_dead_letters(crowd.conn)
     crowd.plans.clear()
     chosen = DeliveryFilter.from_params({"state": ["dlq"], "discarded": ["0"]})
-    found = read_groups(crowd.conn, chosen)
+    found = read_dead_letter_groups(crowd.conn, chosen)
     assert len(found.rows) == 50
     assert crowd.whole_tables() == []
     assert crowd.blocks() < 2_000
@@ -246,9 +246,9 @@ def test_a_page_of_groups_and_the_rows_of_one_touch_few_pages(crowd: Explained) 
 def test_a_look_for_alerts_touches_few_pages(
     crowd: Explained, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(alerts, "DEATH_WINDOW", timedelta(hours=30))
+    monkeypatch.setattr(alerts, "DLQ_GROWTH_WINDOW", timedelta(hours=30))
     crowd.plans.clear()
-    (dead,) = alerts.read_wrong(crowd.conn)
-    assert (dead.kind, dead.value) == (AlertKind.DLQ_GROWING, MAX_COUNTED)
+    (dead,) = alerts.read_threshold_breaches(crowd.conn)
+    assert (dead.kind, dead.value) == (AlertKind.DLQ_GROWING, MAX_DEAD_LETTERS_COUNTED)
     assert crowd.whole_tables() == []
     assert crowd.blocks() < 500

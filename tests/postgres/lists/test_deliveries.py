@@ -9,14 +9,14 @@ from uuid import UUID, uuid4
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.filters import DeliveryFilter, Position
+from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition
 from fencepost.deliveries.states import State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
 from fencepost.models import Delivery, ErrorClass
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import count_capped, get_delivery, list_deliveries
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from support.factories import make_deliveries, make_subscription, pass_time, stop_time
 from support.moves import attempt, bury, deliver, fail, lease
 
@@ -54,7 +54,7 @@ def walk(
     pages, place = [], None
     if back:
         *_, last = walk(db, scope, limit)
-        place = Position(last[-1].id, last[-1].dead_at if scope.is_by_entry else None)
+        place = KeysetPosition(last[-1].id, last[-1].dead_at if scope.is_by_entry else None)
     while True:
         after, before = (None, place) if back else (place, None)
         page = list_deliveries(db, scope, limit=limit, after=after, before=before)
@@ -219,7 +219,9 @@ def test_q_finds_ids_by_their_beginning_and_keys_as_a_whole(
 
 
 def test_a_range_is_half_open_and_exact_to_the_microsecond(db: Connection[Any]) -> None:
-    stop_time(db, read_clock(db))  # the factory reads it twice: for the id and for created_at
+    stop_time(
+        db, read_database_time(db)
+    )  # the factory reads it twice: for the id and for created_at
     (made,) = make_deliveries(db, make_subscription(db))
     at = get_delivery(db, made).created_at
     tick = timedelta(microseconds=1)
@@ -280,7 +282,7 @@ def test_refused_late_writes_are_read_beside_the_trail(db: Connection[Any]) -> N
         " VALUES (%s, 'a-1', 41, 'DELIVERED')",
         (made,),
     )
-    (write,) = deliveries.read_fenced(db, made)
+    (write,) = deliveries.read_fenced_writes(db, made)
     assert (write.worker_id, write.fencing_token, write.would_write) == ("a-1", 41, "DELIVERED")
 
 
@@ -307,4 +309,4 @@ def test_the_deliveries_of_an_event_are_found(db: Connection[Any]) -> None:
     (made,) = make_deliveries(db, make_subscription(db))
     event = get_delivery(db, made).event_id
     assert [row.id for row in deliveries.list_of_event(db, event)] == [made]
-    assert read_clock(db) > get_delivery(db, made).created_at
+    assert read_database_time(db) > get_delivery(db, made).created_at

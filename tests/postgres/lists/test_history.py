@@ -17,10 +17,10 @@ from conftest import MakeSettings
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.deliveries.states import State
-from fencepost.stats.figures import WIDTH
+from fencepost.stats.figures import CELLS_PER_MEASURE
 from fencepost.store.access import accounts, logins
 from fencepost.store.connections import connect
-from fencepost.store.history.timelines import read_detailed
+from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.statistics import rollups
 from support import invariants
 
@@ -76,7 +76,7 @@ def test_every_timeline_can_be_told(history: Connection[Any]) -> None:
         "SELECT DISTINCT ON (current_state, seq, expiries, lane) id FROM webhook_deliveries"
     ).fetchall()
     for (id_,) in ids:
-        story = read_detailed(history, id_)
+        story = read_detailed_delivery(history, id_)
         assert [row.seq for row in story.timeline.rows] == list(range(1, story.delivery.seq + 1))
         assert all(segment.duration_ms >= 0 for segment in story.timeline.segments)
         assert story.timeline.segments[-1].outcome is None or story.delivery.dead_at is None
@@ -87,7 +87,7 @@ def test_its_figures_are_those_that_a_worker_keeps(history: Connection[Any]) -> 
     history.execute("DELETE FROM webhook_rollups")
     history.execute("UPDATE webhook_rollup_progress SET upto = 0")
     with history.transaction():
-        assert rollups.take_rollup(history)
+        assert rollups.try_lock_rollups(history)
         done = rollups.roll_up(history, transactions=10**9)
     assert done.is_caught_up
     assert _sums(history) == made_up
@@ -179,6 +179,6 @@ def _sums(conn: Connection[Any]) -> Sums:
          WHERE r.minutes <= 60
          GROUP BY 1, 2, 3
         """,
-        (WIDTH,),
+        (CELLS_PER_MEASURE,),
     ).fetchall()
     return {row[:2]: row[2:] for row in counters} | {row[:3]: row[3:] for row in durations}

@@ -23,10 +23,10 @@ from fencepost.dashboard.views import probes
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
-from fencepost.stats.figures import Window
+from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries
 from fencepost.store.history.timelines import read_timelines
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
 from fencepost.store.statistics import backlog
 from support.factories import make_subscription, stop_time
@@ -180,8 +180,8 @@ JUDGED: dict[str, dict[str, str | list[str]]] = {
 def test_what_nobody_matches_is_looked_for_no_further_than_said(
     explained: Explained, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 2_000)
-    monkeypatch.setattr(deliveries, "APART_SCAN_LIMIT", 400)
+    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 2_000)
+    monkeypatch.setattr(deliveries, "SCATTERED_SCAN_LIMIT", 400)
     monkeypatch.setattr(deliveries, "TRAIL_SCAN_LIMIT", 200)
     params = dict(JUDGED[name])
     if "sub" in params:
@@ -194,7 +194,7 @@ def test_what_nobody_matches_is_looked_for_no_further_than_said(
     scope = DeliveryFilter.from_params(
         {key: list(value) if isinstance(value, list) else [value] for key, value in params.items()}
     )
-    assert not deliveries.count_in_reach(explained.conn, scope).is_whole
+    assert not deliveries.count_within_scan_limit(explained.conn, scope).is_whole
     explained.conn.execute("SELECT 1")  # a plan is told with the statement after
     assert explained.whole_tables() == []
     assert explained.blocks() / 8 < 3_000
@@ -215,8 +215,8 @@ def test_the_trails_of_some_are_read_by_index(
     conn = explained.conn
     found = page(explained, state="dlq")(limit=3).rows
     explained.plans.clear()
-    assert len(read_timelines(conn, found, read_clock(conn))) == 3
-    assert backlog.read_groups(conn, DeliveryFilter(id=(found[0].id,))).rows
+    assert len(read_timelines(conn, found, read_database_time(conn))) == 3
+    assert backlog.read_dead_letter_groups(conn, DeliveryFilter(id=(found[0].id,))).rows
     conn.execute("SELECT 1")  # a plan is told with the statement after
     assert explained.whole_tables() == []
 
@@ -224,7 +224,7 @@ def test_the_trails_of_some_are_read_by_index(
 @pytest.mark.parametrize("sub", [None, 0, 7])
 def test_what_stands_open_is_counted_by_index(explained: Explained, sub: int | None) -> None:
     conn, of = explained.conn, None if sub is None else explained.subs[sub]
-    stop_time(conn, read_clock(conn))
+    stop_time(conn, read_database_time(conn))
     found = backlog.read_backlog(conn, of)
     conn.execute("SELECT 1")  # a plan is told with the statement after
     assert explained.whole_tables() == []
@@ -242,7 +242,7 @@ def test_what_stands_open_is_counted_by_index(explained: Explained, sub: int | N
 
 def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     conn = explained.conn
-    stop_time(conn, read_clock(conn))
+    stop_time(conn, read_database_time(conn))
     counted = conn.execute(
         "SELECT subscription_id,"
         " count(*) FILTER (WHERE worker_id IS NULL AND next_attempt_at > fencepost_now()),"
@@ -250,21 +250,21 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     ).fetchall()
     conn.execute("SELECT 1")  # a plan is told with the statement after
     explained.plans.clear()
-    found = backlog.read_backlogs(conn, explained.subs[:50])
+    found = backlog.read_subscription_backlogs(conn, explained.subs[:50])
     failures = backlog.read_last_failures(conn, explained.subs[:50])
-    cap = backlog.CAP_OF_EACH + 1
+    cap = backlog.COUNT_CAP_PER_SUBSCRIPTION + 1
     expected = {sub: (min(sleeping, cap), min(dead, cap)) for sub, sleeping, dead in counted}
     assert {sub: (one.sleeping, one.dead) for sub, one in found.items()} == {
         sub: expected[sub] for sub in explained.subs[:50]
     }
     assert len(failures) == 50
-    now = read_clock(conn)
-    hour = Window(now - timedelta(hours=1), now)
-    backlog.count_statuses(conn, explained.subs[0], hour)
-    backlog.count_fenced(conn)
-    backlog.read_streaks(conn, explained.subs[:50])
-    backlog.count_waiting(conn)
-    backlog.read_causes(conn, DeliveryFilter(), DeadGroups([]))
+    now = read_database_time(conn)
+    hour = TimeWindow(now - timedelta(hours=1), now)
+    backlog.count_by_http_status(conn, explained.subs[0], hour)
+    backlog.count_fenced_writes(conn)
+    backlog.read_failure_streaks(conn, explained.subs[:50])
+    backlog.count_due_by_subscription(conn)
+    backlog.read_failure_causes(conn, DeliveryFilter(), DeadGroups([]))
     conn.execute("SELECT 1")
     assert explained.whole_tables() == []
 
@@ -273,15 +273,17 @@ def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
     explained: Explained, db_url: str, settings: MakeSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     conn = explained.conn
-    backlog.recount(conn)  # as a worker does by itself
+    backlog.recount_dead_letters(conn)  # as a worker does by itself
     monkeypatch.setattr(probes, "connection", lambda: conn)
 
     def scrape():
         conn.execute("SELECT 1")  # a plan is told with the statement after
         explained.plans.clear()
         with create_app(settings(db_url)).test_request_context():
-            g.now = read_clock(conn)
-            told = {sample.name for one in probes.Numbers().collect() for sample in one.samples}
+            g.now = read_database_time(conn)
+            told = {
+                sample.name for one in probes.MetricsCollector().collect() for sample in one.samples
+            }
             db.engine.dispose()
         conn.execute("SELECT 1")
         assert "fencepost_dead_letters" in told
@@ -290,7 +292,7 @@ def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
 
     # Nearly every subscription has a lease that expired long ago, and so is examined.
     assert scrape() < 2500 + 25 * len(explained.subs)
-    stop_time(conn, read_clock(conn) - timedelta(hours=21))
+    stop_time(conn, read_database_time(conn) - timedelta(hours=21))
     assert scrape() < 2500
 
 
@@ -335,7 +337,7 @@ def test_an_events_deliveries_and_a_replay_are_found_by_index(explained: Explain
     assert deliveries.list_of_event(conn, uuid4()) == []
     draft = bulk.draft_discard(conn, DeliveryFilter(replay=uuid4()), actor="a")
     assert draft.matched == 0
-    now = read_clock(conn)
+    now = read_database_time(conn)
     scope = DeliveryFilter(since=now - timedelta(minutes=5), until=now)
     deliveries.count_capped(conn, scope)
     assert explained.whole_tables() == []

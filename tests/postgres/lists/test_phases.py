@@ -8,9 +8,9 @@ import pytest
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Phase
-from fencepost.models import phase_of
+from fencepost.models import delivery_phase
 from fencepost.store.history.deliveries import get_delivery, list_deliveries, refresh_deliveries
-from fencepost.store.lists import read_clock
+from fencepost.store.lists import read_database_time
 from support.records import Records
 
 
@@ -47,9 +47,10 @@ def test_a_phase_is_found(
 ) -> None:
     found = list_deliveries(records.conn, DeliveryFilter(phase=phase)).rows
     assert {row.id for row in found} == {doing[name] for name in names}
-    now = read_clock(records.conn)
+    now = read_database_time(records.conn)
     told = {
-        name: phase_of(get_delivery(records.conn, id_), now) is phase for name, id_ in doing.items()
+        name: delivery_phase(get_delivery(records.conn, id_), now) is phase
+        for name, id_ in doing.items()
     }
     assert {name for name, is_so in told.items() if is_so} == names
 

@@ -11,11 +11,11 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.filters import DeliveryFilter, Page, Position
+from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.models import Delivery
 from fencepost.store.history import deliveries
-from fencepost.store.history.deliveries import Matches, count_in_reach, list_deliveries
-from fencepost.store.statistics.backlog import read_groups
+from fencepost.store.history.deliveries import CappedCount, count_within_scan_limit, list_deliveries
+from fencepost.store.statistics.backlog import read_dead_letter_groups
 from support.factories import make_deliveries, make_subscription
 from support.moves import bury, deliver, fail
 
@@ -57,7 +57,7 @@ def subs(db: Connection[Any]) -> list[UUID]:
 def walk(db: Connection[Any], scope: DeliveryFilter, *, back: bool) -> list[Page[Delivery]]:
     """Go through a whole list, by pages of two."""
     pages: list[Page[Delivery]] = []
-    place: Position | None = None
+    place: KeysetPosition | None = None
     while True:
         end = {"is_from_end": back} if place is None else {"before" if back else "after": place}
         pages.append(list_deliveries(db, scope, limit=2, **end))
@@ -78,10 +78,10 @@ def test_short_pages_lead_through_the_whole_list(
     of = [str(sub) for sub in subs[:several]]
     scope = DeliveryFilter.from_params({**params, "sub": of} if of else params)
     expected = [row.id for row in list_deliveries(db, scope, limit=200).rows]
-    assert count_in_reach(db, scope) == Matches(len(expected), is_whole=True)
+    assert count_within_scan_limit(db, scope) == CappedCount(len(expected), is_whole=True)
     assert expected or params == {"worker": ["worker-a"]}
-    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 3)
-    monkeypatch.setattr(deliveries, "APART_SCAN_LIMIT", 3)
+    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 3)
+    monkeypatch.setattr(deliveries, "SCATTERED_SCAN_LIMIT", 3)
     monkeypatch.setattr(deliveries, "TRAIL_SCAN_LIMIT", 2)
     forth = walk(db, scope, back=False)
     assert [row.id for page in forth for row in page.rows] == expected
@@ -96,24 +96,26 @@ def test_a_count_says_whether_it_is_whole(
 ) -> None:
     made = make_deliveries(db, subs[0], 4)
     scope = DeliveryFilter.from_params({"max_attempts": ["0"]})
-    monkeypatch.setattr(deliveries, "SCAN_LIMIT", 3)
-    assert count_in_reach(db, scope) == Matches(3, is_whole=False)
+    monkeypatch.setattr(deliveries, "PAGE_SCAN_LIMIT", 3)
+    assert count_within_scan_limit(db, scope) == CappedCount(3, is_whole=False)
     # What is more than the limit is known to be.
-    assert count_in_reach(db, scope, cap=2) == Matches(3, is_whole=True)
-    assert count_in_reach(db, DeliveryFilter(id=tuple(made))) == Matches(4, is_whole=True)
+    assert count_within_scan_limit(db, scope, cap=2) == CappedCount(3, is_whole=True)
+    assert count_within_scan_limit(db, DeliveryFilter(id=tuple(made))) == CappedCount(
+        4, is_whole=True
+    )
     everything = deliveries.count_capped(db, DeliveryFilter())
-    assert count_in_reach(db, DeliveryFilter()) == Matches(everything, is_whole=True)
+    assert count_within_scan_limit(db, DeliveryFilter()) == CappedCount(everything, is_whole=True)
 
 
 def test_groups_say_how_many_were_looked_at(
     db: Connection[Any], subs: list[UUID], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scope = DeliveryFilter.from_params({"type": ["rare.*"]})
-    found = read_groups(db, scope)
+    found = read_dead_letter_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (None, [2, 2])
-    monkeypatch.setattr(deliveries, "APART_SCAN_LIMIT", 7)
-    found = read_groups(db, scope)
+    monkeypatch.setattr(deliveries, "SCATTERED_SCAN_LIMIT", 7)
+    found = read_dead_letter_groups(db, scope)
     assert (found.newest, [group.count for group in found.rows]) == (7, [2])
-    nothing = read_groups(db, DeliveryFilter.from_params({"type": ["nothing.*"]}))
+    nothing = read_dead_letter_groups(db, DeliveryFilter.from_params({"type": ["nothing.*"]}))
     assert (nothing.newest, list(nothing.rows)) == (7, [])
-    assert len(subs) == len(read_groups(db, DeliveryFilter()).rows)
+    assert len(subs) == len(read_dead_letter_groups(db, DeliveryFilter()).rows)

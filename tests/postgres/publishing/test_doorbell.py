@@ -15,13 +15,13 @@ from fencepost.errors import DatabaseUnavailableError
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.fanout import (
-    BURST,
-    IDLE_SECONDS,
-    MARK_SECONDS,
-    PROOF_SECONDS,
-    SLEEPING_SECONDS,
-    STANDBY_SECONDS,
-    YIELD_SECONDS,
+    BUSY_BURST_EVENTS,
+    BUSY_POLL_SECONDS,
+    FALLBACK_POLL_SECONDS,
+    IGNORE_NOTIFY_SECONDS,
+    NO_NOTIFY_POLL_SECONDS,
+    NOTIFY_REQUEST_TTL_SECONDS,
+    NOTIFY_SELF_TEST_SECONDS,
     FanOut,
     IdleWait,
     NotifyListener,
@@ -59,7 +59,7 @@ def db(connect: Connect) -> Connection[Any]:
 def ear(connect: Connect) -> Connection[Any]:
     """It listens all the time, as the bell's connection does."""
     conn = connect()
-    fanout.listen(conn)
+    fanout.listen_for_notifications(conn)
     return conn
 
 
@@ -86,7 +86,7 @@ class Sleeper:
 
     def look(self) -> float | None:
         """Look once: None, something was there, or the seconds until the next look."""
-        seen = fanout.look(self._conn)
+        seen = fanout.poll_outbox(self._conn)
         if not seen.is_waiting:
             return self._idle_wait.rest(self._conn, seen)
         self._idle_wait.wake(self._conn, seen)
@@ -94,7 +94,7 @@ class Sleeper:
 
     def fall_asleep(self) -> None:
         assert self.look() == 0
-        assert self.look() == SLEEPING_SECONDS
+        assert self.look() == FALLBACK_POLL_SECONDS
 
 
 @pytest.fixture
@@ -121,26 +121,26 @@ def empty(db: Connection[Any]) -> None:
 def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connection[Any]) -> None:
     publish(db)
     assert rings(ear) == 0
-    fanout.fall_asleep(db, seconds=60)
+    fanout.request_notifications(db, seconds=60)
     publish(db)
     assert rings(ear) == 1
     with db.transaction(force_rollback=True):
         publish(db)
     assert rings(ear) == 0
-    fanout.wake_up(db)
+    fanout.cancel_notification_request(db)
     publish(db)
     assert rings(ear) == 0
 
 
 def test_a_tenants_event_rings_on_the_same_channel(db, ear):
-    fanout.fall_asleep(db, seconds=60)
+    fanout.request_notifications(db, seconds=60)
     db.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
     assert list(ear.notifies(timeout=30, stop_after=1))
-    assert fanout.look(db).is_waiting
+    assert fanout.poll_outbox(db).is_waiting
 
 
 def test_nobody_rings_for_a_worker_that_has_died(db: Connection[Any], ear: Connection[Any]) -> None:
-    fanout.fall_asleep(db, seconds=-1)
+    fanout.request_notifications(db, seconds=-1)
     publish(db)
     assert rings(ear) == 0
 
@@ -153,8 +153,8 @@ def test_the_longest_name_of_a_schema_has_a_bell(
     migrate(db_url, schema)
     place = {"options": f"-c search_path={schema}"}
     ear, producer = connect(**place), connect(**place)
-    fanout.listen(ear)
-    fanout.fall_asleep(producer, seconds=60)
+    fanout.listen_for_notifications(ear)
+    fanout.request_notifications(producer, seconds=60)
     publish(producer)
     assert rings(ear) == 1
     publish(db)  # the schema beside it has a bell of its own
@@ -184,8 +184,8 @@ def test_an_insert_before_the_mark_that_is_rolled_back_ends_the_watch(
     with producer.transaction(force_rollback=True):
         publish(producer)
         assert sleeper.look() == 0
-        assert sleeper.look() != SLEEPING_SECONDS
-    assert sleeper.look() == SLEEPING_SECONDS
+        assert sleeper.look() != FALLBACK_POLL_SECONDS
+    assert sleeper.look() == FALLBACK_POLL_SECONDS
 
 
 def test_a_transaction_with_a_higher_id_than_anything_completed_is_waited_for(
@@ -198,7 +198,7 @@ def test_a_transaction_with_a_higher_id_than_anything_completed_is_waited_for(
         with second.transaction():
             publish(second)
             assert sleeper.look() == 0
-            assert sleeper.look() != SLEEPING_SECONDS
+            assert sleeper.look() != FALLBACK_POLL_SECONDS
         assert sleeper.look() is None
 
 
@@ -223,7 +223,7 @@ def test_an_insert_after_the_mark_rings_however_late_it_commits(
     assert sleeper.look() == 0
     with producer.transaction():
         publish(producer)
-        assert sleeper.look() == SLEEPING_SECONDS  # it need not be waited for
+        assert sleeper.look() == FALLBACK_POLL_SECONDS  # it need not be waited for
     assert rings(ear) == 1
     assert sleeper.look() is None
 
@@ -240,9 +240,9 @@ def test_an_insert_while_another_worker_is_awake_is_that_workers(
     empty(db)
     with producer.transaction():
         publish(producer)
-        assert sleeper.look() == SLEEPING_SECONDS  # sleeps on
+        assert sleeper.look() == FALLBACK_POLL_SECONDS  # sleeps on
         assert other.look() == 0
-        assert other.look() != SLEEPING_SECONDS
+        assert other.look() != FALLBACK_POLL_SECONDS
     assert rings(ear) == 1  # for the first event, none for the second
     assert other.look() is None
 
@@ -261,9 +261,9 @@ def test_a_transaction_open_for_hours_costs_no_more_than_sleep(
     with long.transaction():
         long.execute("SELECT pg_current_xact_id()")
         assert sleeper.look() == 0
-        assert [sleeper.look() for _ in range(100)][-1] == SLEEPING_SECONDS
+        assert [sleeper.look() for _ in range(100)][-1] == FALLBACK_POLL_SECONDS
         db.execute("SELECT setval('webhook_asleep_until', 0)")
-        sleeper.now += SLEEPING_SECONDS
+        sleeper.now += FALLBACK_POLL_SECONDS
         sleeper.look()  # renews the mark
         publish(db)
         assert rings(ear) == 1
@@ -284,29 +284,29 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
         on_new=lambda: None,
         idle_wait=IdleWait(is_listening=lambda: hears[0], clock=lambda: now[0]),
     )
-    assert step() == IDLE_SECONDS
-    assert not fanout.look(db).is_marked
+    assert step() == NO_NOTIFY_POLL_SECONDS
+    assert not fanout.poll_outbox(db).is_marked
     hears[0] = True
     assert step() == 0
-    assert step() == SLEEPING_SECONDS
-    assert fanout.look(db).is_marked
+    assert step() == FALLBACK_POLL_SECONDS
+    assert fanout.poll_outbox(db).is_marked
     publish(db)
-    assert step() == SLEEPING_SECONDS  # few events: producers go on notifying
-    assert fanout.look(db).is_marked
-    for _ in range(BURST):
+    assert step() == FALLBACK_POLL_SECONDS  # few events: producers go on notifying
+    assert fanout.poll_outbox(db).is_marked
+    for _ in range(BUSY_BURST_EVENTS):
         publish(db)
-    assert step() == YIELD_SECONDS
-    assert step() == YIELD_SECONDS
+    assert step() == BUSY_POLL_SECONDS
+    assert step() == BUSY_POLL_SECONDS
     now[0] += 1
-    assert not fanout.look(db).is_marked
-    assert not fanout.look(db).is_waiting
+    assert not fanout.poll_outbox(db).is_marked
+    assert not fanout.poll_outbox(db).is_waiting
     assert step() == 0
-    assert step() == SLEEPING_SECONDS
+    assert step() == FALLBACK_POLL_SECONDS
     # A server that crashed has lost the mark, and the connection.
-    fanout.wake_up(db)
+    fanout.cancel_notification_request(db)
     link.close()
     assert step() == 0
-    assert fanout.look(db).is_marked
+    assert fanout.poll_outbox(db).is_marked
 
 
 def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
@@ -324,8 +324,8 @@ def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
     other = connect()
     with other.transaction():
         other.execute("SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))")
-        assert step() == IDLE_SECONDS
-        assert fanout.look(db).is_marked
+        assert step() == NO_NOTIFY_POLL_SECONDS
+        assert fanout.poll_outbox(db).is_marked
 
 
 def test_the_bell_is_trusted_while_its_own_ring_is_heard(
@@ -339,9 +339,9 @@ def test_the_bell_is_trusted_while_its_own_ring_is_heard(
     assert bell.wait(3600) == 0  # from now on it listens: one look for what came before
     eventually(lambda: bell.wait(0) == 0 and bell.works)
     assert rung == []
-    now[0] = 3 * PROOF_SECONDS
+    now[0] = 3 * NOTIFY_SELF_TEST_SECONDS
     assert not bell.works
-    fanout.fall_asleep(db, seconds=MARK_SECONDS)
+    fanout.request_notifications(db, seconds=NOTIFY_REQUEST_TTL_SECONDS)
     publish(db)
     eventually(lambda: bell.wait(0) == 0 and rung == [1] and bell.works)
 
@@ -350,10 +350,10 @@ def test_a_ring_that_arrives_with_a_result_ends_the_next_wait(db, links):
     link, rung = links("fanout"), []
     bell = NotifyListener(link, links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: 0)
     eventually(lambda: bell.wait(0) == 0 and bell.works)
-    fanout.fall_asleep(db, seconds=600)
+    fanout.request_notifications(db, seconds=600)
     publish(db)
     with link.use() as conn:
-        eventually(lambda: fanout.look(conn) and rung)
+        eventually(lambda: fanout.poll_outbox(conn) and rung)
     assert bell.wait(3600) == 0
     assert bell.wait(7, is_wanted=False) == 7
     with link.use() as conn:
@@ -364,23 +364,23 @@ def test_a_ring_that_arrives_with_a_result_ends_the_next_wait(db, links):
 def test_a_worker_that_lost_the_lock_stands_by_for_a_while_or_until_it_wins(db):
     now = [0.0]
     idle_wait = IdleWait(is_listening=lambda: True, clock=lambda: now[0])
-    idle_wait.stand_by()
-    wanted = [idle_wait.wants_rings]
-    now[0] += STANDBY_SECONDS
-    wanted.append(idle_wait.wants_rings)
-    idle_wait.stand_by()
-    idle_wait.after_batch(db, fanout.look(db), events=1, newest=1)
-    assert [*wanted, idle_wait.wants_rings] == [False, True, True]
+    idle_wait.defer_to_lock_holder()
+    wanted = [idle_wait.wants_notifications]
+    now[0] += IGNORE_NOTIFY_SECONDS
+    wanted.append(idle_wait.wants_notifications)
+    idle_wait.defer_to_lock_holder()
+    idle_wait.wait_seconds_after_batch(db, fanout.poll_outbox(db), events=1, newest=1)
+    assert [*wanted, idle_wait.wants_notifications] == [False, True, True]
 
 
 @pytest.mark.parametrize(("published", "is_notified"), [(1, True), (10, False)])
 def test_the_rate_includes_what_other_workers_fan_out(db, published, is_notified):
-    now, seen = [0.0], fanout.look(db)
+    now, seen = [0.0], fanout.poll_outbox(db)
     idle_wait = IdleWait(is_listening=lambda: True, clock=lambda: now[0])
     for n in range(1, 100):
         now[0] += 0.01
-        idle_wait.after_batch(db, seen, events=1, newest=n * published)
-    assert idle_wait.wants_rings == is_notified
+        idle_wait.wait_seconds_after_batch(db, seen, events=1, newest=n * published)
+    assert idle_wait.wants_notifications == is_notified
 
 
 def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
@@ -420,10 +420,10 @@ def test_without_a_doorbell_nobody_listens_and_nobody_is_asked_to_ring(
         subscribe(db, endpoint_keyring, receiver.url)
         publish(db)
         eventually(lambda: len(receiver.requests) == 1)
-        assert not fanout.look(db).is_marked
+        assert not fanout.poll_outbox(db).is_marked
         publish(db)
         eventually(lambda: len(receiver.requests) == 2)
-        assert not fanout.look(db).is_marked
+        assert not fanout.poll_outbox(db).is_marked
         assert db.execute(
             "SELECT count(*) FROM pg_stat_activity"
             " WHERE datname = current_database() AND query ~ '^LISTEN|pg_[n]otify'"

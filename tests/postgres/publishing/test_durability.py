@@ -11,7 +11,7 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
 from fencepost.publish import Producer
 from fencepost.store.access import accounts
-from fencepost.store.connections import connect, connect_as_login, prepare_for_migration
+from fencepost.store.connections import connect, connect_without_role, prepare_for_migration
 from support.commands import Commands
 from support.dashboard import Api
 from support.postgres import pooling
@@ -51,7 +51,7 @@ def test_every_connection_of_ours_turns_it_on(db_url):
     for role in ("owner", "worker", "dashboard", "producer"):
         with connect(db_url, role=role) as conn:
             assert setting(conn) == "on", role
-    with connect_as_login(db_url) as conn:
+    with connect_without_role(db_url) as conn:
         prepare_for_migration(conn)
         assert setting(conn) == "on"
 

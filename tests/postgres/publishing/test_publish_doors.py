@@ -29,7 +29,7 @@ from fencepost import (
     publish,
 )
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import check_globs, to_like
+from fencepost.events import check_globs, glob_to_sql_like
 from fencepost.producer import Producer
 from fencepost.publish import _producer_of_this_process
 from support import doors
@@ -405,7 +405,7 @@ def test_a_worker_delivers_types_with_slashes_hyphens_and_colons(
             endpoint_keyring,
             receiver.url,
             event_types=list(globs),
-            event_type_patterns=[to_like(glob) for glob in globs],
+            event_type_patterns=[glob_to_sql_like(glob) for glob in globs],
         )
         with psycopg.connect(url) as conn:
             for name in ("orders.create", *names):

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from conftest import Environ
 from fencepost import testing
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import _producer_of_this_process
 from support import doors
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def empty_url(
-    server: Embedded, fresh_database: Callable[..., AbstractContextManager[str]]
+    server: EmbeddedServer, fresh_database: Callable[..., AbstractContextManager[str]]
 ) -> Iterator[str]:
     """An empty database for the superuser, whom most people test with."""
     with fresh_database("template0") as url:

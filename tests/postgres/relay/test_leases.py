@@ -49,9 +49,9 @@ def test_a_worker_that_wakes_after_a_takeover_writes_no_event(app, ours, relay, 
     def take_over():
         with ours.db.use() as conn:
             ours.report(relay, lease=timedelta())
-            intake.raise_token(conn, ours.take_lease("b"))
+            intake.store_fencing_token(conn, ours.take_lease("b"))
 
-    freeze_before(monkeypatch, intake, "publish", take_over)
+    freeze_before(monkeypatch, intake, "publish_rows", take_over)
     app.insert()
     relay()
     assert relay.is_lost
@@ -59,7 +59,7 @@ def test_a_worker_that_wakes_after_a_takeover_writes_no_event(app, ours, relay, 
 
 
 def test_nor_does_it_record_a_refusal(app, ours, relay, monkeypatch):
-    freeze_before(monkeypatch, refusals, "record", lambda: ours.take_over(relay))
+    freeze_before(monkeypatch, refusals, "store_refused_rows", lambda: ours.take_over(relay))
     app.insert("not JSON")
     relay()
     assert relay.is_lost
@@ -69,9 +69,9 @@ def test_nor_does_it_record_a_refusal(app, ours, relay, monkeypatch):
 def test_a_token_stays_above_those_that_a_restore_has_forgotten(ours, relay, records):
     records.conn.execute("UPDATE webhook_sources SET fencing_token = 0, lease_expires_at = NULL")
     with ours.db.use() as conn:
-        intake.raise_token(conn, ours.take_lease("b"))
+        intake.store_fencing_token(conn, ours.take_lease("b"))
         with pytest.raises(LeaseLostError):
-            intake.raise_token(conn, relay.lease)
+            intake.store_fencing_token(conn, relay.lease)
 
 
 def test_a_relay_leaves_the_source_alone_once_its_lease_may_have_expired(app, ours, relay):

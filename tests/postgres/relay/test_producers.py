@@ -34,7 +34,7 @@ def producer(keyring):
 
 @pytest.fixture
 def outbox_setting(monkeypatch):
-    for name in ("FENCEPOST_KEYS", "FENCEPOST_KEYS_FILE", testing.STRICT):
+    for name in ("FENCEPOST_KEYS", "FENCEPOST_KEYS_FILE", testing.STRICT_TESTS_ENV_VAR):
         monkeypatch.setenv(name, "")
     monkeypatch.setenv("FENCEPOST_OUTBOX", "1")
     yield

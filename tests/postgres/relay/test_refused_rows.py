@@ -65,7 +65,7 @@ def test_a_refused_row_can_be_read_and_that_is_logged(app, ours, relay, records)
     id_ = app.insert("{", event_type="not a type", refs={"a": 1})
     ours.drain(relay)
     with ours.conn.transaction():
-        row = refusals.reveal(ours.conn, ours.keyring, ours.source(), id_, actor="dana")
+        row = refusals.reveal_refused_row(ours.conn, ours.keyring, ours.source(), id_, actor="dana")
     assert (row.event_type, row.payload, row.refs) == ("not a type", b"{", '{"a": 1}')
     assert records.value("SELECT actor FROM webhook_operator_actions ORDER BY id DESC") == "dana"
 
@@ -111,7 +111,7 @@ def test_a_retry_makes_the_event_with_its_id_and_its_time(app, ours, relay, reco
 def test_a_discarded_row_stays_discarded_when_the_source_is_restored(app, ours, relay, records):
     id_ = app.insert(LARGE)
     ours.drain(relay)
-    assert ours.decide(refusals.discard, ids=[id_]) == 1
+    assert ours.decide(refusals.discard_rows, ids=[id_]) == 1
     assert records.value("SELECT count(sealed) FROM webhook_source_refusals") == 0
     set_limit(records, 1_000_000)
     app.insert(LARGE, event_id=id_)
@@ -125,13 +125,13 @@ def test_a_discard_during_a_retry_stands(app, ours, relay, monkeypatch):
     app.insert("{")
     ours.drain(relay)
     ours.decide(refusals.retry)
-    record = refusals.record
+    record = refusals.store_refused_rows
 
     def late(*args, **options):
-        ours.decide(refusals.discard)
+        ours.decide(refusals.discard_rows)
         record(*args, **options)
 
-    monkeypatch.setattr(refusals, "record", late)
+    monkeypatch.setattr(refusals, "store_refused_rows", late)
     ours.tidy(relay)
     assert ours.refused() == []
 
@@ -142,19 +142,19 @@ def test_a_discard_leaves_the_rows_that_were_refused_after_it_was_asked_for(app,
     seen = ours.refused()[0].refused_at
     unseen = app.insert("{")
     ours.drain(relay)
-    ours.decide(refusals.discard, until=seen)
+    ours.decide(refusals.discard_rows, until=seen)
     assert [row.id for row in ours.refused()] == [unseen]
 
 
 def test_discarded_ids_are_forgotten_with_retention(app, ours, relay, records):
     app.insert("{")
     ours.drain(relay)
-    ours.decide(refusals.discard)
+    ours.decide(refusals.discard_rows)
     app.insert("{")
     ours.drain(relay)
     pass_time(records.conn, 2 * 86_400)
     with ours.db.use() as conn:
-        refusals.forget_discarded(conn, keep=timedelta(days=1))
+        refusals.delete_old_discarded(conn, keep=timedelta(days=1))
     assert records.value("SELECT array_agg(state) FROM webhook_source_refusals") == ["refused"]
 
 
@@ -175,7 +175,7 @@ def test_rotation_covers_refused_rows_and_urls(app, ours, relay, records, enviro
     ours.drain(relay)
     new = Keyring.generate()
     with connect(ours.url, role="owner") as conn:
-        for kind in keys.KINDS:
+        for kind in keys.REWRAPPABLE_DATA_KINDS:
             old = environ()[kind.setting]
             list(keys.rewrap(conn, Keyring.parse(f"{new},{old}"), kind))
     ours.keyring = ours.endpoint_keyring = Keyring.parse(new)
@@ -226,7 +226,7 @@ def test_a_source_with_refused_rows_is_not_removed(app, ours, relay):
 
 @pytest.fixture
 def huge(app, ours, relay, monkeypatch):
-    monkeypatch.setattr(relay_module, "MAX_COPIED_BYTES", 0)
+    monkeypatch.setattr(relay_module, "MAX_COPIED_ROW_BYTES", 0)
     id_ = app.insert(json.dumps("x" * 400_000))
     following = app.insert()
     ours.tidy(relay)
@@ -247,7 +247,7 @@ def test_a_huge_row_stays_in_its_source_until_a_retry_succeeds(app, ours, relay,
 
 @pytest.mark.usefixtures("huge")
 def test_a_discard_deletes_a_huge_row_in_its_source(app, ours, relay):
-    ours.decide(refusals.discard)
+    ours.decide(refusals.discard_rows)
     ours.tidy(relay)
     assert app.count() == 0
 
@@ -256,6 +256,6 @@ def test_a_discard_deletes_a_huge_row_in_its_source(app, ours, relay):
 def test_a_discard_spares_the_row_that_got_its_id_in_a_restore(app, ours, relay):
     app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
     id_ = app.insert()
-    ours.decide(refusals.discard)
+    ours.decide(refusals.discard_rows)
     ours.tidy(relay)
     assert id_ in ours.event_ids()

@@ -8,11 +8,11 @@ from datetime import UTC, datetime, timedelta
 import psycopg
 import pytest
 
-from fencepost.deliveries.explanation import describe
+from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.publish import time_of
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import read_trail
-from fencepost.store.relay.outbox import BATCH_BYTES, table_sql
+from fencepost.store.relay.outbox import BATCH_BYTES, create_table_sql
 from support.factories import make_subscription
 from support.relay import Application
 
@@ -28,7 +28,7 @@ clock_timestamp(), encrypted bytea, relayed_at timestamptz )"""
 
 
 def test_the_format_of_the_table_never_changes():
-    words = " ".join(line.partition("--")[0] for line in table_sql().splitlines()).split()
+    words = " ".join(line.partition("--")[0] for line in create_table_sql().splitlines()).split()
     assert words[: words.index("WITH")] == FORMAT.split()
 
 
@@ -158,5 +158,5 @@ def test_the_timeline_begins_in_the_outbox(app, ours, records):
     ours.fan_out()
     received, encrypted = read_trail(ours.conn, records.value("SELECT id FROM webhook_deliveries"))
     assert round((encrypted.created_at - received.created_at) / timedelta(minutes=1)) == 5
-    assert describe(received) == "Written to the outbox of source billing"
-    assert describe(encrypted).startswith("Encrypted by the relay")
+    assert describe_trail_row(received) == "Written to the outbox of source billing"
+    assert describe_trail_row(encrypted).startswith("Encrypted by the relay")

@@ -23,11 +23,17 @@ from psycopg import Connection
 from fencepost.deliveries import crashes
 from fencepost.deliveries.states import FINISHED, TRANSITIONS, Cause, State
 from fencepost.errors import ConflictError
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.models import Lease
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
-from fencepost.store.sending.leases import Room, attempt_many, claim_due, reap_expired, renew_many
-from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.sending.leases import (
+    FreeCapacity,
+    claim_due_deliveries,
+    reap_expired,
+    record_attempt_starts,
+    renew_many,
+)
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.factories import fan_out, make_subscription, publish
 from support.invariants import check
 
@@ -140,13 +146,13 @@ class Paths:
                     if (worker, token) != (row.worker_id, row.fencing_token)
                 ]
                 attempts = [(lease, "u", 1) for lease in leases]
-                attempt_many(self._conn, attempts, worker_id=worker, lease=2 * LEASE)
+                record_attempt_starts(self._conn, attempts, worker_id=worker, lease=2 * LEASE)
                 renew_many(self._conn, leases, worker_id=worker, lease=2 * LEASE)
                 ends = [
                     self._end(Hand(lease, state), cause)
                     for lease in leases for state, causes in ENDS.items() for cause in causes
                 ]  # fmt: skip
-                settle_many(self._conn, ends, worker_id=worker)
+                record_lease_outcomes(self._conn, ends, worker_id=worker)
             assert self._row() == row
 
     def _steps(self, row: Row, hand: Hand | None) -> Iterator[Step]:
@@ -189,8 +195,8 @@ class Paths:
             discard_delivery(self._conn, self._id, actor="dana")
 
     def _claim(self, worker: str) -> Hand | None:
-        room = Room(slots=1, share=1)
-        found = claim_due(self._conn, worker_id=worker, lease=LEASE, room=room).claimed
+        room = FreeCapacity(slots=1, share=1)
+        found = claim_due_deliveries(self._conn, worker_id=worker, lease=LEASE, room=room).claimed
         return Hand(found[0].lease, State.LEASED) if found else None
 
     def _beat(self, hand: Hand) -> Hand:
@@ -201,23 +207,23 @@ class Paths:
     def _attempt(self, hand: Hand) -> Hand:
         lease = hand.lease
         attempts = [(lease, "u", 1)]
-        assert attempt_many(self._conn, attempts, worker_id=lease.worker_id, lease=LEASE)
+        assert record_attempt_starts(self._conn, attempts, worker_id=lease.worker_id, lease=LEASE)
         return Hand(lease, State.ATTEMPTED)
 
     def _settle(self, hand: Hand, cause: Cause) -> Hand | None:
         """End a lease, and once more: the answer to the first time was lost."""
         end = self._end(hand, cause)
-        (settled,) = settle_many(self._conn, [end], worker_id=hand.lease.worker_id)
-        (again,) = settle_many(self._conn, [end], worker_id=hand.lease.worker_id)
+        (settled,) = record_lease_outcomes(self._conn, [end], worker_id=hand.lease.worker_id)
+        (again,) = record_lease_outcomes(self._conn, [end], worker_id=hand.lease.worker_id)
         assert not again.settled
         assert again.fenced is False or not settled.settled
         return None
 
     @staticmethod
-    def _end(hand: Hand, cause: Cause) -> Settlement:
+    def _end(hand: Hand, cause: Cause) -> LeaseOutcome:
         delay = timedelta(seconds=9) if cause in {Cause.RETRY, Cause.RELEASE} else None
         reason = "x" if TRANSITIONS[hand.state, cause].to is State.DLQ else None
-        return Settlement(hand.lease, hand.state, cause, delay=delay, reason=reason)
+        return LeaseOutcome(hand.lease, hand.state, cause, delay=delay, reason=reason)
 
     def _row(self) -> Row:
         found = self._conn.execute(
@@ -230,7 +236,7 @@ class Paths:
 
 
 @pytest.fixture(scope="module")
-def paths(server: Embedded, shared_database: str) -> Iterator[Paths]:
+def paths(server: EmbeddedServer, shared_database: str) -> Iterator[Paths]:
     with (
         psycopg.connect(server.superuser_url(shared_database)) as conn,
         # The same paths with fewer crashes: two are free, two wait, and the fifth is the last.

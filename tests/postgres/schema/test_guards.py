@@ -267,7 +267,7 @@ def test_guards_cannot_be_switched_off_by_a_replication_role(owner: Connection[A
 @pytest.mark.parametrize(
     ("name", "guard", "expected"),
     [
-        ("moves", "webhook_deliveries_legal_move", schema.moves_in_sql()),
+        ("moves", "webhook_deliveries_legal_move", schema.legal_transition_strings()),
         ("all", "state_known", State),
         ("trail", "trail_state_known", {*State, *Fact}),
         ("held", "held_has_lease", HELD),

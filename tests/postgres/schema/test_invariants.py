@@ -15,8 +15,13 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
 from fencepost.store.history.verify import RULES
-from fencepost.store.sending.leases import Room, attempt_many, claim_due, reap_expired
-from fencepost.store.sending.settlements import Settlement, settle_many
+from fencepost.store.sending.leases import (
+    FreeCapacity,
+    claim_due_deliveries,
+    reap_expired,
+    record_attempt_starts,
+)
+from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.factories import fan_out, make_subscription, pass_time, publish
 from support.invariants import RULES_OF_THE_WIRE, broken, check
 from support.receiver import Received
@@ -53,9 +58,11 @@ def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
 
 def attempt(db: Connection[Any]) -> tuple[list[Any], list[Received]]:
     """Claim what is due and let its requests leave."""
-    room = Room(slots=10, share=10)
-    leases = [one.lease for one in claim_due(db, worker_id="a", lease=LEASE, room=room).claimed]
-    rows = attempt_many(db, [(one, "u", 1) for one in leases], worker_id="a", lease=LEASE)
+    room = FreeCapacity(slots=10, share=10)
+    leases = [
+        one.lease for one in claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room).claimed
+    ]
+    rows = record_attempt_starts(db, [(one, "u", 1) for one in leases], worker_id="a", lease=LEASE)
     return leases, [
         received(db, one.delivery_id, rows[one.delivery_id].attempt_count, one.fencing_token)
         for one in leases
@@ -64,8 +71,8 @@ def attempt(db: Connection[Any]) -> tuple[list[Any], list[Received]]:
 
 def send(db: Connection[Any], cause: Cause, **more: Any) -> list[Received]:
     leases, seen = attempt(db)
-    settle_many(
-        db, [Settlement(one, State.ATTEMPTED, cause, **more) for one in leases], worker_id="a"
+    record_lease_outcomes(
+        db, [LeaseOutcome(one, State.ATTEMPTED, cause, **more) for one in leases], worker_id="a"
     )
     return seen
 

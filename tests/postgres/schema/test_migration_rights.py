@@ -11,9 +11,9 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from fencepost.errors import SchemaError
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.installation import rights
-from fencepost.store.schema import head, migrate
+from fencepost.store.schema import head_revision, migrate
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -58,7 +58,7 @@ def test_a_login_that_does_not_own_the_database(admin, login, schema, lacks):
     assert lacks in named
     assert "ROLE" not in named + statements
     admin.execute(statements)
-    assert migrate(url_of(admin, login), schema) == head()
+    assert migrate(url_of(admin, login), schema) == head_revision()
 
 
 def test_a_second_installation_on_one_server(admin, login):
@@ -76,14 +76,14 @@ def test_a_second_installation_on_one_server(admin, login):
 @pytest.mark.slow
 def test_an_owner_who_may_not_create_roles(tmp_path):
     with (
-        Embedded(tmp_path / "home") as server,
+        EmbeddedServer(tmp_path / "home") as server,
         psycopg.connect(server.superuser_url(), autocommit=True) as admin,
     ):
         admin.execute("ALTER ROLE fencepost NOCREATEROLE")
         named, statements = refusal(admin, "fencepost", "webhooks")
         assert named == "CREATEROLE"
         admin.execute(statements)
-        assert migrate(server.url(), "webhooks") == head()
+        assert migrate(server.url(), "webhooks") == head_revision()
 
 
 def test_tables_that_were_given_to_another_role(db_url, superuser_url):

@@ -15,15 +15,15 @@ import pytest
 from psycopg import Connection
 
 from fencepost.errors import SchemaError
-from fencepost.resources import resource
-from fencepost.store.schema import check_revision, head, migrate, revision
+from fencepost.resources import resource_path
+from fencepost.store.schema import check_revision, current_revision, head_revision, migrate
 from support.programs import PREVIOUS, RELEASES, migrate_as, of_release, unpacked
 
 pytestmark = pytest.mark.slow
 
 Fresh = Callable[..., AbstractContextManager[str]]
 
-LATER = sorted(resource("migrations").glob("versions/*.py"))[1:]
+LATER = sorted(resource_path("migrations").glob("versions/*.py"))[1:]
 """Revisions that may find somebody at work: all but the first."""
 USED: dict[str, LiteralString] = {
     "columns": """
@@ -114,7 +114,7 @@ def test_two_migrations_at_once_are_one_after_the_other(fresh_database: Fresh) -
             thread.start()
         for thread in threads:
             thread.join()
-        assert found == [head()] * 3
+        assert found == [head_revision()] * 3
 
 
 def test_a_migration_that_waits_too_long_says_for_whom(
@@ -131,7 +131,7 @@ def test_a_migration_that_waits_too_long_says_for_whom(
                 other.execute("SELECT FROM fencepost_schema_version")
                 with pytest.raises(SchemaError, match="pg_stat_activity"):
                     migrate(url, patience=timedelta(0))
-        assert migrate(url) == head()
+        assert migrate(url) == head_revision()
 
 
 def _pretend(conn: Connection[Any], found: str, serves_from: str = "0001") -> None:
@@ -143,10 +143,10 @@ def _pretend(conn: Connection[Any], found: str, serves_from: str = "0001") -> No
 
 def test_a_newer_schema_serves_until_it_says_otherwise(db_url: str) -> None:
     with _connected(db_url) as conn:
-        _pretend(conn, "9998", head())
+        _pretend(conn, "9998", head_revision())
         check_revision(conn)
         assert migrate(db_url) == "9998", "a deployment that is rolled back"
-        assert revision(conn) == "9998"
+        assert current_revision(conn) == "9998"
         _pretend(conn, "9999", "9998")
         for use in (lambda: check_revision(conn), lambda: migrate(db_url)):
             with pytest.raises(SchemaError, match=r"serves versions from 9998 on.*upgrade"):

@@ -11,7 +11,7 @@ import pytest
 from psycopg import Connection, sql
 from psycopg.conninfo import make_conninfo
 
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.schema import ROLES, migrate
 
 WORKER = {
@@ -182,7 +182,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
 
 
 @pytest.fixture
-def shop(server: Embedded) -> Iterator[str]:
+def shop(server: EmbeddedServer) -> Iterator[str]:
     """A producers' database: a login that is not ours has tables in the same schema."""
     name = f"shop_{uuid.uuid4().hex}"
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
@@ -195,7 +195,7 @@ def shop(server: Embedded) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
-    server: Embedded, shop: str
+    server: EmbeddedServer, shop: str
 ) -> None:
     migrate(server.url().replace("/fencepost?", f"/{shop}?"))
     with psycopg.connect(server.superuser_url(shop)) as conn:
@@ -208,7 +208,7 @@ def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("template")
-def test_roles_that_exist_need_no_right_to_create_any(server: Embedded, shop: str) -> None:
+def test_roles_that_exist_need_no_right_to_create_any(server: EmbeddedServer, shop: str) -> None:
     with psycopg.connect(server.superuser_url(shop), autocommit=True) as conn:
         conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(ROLES)}")
         conn.execute(f"ALTER DATABASE {shop} OWNER TO {shop}")

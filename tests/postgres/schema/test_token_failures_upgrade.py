@@ -132,13 +132,13 @@ def test_health_lists_and_groups_tell_them_from_a_503(failed, records, monkeypat
     assert len(list_deliveries(records.conn, DeliveryFilter.from_json(group)).rows) == 1
     diagnosis = read_diagnoses(records.conn, [failed])[failed]
     assert "token_unavailable" in [each.reason.code for each in diagnosis.problems]
-    monkeypatch.setattr(backlog, "FEW", 0)
+    monkeypatch.setattr(backlog, "MAX_DLQ_COUNTED_LIVE", 0)
     with records.conn.transaction():
         records.conn.execute("UPDATE webhook_dead_groups_counted SET due_at = '2000-01-01'")
-        backlog.recount(records.conn)
+        backlog.recount_dead_letters(records.conn)
     for error in ("token_unavailable", "http_5xx"):
         scope = DeliveryFilter.from_json({"state": "dlq", "discarded": "0", "err": error})
-        groups = backlog.read_groups(records.conn, scope)
+        groups = backlog.read_dead_letter_groups(records.conn, scope)
         assert groups.as_of
         assert [(row.error, row.count) for row in groups.rows] == [(error, 1)]
     rows = records.conn.execute(str(select(Delivery.last_error))).fetchall()
@@ -156,8 +156,8 @@ def test_the_operator_is_alerted_and_the_customer_told(records):
         settle(db, lease, Cause.RETRY, error=ErrorClass.TOKEN_UNAVAILABLE, delay=timedelta(days=1))
         roll(db)
         with db.transaction():
-            alerts.follow(db, alerts.read_wrong(db))
-    (alert,) = (one for one in alerts.read_open(db) if one.subscription_id == retried)
+            alerts.open_and_close_alerts(db, alerts.read_threshold_breaches(db))
+    (alert,) = (one for one in alerts.read_open_alerts(db) if one.subscription_id == retried)
     assert alert.kind is AlertKind.SUBSCRIPTION_FAILING
     assert "OAuth2 token" in alert.note
     with db.transaction():

@@ -19,7 +19,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
-from fencepost.store.sending.leases import Room, claim_due, reap_expired
+from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries, reap_expired
 from fencepost.worker import hooks
 from fencepost.worker.worker import Worker
 from support.factories import fan_out, make_subscription, pass_time, subscribe, trail
@@ -51,14 +51,14 @@ def run(settings: Any, db_url: str) -> Start:
 def beats() -> Iterator[Callable[[], None]]:
     """Wait until every worker of this process has surely looked for something to claim."""
     beaten = threading.Semaphore(0)
-    hooks.listen("beat", lambda _: beaten.release())
+    hooks.add_listener("beat", lambda _: beaten.release())
 
     def wait() -> None:
         for _ in range(4):
             assert beaten.acquire(timeout=30)
 
     yield wait
-    hooks.listen("beat", lambda _: None)
+    hooks.add_listener("beat", lambda _: None)
 
 
 def publish(db: Connection[Any], count: int = 1) -> list[UUID]:
@@ -169,11 +169,11 @@ def test_c26_five_thousand_expired_leases_all_come_back(db: Connection[Any]) -> 
     make_subscription(db)
     db.execute("SELECT webhook_publish('invoice.paid', '{}') FROM generate_series(1, 5000)")
     fan_out(db)
-    claim_due(
+    claim_due_deliveries(
         db,
         worker_id="dead",
         lease=timedelta(0),
-        room=Room(slots=5_000, share=5_000),
+        room=FreeCapacity(slots=5_000, share=5_000),
     )
     batches = []
     while found := len(reap_expired(db, worker_id="r", batch=200)):

@@ -13,9 +13,9 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import Custom, verify
-from fencepost.store.configuration.keys import KINDS, rewrap
-from fencepost.store.configuration.subscriptions import revoke_secret, rotate_secret
-from fencepost.store.sending.settlements import read_keyless
+from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, rewrap
+from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_secret
+from fencepost.store.sending.settlements import read_missing_keys
 from fencepost.subscriptions.signing import SCHEMES
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, subscribe, trail
@@ -73,7 +73,7 @@ def test_without_its_key_a_delivery_waits_and_uses_no_attempt(
         assert found[2] == 0
         assert trail(db, found[0]) == ["RECEIVED", "ENCRYPTED", "LEASED", "RELEASED", "RETRIED"]
         assert receiver.requests == []
-        (waiting,) = read_keyless(db)
+        (waiting,) = read_missing_keys(db)
         assert waiting.count == 1
         assert FIRST[missing].partition(":")[0] in waiting.why
 
@@ -81,7 +81,7 @@ def test_without_its_key_a_delivery_waits_and_uses_no_attempt(
         with WorkerThread(Worker(settings(db_url, **lacking | {missing: BOTH[missing]}))):
             receiver.wait_for(1)
             eventually(lambda: (delivery(db) or ("", "", 0))[1:] == ("DELIVERED", 1))
-        assert read_keyless(db) == []
+        assert read_missing_keys(db) == []
 
 
 def test_a_retry_is_sent_after_everything_was_wrapped_anew(
@@ -102,7 +102,7 @@ def test_a_retry_is_sent_after_everything_was_wrapped_anew(
             eventually(lambda: (delivery(db) or ("", "", 0))[1] == "RETRIED")
             done = {
                 kind.name: sum(batch.done for batch in rewrap(db, rings[kind.setting], kind))
-                for kind in KINDS
+                for kind in REWRAPPABLE_DATA_KINDS
             }
         assert (done["payloads"], done["endpoint URLs"], done["signing secrets"]) == (1, 1, 1)
         db.execute("UPDATE webhook_deliveries SET next_attempt_at = fencepost_now()")
@@ -140,7 +140,7 @@ def test_a_pending_retry_is_signed_with_the_secrets_of_its_own_moment(
                 )
         if meanwhile == "revoked":
             with db.transaction():
-                assert revoke_secret(db, id_, actor="dana") == 2
+                assert revoke_old_secrets(db, id_, actor="dana") == 2
         elif meanwhile == "overlap over":
             pass_time(db, 201)  # within what receivers tolerate
         db.execute("UPDATE webhook_deliveries SET next_attempt_at = fencepost_now()")

@@ -5,7 +5,7 @@ import pytest
 from psycopg.types.json import Jsonb
 
 from fencepost.models import FailureCode
-from fencepost.store.connections import confine
+from fencepost.store.connections import confine_to_tenant
 from fencepost.worker.worker import Worker
 from support.ports import free_port
 from support.receiver import Answer, Receiver
@@ -17,7 +17,7 @@ FAILED = "SELECT error_message, detail FROM webhook_delivery_attempts WHERE stat
 
 def as_tenant(url):
     with psycopg.connect(url) as conn:
-        confine(conn, "acme", schema="public")
+        confine_to_tenant(conn, "acme", schema="public")
         return conn.execute(FAILED).fetchall()
 
 

@@ -22,7 +22,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from conftest import MakeSettings
 from fencepost.deliveries.states import Fact, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.models import ErrorClass, Reply
+from fencepost.models import AttemptResult, ErrorClass
 from support import simulation as acts
 from support.simulation import FAULTS, LEASE, STATEMENTS, Fault, Simulation
 
@@ -30,13 +30,13 @@ STORIES = int(os.environ.get("TEST_MODEL", "0"))
 
 WHO = st.integers(0, 1)
 REPLIES = (
-    *[Reply(200)] * 4,
-    *[Reply(503)] * 3,
-    Reply(429, headers=(("Retry-After", "60"),)),
-    Reply(404),
-    Reply(410),
-    Reply(None, ErrorClass.TIMEOUT),
-    Reply(None, ErrorClass.LOCAL_ERROR, "no file descriptors"),
+    *[AttemptResult(200)] * 4,
+    *[AttemptResult(503)] * 3,
+    AttemptResult(429, headers=(("Retry-After", "60"),)),
+    AttemptResult(404),
+    AttemptResult(410),
+    AttemptResult(None, ErrorClass.TIMEOUT),
+    AttemptResult(None, ErrorClass.LOCAL_ERROR, "no file descriptors"),
 )
 
 ALWAYS = {
@@ -76,7 +76,7 @@ class Story(RuleBasedStateMachine):
         self._note("go on")
 
     @rule(who=WHO, which=st.integers(0, 3), replies=st.lists(st.sampled_from(REPLIES), max_size=6))
-    def work(self, who: int, which: int, replies: list[Reply]) -> None:
+    def work(self, who: int, which: int, replies: list[AttemptResult]) -> None:
         self.simulation.work(self.simulation.workers[who])
         self._note("work")
         for reply in replies:
@@ -126,7 +126,9 @@ def test_every_rule_holds_whatever_follows_what(
     endpoint_keyring: Keyring,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
+    monkeypatch.setattr(
+        "fencepost.worker.settle.IDLE_WAIT_SECONDS", 0
+    )  # nobody else lays anything down
 
     @contextmanager
     def begin() -> Iterator[Simulation]:

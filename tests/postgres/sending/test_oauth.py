@@ -15,8 +15,8 @@ from flask import Flask, request
 from werkzeug.serving import make_server
 
 from fencepost.deliveries import customer_wording, explanation
-from fencepost.store.connections import confine
-from fencepost.store.history.timelines import read_detailed
+from fencepost.store.connections import confine_to_tenant
+from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.worker import oauth
 from support.factories import publish
 from support.ports import free_port
@@ -121,7 +121,7 @@ def test_one_token_serves_many_deliveries_and_takes_their_route(
 
 
 def test_a_token_is_renewed_while_the_old_one_is_in_use(sending, monkeypatch):
-    monkeypatch.setattr(oauth, "RENEWED_AT", 0)
+    monkeypatch.setattr(oauth, "RENEW_AT_LIFETIME_FRACTION", 0)
     with token_server() as server, Receiver() as receiver, sending.worker():
         sending.subscribe(receiver.url, oauth2=server.client)
 
@@ -152,7 +152,7 @@ def test_an_expired_token_is_not_sent(sending):
 
 @pytest.mark.parametrize("status", [401, 403])
 def test_a_refused_token_is_replaced_without_a_storm(sending, monkeypatch, status):
-    monkeypatch.setattr(oauth, "REPLACE_SECONDS", 2.0)
+    monkeypatch.setattr(oauth, "MIN_KEEP_REJECTED_SECONDS", 2.0)
 
     def third_token_only(got):
         return Answer(status if got.header("Authorization")[7] in "01" else 200)
@@ -215,14 +215,14 @@ def test_operator_and_tenant_are_told_why_and_that_nothing_was_sent(sending):
     assert receiver.requests == []
     query = "SELECT id, subscription_id FROM webhook_deliveries"
     for id_, subscription_id in sending.db.execute(query).fetchall():
-        story = read_detailed(sending.db, id_)
-        told = explanation.explain(story.delivery, story.timeline, story.about)
+        story = read_detailed_delivery(sending.db, id_)
+        told = explanation.explain_delivery(story.delivery, story.timeline, story.about)
         assert "no request was sent to the endpoint" in told.state
         assert ids[subscription_id] in told.causes[0]
         with sending.db.transaction(force_rollback=True):
-            confine(sending.db, "acme")
-            story = read_detailed(sending.db, id_)
-        told = customer_wording.explain(story.delivery, story.timeline, story.about)
+            confine_to_tenant(sending.db, "acme")
+            story = read_detailed_delivery(sending.db, id_)
+        told = customer_wording.explain_delivery(story.delivery, story.timeline, story.about)
         assert told.state.startswith("Nothing was sent")
         assert told.state.rstrip(".").endswith(ids[subscription_id].rstrip("."))
 

@@ -74,13 +74,13 @@ def test_a_short_deadline_ends_the_request(sending):
 
 
 def test_a_long_deadline_outlasts_the_usual_one_and_the_drain(sending, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.worker.DRAIN_MARGIN", 1.0)
+    monkeypatch.setattr("fencepost.worker.worker.DRAIN_MARGIN_SECONDS", 1.0)
     with Receiver(Answer(delay=3)) as receiver:
         sending.subscribe(receiver.url, deadline_seconds=60)
         publish(sending.db, "invoice.paid")
         with sending.worker(deadline_seconds=0.2, connect_seconds=0.2) as running:
             receiver.wait_for(1)
-            assert running.worker.in_flight.longest_wait() > 50
+            assert running.worker.in_flight.seconds_to_last_deadline() > 50
     assert (running.status, sending.rows("DELIVERED"), sending.attempts_used()) == (
         0,
         [(200, None)],
@@ -108,8 +108,8 @@ def test_a_certificate_that_is_added_takes_effect_through_the_proxy(sending, tmp
 
 @pytest.mark.programs
 def test_a_proxy_that_is_down_uses_no_attempt(sending, tmp_path, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.prepare.MIN_KEY_DELAY", timedelta())
-    monkeypatch.setattr("fencepost.worker.send.PROXY_PAUSE_SECONDS", 0.2)
+    monkeypatch.setattr("fencepost.worker.prepare.MIN_MISSING_KEY_DELAY", timedelta())
+    monkeypatch.setattr("fencepost.worker.send.PROXY_FAILURE_PAUSE_SECONDS", 0.2)
     port = free_port()
     with (
         Receiver() as receiver,
@@ -154,7 +154,7 @@ def test_a_certificate_is_announced_once_per_stage(records):
             return [one.reason for one in notices.claim_notices(db)]
 
     assert [due(day) for day in (9, 11, 12, 34, 35)] == [[], ["expiring"], [], ["expiring"], []]
-    assert notices.count_certificates(db) == {30: 1, 7: 1, 0: 0}
+    assert notices.count_expiring_certs(db) == {30: 1, 7: 1, 0: 0}
     assert [due(41), due(42)] == [["expired"], []]
     db.execute(
         "UPDATE webhook_subscriptions SET certificate_expires_at = %s", (ends + timedelta(60),)

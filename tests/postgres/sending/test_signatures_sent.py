@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import NoMatchError, TooOldError, verify
-from fencepost.store.configuration.subscriptions import revoke_secret, rotate_secret
+from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_secret
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, subscribe
 from support.receiver import Answer, Received, Receiver
@@ -56,7 +56,7 @@ def test_it_is_accepted_throughout_a_double_rotation(
         third = rotate(timedelta(hours=1))
         with_three = send(receiver)
         with db.transaction():
-            revoke_secret(db, id_, actor="dana")
+            revoke_old_secrets(db, id_, actor="dana")
         with_last = send(receiver)
 
     for requests, good, bad in (

@@ -10,8 +10,8 @@ import pytest
 from psycopg import Connection
 
 from fencepost.errors import NotFoundError
-from fencepost.store.history.timelines import ROWS_AT_ONCE, read_detailed
-from fencepost.store.schema import head
+from fencepost.store.history.timelines import TRAIL_ROWS_PER_PAGE, read_detailed_delivery
+from fencepost.store.schema import head_revision
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver, fail
 
@@ -20,54 +20,57 @@ def test_a_story_holds_the_whole_trail_and_explains_it(db: Connection[Any]) -> N
     ids = make_deliveries(db, make_subscription(db, name="shop"))
     fail(db, ids, delay=0)
     deliver(db, ids)
-    story = read_detailed(db, ids[0])
+    story = read_detailed_delivery(db, ids[0])
     assert len(story.timeline.rows) == story.delivery.seq
     assert story.explanation.state.startswith("shop answered ")
     assert (story.older, story.newer) == (None, None)
     assert not story.about.is_paused
     with pytest.raises(NotFoundError):
-        read_detailed(db, uuid4())
+        read_detailed_delivery(db, uuid4())
 
 
 def test_parts_follow_each_other_from_the_newest_back(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db))
     for _ in range(3):
         fail(db, ids, delay=0)
-    whole = read_detailed(db, ids[0])
-    story = read_detailed(db, ids[0], limit=5)
+    whole = read_detailed_delivery(db, ids[0])
+    story = read_detailed_delivery(db, ids[0], limit=5)
     assert story.timeline.rows == whole.timeline.rows[-5:]
     assert story.newer is None
     told = list(story.timeline.segments)
     while story.older is not None:
-        story = read_detailed(db, ids[0], before=story.older, limit=5)
+        story = read_detailed_delivery(db, ids[0], before=story.older, limit=5)
         assert story.newer is not None
         told = [*story.timeline.segments, *told]
     assert story.timeline.rows[0].seq == 1
     settled = [each for each in told if not each.is_open]
     assert settled == [each for each in whole.timeline.segments if not each.is_open]
-    assert read_detailed(db, ids[0], limit=ROWS_AT_ONCE).timeline.rows == whole.timeline.rows
+    assert (
+        read_detailed_delivery(db, ids[0], limit=TRAIL_ROWS_PER_PAGE).timeline.rows
+        == whole.timeline.rows
+    )
 
 
 def test_a_part_beyond_the_trail_is_its_end_or_nothing(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db))
-    beyond = read_detailed(db, ids[0], before=10**6, limit=5)
+    beyond = read_detailed_delivery(db, ids[0], before=10**6, limit=5)
     assert beyond.timeline.rows == ()
     assert (beyond.older, beyond.newer) == (None, None)
-    first = read_detailed(db, ids[0], before=1, limit=5)
+    first = read_detailed_delivery(db, ids[0], before=1, limit=5)
     assert [row.seq for row in first.timeline.rows] == [1]
 
 
 def test_workers_count_while_they_report_themselves(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db))
-    assert read_detailed(db, ids[0]).about.last_beat is None
+    assert read_detailed_delivery(db, ids[0]).about.last_beat is None
     for name, age, state in (("a", 1, "running"), ("b", 40, "running"), ("c", 1, "stopped")):
         db.execute(
             "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, state,"
             " beat_at, revision)"
             " VALUES (%s, 'n', '1', 'requests', 1, %s, fencepost_now() - %s, %s)",
-            (name, state, timedelta(seconds=age), head()),
+            (name, state, timedelta(seconds=age), head_revision()),
         )
-    about = read_detailed(db, ids[0]).about
+    about = read_detailed_delivery(db, ids[0]).about
     assert about.workers == 1
     assert about.last_beat is not None
 
@@ -79,7 +82,7 @@ def test_an_ordered_delivery_knows_which_one_it_waits_for(db: Connection[Any]) -
         make_deliveries(db, sub, due="fencepost_now() + '1 h'"),
     )
     db.execute("UPDATE webhook_deliveries SET is_ordered = true")
-    assert read_detailed(db, first).about.behind is None
-    assert read_detailed(db, second).about.behind == first
+    assert read_detailed_delivery(db, first).about.behind is None
+    assert read_detailed_delivery(db, second).about.behind == first
     deliver(db, [first])
-    assert read_detailed(db, second).about.behind is None
+    assert read_detailed_delivery(db, second).about.behind is None

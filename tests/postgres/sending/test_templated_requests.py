@@ -9,7 +9,7 @@ from urllib.parse import quote_plus
 import pytest
 
 from fencepost.errors import InvalidInputError
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.store.configuration.subscriptions import rotate_secret
 from fencepost.store.history.deliveries import read_response
 from fencepost.worker.send import without_secrets
@@ -77,7 +77,7 @@ def test_a_secret_that_a_receiver_repeats_is_not_kept(sending, endpoint_keyring,
 )
 def test_nor_is_one_that_it_escapes(spell):
     secret = 'Old/Se c"ret+&<x>=\\77'
-    reply = without_secrets(Reply(500, body=f"[{spell(secret)}]".encode()), [secret])
+    reply = without_secrets(AttemptResult(500, body=f"[{spell(secret)}]".encode()), [secret])
     assert reply.body == b"[***]"
 
 

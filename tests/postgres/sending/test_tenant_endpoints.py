@@ -9,15 +9,15 @@ import psycopg
 import pytest
 
 from fencepost.errors import InvalidInputError
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.publish import Producer
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.connections import confine
-from fencepost.store.publishing.publish import publish_test
-from fencepost.store.sending.workers import Failure, read_slowdowns
+from fencepost.store.connections import confine_to_tenant
+from fencepost.store.publishing.publish import publish_test_event
+from fencepost.store.sending.workers import SlowdownCause, read_slowdowns
 from fencepost.subscriptions.spec import read_change, read_spec
-from fencepost.worker.heartbeat import ReportSlowdowns
-from fencepost.worker.in_flight import CALM_SECONDS
+from fencepost.worker.heartbeat import ReportThrottlingStep
+from fencepost.worker.in_flight import SLOWDOWN_EXPIRY_SECONDS
 from fencepost.worker.loop import StepConnection
 from support.factories import make_subscription, pass_time, publish, stop_time, subscribe
 from support.transports import RULES
@@ -35,7 +35,7 @@ class Driven(SteppedWorker):
             settings, link, name="a", clock=lambda: self.now, rng=random.Random(0),
             on_request=self.sent.append,
         )  # fmt: skip
-        self.report = ReportSlowdowns(
+        self.report = ReportThrottlingStep(
             link, worker_id=self.worker_id, in_flight=self.in_flight, clock=lambda: self.now
         )
 
@@ -43,7 +43,7 @@ class Driven(SteppedWorker):
         for step in ("heartbeat", "fanout", "claim"):
             self.steps[step]()
         for lease in list(self.desk.open):
-            self.desk.answer(lease, Reply(status, headers=headers))
+            self.desk.answer(lease, AttemptResult(status, headers=headers))
         self.steps["settle"]()
         self.report()
 
@@ -101,7 +101,7 @@ def test_deliveries_from_before_the_tenant_follow_its_rules(own, start, endpoint
 def test_only_a_test_keeps_a_successful_answer(own, start, keyring, endpoint_keyring, keep):
     sub, _ = subscribe(own, endpoint_keyring, NAMED, tenant="acme")
     with own.transaction():
-        test = publish_test(own, sub, producer=Producer(keyring), actor="ann")
+        test = publish_test_event(own, sub, producer=Producer(keyring), actor="ann")
     own.execute("SELECT webhook_publish('a', '{}', tenant => 'acme', subscription => %s)", (sub,))
     worker = start(keep_responses=keep)
     worker.deliver()
@@ -119,7 +119,7 @@ def test_a_slowdown_is_shown_to_its_tenant_until_it_ends(own, start, endpoint_ke
 
     def seen_by(tenant):
         with own.transaction():
-            confine(own, tenant)
+            confine_to_tenant(own, tenant)
             return read_slowdowns(own, [sub]).get(sub)
 
     sub, _ = subscribe(own, endpoint_keyring, NAMED, tenant="acme")
@@ -134,7 +134,7 @@ def test_a_slowdown_is_shown_to_its_tenant_until_it_ends(own, start, endpoint_ke
     if end == "success":
         answer(200)
     elif end == "calm":
-        worker.now += CALM_SECONDS
+        worker.now += SLOWDOWN_EXPIRY_SECONDS
         worker.report()
     elif end == "silence":
         own.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '31 seconds'")
@@ -145,7 +145,7 @@ def test_a_slowdown_is_shown_to_its_tenant_until_it_ends(own, start, endpoint_ke
 
 def test_upkeep_reports_slowdowns(own, start):
     sub, worker = make_subscription(own), start()
-    worker.in_flight.learn(sub, Failure("timeout", None, has_retry_after=False))
+    worker.in_flight.learn(sub, SlowdownCause("timeout", None, has_retry_after=False))
     for step in ("heartbeat", "upkeep"):
         worker.steps[step]()
     assert read_slowdowns(own, [sub])[sub].error == "timeout"

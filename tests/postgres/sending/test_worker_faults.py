@@ -16,7 +16,7 @@ from psycopg import Connection, sql
 
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
-from fencepost.models import Reply
+from fencepost.models import AttemptResult
 from fencepost.store.connections import connect
 from fencepost.worker import hooks
 from fencepost.worker.fanout import FanOut, IdleWait
@@ -56,11 +56,11 @@ def listen() -> Iterator[Callable[..., None]]:
 
     def begin(moment: str, listener: Callable[[object], None]) -> None:
         moments.append(moment)
-        hooks.listen(moment, listener)
+        hooks.add_listener(moment, listener)
 
     yield begin
     for moment in moments:
-        hooks.listen(moment, lambda _: None)
+        hooks.add_listener(moment, lambda _: None)
 
 
 def publish(db: Connection[Any]) -> UUID:
@@ -189,13 +189,15 @@ def test_after_an_outage_nobody_reaps_before_answers_could_be_written(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Else each answer that came during the outage would be asked for again."""
-    monkeypatch.setattr("fencepost.worker.settle.IDLE_SECONDS", 0)  # nobody else lays anything down
+    monkeypatch.setattr(
+        "fencepost.worker.settle.IDLE_WAIT_SECONDS", 0
+    )  # nobody else lays anything down
     with closing(Simulation(db_url, settings, endpoint_keyring)) as simulation:
         other, holder = simulation.workers
         simulation.publish(1)
         simulation.work(other)
         simulation.work(holder)
-        while simulation.answer(0, Reply(200)):
+        while simulation.answer(0, AttemptResult(200)):
             pass
         for worker in simulation.workers:
             worker.link.close()

@@ -12,19 +12,28 @@ import pytest
 from psycopg import Connection
 
 from fencepost.models import ErrorClass
-from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, moments, texts, uuids
+from fencepost.store.queries import (
+    bigint_array,
+    bool_array,
+    bytea_array,
+    float_array,
+    jsonb_array,
+    text_array,
+    timestamp_array,
+    uuid_array,
+)
 
 
 @pytest.mark.parametrize(
     ("make", "kind", "values"),
     [
-        (uuids, "uuid", [UUID(int=0), UUID(int=2**128 - 1)]),
-        (bigints, "bigint", [1, None, -(2**63), 2**63 - 1]),
-        (bigints, "bigint", [None, None]),
-        (floats, "double precision", [0.5, None, 1e300]),
-        (bools, "boolean", [True, False]),
+        (uuid_array, "uuid", [UUID(int=0), UUID(int=2**128 - 1)]),
+        (bigint_array, "bigint", [1, None, -(2**63), 2**63 - 1]),
+        (bigint_array, "bigint", [None, None]),
+        (float_array, "double precision", [0.5, None, 1e300]),
+        (bool_array, "boolean", [True, False]),
         (
-            moments,
+            timestamp_array,
             "timestamp with time zone",
             [
                 datetime(1969, 7, 20, 20, 17, 40, 1, tzinfo=UTC),
@@ -32,10 +41,10 @@ from fencepost.store.queries import bigints, bools, byteas, floats, jsonbs, mome
                 datetime(2026, 12, 1, 7, tzinfo=timezone(timedelta(hours=5.5))),
             ],
         ),
-        (texts, "text", ["", None, "NULL", '{"a,b"}', "é 🐘\n", ErrorClass.TIMEOUT]),
-        (texts, "text", []),
-        (byteas, "bytea", [b"", None, bytes(range(256))]),
-        (jsonbs, "jsonb", [{}, {"class": ErrorClass.DNS, "ms": 1.5, "no": None, "é": [1]}]),
+        (text_array, "text", ["", None, "NULL", '{"a,b"}', "é 🐘\n", ErrorClass.TIMEOUT]),
+        (text_array, "text", []),
+        (bytea_array, "bytea", [b"", None, bytes(range(256))]),
+        (jsonb_array, "jsonb", [{}, {"class": ErrorClass.DNS, "ms": 1.5, "no": None, "é": [1]}]),
     ],
 )
 def test_an_array_arrives_as_it_was_made(
@@ -45,7 +54,7 @@ def test_an_array_arrives_as_it_was_made(
     assert row == (values, f"{kind}[]")
 
 
-@pytest.mark.parametrize(("make", "value"), [(texts, "a\0b"), (jsonbs, {"a": "\0"})])
+@pytest.mark.parametrize(("make", "value"), [(text_array, "a\0b"), (jsonb_array, {"a": "\0"})])
 def test_text_that_no_column_takes_is_an_error_of_the_data(
     db: Connection[Any], make: Callable[[list[Any]], bytes], value: object
 ) -> None:
@@ -56,7 +65,7 @@ def test_text_that_no_column_takes_is_an_error_of_the_data(
 def test_one_statement_is_prepared_once_whatever_is_missing(db: Connection[Any]) -> None:
     none: list[int | None] = []
     for values in ([1], [None], [2**40], none):
-        db.execute("SELECT %s AS told", (bigints(values),), prepare=True)
+        db.execute("SELECT %s AS told", (bigint_array(values),), prepare=True)
     row = db.execute(
         "SELECT count(*) FROM pg_prepared_statements WHERE statement LIKE '%AS told'"
     ).fetchone()

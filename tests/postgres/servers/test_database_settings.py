@@ -17,7 +17,7 @@ from fencepost.publish import NewEvent, Producer, publish, publish_sealed_many
 from fencepost.receiver import Inbox
 from fencepost.store import queries
 from fencepost.store.connections import connect
-from fencepost.store.schema import head, migrate
+from fencepost.store.schema import head_revision, migrate
 from fencepost.testing import published
 from fencepost.worker.worker import Worker
 from support import doors
@@ -136,7 +136,7 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
                 producer = Producer.of(settings(empty_url))
                 transaction.publish("a.b", payload, producer=producer, idempotency_key="once")
         assert [request.body for request in receiver.wait_for(2)] == [payload, payload]
-        assert owner.execute("SELECT %s", [queries.jsonbs(["Käse"])]).fetchone() == (["Käse"],)
+        assert owner.execute("SELECT %s", [queries.jsonb_array(["Käse"])]).fetchone() == (["Käse"],)
     assert fencepost.json("subscription", "show", "Käse")["name"] == "Käse"
 
 
@@ -166,7 +166,7 @@ def test_all_ddl_runs_with_our_settings_and_without_citus_propagation(empty_url,
                 current_setting('standard_conforming_strings'),
                 current_setting('statement_timeout')); END $$;
             CREATE EVENT TRIGGER see ON ddl_command_end EXECUTE FUNCTION public.see()""")
-        assert migrate(empty_url, "webhooks") == head()
+        assert migrate(empty_url, "webhooks") == head_revision()
         seen = conn.execute("SELECT DISTINCT * FROM public.seen").fetchall()
     assert seen == [("off", "on", "0")]
 

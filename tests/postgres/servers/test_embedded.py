@@ -19,21 +19,21 @@ import pytest
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres
-from fencepost.local.postgres import Cluster, Embedded, database
+from fencepost.local.postgres import Cluster, EmbeddedServer, database
 from fencepost.settings import Settings
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
-MakeServer = Callable[..., Embedded]
+MakeServer = Callable[..., EmbeddedServer]
 
 USER = """
 import sys
 from pathlib import Path
-from fencepost.local.postgres import Embedded
+from fencepost.local.postgres import EmbeddedServer
 home, bin_dir, *configuration = sys.argv[1:]
 configuration = dict(zip(configuration[::2], configuration[1::2]))
-server = Embedded(Path(home), Path(bin_dir) if bin_dir else None, configuration=configuration)
+server = EmbeddedServer(Path(home), Path(bin_dir) if bin_dir else None, configuration=configuration)
 print(server.start(), flush=True)
 sys.stdin.read()
 server.stop()
@@ -54,8 +54,8 @@ def make(home: Path) -> Iterator[MakeServer]:
     """Servers in ``home`` that are stopped after the test."""
     with ExitStack() as stack:
 
-        def made(place: Path = home, **configuration: str) -> Embedded:
-            server = Embedded(place, bin_dir(), configuration=FAST | configuration)
+        def made(place: Path = home, **configuration: str) -> EmbeddedServer:
+            server = EmbeddedServer(place, bin_dir(), configuration=FAST | configuration)
             stack.callback(server.stop)
             return server
 
@@ -119,7 +119,7 @@ def test_the_login_owns_its_database_makes_roles_and_is_no_superuser(make: MakeS
 
 
 def test_it_keeps_what_was_written_and_syncs_by_default(home: Path) -> None:
-    server = Embedded(home, bin_dir())
+    server = EmbeddedServer(home, bin_dir())
     with server:
         assert ask(server.url(), "SELECT current_setting('fsync')") == ("on",)
         with psycopg.connect(server.url()) as conn:
@@ -150,7 +150,7 @@ def test_as_root_the_folders_above_are_opened_for_passing_and_no_more(tmp_path: 
     folder.mkdir(parents=True)
     folder.parent.chmod(0o700)
     stranger = postgres.ServerUser("stranger", os.geteuid() + 1, os.getegid() + 1)
-    postgres.open_the_way(folder, stranger)
+    postgres.make_parents_traversable(folder, stranger)
     assert mode(folder.parent) == 0o701
 
 
@@ -354,7 +354,7 @@ def test_a_home_that_is_a_file_is_refused(home: Path, make: MakeServer) -> None:
 
 def test_programs_that_are_not_there_are_told(home: Path) -> None:
     with pytest.raises(SettingsError, match="there is no PostgreSQL at /nowhere/bin"):
-        Embedded(home, Path("/nowhere/bin")).start()
+        EmbeddedServer(home, Path("/nowhere/bin")).start()
 
 
 def test_a_server_that_does_not_start_says_why_and_leaves_nothing(
@@ -365,7 +365,7 @@ def test_a_server_that_does_not_start_says_why_and_leaves_nothing(
         server.start()
     assert not runs(home)
     with pytest.raises(DatabaseUnavailableError):
-        Embedded(home).url()
+        EmbeddedServer(home).url()
 
 
 def test_programs_that_are_gone_at_the_stop_are_told(home: Path, make: MakeServer) -> None:
@@ -435,10 +435,10 @@ def test_a_new_cluster_needs_no_locale_of_the_system(make):
 
 
 def test_an_application_may_create_its_test_database_also_in_an_earlier_releases_folder(home):
-    server = Embedded(home, bin_dir(), configuration=FAST, listens=True)
+    server = EmbeddedServer(home, bin_dir(), configuration=FAST, listens=True)
     for name in ("test_new", "test_upgraded"):
         with server:
-            url = server.url_for_drivers()
+            url = server.tcp_url()
             with psycopg.connect(url, dbname="postgres", autocommit=True) as conn:  # as Django does
                 conn.execute(f"CREATE DATABASE {name}")
             psycopg.connect(url, dbname=name).close()

@@ -28,7 +28,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SchemaError, SettingsError
 from fencepost.publish import Producer
 from fencepost.receiver import Inbox
-from fencepost.store.connections import Role, confine, connect, views_of
+from fencepost.store.connections import Role, confine_to_tenant, connect, views_of
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.fanout import NotifyListener
@@ -292,7 +292,7 @@ def test_a_dashboards_login_serves_a_tenant_for_one_transaction(
     who = "SELECT current_user::text, current_schema()::text, fencepost_tenant()"
     with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
         with conn.transaction():
-            confine(conn, "acme")
+            confine_to_tenant(conn, "acme")
             assert conn.execute(who).fetchone() == ("fencepost_tenant", views_of("public"), "acme")
         assert conn.execute(who).fetchone() == ("fencepost_dashboard", "public", None)
 
@@ -418,7 +418,7 @@ def test_everything_works_through_it_and_leaves_nothing_behind(
                 == (40,)
             )
         )
-        assert not fanout.look(db).is_marked  # nobody would hear a ring
+        assert not fanout.poll_outbox(db).is_marked  # nobody would hear a ring
     for role, name in names.items():
         assert left_behind(pooler, name) == [], role
     check(db)
