@@ -49,6 +49,7 @@ from fencepost.shapes.convert import expression_trial_json, subscription_json
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.snapshot import all_subscriptions
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, unseal_urls
+from fencepost.store.configuration.typos import unknown_type_warnings
 from fencepost.store.history.deliveries import count_by_state
 from fencepost.store.sending.bodies import DEFAULT_TRIAL_EVENTS, MAX_TRIAL_EVENTS
 from fencepost.subscriptions import signing
@@ -295,9 +296,9 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
 
 def _as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
     """Return the API's object. The URL stays masked, since scripts log what commands print."""
-    return subscription_json(
-        sub, diagnosis=ops.health.try_read_listed_health(db, [sub]).get(sub.id)
-    )
+    diagnosis = ops.health.try_read_listed_health(db, [sub]).get(sub.id)
+    warnings = unknown_type_warnings(db.conn, sub.event_types)
+    return {**subscription_json(sub, diagnosis=diagnosis), "warnings": list(warnings.values())}
 
 
 def _print_already_exists(existing: Subscription, shown: Mapping[str, object]) -> None:

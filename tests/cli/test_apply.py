@@ -60,6 +60,9 @@ subscriptions:
        "n": 1}}
     deadline_seconds: 5
     user_agent: Shop/1
+    http_method: PUT
+    header_templates: ['X-Id: {{event.id}}']
+    off_when_gone: true
     success_statuses: [200, 409]
     success_text: 1e3
     failure_text: "null"
@@ -265,7 +268,7 @@ def test_prune_opens_no_private_type(apply, fencepost):
     typo = fencepost.run("tenant", "create", "acme", "--feature", "beta", "--feature", "bta")
     assert typo.stderr == "warning: no event type names the feature bta\n"
     fencepost.run("event-type", "update", "a.b", "--feature", "none", "--internal")
-    assert "is private" in fencepost.run("event-type", "remove", "a.b", "--yes").stderr
+    assert "is private" in fencepost.run("event-type", "remove", "a.b", "--yes", status=1).stderr
 
 
 def test_all_problems_are_named_by_line_and_nothing_is_applied(apply, fencepost, tmp_path):

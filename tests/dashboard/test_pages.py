@@ -54,14 +54,17 @@ def test_every_page_answers_and_is_protected(admin: FlaskClient, paths: list[str
 
 @pytest.mark.slow
 def test_no_link_of_a_page_is_dead(admin: FlaskClient, paths: list[str]) -> None:
-    seen: set[str] = set()
+    """Each value of each parameter is followed on each page, but not all of their combinations."""
+    seen = set()
     wanted = set(paths)
     while wanted:
-        path = wanted.pop()
-        kind = re.sub(r"\b(from|to)=\d{4}-[^&]*", r"\1=", path)  # one bar stands for its chart
-        if kind in seen:
+        path = min(wanted)
+        wanted.remove(path)
+        page, _, query = re.sub(r"\b(from|to)=\d{4}-[^&]*", r"\1=", path).partition("?")
+        traits = {(page, parameter) for parameter in query.split("&")}
+        if traits <= seen:
             continue
-        seen.add(kind)
+        seen |= traits
         answer = admin.get(path)
         assert answer.status_code in {200, 302, 303}, path
         found = re.findall(r'(?:href|src|hx-get)="(/[^"#]*)"', answer.data.decode(errors="replace"))

@@ -86,6 +86,9 @@ EDITS = [
     change("--filter", "filter", "false", reaches=()),
     Edit("subscription.remove", "subscription remove {subscription_id} --yes", reaches=()),
     Edit("subscription.pause", "subscription pause {subscription_id}", reaches=()),
+    Edit(
+        "subscription.pause", "subscription turn-off {subscription_id}", {"off": True}, reaches=()
+    ),
     Edit("subscription.resume", "subscription resume {subscription_id}", before="paused"),
     Edit(
         "subscription.rotate_secret",

@@ -18,7 +18,7 @@ from fencepost.store.sending import fanout
 from fencepost.worker import loop
 from support.factories import pass_time
 from support.host import INVOICES, PAY, Application, as_login, run, tool
-from support.programs import PREVIOUS, Program, migrate_as, of_release
+from support.programs import PREVIOUS, Program, command_as, migrate_as, of_release
 from support.waiting import eventually
 
 HOUR = 3600
@@ -70,7 +70,8 @@ def test_an_upgrade_gives_way_and_retention_ends_the_daily_partitions(
     previous = of_release(PREVIOUS, environ(url))
     migrate_as(previous, tmp_path / "log")
     run(url, INVOICES)
-    guest.subscribe(url, guest.receiver)
+    subscribe = ("subscription", "add", "shop", guest.receiver.url, "--tenant", "acme")
+    command_as(previous, tmp_path / "log", *subscribe)
     with Program(previous, tmp_path / "log", name="old"):
         with Application(url), ThreadPoolExecutor() as pool, psycopg.connect(url) as long:
             guest.receiver.wait_for(1)

@@ -41,13 +41,16 @@ RELATED: Final = frozenset(
         "user",  # user_name needs it
         "recipient",  # stricter than the format
         "node",  # must be in the fleet
+        "header_templates",  # a language of their own
         "success_statuses",  # must not be listed as failures too
     }
 )  # fmt: skip
 """Fields whose values can be rejected even when well-formed."""
 
-DOCUMENTS: Final = frozenset({"file", "schema", "example", "validation", "description", "group"})
-"""Likewise in the catalogue: documents and prose have rules of their own."""
+DOCUMENTS: Final = frozenset(
+    {"file", "schema", "example", "validation", "description", "group", "feature"}
+)
+"""Likewise in the catalogue: documents have their rules, and internal types no feature."""
 
 LISTS: Final = [name for name, each in PARAMETERS.items() if each.is_repeatable]
 

@@ -186,5 +186,10 @@ def of_release(release: str, environ: Mapping[str, str]) -> dict[str, str]:
 
 def migrate_as(environ: Mapping[str, str], log: Path) -> None:
     """Let the release that ``environ`` is of make its schema."""
-    with Running([sys.executable, "-P", "-m", "fencepost", "migrate"], environ, log) as program:
+    command_as(environ, log, "migrate")
+
+
+def command_as(environ: Mapping[str, str], log: Path, *arguments: str) -> None:
+    """Run a command of the release that ``environ`` is of."""
+    with Running([sys.executable, "-P", "-m", "fencepost", *arguments], environ, log) as program:
         assert program.wait() == 0

@@ -21,7 +21,7 @@ from fencepost.store.history.deliveries import list_deliveries
 from fencepost.store.statistics import backlog
 from support.dashboard import form_token, portal_link, start, stop
 from support.factories import pass_time
-from support.moves import roll, settle
+from support.moves import roll, settle, track
 from support.ports import free_port
 from support.programs import PREVIOUS, Program, of_release
 from support.receiver import Receiver
@@ -46,6 +46,7 @@ def failed(records, settings, db_url, endpoint_keyring):
         with sending.worker():
             sending.rows("FAILED", 3)
             eventually(lambda: records.value("SELECT sum(dead) FROM webhook_rollups"))
+        track(records.conn)  # the worker may have stopped before it followed the last failure
         yield dead.id
 
 

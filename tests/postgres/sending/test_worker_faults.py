@@ -339,11 +339,12 @@ def test_an_idle_worker_leaves_the_database_alone(
         assert row is not None
         return int(row[0])
 
+    def per_second() -> float:
+        before = statements()
+        threading.Event().wait(4)  # what is tried: what it does in its time
+        return (statements() - before) / 4
+
     with psycopg.connect(superuser_url) as other, run():
         other.execute("SELECT pg_current_xact_id()")
         eventually(lambda: db.execute("SELECT FROM webhook_workers").rowcount)
-        pause = threading.Event()
-        pause.wait(2)  # what is tried: what it does in its time
-        before = statements()
-        pause.wait(4)
-        assert statements() - before <= 4 * 20
+        eventually(lambda: per_second() <= 20)  # the first measurements count its start too
