@@ -45,7 +45,7 @@ def read_files(tmp_path):
 
 
 def test_a_description_in_another_file_is_refused_with_its_cause():
-    with pytest.raises(InvalidInputError, match=r"description is a \$ref.*redocly bundle"):
+    with pytest.raises(InvalidInputError, match=r"description: is a \$ref.*redocly bundle"):
         read({"webhooks": {"paid": sends({}, description={"$ref": "./paid.md"})}})
 
 
