@@ -221,7 +221,7 @@ def _tables_context(period: Period, told: Overview | None = None) -> dict[str, A
     return {
         "workers": read_workers(g.now) if told is None else told.workers,
         "read_table": table,
-        "read_retry_breakdown": retries,
+        "read_retries": retries,
     }
 
 

@@ -48,7 +48,7 @@ def reasons_in_the_worker():
         tree = ast.parse(path.read_text(encoding="utf-8"))
         for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
             named = {each.arg: each.value for each in call.keywords}
-            if getattr(call.func, "id", None) == "release":
+            if getattr(call.func, "id", None) == "release_settlement":
                 given = named.get("reason") or call.args[1]
             elif "is_ours" in named and isinstance(named.get("reason"), ast.Constant):
                 given = named["reason"]

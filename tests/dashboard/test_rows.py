@@ -153,7 +153,7 @@ def test_an_address_with_a_panel_is_the_full_page_without_scripts(viewer, record
 
 
 def offered(page, name):
-    return re.findall(rf'name="{name}" value="[^"]*"[^>]*>([^<]+)<svg', page)
+    return re.findall(rf'name="{name}" value="[^"]*"[^>]*> ?([^<]+?) ?<svg', page)
 
 
 def test_a_picker_finds_among_many_and_keeps_what_is_chosen(viewer, records):

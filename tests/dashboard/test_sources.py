@@ -62,7 +62,7 @@ def test_an_operator_retries_one_row_and_discards_only_those_seen(operator, post
     form = operator.get("/sources/billing/discard").text
     unseen = shop.insert("{")
     relay()
-    post(operator, "/sources/billing/discard", until=re.search('"until" value="(.+)"', form)[1])
+    post(operator, "/sources/billing/discard", until=re.search('"until" value="([^"]+)"', form)[1])
     assert [row.id for row in ours.refused()] == [unseen]
 
 

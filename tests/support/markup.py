@@ -6,7 +6,7 @@ from werkzeug.test import TestResponse
 
 _BLOCKS = (
     "article|aside|blockquote|button|caption|dd|details|dialog|div|dl|dt|fieldset|figure|footer|form"
-    "|g|h[1-4]|header|label|legend|li|main|nav|ol|option|p|section|select|summary|table|tbody|td"
+    "|g|h[1-4]|header|label|legend|li|main|nav|noscript|ol|option|p|section|select|summary|table|tbody|td"
     "|th|thead|tr|ul"
 )
 _PREFORMATTED = re.compile(r"(<pre\b.*?</pre>|<textarea\b.*?</textarea>)", re.DOTALL)

@@ -32,7 +32,7 @@ def test_a_library_is_capped_at_the_minor_version_that_is_tested(name):
 def test_the_dashboard_does_not_start_without_its_waiting_room(monkeypatch, capsys):
     (cap,) = (each.version for each in ALLOWED["gunicorn"] if each.operator == "<")
     monkeypatch.setattr(gunicorn, "version_info", (*Version(cap).release, 0))
-    monkeypatch.setattr(dashboard.logs, "install", lambda _level: None)
+    monkeypatch.setattr(dashboard.logs, "install_stderr_logging", lambda _level: None)
     monkeypatch.setattr(dashboard.processes, "leave", lambda: None)
     monkeypatch.setattr(dashboard, "load_startup_settings", lambda: pytest.fail("it starts"))
     assert dashboard.main() == 2

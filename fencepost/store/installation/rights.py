@@ -61,7 +61,7 @@ def prepare(conn: Connection[Any], schema: str) -> None:
     Raises:
         SchemaError: the login lacks rights. It names them, and the statements that need them.
     """
-    # Grant to the login by name: a GRANT to CURRENT_USER crashes a Supabase server whose supautils
+    # Grant to the login by name: the keyword for it crashes a Supabase server whose supautils
     # is older than 3.2.3.
     ((login,),) = conn.execute("SELECT current_user::text").fetchall()
     unmet = [
