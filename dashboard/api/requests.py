@@ -120,11 +120,11 @@ def _broken_body_error() -> ProblemError:
 # JSON bodies
 
 
-class EmptyBody(TypedDict):
+class EmptyRequest(TypedDict):
     """An empty object, or no body at all."""
 
 
-def accepts(shape: type[Any] = EmptyBody, *, validate: bool = True) -> Callable[[View], View]:
+def accepts(shape: type[Any] = EmptyRequest, *, validate: bool = True) -> Callable[[View], View]:
     """Parse the JSON body as the ``TypedDict`` ``shape`` and pass it to the view as ``body``.
 
     The body is optional if no field is required. Use ``validate=False`` if the view validates it.

@@ -25,7 +25,7 @@ from fencepost.settings.table import (
     ENV_PREFIX,
     declare_setting,
     gather_settings,
-    list_declared_settings,
+    settings_of,
 )
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import (
@@ -527,7 +527,7 @@ class Settings:
         return read_or_create(self.home / name, make)
 
 
-SETTING_DEFINITIONS: Final = list_declared_settings(Settings)
+SETTING_DEFINITIONS: Final = settings_of(Settings)
 
 
 def as_markdown() -> str:

@@ -92,7 +92,7 @@ def declare_setting(
     return field(repr=not secret, metadata=metadata)
 
 
-def list_declared_settings(table: type) -> tuple[Setting, ...]:
+def settings_of(table: type) -> tuple[Setting, ...]:
     """Return the settings that a dataclass declares, in order."""
     return tuple(
         Setting(name=ENV_PREFIX + each.name.upper(), **each.metadata)

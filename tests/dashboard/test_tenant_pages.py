@@ -92,7 +92,7 @@ def test_any_id_stays_text(operator, records):
         records.dead(records.subscription(tenant=id_).id, 1)
     urls = [url for url in links(operator.get("/tenants").text) if url.startswith("/tenants/")]
     pages = [operator.get(url).text for url in urls]
-    assert {html.unescape(re.search("<h1>(.*)</h1>", page)[1]) for page in pages} == set(ids)
+    assert {html.unescape(re.search("<h1>(.*?)</h1>", page)[1]) for page in pages} == set(ids)
     for page in pages:
         assert "<img" not in page
         assert matches(operator, tiles(page)["dlq"][1]) == "1"
