@@ -135,13 +135,13 @@ def test_delivered_is_by_the_minute_and_compared_with_the_period_before(
     minutes = (now - (now - 60 * MINUTE).replace(second=0, microsecond=0)) / MINUTE
     value = 122 / minutes
     assert tiles(page)["delivered"][0] == "122"
-    assert f" {value:.2g} a minute" in page
+    assert f">{value:.2g} a minute" in page
     assert tiles(page)["first-try"][0] == "90.0"
     assert " pp" not in page, "nobody has asked for a comparison"
     assert "\N{MINUS SIGN}10.0 pp" in viewer.get("/overview?from=-1h&vs=previous").text
     records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
     page = viewer.get("/overview?from=-1h").text
-    assert " 6.1 a minute" in page, "there was nothing to deliver before"
+    assert ">6.1 a minute" in page, "there was nothing to deliver before"
     assert '"num">6.1<' in page
 
 
