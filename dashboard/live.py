@@ -62,7 +62,7 @@ class OpenStream:
     is_over: bool = False  # its session has ended
     tenant: str | None = None
 
-    def ids(self, prefix: str) -> frozenset[UUID]:
+    def ids_in_topics(self, prefix: str) -> frozenset[UUID]:
         """Return the ids in the topics that start with ``prefix``."""
         return frozenset(
             UUID(topic.removeprefix(prefix)) for topic in self.topics if topic.startswith(prefix)
@@ -467,8 +467,8 @@ def combine_stream_queries(viewers: Sequence[OpenStream]) -> PollQuery:
     none: frozenset[UUID] = frozenset()
     marks = [viewer.mark for viewer in viewers if viewer.is_new and viewer.mark is not None]
     return PollQuery(
-        deliveries=none.union(*(viewer.ids(DELIVERY_TOPIC_PREFIX) for viewer in viewers)),
-        replays=none.union(*(viewer.ids(REPLAY_TOPIC_PREFIX) for viewer in viewers)),
+        deliveries=none.union(*(viewer.ids_in_topics(DELIVERY_TOPIC_PREFIX) for viewer in viewers)),
+        replays=none.union(*(viewer.ids_in_topics(REPLAY_TOPIC_PREFIX) for viewer in viewers)),
         sessions=frozenset(viewer.session for viewer in viewers if viewer.session is not None),
         since=min(marks, default=None),
         by_tenant=any(viewer.tenant for viewer in viewers),
@@ -490,7 +490,7 @@ def signals_for_stream(poll: PollResult, viewer: OpenStream) -> dict[str, Mappin
     if trail.queue_changed and "dlq" in viewer.topics:
         events["dlq"] = {"delta": trail.died}
     for name, prefix in (("delivery", DELIVERY_TOPIC_PREFIX), ("replay", REPLAY_TOPIC_PREFIX)):
-        watched = viewer.ids(prefix) & poll.watched.keys()
+        watched = viewer.ids_in_topics(prefix) & poll.watched.keys()
         # Any trail change may be a failure that a replay's page lists, so refresh that page.
         is_stale = viewer.is_new or (prefix == REPLAY_TOPIC_PREFIX and trail.moved)
         for id_ in sorted(watched if is_stale else watched & poll.changed):

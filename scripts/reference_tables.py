@@ -231,7 +231,7 @@ def limits() -> str:
             "A certificate or key": _size(options.MAX_PEM_LENGTH),
             "OAuth2 parameters": credentials.MAX_OAUTH2_PARAMETERS,
             "Attempts": options.MAX_ATTEMPTS,
-            "Wait between attempts": _time(options.MAX_WAIT_SECONDS),
+            "Wait between attempts": _time(options.MAX_BACKOFF_SECONDS),
             "Requests in flight": options.MAX_IN_FLIGHT,
             "Deadline": _time(options.MAX_DEADLINE_SECONDS),
         },

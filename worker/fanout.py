@@ -261,7 +261,7 @@ class FanOut:
             texts = [one.text for one in filters]
             is_read = any(find_fields_used(text).reads_payload for text in texts)
             try:
-                payload = self._open(row) if is_read else b""
+                payload = self._unseal_payload(row) if is_read else b""
                 refs = row.refs.open(self._keyring) if row.refs and reads_refs(*texts) else {}
             except (KeyUnavailableError, UndecryptableError):
                 continue
@@ -278,7 +278,7 @@ class FanOut:
             if isinstance(result, Rejected)
         ]
 
-    def _open(self, row: OutboxRow) -> bytes:
+    def _unseal_payload(self, row: OutboxRow) -> bytes:
         if row.payload is not None:
             return row.payload
         return self._keyring.open_payload(

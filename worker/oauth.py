@@ -73,9 +73,8 @@ The remainder leaves time for a request to reach the endpoint.
 _ACCESS_TOKEN_PATTERN: Final = re.compile(r"[!-~]{1,32768}")
 _ERROR_CODE_PATTERN: Final = re.compile(r"[A-Za-z_.-]{1,60}")
 _MAX_DESCRIPTION_LENGTH: Final = 300
-_SECRET_FRAGMENT_LENGTH: Final = (
-    8  # text with this many consecutive characters of a secret counts as leaking it
-)
+# Text with this many consecutive characters of a secret counts as leaking it.
+_SECRET_FRAGMENT_LENGTH: Final = 8
 
 _NON_BEARER_TOKEN_TYPES: Final = frozenset({"dpop", "pop", "mac", "n_a"})
 """Token types that need a proof with each request, or are not access tokens.

@@ -528,7 +528,8 @@ class Worker:
         return db
 
     def _close_spare_connections(self) -> None:
-        self._outcomes.close()  # close all of these: reconnecting later delays no request
+        # Outcomes are written after their requests, so reconnecting for them delays no request.
+        self._outcomes.close()
         self._claims.close(keep=1)
         self._upkeep.close(keep=1)
 

@@ -53,9 +53,8 @@ from fencepost.subscriptions.spec import read_tenant
 
 AUDIT_INTERVAL_SECONDS: Final = 3600
 _OWNER_NODE_KEY: Final = ""
-_MAX_RESPONSE_BYTES: Final = (
-    4_000_000  # a response takes no more events once its payloads exceed this
-)
+# A response takes no more events once its payloads exceed this.
+_MAX_RESPONSE_BYTES: Final = 4_000_000
 # A response takes no more events once filters and transformations took this long.
 _MAX_TRANSFORM_SECONDS: Final = 1.0
 

@@ -16,7 +16,7 @@ Document = dict[str, Any]
 
 _SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
 _INT32_LIMIT: Final = 2**31
-_PUBLIC_SCHEMA_NAMES: Final = {
+_PUBLIC_NAME_BY_CLASS: Final = {
     "Answer": "StoredResponse",
     "Action": "AuditEntry",
     "Body": "TransformedBody",
@@ -81,7 +81,7 @@ class SchemaRegistry:
 def _public_schema_name(name: str) -> str:
     if listed := re.fullmatch(r"Listing_(\w+)_", name):
         return f"{_public_schema_name(listed[1])}Page"
-    return _PUBLIC_SCHEMA_NAMES.get(name, name)
+    return _PUBLIC_NAME_BY_CLASS.get(name, name)
 
 
 def field_description(shape: str, name: str, schema: Document) -> str:

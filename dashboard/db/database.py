@@ -57,9 +57,8 @@ PAGE_QUERY_TIMEOUT: Final = f"{_PAGE_STATEMENT_TIMEOUT.seconds} s"
 ONE_OFF_QUERY_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
 _REPLICA_CATCH_UP_SECONDS: Final = 0.5
 _REPLICA_POLL_SECONDS: Final = 0.01
-_REPLICA_COOLDOWN_SECONDS: Final = (
-    30  # before retrying a standby that was down, lagging or promoted
-)
+# Before retrying a standby that was down, lagging or promoted.
+_REPLICA_COOLDOWN_SECONDS: Final = 30
 
 
 class StatementTimeoutError(DatabaseUnavailableError):

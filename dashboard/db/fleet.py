@@ -266,7 +266,7 @@ def _detecting_node_outage(node: Node) -> Iterator[None]:
         with translating_db_errors():
             yield
     except OutageError as error:
-        # use() may have switched the node inside the block.
+        # The block may have switched the request's node, and the current one is what failed.
         if is_own and _NODE_IS_CHOSEN_KEY in request.environ:
             node = request.environ[NODE_ENVIRON_KEY]
         pools().note_away(node, error)

@@ -41,9 +41,8 @@ HEALTH_TIMEOUT_SECONDS: Final = 4.0
 """A node that does not respond to a health check for this long counts as away (unreachable)."""
 _HEALTH_INTERVAL_SECONDS: Final = 0.5
 _FLEET_RECHECK_SECONDS: Final = 5.0  # between checks whether a single database has joined a fleet
-_SPARE_CONNECTION_SECONDS: Final = (
-    10.0  # spare connections are closed after this long without concurrent use
-)
+# Spare connections are closed after this long without concurrent use.
+_SPARE_CONNECTION_SECONDS: Final = 10.0
 _MAX_CACHED_TENANT_NODES: Final = 100_000
 
 Open = Callable[[], Connection[Any]]

@@ -81,9 +81,8 @@ _MAX_BATCH_SIZE: Final = 200
 _MAX_CACHED_CALLERS: Final = 10_000
 # Once a cached caller expires, its request goes to the view, which records the token's last use.
 _CALLER_CACHE_SECONDS: Final = 60
-_COMMIT_STALL_SECONDS: Final = (
-    1  # while a commit takes longer than this, new requests go to the view
-)
+# While a commit takes longer than this, new requests go to the view.
+_COMMIT_STALL_SECONDS: Final = 1
 _SLOW_CLIENT_SECONDS: Final = 0.5  # a slower client gets a thread, and the view's timeouts
 
 

@@ -14,9 +14,8 @@ _LIGHT_PANEL_COLOUR, _DARK_PANEL_COLOUR = (
     "#f4f5f7",
     "#1b2029",
 )  # app.css's backgrounds with the least contrast
-_MAX_TINT_FRACTION: Final = (
-    0.12  # the largest share of the accent colour that app.css mixes into a background
-)
+# The largest share of the accent colour that app.css mixes into a background.
+_MAX_TINT_FRACTION: Final = 0.12
 _MIN_CONTRAST: Final = 4.6  # WCAG AA's contrast ratio of 4.5, plus a margin for rounding
 
 

@@ -41,9 +41,8 @@ _STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
 }
 """The portal's ``status`` parameter, and the states that it stands for."""
 _PORTAL_PARAMS: Final = [name for name, each in PARAMETERS.items() if each.is_in_portal]
-TYPED_CONFIRM_THRESHOLD: Final = (
-    100  # for this many deliveries or more, the user must type the count
-)
+# For this many deliveries or more, the user must type the count.
+TYPED_CONFIRM_THRESHOLD: Final = 100
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,13 +84,13 @@ def format_exact_time(moment: datetime) -> str:
 def localize_timestamps(sentence: str) -> str:
     """Move the UTC timestamps in an explanation to the reader's zone."""
 
-    def move(found: re.Match[str]) -> str:
+    def localize(found: re.Match[str]) -> str:
         try:
             return format_exact_time(datetime.fromisoformat(found[0]))
         except ValueError:  # not a real date, as in a reason that a user typed
             return found[0]
 
-    return _UTC_TIME_PATTERN.sub(move, sentence)
+    return _UTC_TIME_PATTERN.sub(localize, sentence)
 
 
 def _to_reader_zone(moment: datetime) -> datetime:

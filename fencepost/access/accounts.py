@@ -95,9 +95,8 @@ def password_matches(password: str, password_hash: str | None) -> bool:
 
     Pass None as the hash of an unknown account: the check then fails, but takes just as long.
     """
-    decoy = (
-        _decoy_password_hash()
-    )  # even for known accounts, so that its creation time reveals nothing
+    # Even for known accounts, so that its creation time reveals nothing.
+    decoy = _decoy_password_hash()
     too_long = len(_encode_password(password)) > _MAX_PASSWORD_BYTES
     with _hold_hashing_slot():
         try:

@@ -27,9 +27,8 @@ from fencepost.store.queries import load_sql_file
 
 _REPORTED_PACKAGES: Final = ("psycopg", "requests", "urllib3", "cryptography")
 _SQL: Final = load_sql_file("bench.sql")
-_RECEIVER_HEADROOM_FACTOR: Final = (
-    2.0  # how much faster the receiver must be not to affect the result
-)
+# How much faster the receiver must be not to affect the result.
+_RECEIVER_HEADROOM_FACTOR: Final = 2.0
 _WARM_UP_END_FRACTION: Final = 0.1  # fraction done when warm-up ends
 _COOL_DOWN_START_FRACTION: Final = 0.9  # fraction done when wind-down begins
 _PROC_DIR: Final = Path("/proc")

@@ -50,7 +50,7 @@ from fencepost.store.history.deliveries import count_by_state, list_deliveries
 from fencepost.store.installation.checks import read_workers
 from fencepost.store.lists import read_database_time
 
-_TICK_SECONDS: Final = 0.2  # seconds
+_STEP_INTERVAL_SECONDS: Final = 0.2
 _SECOND_WORKER_NAME: Final = "second"
 _DEFAULT_ENV_VARS: Final = {
     "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",
@@ -100,7 +100,7 @@ def demo_command(seconds: float | None) -> None:
             click.echo(f"Logs       {logs}")
             click.echo("Ctrl-C stops everything.")
             with closing(LiveDemo(services, targets, environ, seconds=seconds)) as show:
-                supervise_services(services, every=show.step, pause=_TICK_SECONDS)
+                supervise_services(services, every=show.step, pause=_STEP_INTERVAL_SECONDS)
             services.drain()  # wait for requests in flight
             has_everything = show.sum_up()
     _print_received_counts(targets)

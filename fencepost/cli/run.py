@@ -49,7 +49,7 @@ from fencepost.subscriptions.options import MAX_DEADLINE_SECONDS
 DRAIN_MARGIN_SECONDS: Final = 30.0
 """Seconds a process gets after the last request's deadline before it is killed."""
 
-_START_TIMEOUT_SECONDS: Final = 60.0  # seconds
+_START_TIMEOUT_SECONDS: Final = 60.0
 _POLL_SECONDS: Final = 0.1
 ADMIN_USERNAME: Final = "admin"
 _TOKEN_LIFETIME: Final = timedelta(days=1)

@@ -37,9 +37,8 @@ from fencepost.subscriptions.options import (
 )
 
 _BINARY_FILE_TYPE: Final = click.File("rb")
-_MAX_EXPRESSION_TRIALS: Final = (
-    20  # subscriptions tried per command; each trial scans recent events
-)
+# Subscriptions tried per command; each trial scans recent events.
+_MAX_EXPRESSION_TRIALS: Final = 20
 
 
 def read_text_or_file(_ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:

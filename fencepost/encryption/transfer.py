@@ -21,9 +21,8 @@ from fencepost.errors import InvalidInputError, KeyUnavailableError, Undecryptab
 
 _HPKE_SUITE: Final = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 _KEY_PURPOSE_LABEL: Final = "fencepost.transfer.v1"
-_PUBLIC_KEY_PREFIX: Final = (
-    "fppk:"  # marks public keys, so that a secret key pasted by mistake is refused
-)
+# Marks public keys, so that a secret key pasted by mistake is refused.
+_PUBLIC_KEY_PREFIX: Final = "fppk:"
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,9 +59,8 @@ local all all trust
 host all {OWNER_ROLE_NAME} {LOOPBACK_HOST}/32 scram-sha-256
 """
 _PORT_TAKEN_LOG_TEXT: Final = "TCP/IP sockets"
-_START_STOP_WAIT_SECONDS: Final = (
-    300  # crash recovery after heavy load is slow and must not be cut short
-)
+# Crash recovery after heavy load is slow and must not be cut short.
+_START_STOP_WAIT_SECONDS: Final = 300
 _ORPHAN_EXIT_WAIT_SECONDS: Final = 30  # how long a killed server's children may take to exit
 _ORPHANS_LOG_TEXT: Final = "is still in use"
 _POLL_SECONDS: Final = 0.1

@@ -18,9 +18,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-IN_USE_LOCK_FILE = (
-    "in-use.lock"  # shared by all clients, so an exclusive lock means that none are left
-)
+# Shared by all clients, so an exclusive lock means that none are left.
+IN_USE_LOCK_FILE = "in-use.lock"
 START_LOCK_FILE = "start.lock"  # held exclusively during every start and stop
 CLEAN_STOP_MESSAGE = b"stopped"  # sent by a client to its watcher after a clean stop
 

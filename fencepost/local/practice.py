@@ -20,7 +20,7 @@ OUTCOME_BY_HTTP_STATUS: Final = {200: "delivered", 503: "retried", 400: "dead le
 
 _CANDIDATE_PORTS: Final = range(18080, 18180)
 _STATUS_CONTROL_PATH: Final = "/status"
-_CONTROL_TIMEOUT_SECONDS: Final = 2.0  # seconds
+_CONTROL_TIMEOUT_SECONDS: Final = 2.0
 _READ_CHUNK_BYTES: Final = 65_536
 
 

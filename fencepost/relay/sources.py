@@ -25,9 +25,8 @@ PAUSED_LAG_WARNING_SECONDS: Final = 3600
 MAX_EXACT_BACKLOG_COUNT: Final = 10_000
 """A backlog is counted exactly up to this many rows, and estimated above."""
 
-_REPORT_STALE_SECONDS: Final = (
-    5  # age at which a report is outdated; workers report every 2 seconds
-)
+# Age at which a report is outdated; workers report every 2 seconds.
+_REPORT_STALE_SECONDS: Final = 5
 
 _NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 

@@ -21,9 +21,8 @@ USED_SETTING_NAMES: Final = frozenset(
     for name in ("KEYS", "SCHEMA", "OUTBOX", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
 )
 
-_DATABASE_URL_ENV_VAR: Final = (
-    ENV_PREFIX + "DATABASE_URL"
-)  # a producer only checks whether it is set
+# A producer only checks whether it is set.
+_DATABASE_URL_ENV_VAR: Final = ENV_PREFIX + "DATABASE_URL"
 _SETTING_NAME_PATTERN: Final = re.compile(rf"{ENV_PREFIX}\w+")
 _PERMISSIVE_OVERRIDES: Final = {
     ENV_PREFIX + "MAX_BATCH_BYTES": str(2**30),  # allows any payload limit

@@ -53,7 +53,7 @@ CustomHeaders: TypeAlias = Annotated[
     Meta(max_length=headers.MAX_HEADERS),
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
-Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_WAIT_SECONDS)]
+Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_BACKOFF_SECONDS)]
 Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.PRESETS]})]
 Statuses: TypeAlias = Annotated[
     list[Annotated[int, Meta(ge=300, le=599)]], Meta(max_length=options.MAX_STATUSES)

@@ -29,7 +29,7 @@ MAX_ATTEMPTS: Final = 1000
 MAX_EVENT_TYPES: Final = 200
 MAX_STATUSES: Final = 100
 MAX_IN_FLIGHT: Final = 10_000
-MAX_WAIT_SECONDS: Final = 7 * 86_400
+MAX_BACKOFF_SECONDS: Final = 7 * 86_400
 MIN_RATE_PER_SECOND: Final = 0.001
 MAX_RATE_PER_SECOND: Final = 10_000
 MIN_DEADLINE_SECONDS: Final = 0.1
@@ -275,7 +275,7 @@ class Option:
         return self.default if value is None else self.kind.check(self.name, value)
 
 
-_WAIT_SECONDS_TYPE: Final = Number(0, MAX_WAIT_SECONDS)
+_WAIT_SECONDS_TYPE: Final = Number(0, MAX_BACKOFF_SECONDS)
 
 
 # fmt: off

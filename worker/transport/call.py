@@ -31,9 +31,8 @@ from fencepost.worker.transport.resolver import Lookup, Resolver
 from fencepost.worker.transport.tls import Context
 
 MAX_BODY_READ_BYTES: Final = 64 * 1024
-MAX_CONNECTION_AGE_SECONDS: Final = (
-    120.0  # how long a connection is reused, so that DNS changes take effect
-)
+# How long a connection is reused, so that DNS changes take effect.
+MAX_CONNECTION_AGE_SECONDS: Final = 120.0
 _CLOSED_EARLY_NOTE: Final = "the receiver closed the connection without reading the whole request"
 Done = Callable[[Outgoing, AttemptResult], None]
 

@@ -14,12 +14,10 @@ from typing import Final, Generic, TypeVar
 
 from fencepost.caches import put_with_eviction
 
-MAX_EXPECTED_WAIT_SECONDS: Final = (
-    0.25  # with a longer expected wait, a request opens a new connection
-)
-MAX_WAIT_SECONDS: Final = (
-    0.4  # after this long in the queue, a request tries to open a new connection
-)
+# With a longer expected wait, a request opens a new connection.
+MAX_EXPECTED_WAIT_SECONDS: Final = 0.25
+# After this long in the queue, a request tries to open a new connection.
+MAX_WAIT_SECONDS: Final = 0.4
 _REQUEST_TIME_DECAY_FACTOR: Final = 0.9
 _MAX_HOSTS: Final = 20_000
 

@@ -23,9 +23,8 @@ MAX_IDLE_SECONDS: Final = 55.0
 # The keep-alive timeout assumed for an unknown host, which allows reuse for 1.5 s. Of common
 # servers, gunicorn closes first, after 2 s.
 _ASSUMED_KEEP_ALIVE_SECONDS: Final = 2.5
-_MIN_KEEP_ALIVE_SECONDS: Final = (
-    0.1  # a connection closed sooner than this was not closed for being idle
-)
+# A connection closed sooner than this was not closed for being idle.
+_MIN_KEEP_ALIVE_SECONDS: Final = 0.1
 _IDLE_CAP_LIFETIME_SECONDS: Final = 3600.0
 _MAX_HOSTS: Final = 20_000
 

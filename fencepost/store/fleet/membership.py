@@ -41,9 +41,8 @@ from fencepost.store.queries import load_sql_file
 
 _SQL: Final = load_sql_file("fleet/membership.sql")
 _NODE_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
-_ADVISORY_LOCK_KEY: Final = (
-    0x666C656574  # the advisory lock for joining and leaving; "fleet" in ASCII
-)
+# The advisory lock for joining and leaving; "fleet" in ASCII.
+_ADVISORY_LOCK_KEY: Final = 0x666C656574
 _REPLICATION_WAIT_SECONDS: Final = 30
 _OWNER_URL_COMMENT: Final = "Made by fencepost node join, without --replication-url"
 DEFAULT_OWNER_NODE_NAME: Final = "main"

@@ -396,9 +396,8 @@ class OutboxPoll:
     is_waiting: bool  # there are events to fan out
     is_marked: bool  # a worker has set the sleep mark
     oldest_running: int  # every transaction with a lower id has ended, and its result was visible
-    last_silent: int | None = (
-        None  # the last transaction to skip NOTIFY because another was notifying
-    )
+    # The last transaction to skip NOTIFY because another was notifying.
+    last_silent: int | None = None
 
 
 def poll_outbox(conn: Connection[Any]) -> OutboxPoll:
