@@ -14,7 +14,7 @@ PG15_BIN ?= /usr/lib/postgresql/15/bin
 PYTEST := $(BIN)/python -m pytest
 # Each file stays in one process, so that its large fixtures are built once.
 BY_FILE := --dist loadfile --no-loadscope-reorder
-PRETTIER := PATH="$$PATH:$(BIN)" $(VENV)/node/node_modules/.bin/prettier --print-width 100
+PRETTIER := PATH="$$PATH:$(BIN)" $(BIN)/../node/node_modules/.bin/prettier --print-width 100
 STATIC := static/*.css static/*.js
 CODE := fencepost worker dashboard migrations tests scripts benchmarks examples
 # What `make test` runs; `make test-slow` runs the rest.

@@ -150,6 +150,7 @@ def test_the_same_name_and_url_are_added_once(fencepost):
     assert f"subscription edit {first['id']}" in refused.stderr
     assert "token=secret" not in refused.stderr
     assert add(fencepost, "shop", "--if-missing", "--max-attempts", "2") == first
+    assert first.pop("warnings") == []
     assert fencepost.json("subscription", "list")["data"] == [first]
     fencepost.run("subscription", "remove", "shop", "--yes")
     assert add(fencepost)["id"] != first["id"]

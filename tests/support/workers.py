@@ -156,7 +156,7 @@ class SteppedWorker(Worker):
         self.steps[name] = step
         return super()._loop(name, step)
 
-    def _connect(
+    def _make_step_connection(
         self, name: str, *, statement_limit: timedelta = timedelta(), **_options: object
     ) -> StepConnection:
         del name, statement_limit
