@@ -14,7 +14,7 @@ Listener = Callable[[object], None]
 _listeners: dict[str, Listener] = {}
 
 
-def add_listener(moment: str, listener: Listener) -> None:
+def listen(moment: str, listener: Listener) -> None:
     """Call ``listener`` whenever the worker reaches ``moment``, in the thread that reaches it."""
     if moment not in HOOK_POINTS:
         raise ValueError(f"unknown moment {moment!r}")

@@ -75,7 +75,7 @@ def test_the_bar_of_running_replays_refreshes_and_goes(
     unchanged = {"If-None-Match": region.headers["ETag"]}
     assert operator.get("/_f/replays/running", headers=unchanged).status_code == 304
     records.requeue()
-    assert operator.get("/_f/replays/running").text.strip().endswith("hidden>\n</aside>")
+    assert operator.get("/_f/replays/running").text.strip().endswith("hidden></aside>")
     assert "running-replays" not in operator.get("/subscriptions").text
 
 

@@ -91,7 +91,7 @@ def test_any_id_stays_text(operator, records):
     for id_ in ids:
         records.dead(records.subscription(tenant=id_).id, 1)
     urls = [url for url in links(operator.get("/tenants").text) if url.startswith("/tenants/")]
-    pages = [operator.get(url).text for url in urls]
+    pages = [operator.get(url).data.decode() for url in urls]  # with the spaces of the id
     assert {html.unescape(re.search("<h1>(.*?)</h1>", page)[1]) for page in pages} == set(ids)
     for page in pages:
         assert "<img" not in page

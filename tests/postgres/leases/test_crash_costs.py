@@ -129,7 +129,7 @@ def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(simulation, moment,
         def is_victims_turn(other=simulation.workers[1]):
             return simulation.workers[1] is not other
 
-        hooks.add_listener(moment, strike)
+        hooks.listen(moment, strike)
         with suppress(CrashError, DatabaseUnavailableError):
             live(simulation, worker)
         assert len(times) == 1, f"no worker gets to {moment!r} here"
@@ -388,7 +388,7 @@ def test_reapers_of_the_release_before_take_turns_with_ours(records, superuser_u
     db = records.conn
     script = (
         "import sys, psycopg\n"
-        "from fencepost.store.sending.leases import reap_expired\n"
+        "from fencepost.store.leases import reap_expired\n"
         "with psycopg.connect(sys.argv[1], autocommit=True) as conn:\n"
         "    conn.execute('SET ROLE fencepost_worker')\n"
         "    print(len(reap_expired(conn, worker_id=sys.argv[2])))"

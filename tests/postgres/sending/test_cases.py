@@ -51,14 +51,14 @@ def run(settings: Any, db_url: str) -> Start:
 def beats() -> Iterator[Callable[[], None]]:
     """Wait until every worker of this process has surely looked for something to claim."""
     beaten = threading.Semaphore(0)
-    hooks.add_listener("beat", lambda _: beaten.release())
+    hooks.listen("beat", lambda _: beaten.release())
 
     def wait() -> None:
         for _ in range(4):
             assert beaten.acquire(timeout=30)
 
     yield wait
-    hooks.add_listener("beat", lambda _: None)
+    hooks.listen("beat", lambda _: None)
 
 
 def publish(db: Connection[Any], count: int = 1) -> list[UUID]:

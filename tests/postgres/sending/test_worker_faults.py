@@ -56,11 +56,11 @@ def listen() -> Iterator[Callable[..., None]]:
 
     def begin(moment: str, listener: Callable[[object], None]) -> None:
         moments.append(moment)
-        hooks.add_listener(moment, listener)
+        hooks.listen(moment, listener)
 
     yield begin
     for moment in moments:
-        hooks.add_listener(moment, lambda _: None)
+        hooks.listen(moment, lambda _: None)
 
 
 def publish(db: Connection[Any]) -> UUID:
