@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -265,7 +266,7 @@ class Relay:
             # Repeat the check: row-level security, if turned on later, hides rows without any
             # error.
             outbox.check()
-        self._resolve_oversized_rows()
+        has_retried |= self._resolve_oversized_rows()
         return self._delete_expired_rows(now) or has_retried
 
     def _retry_refused_rows(self) -> bool:
@@ -278,21 +279,30 @@ class Relay:
                 refusals.delete_retried_refusals(conn, [row.event_id for row in done])
         return bool(done)
 
-    def _resolve_oversized_rows(self) -> None:
-        """Apply retries and discards to the rows that were too large to copy out of the source."""
+    def _resolve_oversized_rows(self) -> bool:
+        """Apply discards and one retry to oversized rows. Return whether a row was retried."""
         with self._at.db.use() as conn:
-            left = refusals.list_oversized_rows(conn, self.lease)
-        if retrying := [each for each in left if each.is_retrying]:
+            oversized = refusals.list_oversized_rows(conn, self.lease, self._clock())
+        if discarded := [row for row in oversized if not row.is_retrying]:
             with self._source.use() as outbox:
-                outbox.requeue_oversized([each.row_id for each in retrying])
-            self._cursor.sweep()
+                outbox.delete_oversized([row.row_id for row in discarded])
             with self._at.db.use() as conn:
-                refusals.delete_retried_refusals(conn, [each.id for each in retrying])
-        if discarded := [each for each in left if not each.is_retrying]:
-            with self._source.use() as outbox:
-                outbox.delete_oversized([each.row_id for each in discarded])
-            with self._at.db.use() as conn:
-                refusals.mark_oversized_deleted(conn, [each.id for each in discarded])
+                refusals.mark_oversized_deleted(conn, [row.id for row in discarded])
+        return any(self._retry_oversized_row(row) for row in oversized if row.is_retrying)
+
+    def _retry_oversized_row(self, refusal: refusals.OversizedRow) -> bool:
+        """Relay a row with its first publish time. Return False if it must wait for its node."""
+        with self._source.use() as outbox:
+            read = outbox.read_oversized(self._outbox_read_options(), refusal.row_id)
+        # After a restore of the source, the row may be gone, or its id may be another row's.
+        if read.rows and read.rows[0].event_id == refusal.id:
+            outcome = self._intake.write([replace(read.rows[0], published=refusal.published)])
+            if not outcome.rows:
+                return False
+            self._remove_relayed_rows(outcome, is_kept=self.lease.keep_seconds > 0)
+        with self._at.db.use() as conn:
+            refusals.delete_retried_refusals(conn, [refusal.id])
+        return True
 
     def _delete_expired_rows(self, now: datetime) -> bool:
         """Delete a batch of rows whose time to be kept is over. Return whether more may remain.

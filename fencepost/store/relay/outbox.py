@@ -170,9 +170,9 @@ class Outbox:
         params = {"after": after, "forgotten": forgotten, "limit": BATCH_ROWS}
         return len(self._run(_SQL.delete_forgotten, **params))
 
-    def requeue_oversized(self, ids: Collection[int]) -> None:
-        """Requeue rows that were left in the source because they were too large to copy."""
-        self._run(_SQL.retry_left, ids=_array_literal(ids))
+    def read_oversized(self, reading: ReadParams, id_: int) -> ReadResult:
+        """Read a row that was left in the source because it was too large to copy."""
+        return self._read(_SQL.oversized, reading, id=id_)
 
     def delete_oversized(self, ids: Collection[int]) -> None:
         """Delete rows that were too large to copy."""

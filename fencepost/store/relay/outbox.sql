@@ -112,8 +112,8 @@ DELETE FROM {table}
                         WHERE o.relayed_at < %(forgotten)s::timestamptz))
 RETURNING true
 
--- name: retry_left
-UPDATE {table} SET relayed_at = NULL WHERE id = ANY (%(ids)s::bigint[]) AND relayed_at = 'infinity'
+-- name: oversized
+SELECT * FROM {table} o WHERE o.id = %(id)s::bigint AND o.relayed_at = 'infinity'
 
 -- name: delete_left
 DELETE FROM {table}

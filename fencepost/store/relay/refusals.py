@@ -92,11 +92,15 @@ class OversizedRow(NamedTuple):
     id: UUID
     row_id: int
     is_retrying: bool
+    published: float  # on the clock of ``Row.published``
 
 
-def list_oversized_rows(conn: Connection[Any], lease: Lease) -> list[OversizedRow]:
+def list_oversized_rows(conn: Connection[Any], lease: Lease, now: float) -> list[OversizedRow]:
     """Return the oversized rows left in the source that are now to be retried or discarded."""
-    return [OversizedRow(*row) for row in conn.execute(_SQL.list_left, lease.key)]
+    return [
+        OversizedRow(id_, row_id, is_retrying, published=now - age)
+        for id_, row_id, is_retrying, age in conn.execute(_SQL.list_left, lease.key)
+    ]
 
 
 def mark_oversized_deleted(conn: Connection[Any], ids: Collection[UUID]) -> None:

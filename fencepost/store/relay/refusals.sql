@@ -17,7 +17,7 @@ recorded AS (
            AS i(id, tenant, event_type, code, reason, sealed, left_row_id, age)
         ON CONFLICT (id) DO UPDATE
        SET state = excluded.state, code = excluded.code, reason = excluded.reason, sealed = excluded.sealed,
-           refused_at = excluded.refused_at
+           left_row_id = excluded.left_row_id, refused_at = excluded.refused_at
      WHERE r.id = excluded.id
        AND r.state = 'retrying'                                -- guard: it was discarded meanwhile
 )
@@ -35,8 +35,9 @@ SELECT r.id, r.sealed, date_part('epoch', fencepost_now() - r.published_at)
  ORDER BY r.published_at, r.id
 
 -- name: list_left
-SELECT id, left_row_id, state = 'retrying' FROM webhook_source_refusals
+SELECT id, left_row_id, state = 'retrying', date_part('epoch', fencepost_now() - published_at) FROM webhook_source_refusals
  WHERE source_id = %(source_id)s AND left_row_id IS NOT NULL AND state <> 'refused'
+ ORDER BY published_at
 
 -- name: forget_left
 UPDATE webhook_source_refusals SET left_row_id = NULL WHERE id = ANY (%(ids)s) AND state = 'discarded'

@@ -245,6 +245,25 @@ def test_a_huge_row_stays_in_its_source_until_a_retry_succeeds(app, ours, relay,
     assert (len(ours.payload(huge)), ours.refused(), app.count()) == (400_002, [], 0)
 
 
+def test_a_retried_huge_row_keeps_its_publish_time(ours, relay, records, huge):
+    records.conn.execute("UPDATE webhook_source_refusals SET published_at = now() - interval '3 h'")
+    (refusal,) = ours.refused()
+    set_limit(records, 1_000_000)
+    ours.decide(refusals.retry)
+    ours.tidy(relay)
+    assert abs(ours.event(huge).created_at - refusal.published_at) < timedelta(minutes=1)
+
+
+@pytest.mark.usefixtures("huge")
+def test_a_huge_row_that_is_refused_for_another_reason_is_copied(app, ours, relay, records):
+    app.conn.execute("UPDATE fencepost_outbox SET payload = payload || '}'")
+    set_limit(records, 1_000_000)
+    for _ in range(2):
+        ours.decide(refusals.retry)
+        ours.tidy(relay)
+        assert ([row.code for row in ours.refused()], app.count()) == (["invalid_json"], 0)
+
+
 @pytest.mark.usefixtures("huge")
 def test_a_discard_deletes_a_huge_row_in_its_source(app, ours, relay):
     ours.decide(refusals.discard_rows)
