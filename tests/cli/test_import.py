@@ -359,6 +359,27 @@ def test_a_file_of_into_outfile_is_read_with_its_escapes(from_csv, written):
     assert (entry["secret"], entry["event_types"]) == ('hush\\"', ["orders/create"])
 
 
+@pytest.mark.parametrize(
+    ("cells", "secrets"),
+    [
+        (['"hush', "b"], ['"hush', "b"]),
+        (['"hu"sh', 'b"'], ['"hu"sh', 'b"']),
+        (['"hush', 'b"'], ['"hush', 'b"']),
+        (['"""hush"', '"b,c"'], ['"hush', "b,c"]),  # as a spreadsheet saves them
+    ],
+)
+def test_a_quote_in_a_tab_separated_file_stays_in_its_value(from_csv, written, cells, secrets):
+    rows = [f"t{number}\t{URL}\t{cell}\ta\n" for number, cell in enumerate(cells)]
+    from_csv("tenant\turl\tsecret\tevents\n" + "".join(rows))
+    assert [entry["secret"] for entry in written()["subscriptions"]] == secrets
+
+
+def test_quotes_that_may_belong_to_a_secret_leave_its_row_out(from_csv):
+    table = f'tenant\turl\tsecret\tevents\na\t{URL}\t"hush"\ta\n'
+    assert "may or may not belong" in from_csv(table, status=3)
+    from_csv(table.replace(URL, f'"{URL}"'), "--force")
+
+
 def test_a_secret_that_does_not_fit_its_scheme_is_named(from_csv):
     assert "must be base64" in from_csv(PLAIN, status=3, signature_scheme="standard")
 

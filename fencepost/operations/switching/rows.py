@@ -15,6 +15,7 @@ from fencepost.errors import SettingsError
 _NULL_SPELLINGS: Final = frozenset({"\\N", "NULL"})
 _HEADER_DIVIDER_PATTERN: Final = re.compile(r"^-+(\+-+)+\r?$", re.MULTILINE)
 _QUOTED_CELL_PATTERN: Final = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
+_NEEDLESSLY_QUOTED_CELL_PATTERN: Final = re.compile(r'(^|\t)"[^\s",;]+"(\t|\r?$)', re.MULTILINE)
 _BACKSLASH_ESCAPE_PATTERN: Final = re.compile(r"\\(.)", re.DOTALL)
 
 
@@ -101,3 +102,31 @@ def convert_mariadb_to_csv(text: str, delimiter: str) -> str | None:
         text.startswith('"', cell.end()) for cell in _QUOTED_CELL_PATTERN.finditer(text)
     )
     return None if has_doubled_quotes else _QUOTED_CELL_PATTERN.sub(as_csv, text)
+
+
+def has_literal_quotes(text: str) -> bool:
+    """Return whether the quotes in tab-separated text belong to the values.
+
+    ``COPY`` and the ``mysql`` client quote nothing. A spreadsheet quotes either the cells that need
+    it, or all text.
+    """
+    try:
+        rows = list(read_rows(text, "\t", is_strict=True))
+    except SettingsError:
+        return True
+    # Quotes in two different rows would make one cell of everything between them.
+    if any("\t" in cell and "\n" in cell for _, cells in rows for cell in cells):
+        return True
+    are_urls_quoted = re.search(r'(^|\t)"https?://', text, re.MULTILINE)
+    return not are_urls_quoted and bool(_NEEDLESSLY_QUOTED_CELL_PATTERN.search(text))
+
+
+def escape_literal_quotes(text: str) -> str:
+    """Quote the tab-separated cells that contain a quote, so that a CSV reader keeps it."""
+
+    def quote(cell: re.Match[str]) -> str:
+        if '"' not in cell[0]:
+            return cell[0]
+        return '"' + cell[0].replace('"', '""') + '"'
+
+    return re.sub(r"[^\t\r\n]+", quote, text)

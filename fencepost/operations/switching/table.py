@@ -14,6 +14,8 @@ from fencepost.operations.switching.draft import Draft
 from fencepost.operations.switching.rows import (
     clean_cell,
     convert_mariadb_to_csv,
+    escape_literal_quotes,
+    has_literal_quotes,
     is_psql_aligned,
     read_psql_aligned_rows,
     read_rows,
@@ -102,18 +104,17 @@ def read_table(data: bytes, draft: Draft, choices: ImportOptions) -> None:
     """Add each row to the draft, or raise SettingsError if the file cannot be understood."""
     text = read_text(data)
     delimiter, start, headings = _find_headings(text, choices)
-    plain = convert_mariadb_to_csv(text, delimiter)
     places = _find_columns(headings, choices)
     others = {at: each for at, each in enumerate(headings) if at not in places.values()}
     unknown = _find_unknown_columns(others, choices)
     skipped = [each[:60] for at, each in others.items() if each and at not in unknown]
     draft.notes[f"columns that were not read ({', '.join(skipped)})"] = len(skipped)
-    rows = _read_data_rows(plain or text, delimiter, start, headings, places)
+    csv_text, escapes = _convert_to_csv(text, delimiter)
+    rows = _read_data_rows(csv_text, delimiter, start, headings, places)
     endpoints = _merge_rows(rows, places, unknown)
     draft.notes[_TRIMMED_SECRETS_WARNING] = (
         len(endpoints) if is_psql_aligned(text) and "secret" in places else 0
     )
-    escapes = None if plain else _escape_warning_for(text, delimiter)
     for endpoint in endpoints:
         _add_endpoint_to_draft(draft, endpoint, choices, escapes=escapes)
 
@@ -138,13 +139,22 @@ def _merge_rows(
     return list(endpoints.values())
 
 
-def _escape_warning_for(text: str, delimiter: str) -> _EscapeWarning:
+def _convert_to_csv(text: str, delimiter: str) -> tuple[str, list[_EscapeWarning]]:
+    """Return the text with CSV's quoting, and the warnings for values that stay ambiguous."""
+    if converted := convert_mariadb_to_csv(text, delimiter):
+        return converted, []
     if is_psql_aligned(text):
-        return _EscapeWarning(
-            r"\\[rx]|\S {2,}\S", "psql may have rewritten it to align it; export with --csv"
-        )
+        why = "psql may have rewritten it to align it; export with --csv"
+        return text, [_EscapeWarning(r"\\[rx]|\S {2,}\S", why)]
     why = "its backslash may be an escape of COPY or INTO OUTFILE; if the file is CSV, it is right"
-    return _EscapeWarning(r"\\" if delimiter == "\t" else r"\\\\", why)
+    if delimiter != "\t":
+        return text, [_EscapeWarning(r"\\\\", why)]
+    warnings = [_EscapeWarning(r"\\", why)]
+    if has_literal_quotes(text):
+        why = "its quotes may or may not belong to the value; export as CSV"
+        warnings.append(_EscapeWarning(r'^"([^"]|"")*"$', why))
+        text = escape_literal_quotes(text)
+    return text, warnings
 
 
 def _read_data_rows(
@@ -295,7 +305,7 @@ def _adapt_fields_to_scheme(fields: Mapping[str, Any], scheme: str) -> Mapping[s
 
 
 def _add_endpoint_to_draft(
-    draft: Draft, endpoint: _Endpoint, choices: ImportOptions, *, escapes: _EscapeWarning | None
+    draft: Draft, endpoint: _Endpoint, choices: ImportOptions, *, escapes: Sequence[_EscapeWarning]
 ) -> None:
     row = endpoint.cells
     fields = {
@@ -346,7 +356,9 @@ def _read_is_disabled(row: Mapping[str, str]) -> bool | None:
     return (flags.get("active") is False or flags.get("disabled", False)) if flags else None
 
 
-def _reasons_to_distrust_row(endpoint: _Endpoint, escapes: _EscapeWarning | None) -> Iterator[str]:
+def _reasons_to_distrust_row(
+    endpoint: _Endpoint, escapes: Sequence[_EscapeWarning]
+) -> Iterator[str]:
     """Yield the reasons to doubt that a row matches what the old sender really uses."""
     for heading in endpoint.unread:
         yield (
@@ -358,7 +370,7 @@ def _reasons_to_distrust_row(endpoint: _Endpoint, escapes: _EscapeWarning | None
     for name, value in (endpoint.cells | {"event_types": "".join(endpoint.type_cells)}).items():
         damaged = _DAMAGE_REASON_BY_PATTERN.items() if name in {"tenant", "secret"} else ()
         whys = [why for pattern, why in damaged if re.fullmatch(pattern, value)]
-        if escapes and name != "name" and re.search(escapes.pattern, value):
-            whys.append(escapes.why)
+        if name != "name":
+            whys += [why for pattern, why in escapes if re.search(pattern, value)]
         if whys:
             yield f"{name}: {whys[0]}"
