@@ -93,6 +93,7 @@ def compose(one: Mail, settings: Settings) -> EmailMessage:
         "items": one.items[-_MAX_ITEMS_PER_MESSAGE:],
         "more": len(one.items[:-_MAX_ITEMS_PER_MESSAGE]),
         "link": one.tenant and settings.portal_page.replace("{tenant}", quote(one.tenant, safe="")),
+        "dashboard_url": settings.dashboard_url,
         "logo": one.tenant and "://" in settings.portal_logo and settings.portal_logo,
         "accent": (one.tenant and settings.portal_accent) or _DEFAULT_ACCENT_COLOR,
     }

@@ -364,6 +364,11 @@ class Settings:
     alert_emails: tuple[str, ...] = declare_setting(
         read.parse_mail_addresses, "operators who get alerts by e-mail, comma-separated", default=""
     )
+    dashboard_url: str = declare_setting(
+        read.parse_base_url,
+        "where operators reach the dashboard, for links in their e-mail",
+        default="",
+    )
     public_docs: bool = declare_setting(
         read.parse_bool, "`1` shows the event types' documentation without a login", default="0"
     )

@@ -374,10 +374,12 @@ def test_an_operators_alerts_are_gathered(db, db_url, keyring, at, inbox):
             bury(db, make_deliveries(db, sub), status=410)
             pause_after_410_gone(db, [sub], worker_id="a")
             step()
-            subjects += at(seconds, **emails)
+            subjects += at(seconds, dashboard_url="https://ops.shop.test/", **emails)
     assert [each[:12] for each in subjects] == ["s0 is paused"]
     ((incident,),) = db.execute("SELECT id FROM webhook_incidents ORDER BY id LIMIT 1")
-    assert f"/incidents/{incident}" in inbox.messages[0].get_body(["plain"]).get_content()
+    url = f"https://ops.shop.test/incidents/{incident}"
+    assert url in inbox.messages[0].get_body(["plain"]).get_content()
+    assert f'href="{url}"' in inbox.messages[0].get_body(["html"]).get_content()
     (later,) = at(6 * MINUTE, **emails)
     assert later.endswith("(and 2 more)")
 
