@@ -368,6 +368,12 @@ HEALTH_STYLES: Final[Mapping[str, StateStyle]] = {
     "unknown": StateStyle("Unknown", "quiet", "square"),
 }
 
+MAIL_STATE_STYLES: Final = {
+    "waiting": StateStyle("waiting", "quiet", "clock"),
+    "retrying": StateStyle("retrying", "warn", "loop"),
+    "failed": StateStyle("failed", "bad", "cross"),
+}
+
 SOURCE_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
     SourceState.RELAYING: StateStyle("Relaying", "ok", "healthy"),
     SourceState.BEHIND: StateStyle("Behind", "warn", "clock"),

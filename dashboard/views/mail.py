@@ -1,4 +1,4 @@
-"""``/settings/mail``: sending a test email, and showing its result."""
+"""``/settings/mail``: the e-mail that has not been sent, and a test message with its result."""
 
 from __future__ import annotations
 
@@ -19,15 +19,14 @@ from fencepost.health.messages import NOT_SENT_YET_MESSAGE
 blueprint = Blueprint("mail", __name__)
 
 _TEST_MAIL_LATE_AFTER: Final = timedelta(seconds=20)
+_MAX_UNSENT_SHOWN: Final = 50
 
 
 @blueprint.get("/settings/mail")
 @requires_role("admin")
 def index() -> Response:
-    """Ask for the address of a test message."""
-    return render_page_or_fragment(
-        "settings/mail.html", recipient=next(iter(ctx.settings.alert_emails), "")
-    )
+    """List the unsent messages, and ask for the address of a test message."""
+    return _render_page(recipient=next(iter(ctx.settings.alert_emails), ""))
 
 
 @blueprint.post("/settings/mail")
@@ -39,9 +38,7 @@ def send_test() -> BaseResponse:
         message = ops.mail.queue_test_mail(ctx, recipient)
     except InvalidInputError as error:
         faults = {error.field: str(error)}
-        return render_page_or_fragment(
-            "settings/mail.html", status=422, recipient=recipient, faults=faults
-        )
+        return _render_page(status=422, recipient=recipient, faults=faults)
     return redirect_after_post(url_for(".show_test", mail_id=message.id))
 
 
@@ -56,10 +53,19 @@ def show_test(mail_id: str) -> Response:
     if is_htmx() and request.args.get("shown") == state:
         # Unchanged: replacing the text would make screen readers repeat it.
         return Response(status=204)
-    return render_page_or_fragment(
-        "settings/mail.html",
+    return _render_page(
         recipient=message.recipient,
         message=message,
         state=state,
         not_taken=NOT_SENT_YET_MESSAGE,
+    )
+
+
+def _render_page(*, status: int = 200, **context: object) -> Response:
+    return render_page_or_fragment(
+        "settings/mail.html",
+        status=status,
+        unsent=ops.mail.list_unsent_mail(ctx, limit=_MAX_UNSENT_SHOWN),
+        max_unsent=_MAX_UNSENT_SHOWN,
+        **context,
     )

@@ -1,4 +1,4 @@
-"""The test e-mail. A worker sends it, because only workers have the mail server's settings."""
+"""The e-mail queue, and the test message, which a worker sends since only it has the server."""
 
 from __future__ import annotations
 
@@ -31,3 +31,10 @@ def read_test_mail_status(ctx: Context, id_: UUID) -> MailStatus:
     """Return the status of a test e-mail, or raise NotFoundError."""
     ctx.use_owner()
     return mail.read_test_status(ctx.conn, id_)
+
+
+def list_unsent_mail(ctx: Context, *, limit: int) -> list[MailStatus]:
+    """List the newest messages of all nodes that are waiting or have failed."""
+    by_node = ctx.each(lambda conn: mail.list_unsent(conn, limit))
+    messages = [message for of_node in by_node for message in of_node]
+    return sorted(messages, key=lambda message: message.created_at, reverse=True)[:limit]

@@ -30,6 +30,19 @@ def test_the_page_follows_the_message(admin, post, records):
     assert "554 &lt;no&gt;" in admin.get(url).text
 
 
+def test_the_page_lists_a_message_until_it_is_sent(admin, records):
+    item = {"title": "<shop> is failing", "about": "", "text": "", "is_good": False}
+    mail.queue_for_operators(records.conn, ["oncall@example.com"], [item])
+    assert "&lt;shop&gt; is failing" in admin.get("/settings/mail").text
+    try_to_send(records, "the mail server answered 451")
+    page = admin.get("/settings/mail").text
+    assert "retrying" in page
+    assert "answered 451" in page
+    pass_time(records.conn, 120)
+    try_to_send(records, None)
+    assert 'data-testid="unsent"' not in admin.get("/settings/mail").text
+
+
 def test_the_api_says_when_it_has_left(app, records):
     api = Api(app.test_client(), {"admin": records.token("admin")})
     queued = api.post("/mail/tests", json={"recipient": "ops@example.com"}, status=201)

@@ -173,6 +173,11 @@ def read_test_status(conn: Connection[Any], id_: UUID) -> MailStatus:
     raise NotFoundError(f"There is no test message {id_}. No worker took it in time.")
 
 
+def list_unsent(conn: Connection[Any], limit: int) -> list[MailStatus]:
+    """List the newest messages that are waiting or have failed, without test messages."""
+    return fetch_all(conn, MailStatus, _compose_sql(_SQL.list_unsent), {"limit": limit})
+
+
 def list_about_incident(
     conn: Connection[Any], incident_id: UUID, tenant: str | None, since: datetime
 ) -> list[MailStatus]:

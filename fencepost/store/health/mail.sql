@@ -89,6 +89,9 @@ m.id, m.tenant, m.recipient, m.items, m.attempts, m.created_at, m.next_attempt_a
 -- name: read_test
 SELECT {status} FROM webhook_mail m WHERE m.id = %(id)s AND m.is_test
 
+-- name: list_unsent
+SELECT {status} FROM webhook_mail m WHERE m.sent_at IS NULL AND NOT m.is_test ORDER BY m.created_at DESC LIMIT %(limit)s
+
 -- name: list_about
 SELECT {status} FROM webhook_mail m
  WHERE (m.tenant = %(tenant)s OR m.tenant IS NULL) AND m.created_at >= %(since)s - interval '1 hour'
