@@ -24,6 +24,7 @@ from fencepost.store.queries import to_json
 Role = Literal["owner", "worker", "dashboard", "producer"]
 
 STATEMENT_TIMEOUT: Final = timedelta(seconds=15)
+_MAX_IDENTIFIER_BYTES: Final = 63
 
 _SESSION_TIMEOUTS: Final[Mapping[str, str]] = {
     "lock_timeout": "5s",
@@ -40,7 +41,7 @@ detection, which runs after a second, could abort the ``REINDEX`` instead.
 """
 
 _REQUIRED_SETTINGS: Final[Mapping[str, str]] = {
-    # Our statements depend on these, whatever the database's defaults are.
+    # Fencepost's SQL depends on these session settings, so they override the database's defaults.
     "default_transaction_isolation": "read committed",
     "standard_conforming_strings": "on",
     "array_nulls": "on",
@@ -58,7 +59,7 @@ _POSTGRES_DEFAULTS: Final[Mapping[str, str]] = {
     "exit_on_error": "off",
     "idle_session_timeout": "0",
 }
-"""PostgreSQL's defaults, restored on direct connections. Logins behind a pooler may differ."""
+"""Settings that a direct connection resets to PostgreSQL's defaults. Pooled ones keep theirs."""
 
 # If a TLS file cannot be read, libpq's message ends in uninitialized memory. Replace that part.
 _TLS_FILE_ERROR_PATTERN: Final = re.compile(
@@ -85,7 +86,7 @@ def connect(
     name: str = "fencepost",
     statement_limit: timedelta = STATEMENT_TIMEOUT,
 ) -> Connection[Any]:
-    """Open an autocommit connection as ``fencepost_<role>``, configured by ``prepare``.
+    """Open an autocommit connection as ``fencepost_<role>``, with our session settings.
 
     The login must be a member of the role. ``name`` appears in ``pg_stat_activity``.
 
@@ -114,7 +115,8 @@ def connect_to_source(url: str) -> Connection[Any]:
 
 def _open_connection(url: str, name: str) -> Connection[Any]:
     limits = {key: _TCP_OPTIONS[key] for key in _TCP_OPTIONS.keys() - conninfo_to_dict(url).keys()}
-    return psycopg.connect(  # our binary arrays are always encoded as UTF-8
+    # Force the client encoding to UTF-8, because queries.py encodes array parameters in UTF-8.
+    return psycopg.connect(
         url, autocommit=True, application_name=name, client_encoding="utf8", **limits
     )
 
@@ -152,10 +154,13 @@ def prepare(
         **_SESSION_TIMEOUTS,
     }
     is_pooled = is_through_pooler(conn)
-    if role == "worker" or not is_pooled:  # other roles rely on the webhook_durable triggers
+    # Behind a pooler, only workers need synchronous_commit on. For the other roles, the
+    # webhook_durable triggers make commits durable.
+    if role == "worker" or not is_pooled:
         settings |= _durable_commit_setting(conn)
     if is_pooled:
-        conn.prepare_threshold = None  # the next transaction may get another server connection
+        # Do not prepare statements: the next transaction may get another server connection.
+        conn.prepare_threshold = None
         _require_session_settings(conn, {"role": f"fencepost_{role}", **settings})
         return
     try:
@@ -187,7 +192,8 @@ def prefer_indexes(conn: Connection[Any]) -> None:
             "SET enable_seqscan = off; SET enable_bitmapscan = off;"
             " SET plan_cache_mode = force_generic_plan"
         )
-        conn.prepare_threshold = 1  # planning a claim takes 20 ms, and always gives the same plan
+        # Prepare statements early: planning a claim takes 20 ms, and always gives the same plan.
+        conn.prepare_threshold = 1
 
 
 def prepare_for_migration(conn: Connection[Any]) -> None:
@@ -224,7 +230,9 @@ def is_through_pooler(conn: Connection[Any]) -> bool:
 def views_of(schema: str) -> str:
     """Return the name of the schema with the tenants' views, within PostgreSQL's 63 bytes."""
     name = f"{schema}_fencepost_tenant".encode()
-    return (name if name == name[:63] else b"fencepost_%x" % zlib.crc32(name)).decode()
+    if len(name) > _MAX_IDENTIFIER_BYTES:
+        return f"fencepost_{zlib.crc32(name):x}"
+    return name.decode()
 
 
 def confine_to_tenant(conn: Connection[Any], tenant: str, *, schema: str = "public") -> None:
@@ -274,7 +282,7 @@ def format_postgres_duration(limit: timedelta) -> str:
 
 
 def _durable_commit_setting(conn: Connection[Any]) -> dict[str, str]:
-    """Return the setting that turns ``synchronous_commit`` on, or nothing unless it is off."""
+    """Return a setting that turns ``synchronous_commit`` on if it is off, and otherwise none."""
     row = conn.execute("SELECT current_setting('synchronous_commit') = 'off'").fetchone()
     return {"synchronous_commit": "on"} if row is not None and row[0] else {}
 
@@ -327,9 +335,8 @@ def translate_database_errors() -> Iterator[None]:
         if ours := wrong_node(error) or unstorable_text_error(error):
             raise ours from error
         if is_outage(error):
-            message = " ".join(_TLS_FILE_ERROR_PATTERN.sub(_TLS_FILE_HINT, str(error)).split())[
-                :300
-            ]
+            text = _TLS_FILE_ERROR_PATTERN.sub(_TLS_FILE_HINT, str(error))
+            message = " ".join(text.split())[:300]
             raise DatabaseUnavailableError(f"The database cannot be reached: {message}") from error
         raise
 
@@ -341,7 +348,8 @@ def is_outage(error: psycopg.Error) -> bool:
     startup, and 53 a lack of connections or disk. 25P03 and 25P04 mean that the server closed a
     stalled transaction's connection, which happens on an overloaded machine.
     """
-    if error.sqlstate in {"25P03", "25P04"}:  # psycopg classes these as internal errors
+    # Test the transaction timeouts first: psycopg raises them as InternalError.
+    if error.sqlstate in {"25P03", "25P04"}:
         return True
     if not isinstance(error, psycopg.OperationalError | psycopg.InterfaceError):
         return False

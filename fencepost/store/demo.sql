@@ -6,7 +6,7 @@ SELECT fencepost_now(),
        greatest(fencepost_now() - %(length)s, (SELECT e.created_at FROM webhook_events e ORDER BY e.id DESC LIMIT 1))
 
 -- name: begin_history
--- This setting allows inserting deliveries that are already finished, as a tenant move does.
+-- Turn on fencepost.moving, as a tenant move does, so that deliveries can be inserted in a finished state.
 SELECT set_config('fencepost.moving', 'on', true)
 
 -- name: events

@@ -28,24 +28,24 @@ def sequential_node_reader(*conns: Connection[Any]) -> EachNodeReader:
 
 
 def merge_by_key(merge: Callable[[Sequence[T]], T], parts: Iterable[Mapping[K, T]]) -> dict[K, T]:
-    """Merge the values that have the same key."""
+    """Combine the nodes' mappings into one, calling ``merge`` on values that share a key."""
     found: defaultdict[K, list[T]] = defaultdict(list)
     for part in parts:
         for key, value in part.items():
             found[key].append(value)
-    return {key: merge(values) if values[1:] else values[0] for key, values in found.items()}
+    return {key: merge(values) if len(values) > 1 else values[0] for key, values in found.items()}
 
 
 def sum_capped_counts(counts: Iterable[int], cap: int = MAX_ROWS_COUNTED) -> int:
-    """Add up capped counts. In them and in the result, ``cap + 1`` means more than ``cap``."""
+    """Add up capped counts. In the inputs and the result, ``cap + 1`` means more than ``cap``."""
     return min(sum(counts), cap + 1)
 
 
 def earliest(times: Iterable[datetime | None]) -> datetime | None:
-    """Return the earliest known time."""
+    """Return the earliest time that is not None."""
     return min(filter(None, times), default=None)
 
 
 def latest(times: Iterable[datetime | None]) -> datetime | None:
-    """Return the latest known time."""
+    """Return the latest time that is not None."""
     return max(filter(None, times), default=None)

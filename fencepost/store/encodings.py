@@ -19,11 +19,12 @@ from fencepost.errors import InvalidInputError
 from fencepost.store.queries import jsonb_array, text_array
 
 _SINGLE_BYTE_NAME_PATTERN: Final = re.compile(r"LATIN\d+|WIN\d+|ISO_8859_\d")
-_ARRAY_HEADER_BYTES: Final = 20  # the header of a binary array; see queries.py
+# The size of an array's header in PostgreSQL's binary format, as queries.py writes it.
+_ARRAY_HEADER_BYTES: Final = 20
 
 
 def unstorable_text_error(error: object) -> InvalidInputError | None:
-    """Return our error if the database refused text because its encoding lacks a character."""
+    """Return an InvalidInputError if the database's encoding lacked a character of some text."""
     if not isinstance(error, UntranslatableCharacter):
         return None
     named = re.findall(r"0x([0-9a-f]{2})", error.diag.message_primary or "")
@@ -37,7 +38,7 @@ def codec_of(encoding: str) -> str:
     name = encoding.replace("SQL_ASCII", "UTF8").replace("WIN", "cp").replace("KOI8", "koi8_")
     try:
         return codecs.lookup(name).name
-    except LookupError:  # EUC_TW and MULE_INTERNAL
+    except LookupError:  # Python has no codec for EUC_TW or MULE_INTERNAL
         return "ascii"
 
 
@@ -63,9 +64,10 @@ def _replace_unstorable_in_array(array: bytes, codec: str) -> bytes:
     parts = [array[:_ARRAY_HEADER_BYTES]]
     at = _ARRAY_HEADER_BYTES
     while at < len(array):
-        size = int.from_bytes(array[at : at + 4], signed=True)  # -1 for NULL
+        size = int.from_bytes(array[at : at + 4], signed=True)  # a NULL element has the size -1
         end = at + 4 + max(size, 0)
         value = array[at + 4 : end].decode().encode(codec, "replace").decode(codec).encode()
-        parts.append((len(value) if value else size).to_bytes(4, signed=True) + value)
+        new_size = len(value) if value else size
+        parts.append(new_size.to_bytes(4, signed=True) + value)
         at = end
     return b"".join(parts)

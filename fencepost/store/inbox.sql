@@ -16,7 +16,7 @@ END $$;
 
 -- name: record_request
 INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id)
-VALUES (convert_from(%(endpoint)s::bytea, 'UTF8'), %(webhook_id)s)   -- bytes: the client encoding may not cover it
+VALUES (convert_from(%(endpoint)s::bytea, 'UTF8'), %(webhook_id)s)   -- as bytes: the client encoding may lack a character
     -- Waits for a concurrent transaction that inserted the same id, and inserts if that one rolls back.
     ON CONFLICT (endpoint, webhook_id) DO UPDATE
    SET requests = inbox.requests + 1, last_at = clock_timestamp()
@@ -29,7 +29,7 @@ WITH old AS MATERIALIZED (
      WHERE last_at < clock_timestamp() - %(older_than)s::interval
      ORDER BY last_at
      LIMIT %(limit)s::bigint
-       FOR UPDATE SKIP LOCKED),   -- a locked row is in use by a request
+       FOR UPDATE SKIP LOCKED),   -- skip the rows that a request is using
 gone AS (
     DELETE FROM webhook_inbox USING old
      WHERE webhook_inbox.endpoint = old.endpoint AND webhook_inbox.webhook_id = old.webhook_id

@@ -88,7 +88,10 @@ def read_database_time(conn: Connection[Any]) -> datetime:
 
 
 def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
-    """Return a pinned filter's conditions on ``webhook_deliveries d``, and their ``f_*`` params."""
+    """Return a filter's conditions on ``webhook_deliveries d``, and their ``f_*`` parameters.
+
+    ``scope`` must have absolute times (see ``resolve_relative_times``).
+    """
     parts = [
         *_id_and_state_conditions(scope),
         *_time_range_conditions(scope),
@@ -140,7 +143,8 @@ def _outcome_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
     if is_group and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
         yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
     elif scope.code:
-        yield sql.SQL("({})").format(sql.SQL(" OR ").join(map(_status_condition, scope.code))), {}
+        any_status = sql.SQL(" OR ").join(map(_status_condition, scope.code))
+        yield sql.SQL("({})").format(any_status), {}
         # A subscription may accept other statuses as success. A filter that asks for DELIVERED must
         # find those, so it cannot use the index of failures.
         is_failure = all(code.low > MAX_SUCCESS_STATUS for code in scope.code)
@@ -167,8 +171,7 @@ def _attempt_and_ms_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
 def _status_condition(code: StatusCodeRange) -> sql.Composable:
     if code == NO_RESPONSE_RANGE:
         return sql.SQL(_SQL.no_code)
-    low, high = sql.Literal(code.low), sql.Literal(code.high)
-    return sql.SQL(_SQL.code).format(low=low, high=high)
+    return sql.SQL(_SQL.code).format(low=sql.Literal(code.low), high=sql.Literal(code.high))
 
 
 def _history_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
@@ -181,9 +184,11 @@ def _history_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
     if scope.worker is not None:
         yield sql.SQL(_SQL.worker), {"f_worker": scope.worker}
     if scope.fenced is not None:
-        yield sql.SQL(_SQL.fenced if scope.fenced else _SQL.not_fenced), {}
+        condition = _SQL.fenced if scope.fenced else _SQL.not_fenced
+        yield sql.SQL(condition), {}
     if scope.discarded is not None:
-        yield sql.SQL(_SQL.discarded if scope.discarded else _SQL.not_discarded), {}
+        condition = _SQL.discarded if scope.discarded else _SQL.not_discarded
+        yield sql.SQL(condition), {}
 
 
 def incident_condition(column: LiteralString) -> sql.Composed:
@@ -211,9 +216,9 @@ def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_Part]:
 
 
 def _statistic_conditions(scope: DeliveryFilter, figure: str) -> Iterator[_Part]:
-    """Yield conditions for the deliveries that the rollups counted in ``figure``.
+    """Yield conditions for the deliveries that the rollups counted in one statistic.
 
-    If the figure is a duration, ``min_ms`` is its lower bound.
+    If the statistic is a duration, ``min_ms`` is its lower bound.
     """
     if scope.until is not None:
         yield sql.SQL(_SQL.until), {}
@@ -247,10 +252,12 @@ def id_range_of_prefix(text: str) -> tuple[UUID, UUID] | None:
 
 def _search_condition(scope: DeliveryFilter) -> _Part:
     text = scope.q or ""
-    of_tenants = sql.SQL(_SQL.q_of_tenants if scope.tenant else _SQL.everything)
-    by_key = sql.SQL(_SQL.q_key).format(of_tenants=of_tenants)
+    of_tenants = _SQL.q_of_tenants if scope.tenant else _SQL.everything
+    by_key = sql.SQL(_SQL.q_key).format(of_tenants=sql.SQL(of_tenants))
     params: dict[str, Any] = {
-        "f_q": scope.q if text.isascii() else None,  # keys are ASCII; other text may be unstorable
+        # Search idempotency keys only for ASCII text: all keys are ASCII, and the database's
+        # encoding might reject other characters.
+        "f_q": scope.q if text.isascii() else None,
         "f_q_hashes": list(scope.ref_hash),
         "f_q_tenants": list(scope.tenant),
     }
@@ -294,11 +301,10 @@ def fetch_page(
     ``position`` returns a row's sort key: ``id``, or ``(dead_at, id)`` if ``is_by_entry``. Pass at
     most one of ``after``, ``before`` (both exclusive, in list order) and ``is_from_end``.
 
-    If ``find_reach`` stops the scan early, the page may be short or empty and still have a next
-    one.
+    If a scan limit stops the scan early, the page may be short or empty and still have a next one.
     """
     backwards = before is not None or is_from_end
-    ascending = is_oldest_first is not backwards
+    ascending = not is_oldest_first if backwards else is_oldest_first
     key = before if backwards else after
     keyset: sql.Composable = sql.SQL(
         _keyset_condition(key, is_by_entry=is_by_entry, ascending=ascending)
@@ -317,14 +323,18 @@ def fetch_page(
     rows = fetched[:limit]
     onwards = position(rows[-1]) if len(fetched) > limit else reach
     back = position(rows[0]) if rows and key is not None else None
-    return Page(rows[::-1], back, onwards) if backwards else Page(rows, onwards, back)
+    if backwards:
+        return Page(rows[::-1], back, onwards)
+    return Page(rows, onwards, back)
 
 
 def scan_end_condition(*, is_by_entry: bool, ascending: bool) -> sql.SQL:
     """Return the condition that ends a scan at the parameters ``reach_at`` and ``reach_id``."""
     if is_by_entry:
-        return sql.SQL(_SQL.entered_up_to if ascending else _SQL.entered_down_to)
-    return sql.SQL(_SQL.up_to if ascending else _SQL.down_to)
+        condition = _SQL.entered_up_to if ascending else _SQL.entered_down_to
+    else:
+        condition = _SQL.up_to if ascending else _SQL.down_to
+    return sql.SQL(condition)
 
 
 def first_page_clauses(*, is_by_entry: bool) -> tuple[sql.SQL, sql.SQL]:

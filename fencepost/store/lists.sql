@@ -61,7 +61,8 @@ d.dead_at >= %(f_since)s
 d.dead_at < %(f_until)s
 
 -- name: code_one
--- code_one and err_one repeat the expressions of the dead letter group index, so that a filter on one subscription can use it.
+-- code_one and err_one use the same expressions as the index that groups dead letters, so that a filter on one subscription can use
+-- that index.
 coalesce(d.last_status, 0) = %(f_code)s
 
 -- name: code
@@ -72,7 +73,7 @@ d.last_status BETWEEN {low} AND {high}
 d.last_status IS NULL
 
 -- name: failed
--- A failure status implies this condition. Stating it lets the planner use the partial index of failures.
+-- A failure status implies that last_error is set. Saying so lets the planner use the partial index of failures.
 d.last_error IS NOT NULL
 
 -- name: err_one
@@ -128,7 +129,7 @@ AND d.dead_reason IS DISTINCT FROM 'filtered'
 (SELECT i.{} FROM webhook_incidents i WHERE i.id = %(f_incident)s)
 
 -- name: counted
--- Matches deliveries with a trail row that the rollups counted in a figure. As in rollups.sql, row a is counted at its own time,
+-- Matches deliveries with a trail row that the rollups counted in a statistic. As in rollups.sql, row a is counted at its own time,
 -- and row b is the one before it.
 d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND d.event_type NOT LIKE 'fencepost.%%'
 AND (SELECT true

@@ -11,13 +11,18 @@ from psycopg import Connection
 
 from fencepost.store.configuration.event_types import list_entries
 
-_MAX_SUGGESTIONS: Final = 3  # each compares a pattern with the whole catalogue
+# Limit the "Did you mean" hints, because each compares a pattern with every known event type.
+_MAX_SUGGESTIONS: Final = 3
 
 
 def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dict[str, str]:
-    """Return a warning for each valid pattern that matches no type, unless none is described."""
+    """Return a warning for each valid pattern that matches no event type in the catalogue.
+
+    There are no warnings if the catalogue has no described event type.
+    """
     wanted = [each for each in patterns if each != "*" and not each.startswith("fencepost.")]
-    known = list_entries(conn) if wanted else []  # tenants get only the described ones
+    # A connection that is bound to a tenant sees only the event types that are described.
+    known = list_entries(conn) if wanted else []
     if not any(each.described for each in known):
         return {}
     names = [each.name for each in known]
@@ -31,5 +36,6 @@ def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dic
 def _suggest_nearest_type(pattern: str, names: list[str]) -> str:
     """Suggest the nearest type or family of types. For a wildcard, only a family."""
     families = list({f"{name.rpartition('.')[0]}.*" for name in names if "." in name})
-    nearest = get_close_matches(pattern, families if "*" in pattern else names + families, n=1)
+    candidates = families if "*" in pattern else names + families
+    nearest = get_close_matches(pattern, candidates, n=1)
     return f" Did you mean {nearest[0]}?" if nearest else ""

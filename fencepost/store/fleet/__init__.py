@@ -68,7 +68,7 @@ class Fleet:
         return next(node for node in self if node.is_here)
 
     def named(self, name: str | None) -> Node:
-        """Return a node, or the owner for None. Raises NotFoundError."""
+        """Return the node with this name, or the owner if it is None. Raises NotFoundError."""
         for node in self:
             if name in {None, node.name}:
                 return node
@@ -112,17 +112,20 @@ def url_with_address(url: str, address: str) -> str:
 
 
 def write_replication_mark(owner: Connection[Any]) -> int | None:
-    """Set and return a mark, which replicates after all earlier edits. None if not the owner."""
+    """Commit a new replication mark and return it, or return None if this node is not the owner.
+
+    A mark is a rising number. A node that has received a mark has all the edits made before it.
+    """
     return fetch_value(owner, _SQL.mark_copies)
 
 
 def read_replication_mark(conn: Connection[Any]) -> int:
-    """Return the latest mark that has been replicated to this node."""
+    """Return the latest replication mark that has reached this node from the owner."""
     return fetch_value(conn, _SQL.read_mark) or 0
 
 
 def wait_for_replication(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
-    """Wait until a mark has been replicated to this node. Return False on timeout."""
+    """Wait until this node has received the owner's replication mark. Return False on timeout."""
     until = time.monotonic() + seconds
     while read_replication_mark(conn) < mark:
         if time.monotonic() > until:
@@ -132,16 +135,18 @@ def wait_for_replication(conn: Connection[Any], mark: int, *, seconds: float) ->
 
 
 def is_report_to_owner_due(conn: Connection[Any]) -> bool:
-    """Return whether this node has local changes to report, or has received no recent mark."""
+    """Return whether this node has changes to report, or has had no recent replication mark."""
     return bool(fetch_value(conn, _SQL.is_report_due, {"interval": REPLICATION_MARK_INTERVAL}))
 
 
 def report_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -> int:
-    """Set a mark, report this node's changes to copied rows to the owner, and return their number.
+    """Tell the owner what this node changed in its copied rows, and return the number of reports.
 
-    Both connections are in autocommit mode. A report that is sent twice changes nothing.
+    This also writes a new replication mark. Both connections are in autocommit mode. A report that
+    is sent twice changes nothing.
     """
-    if write_replication_mark(owner) is None:  # not the owner; its address may say localhost
+    # Only the owner writes a mark. Its address may lead to another database if it says localhost.
+    if write_replication_mark(owner) is None:
         raise DatabaseUnavailableError("its address leads to another database")
     with conn.cursor(row_factory=dict_row) as cur:
         reports = cur.execute(_SQL.list_reports, {"maximum": MAX_CHANGE_REPORTS}).fetchall()

@@ -1,7 +1,7 @@
 """Makes an edit take effect on every node of a fleet before it is acknowledged.
 
 1. Triggers on the owner record what each transaction edits, whichever program runs it.
-2. The owner sets a mark after the edit. A node that has received the mark has the edit too.
+2. The owner then commits a rising number, a *mark*. A node that has the mark has the edit too.
 3. Any other node is told which edits it lacks, and holds the affected work until the mark arrives.
 4. The response names the nodes that could not be told, or where holding is not enough.
 
@@ -38,19 +38,28 @@ Lend: TypeAlias = Callable[[Node], AbstractContextManager[Connection[Any]]]
 class EditKind(StrEnum):
     """What an edit changes. The comments say what a node does until the edit reaches it."""
 
-    EVENTS = "events"  # which events a subscription gets: its tenant's events stay in the outbox
-    SUBSCRIPTION = "subscription"  # anything about a subscription: its deliveries wait
-    TENANT = "tenant"  # a tenant's pause or limits: its deliveries wait
-    REMOVAL = "removal"  # a tenant's removal: its events are refused
+    # An edit of which events a subscription gets. A lagging node keeps the tenant's events in the
+    # outbox.
+    EVENTS = "events"
+    # Any edit of a subscription. A lagging node holds the subscription's deliveries.
+    SUBSCRIPTION = "subscription"
+    # An edit of a tenant's pause or limits. A lagging node holds the tenant's deliveries.
+    TENANT = "tenant"
+    # The removal of a tenant. A lagging node refuses the tenant's events.
+    REMOVAL = "removal"
+    # An edit of a token. A lagging node leaves it to the owner to accept that token.
     TOKEN = "token"  # noqa: S105 - a token: only the owner accepts it
-    LOGIN = "login"  # a user's or tenant's sessions: only the owner accepts them
-    GRANT = "grant"  # a new token, user or session: nothing is held, since the owner accepts it
-    OTHER = "other"  # such as an event schema or a new tenant: the node carries on without it
+    # An edit of a user's or tenant's sessions. A lagging node leaves accepting them to the owner.
+    LOGIN = "login"
+    # A new token, user or session. A lagging node holds nothing, because the owner accepts it.
+    GRANT = "grant"
+    # Any other edit, such as an event schema or a new tenant. A lagging node works on without it.
+    OTHER = "other"
 
 
 @dataclass(frozen=True, slots=True)
 class PropagationResult:
-    """The nodes that lack an edit, and those of them where it has not taken effect by a hold."""
+    """The nodes that lack an edit (``behind``), and those of them where it has no effect yet."""
 
     behind: Sequence[str] = ()
     not_in_force: Sequence[str] = ()
@@ -58,42 +67,42 @@ class PropagationResult:
 
 @dataclass(frozen=True, slots=True)
 class _NodeLag:
-    """A lagging node's latest mark, and the kinds of edit that have no effect on it meanwhile."""
+    """A lagging node's latest replication mark, and the kinds of edit it ignores while it lags."""
 
     mark: int = 0
     ignores: Collection[EditKind] = frozenset(EditKind) - {EditKind.GRANT}
 
 
 def list_edited_subjects(conn: Connection[Any]) -> list[str]:
-    """Return the subjects (what was edited) of this transaction. Call it before ``mark_copies``."""
+    """Return the ids of what this transaction edited. Call it before writing a replication mark."""
     return fetch_column(conn, _SQL.list_own)
 
 
 def enforce_edits_on_nodes(
     fleet: Fleet, lend: Lend, *, mark: int, subjects: Sequence[str], seconds: float
 ) -> PropagationResult:
-    """Make lagging nodes hold the affected work, and wait ``seconds`` for the mark. Never raises.
+    """Make nodes that lack an edit hold the affected work, and wait ``seconds`` for replication.
 
-    The outcome covers the edits of ``subjects`` or, if that is empty, all edits that a node lacks.
+    The result covers the edits of ``subjects`` or, if that is empty, all edits that a node lacks.
+    Never raises.
     """
     others = fleet.nodes[1:]
     tell = partial(_send_missing_edits, lend, fleet.owner, mark=mark, seconds=seconds)
     with ThreadPoolExecutor(max(1, len(others))) as pool:
         lags = {node: lag for node, lag in zip(others, pool.map(tell, others), strict=True) if lag}
-    return PropagationResult(
-        [node.name for node in lags],
-        [
-            node.name
-            for node in lags
-            if _node_ignores_edits(lend, fleet.owner, node, lags[node], subjects)
-        ],
-    )
+    behind = [node.name for node in lags]
+    not_in_force = [
+        node.name
+        for node in lags
+        if _node_ignores_edits(lend, fleet.owner, node, lags[node], subjects)
+    ]
+    return PropagationResult(behind, not_in_force)
 
 
 def _send_missing_edits(
     lend: Lend, owner: Node, node: Node, *, mark: int, seconds: float
 ) -> _NodeLag | None:
-    """Tell a node which edits it lacks. Return its lag, or None once it has the mark durably.
+    """Tell a node which edits it lacks. Return its lag, or None once it has durably caught up.
 
     This never borrows two connections at once.
     """

@@ -48,7 +48,8 @@ _OWNER_URL_COMMENT: Final = "Made by fencepost node join, without --replication-
 DEFAULT_OWNER_NODE_NAME: Final = "main"
 
 REPLICATED_TABLES: Final[Mapping[str, tuple[str, ...]]] = {
-    "webhook_nodes": (),  # must be first: the trigger that places a tenant reads it
+    # Copy webhook_nodes first: the trigger that assigns a tenant to a node reads it.
+    "webhook_nodes": (),
     "webhook_tenants": (),
     "webhook_subscriptions": ("state", "paused_reason", "paused_at", "updated_at"),
     "webhook_signing_secrets": (),
@@ -92,7 +93,7 @@ class JoiningNode:
     owner_name: str | None = None
     address: str | None = None
     owner_address: str | None = None
-    """The addresses that programs use for the node and the owner, if the URLs' are different."""
+    """The addresses at which programs reach the node and the owner, if not those in the URLs."""
 
 
 def join(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
@@ -126,9 +127,8 @@ def join(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
                 _undo_join(new, owner, node, in_schema)
             raise
         log_action(owner, actor=actor, action="node.join", target=new.name, affected=1)
-        if not wait_for_replication(
-            node, write_replication_mark(owner) or 0, seconds=_REPLICATION_WAIT_SECONDS
-        ):
+        mark = write_replication_mark(owner) or 0
+        if not wait_for_replication(node, mark, seconds=_REPLICATION_WAIT_SECONDS):
             raise DatabaseUnavailableError(
                 f"node {new.name} has joined, but changes do not reach it. Its server's log says"
                 " why, such as too few max_logical_replication_workers or max_worker_processes."
@@ -157,7 +157,8 @@ def _reconnected_if_needed(
     if conn.info.transaction_status == TransactionStatus.IDLE:
         yield conn
         return
-    if not conn.closed:  # its backend may still be running a statement, and holding locks
+    # Terminate the old connection's backend, which may still run a statement and hold locks.
+    if not conn.closed:
         with connections.connect_without_role(url, timeout=10) as other:
             other.execute("SELECT pg_terminate_backend(%s, 5000)", (conn.info.backend_pid,))
         conn.close()
@@ -178,7 +179,9 @@ def leave(
         fleet = read_fleet(owner)
         leaving = fleet.named(name)
         _require_owner(fleet)
-        if leaving.is_owner and len(fleet) == 1:  # finish an interrupted leave of the last node
+        # If only the owner is left, the last node's leave was interrupted. Finish dissolving the
+        # fleet.
+        if leaving.is_owner and len(fleet) == 1:
             ddl.run_with_lock_retries(owner, partial(_end_fleet_if_alone, owner))
             return []
         if leaving.is_owner:
@@ -199,9 +202,8 @@ def leave(
                     " move them first with: fencepost tenant move"
                 )
             if not is_lost:
-                with _connect_as_admin(
-                    url or leaving.url(owner_url), in_schema, is_owner=False
-                ) as node:
+                node_url = url or leaving.url(owner_url)
+                with _connect_as_admin(node_url, in_schema, is_owner=False) as node:
                     ddl.run_with_lock_retries(
                         node, partial(_close_leaving_node, node, fleet, leaving)
                     )
@@ -247,7 +249,8 @@ def _connect_as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[C
             conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _name(in_schema)
         )
         with _explain_missing_rights(conn, url, is_owner=is_owner):
-            schema.current_revision(conn)  # raises InsufficientPrivilege, unlike check_revision
+            # Read the revision only to raise InsufficientPrivilege, which check_revision does not.
+            schema.current_revision(conn)
             try:
                 schema.check_revision(conn)
             except FencepostError as error:
@@ -261,7 +264,8 @@ def _explain_missing_rights(conn: Connection[Any], url: str, *, is_owner: bool) 
     try:
         yield
     except psycopg.errors.InsufficientPrivilege as error:
-        if not (grants := fetch_column(conn, _SQL.list_missing_rights, {"is_owner": is_owner})):
+        grants = fetch_column(conn, _SQL.list_missing_rights, {"is_owner": is_owner})
+        if not grants:
             raise
         raise SettingsError(
             f"the login {conn.info.user!r} lacks rights at {database_address_of(url)}"
@@ -294,7 +298,7 @@ def _require_owner(fleet: Fleet) -> None:
 
 
 def _check_login_privileges(owner_url: str, owner: Connection[Any], node: Connection[Any]) -> None:
-    """Test the login's rights first, so that none is found missing after a slot is dropped."""
+    """Try out the rights that a join needs, so that it cannot fail for lack of one halfway."""
     with node.transaction(force_rollback=True):
         node.execute(_SQL.as_replica)
         node.execute("CREATE TEMPORARY TABLE trial ()")
@@ -320,10 +324,13 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
     _check_login_privileges(new.owner_url, owner, node)
     if fleet and new.owner_name not in {None, fleet.owner.name}:
         raise ConflictError(f"the owner is called {fleet.owner.name}, and cannot be renamed")
-    if new.name == (fleet.owner.name if fleet else new.owner_name or DEFAULT_OWNER_NODE_NAME):
+    first_owner_name = new.owner_name or DEFAULT_OWNER_NODE_NAME
+    owner_name = fleet.owner.name if fleet else first_owner_name
+    if new.name == owner_name:
         raise ConflictError(f"{new.name} is the owner's name; choose another")
     listed = next((each.id for each in fleet if each.name == new.name), None)
-    if (its_fleet := read_fleet(node)) and its_fleet.here.id != listed:
+    its_fleet = read_fleet(node)
+    if its_fleet and its_fleet.here.id != listed:
         raise ConflictError(
             f"that database is node {its_fleet.here.name} of a fleet, or was given up as lost;"
             " a new node must be empty"
@@ -393,7 +400,8 @@ def _start_replication(
     )
     node.execute(_SQL.stop_logging)
     try:
-        with node.transaction(force_rollback=True):  # a dry run, before the old slot is dropped
+        # Try subscribing and roll back, to find any error before the old slot is dropped.
+        with node.transaction(force_rollback=True):
             subscribe(name=_name(f"{slot}_trial"))
     except psycopg.errors.ConnectionFailure as error:
         raise SettingsError(
@@ -405,7 +413,9 @@ def _start_replication(
             "without a superuser, --replication-url must have a password, and the owner's"
             f" pg_hba.conf must ask for it ({_error_first_line(error)})"
         ) from error
-    if is_member := bool(read_fleet(node)):  # commit first, so the copy does not block producers
+    is_member = bool(read_fleet(node))
+    if is_member:
+        # Commit the triggers now, so that their table locks do not block producers during the copy.
         ddl.run_with_lock_retries(node, partial(_add_triggers, node))
     _stop_replication(node, fleet, _SQL.disable)
     _drop_slot(owner, slot)
@@ -431,7 +441,7 @@ def _start_replication(
 
 
 def _current_replication_url(node: Connection[Any], fleet: Fleet) -> str | None:
-    """Return the node's current replication URL, or None to use the administrator's."""
+    """Return the URL by which the node replicates now, or None to use the owner's admin URL."""
     for name, comment in _read_pg_subscriptions(node, fleet).items():
         try:
             return fetch_value(node, _SQL.read_source, {"name": name})
@@ -492,8 +502,8 @@ def _copy_table(source: Connection[Any], node: Connection[Any], in_schema: str, 
 def _close_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
     """Make a node refuse events and forget the fleet, unless it has something left to send."""
     its_fleet = read_fleet(node)
-    if not its_fleet and fetch_value(node, _SQL.read_name) == leaving.name:  # it has left already
-        return
+    if not its_fleet and fetch_value(node, _SQL.read_name) == leaving.name:
+        return  # the node has already left the fleet
     if not its_fleet or its_fleet.here.id != leaving.id:
         raise ConflictError(
             f"that database is not node {leaving.name} of this fleet; if the node is gone, or"
@@ -502,15 +512,15 @@ def _close_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> N
     _drop_triggers(node)
     name = sql.Literal(fleet.owner.name)
     address = sql.Literal(fleet.owner.address)
-    _format_and_execute_sql(
-        node, _SQL.after_leaving, name=name, address=address
-    )  # waits for open transactions
+    # Add the triggers that refuse new events. Creating them waits for producers' open transactions.
+    _format_and_execute_sql(node, _SQL.after_leaving, name=name, address=address)
     while missed.create_missed_deliveries(node):
         pass
     if unfinished := fetch_column(node, _SQL.find_unfinished):
         raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
     _stop_replication(node, fleet)
-    for tenant in fetch_column(node, _SQL.list_subscribed_tenants):  # later removals would miss it
+    # Erase the tenants' endpoints now, because removing a tenant later would not reach this node.
+    for tenant in fetch_column(node, _SQL.list_subscribed_tenants):
         node.execute(load_sql_file("configuration/tenants.sql").erase_endpoints, {"id": tenant})
     node.execute(_SQL.forget_access)
     node.execute(_SQL.forget_fleet)
@@ -538,7 +548,7 @@ def _stop_replication(
 
 
 def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
-    """Return the comment on each of the node's subscriptions to this fleet, by name."""
+    """Return the name and comment of each PostgreSQL subscription that replicates this fleet."""
     params = {"publication": _publication_name(fleet)}
     return dict(node.execute(_SQL.list_subscriptions, params).fetchall())
 
@@ -549,7 +559,7 @@ def _drop_slot(owner: Connection[Any], slot: str) -> None:
     while True:
         with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
             owner.execute(_SQL.stop_sender, {"slot": slot})
-        # A node that is still running may reconnect between these two statements; then try again.
+        # A running node may reconnect before the slot is dropped. The loop then tries again.
         with suppress(psycopg.errors.ObjectInUse), owner.transaction():
             owner.execute(_SQL.drop_slot, {"slot": slot})
             return

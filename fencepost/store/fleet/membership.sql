@@ -94,8 +94,8 @@ INSERT INTO webhook_residents (tenant) SELECT t.id FROM webhook_tenants t WHERE 
     ON CONFLICT DO NOTHING
 
 -- name: prepare_source
--- Fix the formats of text values, so that the node reads back exactly what the owner wrote, whatever either database's settings
--- are.
+-- Pin the text formats of dates and floats, so that the node reads exactly what the owner wrote, whatever either database's
+-- settings are.
 SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0;
 SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 1
 
@@ -127,7 +127,7 @@ SELECT subname, obj_description(oid, 'pg_subscription') FROM pg_subscription
  WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND %(publication)s = ANY (subpublications)
 
 -- name: read_source
--- Only a superuser may read a subscription's connection string.
+-- Only a superuser may read a PostgreSQL subscription's connection string.
 SELECT subconninfo FROM pg_subscription
  WHERE subname = %(name)s AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())
 
@@ -138,18 +138,19 @@ COMMENT ON SUBSCRIPTION {name} IS {comment}
 ALTER SUBSCRIPTION {name} DISABLE
 
 -- name: stop_logging
--- Keep the statement that creates the subscription out of the server's log, because it may contain a password.
+-- Keep CREATE SUBSCRIPTION out of the server's log, because its connection string may contain a password.
 SELECT set_config(name, setting, false)
   FROM (VALUES ('log_statement', 'none'), ('log_min_error_statement', 'panic'), ('log_min_duration_statement', '-1')) AS s(name, setting)
  WHERE has_parameter_privilege(name, 'SET')
 
 -- name: subscribe
--- Turn streaming off. It would send the node every large transaction of the owner, although few touch the copied tables.
+-- Turn off the streaming of uncommitted transactions. It would send the node every large transaction of the owner, although few
+-- touch the copied tables.
 CREATE SUBSCRIPTION {name} CONNECTION {source} PUBLICATION {of}
   WITH (create_slot = false, copy_data = false, slot_name = {slot}, streaming = off, synchronous_commit = on)
 
 -- name: unsubscribe
--- Detach the slot first, so that the subscription can be dropped without a connection to the owner.
+-- Detach the replication slot first, so that the PostgreSQL subscription can be dropped without a connection to the owner.
 ALTER SUBSCRIPTION {name} DISABLE; ALTER SUBSCRIPTION {name} SET (slot_name = NONE); DROP SUBSCRIPTION {name}
 
 -- name: stop_sender

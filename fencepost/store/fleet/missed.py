@@ -18,17 +18,19 @@ BATCH_SIZE: Final = 1000
 
 
 def create_missed_deliveries(conn: Connection[Any], tenant: str | None = None) -> bool:
-    """Create one batch of a late subscription's missed deliveries. Return False if none is late.
+    """Create a batch of the deliveries that a subscription missed by reaching this node late.
 
-    With ``tenant``, only subscriptions that get this tenant's events are considered.
+    Return False if no subscription is left to catch up. With ``tenant``, only subscriptions that
+    get this tenant's events are considered.
     """
     if not fetch_value(conn, _SQL.is_any_late):
         return False
     with conn.transaction(), conn.cursor(row_factory=dict_row) as cur:
         conn.execute(_SQL.wait_for_fan_out, prepare=False)
-        if (late := cur.execute(_SQL.take_late, {"tenant": tenant}).fetchone()) is None:
+        late = cur.execute(_SQL.take_late, {"tenant": tenant}).fetchone()
+        if late is None:
             return False
-        # Not prepared: the right index depends on the tenant.
+        # Do not prepare the statement: the right index depends on the tenant.
         ((made,),) = conn.execute(_SQL.make_up, late | {"maximum": BATCH_SIZE}, prepare=False)
     if made:
         log.warning("copies.made_up subscription=%s deliveries=%d", late["subscription_id"], made)

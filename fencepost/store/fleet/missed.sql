@@ -16,9 +16,9 @@ SELECT l.subscription_id, l.since, l.last_id, s.tenant
 SELECT FROM webhook_retention FOR SHARE; SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))
 
 -- name: make_up
--- Create the missed deliveries for one batch of events. The scan starts five minutes early, because an event's id has the
--- producer's clock. Position 0 makes an ordered subscription send these first, and their ids follow the publishing order. The
--- subscription's filter is evaluated later, before the first attempt.
+-- Create the missed deliveries for one batch of events. The scan starts five minutes early, because the time in an event's id comes
+-- from the producer's clock. The deliveries get position 0, so that an ordered subscription sends them first, and ids in publishing
+-- order. The subscription's filter is evaluated later, before the first attempt.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (SELECT * FROM webhook_subscriptions WHERE id = %(subscription_id)s AND removed_at IS NULL),
@@ -27,7 +27,7 @@ unread AS NOT MATERIALIZED (
      WHERE e.id > greatest(%(last_id)s, fencepost_uuid7_floor(%(since)s - interval '5 minutes'))
        AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s) AND EXISTS (SELECT FROM s)
 ),
--- Ids within one millisecond are in random order, so extend the batch to the end of its last millisecond.
+-- Event ids within one millisecond are in random order, so extend the batch to the end of its last millisecond.
 edge AS MATERIALIZED (
     SELECT (left(id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id FROM unread ORDER BY unread.id OFFSET %(maximum)s - 1 LIMIT 1
 ),

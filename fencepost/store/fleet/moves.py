@@ -56,9 +56,8 @@ _BACKGROUND_WAIT_TIMEOUT: Final = timedelta(seconds=20)
 
 _BATCH_SIZE: Final = 1000
 _POLL_SECONDS: Final = 0.05
-_WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(
-    minutes=1
-)  # a worker without a heartbeat for this long is dead
+# A worker that has sent no heartbeat for this long counts as dead.
+_WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(minutes=1)
 _LOCK_ERRORS: Final = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)
 
 
@@ -73,9 +72,8 @@ class _TableMoveRule:
 
 _EVENT_IDS_CONDITION: Final = "event_id = ANY (%(events)s::uuid[])"
 _DELIVERY_IDS_CONDITION: Final = "delivery_id = ANY (%(deliveries)s::uuid[])"
-_ALREADY_PROCESSED_VALUES: Final[Mapping[str, LiteralString]] = {
-    "written_in": "NULL"
-}  # counts as already processed
+# Clear a moved row's transaction id, so that the target's readers of new rows skip the row.
+_ALREADY_PROCESSED_VALUES: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}
 _ON_CONFLICT_DO_NOTHING: Final = "ON CONFLICT DO NOTHING"
 _IDEMPOTENCY_KEYS_TABLE: Final = "webhook_tenant_idempotency_keys"
 _TRAIL_TABLE: Final = "webhook_delivery_attempts"
@@ -106,9 +104,10 @@ EVENT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
             "replay_id": "CASE WHEN r.next_attempt_at IS NULL THEN r.replay_id END",
         },
     ),
+    # Ignore duplicates: if the tenant lived on the target before, its older trail rows are there.
     _TRAIL_TABLE: _TableMoveRule(
         _DELIVERY_IDS_CONDITION, _ALREADY_PROCESSED_VALUES, _ON_CONFLICT_DO_NOTHING
-    ),  # a former node has the first rows
+    ),
     "webhook_responses": _TableMoveRule(_DELIVERY_IDS_CONDITION),
     "webhook_fenced_writes": _TableMoveRule(
         _DELIVERY_IDS_CONDITION, _ALREADY_PROCESSED_VALUES, _ON_CONFLICT_DO_NOTHING
@@ -117,7 +116,7 @@ EVENT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
         _DELIVERY_IDS_CONDITION, ending=_ON_CONFLICT_DO_NOTHING
     ),
 }
-"""The tables in a parcel. They are inserted in this order, and deleted in reverse."""
+"""The tables whose rows move with an event. They are inserted in this order, deleted in reverse."""
 
 _ENDPOINT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
     "webhook_notices": _TableMoveRule(_SQL.of_subscriptions, ending=_ON_CONFLICT_DO_NOTHING),
@@ -145,7 +144,7 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class UnfinishedMove:
-    """An unfinished move. A node is None if it was given up as lost."""
+    """An unfinished move. ``source`` or ``target`` is None if that node was given up as lost."""
 
     tenant: str
     source: str | None
@@ -186,7 +185,7 @@ class TenantMover:
         self._tidied: set[str] = set()
         with connections.translate_database_errors(), self._connect(url) as conn:
             self.fleet = read_fleet(conn)
-        self.fleet.named(None)  # raises on a single database
+        self.fleet.named(None)  # raises NotFoundError if the database is not in a fleet
 
     def close(self) -> None:
         """Close the connections."""
@@ -202,11 +201,12 @@ class TenantMover:
         """Return a cached connection to a node. Each ``purpose`` has a separate connection."""
         conn = self._connections.get((name, purpose))
         if conn is not None and conn.info.transaction_status == TransactionStatus.ACTIVE:
-            conn.close()  # a signal interrupted its last statement
+            conn.close()  # a signal interrupted the connection's last statement, so reconnect
         if conn is None or conn.closed:
             node = self.fleet.named(name)
             try:
-                conn = self._connect(self._url if node.is_here else node.url(self._url))
+                url = self._url if node.is_here else node.url(self._url)
+                conn = self._connect(url)
             except FencepostError as error:
                 raise type(error)(f"node {name}: {error}") from None
             self._connections[name, purpose] = conn
@@ -235,13 +235,14 @@ class TenantMover:
         with self._hold_move_lock(tenant):
             for unfinished in list_moves(self.owner, tenant):
                 yield from self._finish_or_undo_move(unfinished)
-            if (home := self._home_node_name(tenant)) != to:
+            home = self._home_node_name(tenant)
+            if home != to:
                 transfer = TenantTransfer(self, tenant, home, to)
                 transfer.check()
                 yield from self._run(transfer)
 
     def resolve_interrupted_move(self, tenant: str) -> Iterator[TenantTransfer]:
-        """Finish or undo the tenant's interrupted move, if any. Yields and raises as ``move``."""
+        """Finish or undo the tenant's interrupted move, if any. Yields after each step."""
         with self._hold_move_lock(tenant):
             for unfinished in list_moves(self.owner, tenant):
                 yield from self._finish_or_undo_move(unfinished)
@@ -279,8 +280,11 @@ class TenantMover:
                 params = {"from": move.source, "to": move.target, "undone": True}
                 self._log(self.owner, move.tenant, params, affected=0)
                 return
-        else:  # One node was lost. The other keeps its rows, or sends them to the tenant's node.
-            transfer = TenantTransfer(self, move.tenant, move.source or move.target or home, home)
+        else:
+            # One of the move's two nodes was lost. The survivor keeps the tenant's rows if it is
+            # the tenant's home, and otherwise sends them there.
+            survivor = move.source or move.target or home
+            transfer = TenantTransfer(self, move.tenant, survivor, home)
             transfer.reopen_source()
             if transfer.source == home:
                 self.owner.execute(_SQL.forget_move, transfer.params)
@@ -293,7 +297,8 @@ class TenantMover:
         for phase in transfer.steps(self.check_lock_still_held):
             transfer.phase = phase
             yield transfer
-            if phase is not Phase.SWITCHING:  # aborting mid-switch would leave no node open
+            # Do not abort while switching nodes: neither node would accept the tenant's events.
+            if phase is not Phase.SWITCHING:
                 self.check_lock_still_held()
         if transfer.source not in self._tidied:
             self._tidied.add(transfer.source)
@@ -347,26 +352,26 @@ class TenantTransfer:
     def check(self) -> None:
         """Register the tenant on both nodes, and raise if it cannot move now."""
         owner = self._mover.owner
-        if fetch_value(self._source_connection, _SQL.read_revision) != fetch_value(
-            self._to, _SQL.read_revision
-        ):
+        source_revision = fetch_value(self._source_connection, _SQL.read_revision)
+        target_revision = fetch_value(self._to, _SQL.read_revision)
+        if source_revision != target_revision:
             raise SchemaError("the two nodes have different schemas; run fencepost migrate on both")
         owner.execute(_SQL.register, self.params)
         self._wait_for_replication()
-        while missed.create_missed_deliveries(
-            self._source_connection, self.tenant
-        ):  # the target could not create these
+        # Create the deliveries that late-replicated subscriptions missed. Only the source can.
+        while missed.create_missed_deliveries(self._source_connection, self.tenant):
             pass
         if obstacle := fetch_value(self._source_connection, _SQL.find_obstacle, self.params):
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
-        # Finish the target's scan for an earlier removal of this tenant, or it would erase the
-        # events that arrive.
+        # If the tenant was removed once, let the target finish scanning for its events to erase.
+        # Otherwise that scan would erase the events that this move brings.
         erase_batch(self._to, self.tenant)
         if is_erasure_scan_running(self._to, self.tenant):
             raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
         if self.source == self._mover.fleet.owner.name:
             for is_late in _poll_with_deadline(_BACKGROUND_WAIT_TIMEOUT):
-                if not (older := fetch_value(owner, _SQL.find_unseen_producer, self.params)):
+                older = fetch_value(owner, _SQL.find_unseen_producer, self.params)
+                if not older:
                     break
                 if is_late:
                     raise ConflictError(
@@ -409,9 +414,8 @@ class TenantTransfer:
             self._delete_tenant_rows(source, _ENDPOINT_TABLE_RULES)
             self._set_tenant_state(source, "gone")
             source.execute(_SQL.start_sending, self.params)
-        erase_batch(
-            self._source_connection, self.tenant
-        )  # lets a pending removal finish on the source
+        # If the tenant was removed, let its erasure finish on the source.
+        erase_batch(self._source_connection, self.tenant)
         yield Phase.HISTORY
 
     def _switch_to_target(self, check_lock: Callable[[], object]) -> Iterator[Phase]:
@@ -420,7 +424,8 @@ class TenantTransfer:
         try:
             horizon = fetch_value(self._source_connection, _SQL.read_horizon)
             yield from self._copy_idempotency_keys()
-            horizon, earlier = fetch_value(self._source_connection, _SQL.read_horizon), horizon
+            earlier = horizon
+            horizon = fetch_value(self._source_connection, _SQL.read_horizon)
             with _move_step_transaction(self._to):
                 self._copy_new_idempotency_keys(earlier)
             closed_at = None
@@ -446,7 +451,7 @@ class TenantTransfer:
                 with suppress(psycopg.Error, FencepostError):
                     self.undo()
             raise
-        self.refused_seconds = closed_at and time.monotonic() - closed_at
+        self.refused_seconds = None if closed_at is None else time.monotonic() - closed_at
         yield Phase.SWITCHING
 
     def _copy_idempotency_keys(self) -> Iterator[Phase]:
@@ -469,10 +474,10 @@ class TenantTransfer:
         self._insert_rows(self._to, _IDEMPOTENCY_KEYS_TABLE, content)
 
     def _close_source(self) -> None:
-        """Close the source, and pack the events that newer ones could overtake.
+        """Make the source refuse new events, and pack the events that newer ones could overtake.
 
-        They are packed in one transaction. Otherwise workers could send the later ones out of
-        order.
+        They are packed for the target in one transaction. Otherwise workers could send the later
+        ones out of order.
         """
         with _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT) as source:
             source.execute(_SQL.wait_for_producers, self.params)
@@ -481,7 +486,8 @@ class TenantTransfer:
             source.execute(_SQL.lock_outbox, self.params)
             for is_late in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
                 events = fetch_column(source, _SQL.list_urgent, self.params)
-                if sum(map(self._pack_ready_events, self._divide(events))) == len(events):
+                packed_count = sum(map(self._pack_ready_events, self._divide(events)))
+                if packed_count == len(events):
                     return
                 if is_late:
                     raise ConflictError(
@@ -492,7 +498,8 @@ class TenantTransfer:
 
     def _open(self, horizon: object) -> None:
         target = self._to
-        if self._state(target) != "arriving" or not self.is_source_closed():  # undo may have run
+        # Check both nodes again, because another process may have undone the move.
+        if self._state(target) != "arriving" or not self.is_source_closed():
             raise ConflictError(f"somebody else has ended the move of tenant {self.tenant!r}")
         arrivals = {
             "arrivals": fetch_value(self._source_connection, _SQL.read_arrivals, self.params)
@@ -516,7 +523,7 @@ class TenantTransfer:
         self._open_node_for_events(target)
 
     def _open_node_for_events(self, conn: Connection[Any]) -> list[UUID]:
-        """Make a node accept the tenant's events, queued behind those in the source's parcels."""
+        """Make a node accept the tenant's events, queued behind those that the source packed."""
         self._set_tenant_state(conn, "here")
         parcels = fetch_column(self._source_connection, _SQL.list_parcels, self.params)
         for parcel in parcels:
@@ -525,11 +532,10 @@ class TenantTransfer:
         return parcels
 
     def reopen_source(self) -> None:
-        """Reopen the source for events and sending, with the contents of its parcels."""
+        """Make the source accept events and send again, and restore the rows that it packed."""
         with _move_step_transaction(self._source_connection) as source:
-            source.execute(
-                _SQL.drop_parcels, {**self.params, "parcels": self._open_node_for_events(source)}
-            )
+            parcels = self._open_node_for_events(source)
+            source.execute(_SQL.drop_parcels, {**self.params, "parcels": parcels})
             source.execute(_SQL.forget_stray_keys, self.params)
             source.execute(_SQL.forget_receipts, self.params)
             source.execute(_SQL.start_sending, self.params)
@@ -569,7 +575,7 @@ class TenantTransfer:
             before = self.events
             while rows := self._list_event_batch(query, after):
                 after = rows[-1][0]
-                found = found + len(rows)
+                found += len(rows)
                 for events in self._divide([event for _, event in rows]):
                     with (
                         suppress(*_LOCK_ERRORS),
@@ -605,7 +611,7 @@ class TenantTransfer:
             yield phase
 
     def _pack_ready_events(self, events: Sequence[UUID]) -> int:
-        """Put the events that are ready into a parcel, and return their number."""
+        """Pack the events that can move now into one batch for the target. Return their number."""
         source = self._source_connection
         ids = self._lock(events)
         ((count, ids["events"], ids["deliveries"]),) = source.execute(_SQL.list_ready, ids)
@@ -625,8 +631,8 @@ class TenantTransfer:
     def _lock(self, events: Sequence[UUID]) -> dict[str, str]:
         """Lock the events and their deliveries, except those that a worker holds.
 
-        A worker cannot send or settle a locked delivery. If it has just claimed one, all locks are
-        released and taken again, or the move and the worker would wait for each other.
+        A worker cannot send or settle a locked delivery. If a worker has just claimed one, all
+        locks are released and taken again. Otherwise it and the move would wait for each other.
         """
         source = self._source_connection
         params = {"events": uuid_array(events)}
@@ -691,18 +697,20 @@ class TenantTransfer:
             conn.execute(_compose_table_sql(table, _SQL.delete_rows), self.params)
 
     def _apply_missed_edits(self, conn: Connection[Any] | None = None) -> None:
-        """Apply the edits (ordering, removal) that were made while the rows were in a parcel."""
+        """Apply the edits (ordering, removal) that were made while the rows were between nodes."""
         conn = conn or self._to
-        with _move_step_transaction(
-            conn
-        ):  # waits for an edit that is marking deliveries as ordered
+        # Take and release the fan-out's lock, to wait for an edit that marks deliveries as ordered.
+        with _move_step_transaction(conn):
             conn.execute(_SQL.take_turn, {"lock": "webhook_fan_out"})
         for statement in (_SQL.catch_up_order, _SQL.catch_up_removal):
             with _move_step_transaction(conn):
                 conn.execute(statement, self.params)
 
     def _run_source_maintenance(self) -> None:
-        """Reap leases and update rollups, as packing needs: the source may have no workers."""
+        """Reap expired leases and update the rollups on the source, which may have no workers.
+
+        A delivery can move only once it has no lease and is counted in the rollups.
+        """
         conn = self._mover.at(self.source, "upkeep")
         leases.reap_expired(conn, worker_id="tenant move", silence=_WORKER_HEARTBEAT_TIMEOUT)
         is_caught_up = False

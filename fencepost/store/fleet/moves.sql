@@ -13,8 +13,8 @@ SELECT set_config(name, setting, true)
 SELECT pg_try_advisory_xact_lock('webhook_moves'::regclass::oid::integer, hashtext(%(tenant)s))
 
 -- name: limit_lock
--- These timeouts release the move's lock if its command freezes or its machine dies. Running a statement without parameters also
--- releases the transaction's snapshot.
+-- Set timeouts that release the move's lock if its command freezes or its machine dies. Because this statement has no parameters,
+-- it also releases the transaction's snapshot.
 SET LOCAL idle_in_transaction_session_timeout = '5min';
 SET LOCAL tcp_keepalives_idle = 10; SET LOCAL tcp_keepalives_interval = 5; SET LOCAL tcp_keepalives_count = 3
 
@@ -54,7 +54,8 @@ SELECT what FROM (VALUES
        ('workers have not yet found all that its removal must erase',
         EXISTS (SELECT FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant
                  WHERE r.tenant = %(tenant)s AND r.last_id IS NOT NULL AND t.removed_at IS NULL)),
-       -- The events of such deliveries have no tenant, so they stay on this node, and newer events would overtake them.
+       -- Deliveries from before the subscription had a tenant cannot move, because their events have no tenant. Newer events on the
+       -- target would overtake them.
        ('a subscription has unfinished deliveries from before it was given to the tenant',
         EXISTS (SELECT FROM webhook_subscriptions s JOIN webhook_deliveries d ON d.subscription_id = s.id
                  WHERE s.tenant = %(tenant)s AND s.tenant_since IS NOT NULL AND s.removed_at IS NULL
@@ -62,8 +63,8 @@ SELECT what FROM (VALUES
  WHERE is_there
 
 -- name: find_unseen_producer
--- Find a transaction that is older than the tenant's row: it may publish without locking that row. Autovacuum, which has no user,
--- does not count.
+-- Find a transaction that is older than the tenant's row in webhook_residents, and so may publish without locking that row.
+-- Autovacuum, which has no user, does not count.
 SELECT coalesce(o.name, 'unknown')
   FROM webhook_residents r
   JOIN (SELECT 'process ' || a.pid, greatest(age(a.backend_xmin), age(a.backend_xid)) FROM pg_stat_activity a
@@ -75,7 +76,7 @@ SELECT coalesce(o.name, 'unknown')
  LIMIT 1
 
 -- name: read_state
--- FOR NO KEY UPDATE waits for a commit that is still in progress from a move that was just killed.
+-- Lock the row to read it, in case a move was just killed and its last commit is still in progress.
 SELECT state FROM webhook_residents WHERE tenant = %(tenant)s FOR NO KEY UPDATE
 
 -- name: set_state
@@ -84,8 +85,8 @@ VALUES (%(tenant)s, %(state)s, CASE (SELECT name FROM webhook_this_node) WHEN %(
     ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, peer = excluded.peer
 
 -- name: wait_for_producers
--- Wait for producers' open transactions, which hold this row FOR KEY SHARE. Updating the row under this lock also fails the
--- producers whose older snapshot still shows the tenant here.
+-- Wait for producers' open transactions, which lock the tenant's row FOR KEY SHARE. Updating the row under this lock also fails the
+-- producers whose older snapshot still shows the tenant on this node.
 SELECT FROM webhook_residents WHERE tenant = %(tenant)s FOR UPDATE
 
 -- name: stop_sending
@@ -94,7 +95,7 @@ SELECT FROM webhook_residents WHERE tenant = %(tenant)s FOR UPDATE
 DELETE FROM webhook_tenant_flows WHERE tenant = %(tenant)s
 
 -- name: start_sending
--- Start with empty rate limit buckets, because the other node may just have used up a full one.
+-- Start with empty rate limit buckets, because the other node may just have sent a full burst.
 WITH started AS (
     INSERT INTO webhook_tenant_flows (tenant, tokens) VALUES (%(tenant)s, 0) ON CONFLICT DO NOTHING RETURNING tenant
 )
@@ -126,8 +127,8 @@ SELECT last_value FROM webhook_outbox_id_seq
 SELECT pg_advisory_xact_lock(hashtextextended(%(lock)s, 0))
 
 -- name: pass_position
--- Advance the outbox sequence past the source's, because moved deliveries keep their positions and new ones must sort after them.
--- The margin covers producers that draw ids between the check and setval.
+-- Advance the outbox sequence past the source node's, because moved deliveries keep their positions and new ones must sort after
+-- them. The extra million covers producers that draw ids between the WHERE test and setval.
 SELECT setval('webhook_outbox_id_seq', %(position)s + 1000000) FROM webhook_outbox_id_seq WHERE last_value <= %(position)s
 
 -- name: renumber_outbox
@@ -139,8 +140,8 @@ WITH new AS MATERIALIZED (
 UPDATE webhook_tenant_outbox o SET id = new.id FROM new WHERE o.id = new.was
 
 -- name: read_arrivals
--- Read when each subscription reached this node, and the newest event of the tenant that was published before its latest change
--- arrived.
+-- Read when each subscription was replicated to this node. missed_at is the time of the tenant's newest event from before the
+-- subscription's latest edit arrived.
 SELECT coalesce(json_agg(s), '[]')::text
   FROM (SELECT s.id, s.config_version, s.created_at, s.tenant_since, s.updated_at,
                (SELECT e.created_at FROM webhook_events e
@@ -158,8 +159,8 @@ SELECT NOT EXISTS (SELECT FROM {arrivals}
                     WHERE (SELECT s.config_version >= a.config_version FROM webhook_subscriptions s WHERE s.id = a.id) IS NOT TRUE)
 
 -- name: align_arrivals
--- A subscription reaches each node at its own time. Use the earlier arrival, so that the fan-out does not skip the moved events,
--- and keep the later update, so that verify expects no delivery that the source never made.
+-- A subscription is replicated to each node at a different time. Use the earlier node's created_at, so that the fan-out does not
+-- skip the moved events, and the later updated_at, so that fencepost verify expects no delivery that the source never made.
 UPDATE webhook_subscriptions s
    SET created_at = least(s.created_at, a.created_at), tenant_since = least(s.tenant_since, a.tenant_since),
        updated_at = CASE WHEN a.missed_at >= s.updated_at + %(grace)s THEN a.updated_at ELSE s.updated_at END
@@ -211,11 +212,11 @@ SELECT d.id, d.event_id FROM webhook_deliveries d WHERE d.tenant = %(tenant)s AN
 
 -- name: list_history
 SELECT e.id, e.id FROM webhook_events e
- WHERE (e.tenant, e.id) > (%(tenant)s, %(after)s) AND e.tenant <= %(tenant)s   -- written as a range so that the primary key is not used
+ WHERE (e.tenant, e.id) > (%(tenant)s, %(after)s) AND e.tenant <= %(tenant)s   -- a range keeps the planner off the primary key
  ORDER BY e.tenant, e.id LIMIT %(maximum)s
 
 -- name: divide_events
--- Divide events into parcels of at most a few megabytes.
+-- Split the events into batches (parcels) of at most a few megabytes each.
 SELECT array_agg(e.id)
   FROM (SELECT e.id, sum(1 + e.payload_bytes / 4096 + (SELECT count(*) FROM webhook_deliveries d WHERE d.event_id = e.id))
                      OVER (ORDER BY e.id) AS weight
@@ -237,7 +238,7 @@ SELECT ARRAY(SELECT true FROM webhook_references r WHERE r.event_id = ANY (ARRAY
        ARRAY(SELECT id FROM e)::text, ARRAY(SELECT id FROM d)::text, EXISTS (SELECT FROM d WHERE d.worker_id IS NOT NULL)
 
 -- name: list_ready
--- The events that can be packed: all their deliveries are locked by us, and counted in this node's rollups.
+-- List the events that can move now: all their deliveries are locked by this transaction, and counted in this node's rollups.
 WITH
 p AS MATERIALIZED (SELECT upto, pending FROM webhook_rollup_progress),
 d AS MATERIALIZED (SELECT d.id, d.event_id FROM webhook_deliveries d WHERE d.event_id = ANY (%(events)s::uuid[])),
@@ -300,11 +301,11 @@ DELETE FROM webhook_parcels WHERE tenant = %(tenant)s AND id = ANY (%(parcels)s)
 DELETE FROM webhook_receipts WHERE tenant = %(tenant)s
 
 -- name: hold_trail
--- Keep retention from deleting old trails whose deliveries this transaction has not committed yet.
+-- Block retention, which would delete the moved trails as orphans until this transaction commits their deliveries.
 SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_expire_trail', 0))
 
 -- name: catch_up_order
--- Mark the moved deliveries as ordered if their subscription became ordered while they were in a parcel.
+-- Mark the moved deliveries as ordered if their subscription became ordered while they were between nodes.
 UPDATE webhook_deliveries d SET is_ordered = true
   FROM webhook_subscriptions s
  WHERE s.tenant IN (%(tenant)s, '*') AND s.ordered

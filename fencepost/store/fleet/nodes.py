@@ -32,7 +32,7 @@ _SQL: Final = load_sql_file("fleet/nodes.sql")
 _TRIGGER_DDL_PATTERN: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON (\w+)")
 
 REPLICATION_STALE_SECONDS: Final = 60
-"""A node's copies are stale when it has received no mark from the owner for this long."""
+"""A node's copies are stale when no replication mark has come from the owner for this long."""
 HELD_WORK_STALE_SECONDS: Final = 5
 """A node's copies are also stale when it has held work for a missing edit for this long."""
 
@@ -45,7 +45,7 @@ class Status:
     workers: int
     tenants: int
     mark_age: float | None
-    """The age in seconds of the latest mark that this node has received. None on the owner."""
+    """The age in seconds of the node's latest replication mark. None on the owner."""
     reports: int
     moves: int
     held_age: float | None = None
@@ -91,7 +91,10 @@ class Problem(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeHealth:
-    """A node's health. ``status`` is None if it is unreachable, and ``slot`` if the owner is."""
+    """A node's health.
+
+    ``status`` is None if the node is unreachable. ``slot`` is None if the owner is unreachable.
+    """
 
     node: Node
     status: Status | None
@@ -104,13 +107,14 @@ class NodeHealth:
         found = {} if status else {Problem.AWAY: "away"}
         found |= self._replication_problem()
         if status and (stalled := status.stalled_moves):
-            more = f" and {len(stalled) - 1:,} more" if stalled[1:] else ""
+            more = f" and {len(stalled) - 1:,} more" if len(stalled) > 1 else ""
             found[Problem.MOVE_STALLED] = f"the move of tenant {stalled[0]!r}{more} was interrupted"
         if status and not status.workers:
             found[Problem.NO_WORKERS] = "no workers"
-        if slot and slot.wal_bytes > min(
-            MAX_RETAINED_WAL_BYTES, slot.spare_bytes or MAX_RETAINED_WAL_BYTES
-        ):
+        max_wal_bytes = MAX_RETAINED_WAL_BYTES
+        if slot and slot.spare_bytes:
+            max_wal_bytes = min(max_wal_bytes, slot.spare_bytes)
+        if slot and slot.wal_bytes > max_wal_bytes:
             found[Problem.WAL_HELD] = f"holds {slot.wal_bytes / 1024**2:,.0f} MB of the owner's WAL"
         return found
 
@@ -123,7 +127,8 @@ class NodeHealth:
             waits = f", and webhooks have waited {format_duration(held * 1000)} for an edit"
         if slot and slot.state in {"lost", "missing"}:
             return {Problem.SLOT_LOST: f"replication slot is {slot.state}{waits}"}
-        # Workers request the marks, so on a node without workers an old mark does not mean lag.
+        # Only workers ask the owner for new replication marks, so on a node without workers an old
+        # mark does not mean that replication lags.
         is_idle = status and not status.workers and slot and slot.state == "active"
         if waits or (age >= REPLICATION_STALE_SECONDS and not is_idle):
             return {Problem.STALE: f"copies are {format_duration(age * 1000)} old{waits}"}
@@ -159,10 +164,14 @@ def read_resident_tenants(conn: Connection[Any]) -> list[ResidentTenant]:
 def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
     """List the fleet triggers that are missing or disabled on a node, as ``table.trigger``."""
     joining = load_sql_file("fleet/membership.sql")
-    script = joining.on_every_node + ("" if node.is_owner else joining.on_copies)
+    script = joining.on_every_node
+    if not node.is_owner:
+        script += joining.on_copies
     wanted = {f"{table}.{name}" for name, table in _TRIGGER_DDL_PATTERN.findall(script)}
-    name, tables = ("note", EDIT_TRACKED_TABLES) if node.is_owner else ("guard", REPLICATED_TABLES)
-    wanted |= {f"{table}.webhook_fleet_{name}" for table in tables}
+    if node.is_owner:
+        wanted |= {f"{table}.webhook_fleet_note" for table in EDIT_TRACKED_TABLES}
+    else:
+        wanted |= {f"{table}.webhook_fleet_guard" for table in REPLICATED_TABLES}
     return sorted(wanted.difference(list_fleet_triggers(conn)))
 
 
@@ -190,7 +199,7 @@ class NodeConnections:
         ]
 
     def wait_for_replication(self, mark: int, *, seconds: float) -> list[str]:
-        """Wait for a mark to replicate. Return the nodes that are unreachable or time out."""
+        """Wait for every node to receive a replication mark. Return the nodes that did not."""
         until = time.monotonic() + seconds
         behind = set(self.away)
         for name, conn in self.conns.items():
@@ -218,8 +227,8 @@ def reach(
 ) -> Iterator[NodeConnections]:
     """Connect to the other nodes, all at the same time, and close those connections afterwards.
 
-    Each database is checked to be the expected node, unless ``is_producer``: that role may not read
-    it.
+    Each database is checked to be the expected node, unless ``is_producer``: the producer role may
+    not read the list of nodes.
     """
     conns = {}
     away = {}
@@ -230,7 +239,10 @@ def reach(
                 return here
             conn = connect(node)
             stack.callback(conn.close)
-            if not is_producer and (not (its := read_fleet(conn)) or its.here.id != node.id):
+            if is_producer:
+                return conn
+            node_fleet = read_fleet(conn)
+            if not node_fleet or node_fleet.here.id != node.id:
                 raise ConflictError(f"the database at {node.address} is not this node")
             return conn
 

@@ -41,7 +41,8 @@ _PER_NODE_COLUMNS: Final[Mapping[str, set[str]]] = {
 def verify_fleet(reached: NodeConnections) -> list[Fault]:
     """Check the nodes that were reached against the owner, which must be among them.
 
-    Nodes share no snapshot, so a fault counts only if it is found twice, with a mark in between.
+    Nodes share no snapshot, so a fault counts only if it is found again after replication has
+    caught up.
     """
     faults = _find_faults(reached)
     if not faults:
@@ -81,8 +82,9 @@ def _make_row_hasher(owner: Connection[Any], table: str) -> _Reader:
     names = list_columns(owner, table)
     shared = [name for name in names if name not in _PER_NODE_COLUMNS.get(table, ())]
     key = next((name for name in ("id", "name") if name in names), None)
+    key_sql = sql.Identifier(key) if key else sql.SQL("encode(substr(token_hash, 1, 8), 'hex')")
     query = sql.SQL(_SQL.digest_rows).format(
-        key=sql.Identifier(key) if key else sql.SQL("encode(substr(token_hash, 1, 8), 'hex')"),
+        key=key_sql,
         columns=sql.SQL(", ").join(map(sql.Identifier, shared)),
         table=sql.Identifier(table),
     )
@@ -92,7 +94,10 @@ def _make_row_hasher(owner: Connection[Any], table: str) -> _Reader:
 def _find_differing_rows(
     before: Mapping[str, bytes], read: _Reader, conn: Connection[Any], owner: Connection[Any]
 ) -> Iterator[tuple[str, str]]:
-    """Yield the rows that differ, except those with a concurrent edit or an unsent report."""
+    """Yield the rows that differ between a node and the owner.
+
+    Skip rows that were edited meanwhile, or whose change the node has yet to report to the owner.
+    """
     copies = read(conn)
     if copies == before:
         return
@@ -102,8 +107,10 @@ def _find_differing_rows(
         if before.get(key) == after.get(key) != copies.get(key):
             if key not in copies:
                 yield key, "missing"
+            elif key in before:
+                yield key, "differs"
             else:
-                yield key, "differs" if key in before else "extra"
+                yield key, "extra"
 
 
 def _find_placement_faults(reached: NodeConnections, behind: list[str]) -> Iterator[Fault]:

@@ -4,7 +4,7 @@
 SELECT t.id, coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) FROM webhook_tenants t
 
 -- name: list_tenants_with_events
--- A skip scan: one index lookup per tenant.
+-- List the distinct tenants with a skip scan, which takes one index lookup per tenant.
 WITH RECURSIVE found AS (
     SELECT min(e.tenant) AS tenant FROM webhook_events e WHERE e.tenant IS NOT NULL
     UNION ALL

@@ -31,7 +31,7 @@ from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 _SQL = load_sql_file("health/alerts.sql")
 
 EVALUATION_INTERVAL: Final = timedelta(seconds=20)
-"""The time between evaluations, across all workers."""
+"""The time between evaluations of the alert rules, across all workers."""
 
 _RULE_QUERIES: Final = {
     AlertKind.DLQ_GROWING: _SQL.dlq_growing,
@@ -44,12 +44,12 @@ _RULE_QUERIES: Final = {
 
 
 def try_lock_for_evaluation(conn: Connection[Any]) -> bool:
-    """Take the alert lock for this transaction. Return False if it is held or nothing is due."""
+    """Take the alert lock for this transaction. Return False if it is held or it is too early."""
     return bool(fetch_value(conn, _SQL.take_alerts)) and is_evaluation_due(conn)
 
 
 def is_evaluation_due(conn: Connection[Any]) -> bool:
-    """Return whether the next evaluation is due."""
+    """Return whether it is time to evaluate the alert rules again."""
     return bool(fetch_value(conn, _SQL.is_due, {"interval": EVALUATION_INTERVAL}))
 
 
@@ -85,7 +85,7 @@ def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[Measurement]:
 
 
 def read_node_problems(reached: NodeConnections) -> Sequence[Measurement]:
-    """Return the readings of node problems for which this node keeps the alert.
+    """Return the problems of the fleet's nodes that this node is responsible for alerting on.
 
     New alerts are raised by the first node that is reachable and has workers, normally the owner.
     An open alert stays with the node that opened it.
@@ -103,8 +103,10 @@ def read_node_problems(reached: NodeConnections) -> Sequence[Measurement]:
         for problem in one.problems:
             kind = AlertKind(f"node.{problem}")
             holders = held_by.get((kind, one.node.id), set())
-            is_implied = problem is Problem.STALE and nodes[0].status is None  # the owner is down
-            if reached.fleet.here.name in holders or (is_first and not holders and not is_implied):
+            # While the owner is unreachable, stale copies are expected and open no new alert.
+            is_implied = problem is Problem.STALE and nodes[0].status is None
+            should_open = is_first and not holders and not is_implied
+            if reached.fleet.here.name in holders or should_open:
                 readings.append(
                     Measurement(kind, one.node.id, _node_problem_value(one, problem), one.node.name)
                 )
@@ -114,7 +116,9 @@ def read_node_problems(reached: NodeConnections) -> Sequence[Measurement]:
 def _node_problem_value(one: NodeHealth, problem: Problem) -> float:
     if problem is Problem.WAL_HELD and one.slot:
         return float(one.slot.wal_bytes)
-    return (one.status.mark_age or 0.0) if problem is Problem.STALE and one.status else 0.0
+    if problem is Problem.STALE and one.status:
+        return one.status.mark_age or 0.0
+    return 0.0
 
 
 def open_and_close_alerts(conn: Connection[Any], wrong: Sequence[Measurement]) -> Sequence[Alert]:
@@ -185,15 +189,17 @@ def _fetch_alerts(
     composed = sql.SQL(query).format(columns=columns, everything=everything)
     with conn.cursor(row_factory=kwargs_row(_alert_from_row)) as cur:
         found = cur.execute(composed, params).fetchall()
-    if not found or fetch_value(conn, _SQL.is_confined):  # tenants do not learn about nodes
+    # Add no node names for a request that is bound to a tenant: tenants must not see them.
+    if not found or fetch_value(conn, _SQL.is_confined):
         return found
     here = fetch_value(conn, _SQL.read_this_node)
-    return [
-        replace(one, node=one.note, subscription_id=None)
-        if one.kind.is_about_node
-        else replace(one, node=here)
-        for one in found
-    ]
+    return [_with_node_name(alert, here) for alert in found]
+
+
+def _with_node_name(alert: Alert, this_node: str | None) -> Alert:
+    if alert.kind.is_about_node:
+        return replace(alert, node=alert.note, subscription_id=None)
+    return replace(alert, node=this_node)
 
 
 def _alert_from_row(*, kind: str, **columns: Any) -> Alert:  # noqa: ANN401 - a row

@@ -5,7 +5,7 @@
 SELECT e.at IS NULL OR fencepost_now() - e.at >= %(interval)s FROM webhook_alerts_evaluated e
 
 -- name: take_alerts
--- A separate statement, so that the following ones see what the previous lock holder committed.
+-- Take the lock in a statement of its own, so that later statements see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ours
 
 -- name: dlq_growing
@@ -20,8 +20,8 @@ SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 A
 HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
 
 -- name: retries_high
--- The share of retries among the attempts in the latest rollups. Rollups written by version 0.2 include Fencepost's own events, and
--- count them in their last cells, so those are subtracted.
+-- The fraction of attempts that ended in a retry, from the latest rollups. Rollups written by version 0.2 also count Fencepost's
+-- own events, in the last entries of their cells array, so those counts are subtracted.
 SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL AS note
   FROM (SELECT sum(r.ended - o.ended) AS ended, sum(r.retries - o.retries) AS retries
           FROM webhook_rollups r
@@ -86,7 +86,8 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
 -- name: subscription_failing
--- Subscriptions with a lasting incident. After a resume, a subscription is listed only once it has failed again.
+-- List the subscriptions whose incident has lasted long enough to report. A resumed subscription is listed only once it has failed
+-- again.
 SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delivered, 0), 1), i.cause, i.began_at
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
@@ -103,11 +104,11 @@ AND s.state = 'active' AND s.removed_at IS NULL AND (SELECT n.paused_reason FROM
 -- Skip subscriptions that get only Fencepost's own events, so that an endpoint that rejects alerts does not cause another alert.
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
- WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.paused_at IS DISTINCT FROM s.created_at   -- not if it was created paused
+ WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.paused_at IS DISTINCT FROM s.created_at   -- skip those created paused
    AND s.off_at IS NULL
    AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
-   -- Keep an alert that is already open on this node. Otherwise moving the tenant would close it, and announce that the pause has
-   -- ended.
+   -- Keep an alert that is already open on this node. Otherwise moving the tenant would close the alert, and announce that the
+   -- pause has ended.
    AND ({is_ours} OR (SELECT true FROM webhook_alerts a
                        WHERE a.closed_at IS NULL AND a.kind = 'subscription.paused' AND a.subscription_id = s.id))
 
@@ -120,7 +121,7 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
  CROSS JOIN LATERAL (
        SELECT extract(epoch FROM fencepost_now() - greatest(n.paused_at, d.created_at))::float8 AS seconds
          FROM webhook_deliveries d
-        WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}   -- BETWEEN: statistics may show no tenants
+        WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}   -- not =, since stale statistics may show no tenants
         ORDER BY d.tenant, d.id
         LIMIT 1) w
  WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL AND w.seconds >= %(least)s

@@ -33,15 +33,14 @@ RELEASE_RECORD_INTERVAL: Final = timedelta(seconds=5)
 """The interval at which a worker records the same release reason for the same subscription."""
 
 MAX_SUBSCRIPTIONS_EXAMINED: Final = 5_000
-"""Pages and metrics examine this many subscriptions with delays, and estimate the rest."""
+"""Pages and metrics diagnose at most this many delayed subscriptions, and estimate the rest."""
 
 MAX_SUBSCRIPTIONS_NAMED: Final = 500
-"""Pages and metrics name this many subscriptions with incidents per health, and count the rest."""
+"""Pages and metrics list this many subscriptions per health status, and only count the rest."""
 
 _BATCH_SIZE: Final = 1_000
-_PLACEHOLDER_TIME: Final = datetime.fromtimestamp(
-    0, UTC
-)  # a placeholder: the time matters only for waits
+# Stands in for "now" in a diagnosis without waiting deliveries, where the time does not matter.
+_PLACEHOLDER_TIME: Final = datetime.fromtimestamp(0, UTC)
 _COMMON_QUERY_PARAMS: Final[dict[str, Any]] = {
     "recent": FAILURE_RATE_WINDOW,
     "lost_for": RELAPSE_WINDOW,
@@ -53,7 +52,7 @@ _COMMON_QUERY_PARAMS: Final[dict[str, Any]] = {
     "late": diagnosis.MIN_REPORTED_WAIT,
     "fresh": 3 * RELEASE_RECORD_INTERVAL,
     "newest": 10,  # how many of a subscription's recent dead letters to examine
-    "maximum": 1_000,  # how many outbox rows, and how many set-aside rows, to examine
+    "maximum": 1_000,  # how many rows of the outbox, and of webhook_set_aside, to examine
 }
 
 
@@ -96,7 +95,7 @@ def read_diagnoses_of_tenants(
 
 
 def merge_diagnoses(parts: Sequence[Mapping[UUID, Diagnosis]]) -> Mapping[UUID, Diagnosis]:
-    """Merge what several nodes found."""
+    """Merge several nodes' diagnoses into one per subscription."""
     return merge_by_key(Diagnosis.merged, parts)
 
 
@@ -115,7 +114,8 @@ def survey_subscription_health(
         return UnhealthySubscriptions(_only_unhealthy_diagnoses(read_diagnoses(conn, [sub])))
     suspects = fetch_column(conn, _compose_query(_SQL.list_suspects), _COMMON_QUERY_PARAMS)
     examined = suspects[:maximum]
-    troubled = _diagnose_from_incidents(conn, suspects, named=maximum and MAX_SUBSCRIPTIONS_NAMED)
+    max_named = MAX_SUBSCRIPTIONS_NAMED if maximum else maximum
+    troubled = _diagnose_from_incidents(conn, suspects, named=max_named)
     found = {**troubled.found, **_only_unhealthy_diagnoses(read_diagnoses(conn, examined))}
     estimates = troubled.estimates
     if others := len(suspects) - len(examined):
@@ -133,13 +133,12 @@ def _only_unhealthy_diagnoses(found: Mapping[UUID, Diagnosis]) -> dict[UUID, Dia
 def _diagnose_from_incidents(
     conn: Connection[Any], suspects: Sequence[UUID], *, named: int | None
 ) -> UnhealthySubscriptions:
-    """Diagnose the subscriptions with an incident that are not ``suspects``, from the incident."""
+    """Diagnose subscriptions from their incidents alone, except those that may be delayed."""
     params = {"suspects": uuid_array(suspects), "named": named}
     found = {}
     counted = Counter[str]()
-    for others, id_, name, tenant, *trouble in conn.execute(
-        _compose_query(_SQL.read_troubled), params, binary=True
-    ):
+    rows = conn.execute(_compose_query(_SQL.read_troubled), params, binary=True)
+    for others, id_, name, tenant, *trouble in rows:
         one = diagnosis.diagnose(
             SubscriptionFacts(_PLACEHOLDER_TIME, name, tenant, trouble=IncidentSummary(*trouble))
         )
@@ -151,7 +150,7 @@ def _diagnose_from_incidents(
 
 
 def merge_surveys(parts: Sequence[UnhealthySubscriptions]) -> UnhealthySubscriptions:
-    """Merge the surveys of several nodes."""
+    """Merge the unhealthy subscriptions that several nodes found."""
     estimates = sum((part.estimates for part in parts), Counter[str]())
     return UnhealthySubscriptions(merge_diagnoses([part.found for part in parts]), estimates)
 

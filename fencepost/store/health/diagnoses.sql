@@ -22,7 +22,8 @@ SELECT s.id, s.name, s.tenant,
         LIMIT 1) i ON true
 
 -- name: troubled
--- The current incident, chosen as in read_signs, of each unhealthy subscription that is neither paused nor among the suspects.
+-- The current incident, chosen as in read_signs, of each unhealthy subscription. Skips paused subscriptions, and those that
+-- list_suspects returned as possibly delayed.
 SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id, i.health, i.cause, i.began_at, i.opened_at,
        i.recovered_at, i.last_failure_id, i.failed, i.delivered, i.dead
   FROM webhook_incidents i
@@ -33,8 +34,8 @@ SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id
  ORDER BY i.subscription_id, i.closed_at DESC NULLS FIRST
 
 -- name: read_troubled
--- Return the worst subscriptions of each health individually. For the rest, return one example per health and cause, with their
--- count in the first column.
+-- Return a row for each of the worst subscriptions of each health status. For the rest, return one example per status and cause,
+-- with the number of subscriptions that it stands for in the first column.
 WITH ranked AS MATERIALIZED (
     SELECT i.*, row_number() OVER (PARTITION BY i.health ORDER BY i.dead DESC, i.failed DESC, i.name COLLATE "C") > %(named)s AS is_other
       FROM ({troubled}) i
@@ -55,8 +56,8 @@ CASE WHEN i.opened_at IS NOT NULL AND i.recovered_at IS NULL THEN i.began_at END
 SELECT fencepost_now(), current_user = 'fencepost_tenant'
 
 -- name: stuck
--- CTEs that find work stuck outside the subscriptions' queues: in the outbox, set aside, or under an expired lease. They are all
--- empty while nothing is wrong.
+-- CTEs that find work stuck outside the subscriptions' queues: in the outbox, set aside after a database error, or under an expired
+-- lease. They are all empty while nothing is wrong.
 t AS MATERIALIZED (SELECT fencepost_now() AS now, fencepost_now() - %(late)s AS late),
 obstacles AS MATERIALIZED (SELECT * FROM webhook_obstacles),
 -- The oldest events that await fan-out. Each is listed twice: under its tenant ('' for none), and under '*'.
@@ -127,7 +128,7 @@ SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
  CROSS JOIN LATERAL (SELECT * FROM webhook_releases h WHERE h.subscription_id = s.id OFFSET 0) h
  CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = h.example_id OFFSET 0) d
  -- A recorded release reason still applies while its example delivery waits or is being tried again, and is not overdue. Workers
- -- record only some releases, so a recent record also applies if its example has been released again since.
+ -- record only some releases, so a recent record also applies if its example delivery has been released again since.
  WHERE d.next_attempt_at IS NOT NULL AND h.due_at > (SELECT late FROM t)
    AND (d.seq = h.seq OR (d.worker_id IS NOT NULL AND d.seq <= h.seq + 2) OR h.noted_at > (SELECT now FROM t) - %(fresh)s)
 UNION ALL
@@ -169,8 +170,8 @@ SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since
  GROUP BY a.id, a.tenant
 
 -- name: list_suspects
--- List the subscriptions whose deliveries may be delayed, for read_waits to examine. Those with rare reasons come first, so that
--- none is cut off. The rest are in hash order, so that any part of the list is a fair sample.
+-- List the subscriptions whose deliveries may be delayed, for read_waits to examine. The caller may truncate the list, so those
+-- with rare reasons come first. The rest are in hash order, so that any part of the list is a fair sample.
 WITH RECURSIVE
 {stuck},
 -- A skip scan finds the head of each lane that is not empty.
@@ -241,8 +242,8 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
          WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL) AS tenant_paused
 
 -- name: note_releases
--- Record each release as the example for its subscription and reason. "since" is kept if the release comes soon after the previous
--- example was due. After a longer gap, the release starts a new problem.
+-- Store each released delivery as the example for its subscription and reason. The column since, the start of the problem, is kept
+-- if the release comes soon after the previous example was due. After a longer gap it is reset.
 INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id, seq, due_at, since, noted_at)
 SELECT d.subscription_id, i.reason, i.message, d.id, d.seq, d.next_attempt_at, t.now, t.now
   FROM unnest(%(ids)s::uuid[], %(reasons)s::text[], %(messages)s::text[]) AS i(id, reason, message)

@@ -48,7 +48,7 @@ class IncidentFilter:
 def fetch_incidents(
     conn: Connection[Any], query: sql.Composed, params: Mapping[str, Any]
 ) -> list[Incident]:
-    """Run a query that returns ``COLUMN_NAMES``."""
+    """Run a query that selects every column of an incident, and return the incidents."""
     with conn.cursor(row_factory=kwargs_row(_incident_from_row), binary=True) as cur:
         return cur.execute(query, params).fetchall()
 
@@ -100,15 +100,15 @@ def count_by_outcome(conn: Connection[Any], id_: UUID) -> AffectedDeliveryCounts
     """Count an incident's deliveries by outcome, with the filters that its delivery lists use."""
     parts = affected_delivery_filters(id_)
     waiting = parts.pop("waiting")
-    parts["queued"] = replace(waiting, state=tuple(WAITING))  # split up, to use both indexes
+    # Count queued and leased deliveries separately, because each kind has its own partial index.
+    parts["queued"] = replace(waiting, state=tuple(WAITING))
     parts["held"] = replace(waiting, state=tuple(HELD))
     counts = {
         name: sql.SQL(_SQL.count).format(conditions=filter_to_sql(scope)[0])
         for name, scope in parts.items()
     }
-    params = filter_to_sql(DeliveryFilter(incident=id_))[1] | {
-        "maximum": MAX_DELIVERIES_COUNTED + 1
-    }
+    _, filter_params = filter_to_sql(DeliveryFilter(incident=id_))
+    params = filter_params | {"maximum": MAX_DELIVERIES_COUNTED + 1}
     query = sql.SQL(_SQL.read_account).format(**counts)
     return cast("AffectedDeliveryCounts", fetch_one(conn, AffectedDeliveryCounts, query, params))
 

@@ -19,7 +19,7 @@ i.subscription_id = %(sub)s
 i.tenant = %(tenant)s
 
 -- name: since
--- An id contains began_at to the millisecond.
+-- An incident's id contains began_at to the millisecond: the first condition uses the index, the second is exact.
 i.id >= fencepost_uuid7_floor(%(since)s) AND i.began_at >= %(since)s
 
 -- name: until
@@ -50,7 +50,8 @@ SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status, f.detail
  WHERE f.delivery_id = %(delivery_id)s AND f.seq = %(seq)s AND f.state = 'FAILED'
 
 -- name: list_replays
--- The bound on the id is for the index: an id contains the time of the draft, and a draft is started within minutes.
+-- Also limit the id, so that the primary key can be used: a replay's id contains the time when it was drafted, and it starts within
+-- minutes of that.
 SELECT r.id FROM webhook_replays r
  WHERE r.id >= fencepost_uuid7_floor(%(since)s - interval '1 hour')
    AND r.started_at BETWEEN %(since)s AND coalesce(%(until)s::timestamptz, 'infinity')

@@ -35,7 +35,8 @@ RETRY_PERIOD: Final = timedelta(days=3)
 """How long a failing message is retried."""
 TEST_MAIL_LIFETIME: Final = timedelta(minutes=5)
 """How long a test message waits for a worker before it is deleted."""
-_LEASE_DURATION: Final = timedelta(minutes=5)  # after this, another worker may claim the message
+# How long a worker has to send a claimed message, before another worker may claim it.
+_LEASE_DURATION: Final = timedelta(minutes=5)
 _FIRST_RETRY_DELAY = timedelta(minutes=1)
 _MAX_RETRY_DELAY = timedelta(hours=1)
 _MAX_ITEMS_PER_MESSAGE: Final = 1000
@@ -55,7 +56,7 @@ class Mail:
     is_test: bool = False
 
 
-# Queueing
+# Queueing messages
 
 
 def queue_for_tenant(conn: Connection[Any], tenant: str, items: Sequence[MailItem]) -> None:
@@ -111,7 +112,8 @@ def _lock_waiting_messages(
 
 
 def _set_message_items(conn: Connection[Any], id_: UUID, items: Sequence[MailItem]) -> None:
-    conn.execute(_SQL.set_items if items else _SQL.drop, {"id": id_, "items": json.dumps(items)})
+    statement = _SQL.set_items if items else _SQL.drop
+    conn.execute(statement, {"id": id_, "items": json.dumps(items)})
 
 
 def queue_test_message(conn: Connection[Any], recipient: str) -> UUID:
@@ -120,11 +122,11 @@ def queue_test_message(conn: Connection[Any], recipient: str) -> UUID:
     return cast("UUID", fetch_value(conn, _SQL.add_test, params))
 
 
-# Sending
+# Claiming messages and recording their outcomes
 
 
 def claim(conn: Connection[Any], environment: str | None = None) -> Mail | None:
-    """Lease the next message that is due. The caller must ``settle`` or ``drop`` it."""
+    """Lease the next message that is due. The caller must record its outcome or delete it."""
     params = {"lease": _LEASE_DURATION, "environment": environment}
     return fetch_one(conn, Mail, _SQL.claim.format(is_our_environment=IS_ACCEPTED_SQL), params)
 
@@ -152,7 +154,7 @@ def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> None:
     )
 
 
-# Reading
+# Reading the status of messages
 
 
 def read_failure_summary(conn: Connection[Any]) -> tuple[int, str | None]:

@@ -20,8 +20,8 @@ SELECT m.id, m.recipient, m.items FROM webhook_mail m
 UPDATE webhook_mail SET items = %(items)s WHERE id = %(id)s
 
 -- name: add
--- Schedule a new message for when the gap since the recipient's last one has passed, and the daily limit allows it. Bad news does
--- not wait for the gap after a message that had only good news.
+-- Schedule a new message for when the minimum gap since the recipient's last one has passed, and the daily limit allows it. A
+-- message about a problem skips the gap if the earlier ones had only good news.
 WITH
 earlier AS MATERIALIZED (
     SELECT coalesce(m.sent_at, m.created_at) AS at, strpos(m.items::text, '"is_good": false') > 0 AS is_bad FROM webhook_mail m

@@ -31,7 +31,7 @@ from fencepost.subscriptions.conventions import Conventions
 _SQL = load_sql_file("health/notices.sql")
 
 _QUERY_PARAMS: Final = {
-    "limit": 200,  # notices of each kind per run
+    "limit": 200,  # the most notices of each kind that one run claims
     "max_told": MAX_RECIPIENTS,
     "warning": CERTIFICATE_WARNING_PERIOD,
     "stages": list(CERTIFICATE_NOTICE_DAYS),
@@ -54,10 +54,9 @@ def claim_notices(conn: Connection[Any]) -> Sequence[Notice]:
     ]
     due += _run_claim_query(conn, _SQL.claim_failing)
     due += _run_claim_query(conn, _SQL.claim_reminders)
-    due += [
-        replace(one, reason=PauseCause.of(one.reason) if one.reason else "off")
-        for one in _run_claim_query(conn, _SQL.claim_pauses)
-    ]
+    for notice in _run_claim_query(conn, _SQL.claim_pauses):
+        cause = PauseCause.of(notice.reason) if notice.reason else "off"
+        due.append(replace(notice, reason=cause))
     return due + _run_claim_query(conn, _SQL.claim_certificates)
 
 
@@ -87,7 +86,8 @@ def publish_notices(
     if not conventions.endpoint_notices:
         notices = [replace(one, recipients=()) for one in notices]
     _record_notified(conn, notices)
-    if not (events := [one for one in notices if one.is_published_as_event]):
+    events = [one for one in notices if one.is_published_as_event]
+    if not events:
         return
     publish_own(conn, [one.as_operator_event for one in events], producer=producer)
     batch = [
@@ -163,7 +163,7 @@ def _read_failure_causes(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUI
 
 
 def count_expiring_certs(conn: Connection[Any]) -> dict[int, int]:
-    """Count the client certificates that expire within each stage's days, or have expired."""
+    """For each warning period in days, count the client certificates that expire by its end."""
     return dict(conn.execute(_SQL.count_certificates, _QUERY_PARAMS).fetchall())
 
 

@@ -36,7 +36,7 @@ SELECT {endpoint}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS inc
  WHERE NOT n.was_told_by_0_4
 
 -- name: claim_reminders
--- Remind of an upcoming automatic pause, once for each time that the pause is scheduled for.
+-- Claim the reminders that a subscription will soon be paused automatically. Each scheduled pause time gets one reminder.
 WITH
 due AS MATERIALIZED (
     SELECT i.id
@@ -73,15 +73,15 @@ SELECT {endpoint}, 'recovered' AS kind, CASE m.missing WHEN 0 THEN 'complete' EL
  WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events AND (i.told_at IS NOT NULL OR m.missing >= %(many)s)
 
 -- name: claim_pauses
--- The reason is the pause's free text, or empty if the subscription was turned off. The text is not meant for customers, so the
--- caller replaces it with a code.
+-- Claim the notices of new pauses. The column reason is the pause's free text, or empty if the subscription was turned off. That
+-- text is not meant for customers, so the caller replaces it with a code.
 WITH
 told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)
     SELECT s.id, 'paused', s.paused_at
       FROM webhook_subscriptions s
      WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.tenant <> '*' AND {is_ours}
-       -- One lookup per row. With stale statistics, NOT EXISTS could compare every pair.
+       -- A scalar subquery forces one index lookup per row. With stale statistics, NOT EXISTS could compare every pair of rows.
        AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = 'paused') IS NULL
      ORDER BY s.paused_at
      LIMIT %(limit)s
@@ -110,8 +110,8 @@ SELECT s.id FROM unnest(%(ids)s::uuid[]) AS s(id) WHERE {is_paused_by_customer}
 DELETE FROM webhook_notices WHERE kind = 'paused' AND subscription_id = ANY (%(ids)s)
 
 -- name: end_notices
--- Delete the marks of pauses that have ended and of certificates that were replaced, and return a notice for each. A resume during
--- an announced incident is returned as 'withdrawn', because the recovery is announced instead.
+-- Delete the webhook_notices rows of pauses that have ended and of certificates that were replaced, and return a notice for each. A
+-- resume during an announced incident gets the reason 'withdrawn', because the incident's recovery is announced instead.
 WITH
 over AS (
     DELETE FROM webhook_notices n
@@ -132,8 +132,8 @@ SELECT {endpoint}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_ex
  WHERE n.kind <> 'failing'
 
 -- name: claim_certificates
--- Notify once per certificate and warning stage. The mark in webhook_notices has the kind 'certificate DAYS', and the expiry in its
--- column since.
+-- Notify once per certificate and warning stage. The row in webhook_notices that records this has the kind 'certificate DAYS', and
+-- holds the expiry time in its column since.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 told AS (

@@ -1,7 +1,7 @@
 """Keeps the incidents up to date with the trail, and pauses the endpoints that keep failing.
 
 Incidents are derived from the trail alone, so it does not matter which worker or version made an
-attempt, or whether it crashed afterwards. Call ``track`` in the transaction of
+attempt, or whether it crashed afterwards. Call ``update_incidents`` in the transaction of
 ``try_lock_incidents``.
 """
 
@@ -48,12 +48,12 @@ _COLUMNS_NOT_UPDATED: Final = frozenset(
         "told_at",
     }
 )
-"""The columns that updating an incident leaves unchanged. ``told_at`` is set by the notices."""
+"""The columns that updating an incident leaves unchanged. Only notices.py sets ``told_at``."""
 
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
-    """The result of a batch: its new steps, and the subscriptions that it has paused."""
+    """What a batch of trail rows caused: new steps in incident histories, and new pauses."""
 
     is_caught_up: bool
     steps: Sequence[HistoryStep] = ()
@@ -66,7 +66,7 @@ def try_lock_incidents(conn: Connection[Any]) -> bool:
 
 
 def update_incidents(conn: Connection[Any], *, worker_id: str) -> BatchResult:
-    """Apply the next batch of outcomes to the incidents. Once caught up, also apply timeouts."""
+    """Apply the next batch of attempt outcomes to the incidents, and timeouts once caught up."""
     conn.execute(load_sql_file("statistics/rollups.sql").pin_plan)
     conn.execute(
         _SQL.restart_after_restore.format(
@@ -88,7 +88,8 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> BatchResult:
             outcomes.setdefault(id_, [])
     if not outcomes:
         return BatchResult(is_caught_up)
-    records = _apply_outcomes(conn, outcomes, now if is_caught_up else None)
+    as_of = now if is_caught_up else None
+    records = _apply_outcomes(conn, outcomes, as_of)
     _write(conn, records)
     complete = fetch_incidents(
         conn, _compose_sql(_SQL.list_complete), {"subs": uuid_array(outcomes)}
@@ -97,7 +98,8 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> BatchResult:
         incident.settle(now)
     _write(conn, complete)
     paused = _pause_subscriptions(conn, records, worker_id) if is_caught_up else ()
-    return BatchResult(is_caught_up, [step for record in records for step in record.steps], paused)
+    steps = [step for record in records for step in record.steps]
+    return BatchResult(is_caught_up, steps, paused)
 
 
 def _read_outcomes(
@@ -123,9 +125,8 @@ def _apply_outcomes(
         endpoints = cur.execute(_compose_sql(_SQL.read_endpoints), params).fetchall()
     found = fetch_incidents(conn, _compose_sql(_SQL.read_current), params)
     current = {incident.subscription_id: incident for incident in found}
-    earlier = _read_earlier_successes(
-        conn, {id_: outcomes[id_] for id_ in outcomes.keys() - current}
-    )
+    without_incident = {id_: outcomes[id_] for id_ in outcomes.keys() - current}
+    earlier = _read_earlier_successes(conn, without_incident)
     records = []
     for endpoint in endpoints:
         its_own = outcomes[endpoint.id]
@@ -176,7 +177,7 @@ def _write(conn: Connection[Any], records: Sequence[Incident]) -> None:
 
 
 def add_incident_steps(conn: Connection[Any], steps: Collection[HistoryStep]) -> None:
-    """Add to the history of incidents."""
+    """Append steps to their incidents' histories."""
     if steps:
         params = {
             "ids": uuid_array(step.incident_id for step in steps),
@@ -190,7 +191,8 @@ def add_incident_steps(conn: Connection[Any], steps: Collection[HistoryStep]) ->
 def _pause_subscriptions(
     conn: Connection[Any], records: Sequence[Incident], worker_id: str
 ) -> Sequence[UUID]:
-    if not (due := [record for record in records if record.pause_reason]):
+    due = [record for record in records if record.pause_reason]
+    if not due:
         return ()
     params = {
         "worker_id": worker_id,

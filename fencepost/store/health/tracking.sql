@@ -1,8 +1,8 @@
 -- Updates the incidents from the trail. Writers hold the lock of take_incidents.
 
 -- name: take_incidents
--- A separate statement, so that the following ones see what the previous lock holder committed. Workers of 0.4.0 take the same lock
--- for their notices.
+-- Take the lock in a statement of its own, so that later statements see what the previous lock holder committed. Workers of 0.4.0
+-- take the same lock for their notices.
 SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
 
 -- name: restart_after_restore
@@ -11,8 +11,8 @@ SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
 UPDATE webhook_incident_progress p SET upto = DEFAULT, pending = DEFAULT, begun_at = fencepost_now() WHERE {is_restored}
 
 -- name: read_batch
--- Return the progress and where the next batch stops: after the transaction that wrote the last row that fits. The stop is NULL if
--- all remaining rows fit.
+-- Return how far the trail has been read, and the transaction id at which the next batch stops: just after the transaction that
+-- wrote the batch's last row. The stop is NULL if all remaining rows fit in the batch.
 SELECT p.upto, p.pending,
        (SELECT a.written_in + 1 FROM webhook_delivery_attempts a
          WHERE a.written_in >= p.upto AND a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
@@ -21,7 +21,7 @@ SELECT p.upto, p.pending,
   FROM webhook_incident_progress p
 
 -- name: read_outcomes
--- Read each trail row once, by the method that rollups.py explains. A discard is returned with a count of 0 attempts.
+-- Read each new trail row once, by its transaction id, as rollups.py explains. A discard is returned with a count of 0 attempts.
 WITH
 reach AS MATERIALIZED (
     SELECT least(%(stop)s, pg_snapshot_xmax(s)::text::bigint) AS upto,
@@ -40,7 +40,7 @@ ends AS MATERIALIZED (
        AND a.created_at >= (SELECT coalesce(p.begun_at, '-infinity') FROM webhook_incident_progress p)
 ),
 progress AS (
-    -- Save the progress only if there were outcomes or it has moved far, so that an idle database is not written to.
+    -- Save the read position only if there were outcomes or it has advanced far, so that an idle database is not written to.
     UPDATE webhook_incident_progress p SET upto = r.upto, pending = r.pending
       FROM reach r
      WHERE EXISTS (SELECT FROM ends) OR r.upto > p.upto + 100 OR r.upto = %(stop)s
@@ -74,7 +74,8 @@ others AS MATERIALIZED (
 SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
-       -- ARRAY, because uuid has no max(). Skip events addressed to one subscription, such as notices: they bypass its filter.
+       -- Wrap the id in an array, because uuid has no max(). Skip events addressed to one subscription, such as notices, because
+       -- they bypass its filter.
        (max(ARRAY[o.delivery_id]) FILTER (
             WHERE w.has_expression AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
        NULL, NULL, 0, false, false

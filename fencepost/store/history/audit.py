@@ -38,7 +38,7 @@ CURRENT_REQUEST_ORIGIN: Final = ContextVar("origin", default=NO_REQUEST_ORIGIN)
 
 
 def check_reason(reason: object | None) -> str | None:
-    """Validate an optional one-line reason, or raise InvalidInputError."""
+    """Validate the optional one-line reason given for an action, or raise InvalidInputError."""
     if reason is None or reason == "":
         return None
     return check_line(reason, field="reason", longest=MAX_REASON_LENGTH)
@@ -138,5 +138,6 @@ def list_actions(
 
 def _time_bound_params(name: str, bound: datetime | timedelta | None) -> dict[str, object]:
     """Return the query parameters for an absolute or relative time bound."""
-    is_ago = isinstance(bound, timedelta)
-    return {f"{name}_at": None if is_ago else bound, f"{name}_ago": bound if is_ago else None}
+    if isinstance(bound, timedelta):
+        return {f"{name}_at": None, f"{name}_ago": bound}
+    return {f"{name}_at": bound, f"{name}_ago": None}

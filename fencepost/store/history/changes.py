@@ -29,7 +29,7 @@ _MAX_XID: Final = 2**63 - 1
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """The result of one poll.
+    """The result of one poll for new trail rows.
 
     Attributes:
         mark: the snapshot's xmin.
@@ -54,12 +54,12 @@ class Changes:
 
     @property
     def is_full(self) -> bool:
-        """Whether the count reached its cap."""
+        """Whether the poll found ``MAX_ROWS_PER_POLL`` new rows, and so may have left some out."""
         return self.rows >= MAX_ROWS_PER_POLL
 
     @property
     def moved(self) -> bool:
-        """Whether anything is new."""
+        """Whether the poll found a new trail row or a fenced write."""
         return self.rows > 0 or self.fenced
 
     @property
@@ -75,14 +75,16 @@ def read_changes(
     if since is None:
         return _query_changes(conn, _MAX_XID, [])
     changes = _query_changes(conn, since.upto, since.pending, by_tenant=by_tenant)
-    # Transaction ids start over when a dump is restored into another cluster.
-    return changes if changes.upto >= since.upto else _query_changes(conn, _MAX_XID, [])
+    # Transaction ids go backwards if a dump is restored into another cluster. Then start over.
+    if changes.upto < since.upto:
+        return _query_changes(conn, _MAX_XID, [])
+    return changes
 
 
 def read_changes_since(
     conn: Connection[Any], mark: int, *, by_tenant: bool = False
 ) -> Changes | None:
-    """Return the changes since a mark, or None if there are too many or the mark is invalid."""
+    """Return the changes since an earlier poll's ``mark``, or None if too many or it is invalid."""
     changes = _query_changes(conn, mark, [], by_tenant=by_tenant)
     return None if changes.is_full or mark > changes.upto else changes
 

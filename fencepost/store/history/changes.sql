@@ -1,7 +1,7 @@
 -- Finds new trail rows by transaction id, as the rollups do, but read-only.
 
 -- name: pin_plan
--- Use the index even if the statistics are stale.
+-- Disable sequential scans, so that the planner uses the index on written_in even if the statistics are stale.
 SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, jit}'::text[]) AS name
 
 -- name: read_changes

@@ -72,7 +72,7 @@ Kind = Literal["delivery", "event", "replay", "subscription", "tenant", "worker"
 PAGE_SCAN_LIMIT: Final = 150_000
 """The most rows that one page scans (about 60 ms). The next page continues from there."""
 SCATTERED_SCAN_LIMIT: Final = 40_000
-"""The scan limit for scattered rows: dead letters, or those of one subscription."""
+"""The scan limit for rows that are scattered on disk: dead letters, or one subscription's rows."""
 TENANT_SCAN_LIMIT: Final = 5_000
 """The scan limit for a tenant's deliveries, each of which may be on a different disk page."""
 TRAIL_SCAN_LIMIT: Final = 4_000
@@ -106,9 +106,10 @@ def list_deliveries(
         rest = replace(scope, tenant=())
         parts |= {"column": sql.SQL("tenant"), "type": sql.SQL("text")}
     conditions, params = filter_to_sql(rest)
+    statement = _SQL.list_deliveries_of_many if each else _SQL.list_deliveries
     return fetch_page(
         conn,
-        sql.SQL(_SQL.list_deliveries_of_many if each else _SQL.list_deliveries),
+        sql.SQL(statement),
         params | {"each": list(each)},
         row_factory=kwargs_row(_delivery_from_row),
         position=scope.sort_key_of,
@@ -126,7 +127,7 @@ def list_deliveries(
 def refresh_deliveries(
     conn: Connection[Any], scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
-    """Reload deliveries in order, each with whether it still matches. Skip deleted ones."""
+    """Reload the deliveries that still exist, in order, each with whether it matches ``scope``."""
     conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
     query = sql.SQL(_SQL.refresh_deliveries).format(columns=_COLUMNS, conditions=conditions)
     with conn.cursor(row_factory=kwargs_row(_delivery_and_is_match)) as cur:
@@ -236,7 +237,7 @@ def merge_capped_counts(counts: Sequence[CappedCount], cap: int = MAX_ROWS_COUNT
 def count_within_scan_limit(
     conn: Connection[Any], scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED
 ) -> CappedCount:
-    """Count like ``count_capped``, but scan no further than the first page of a list would."""
+    """Count the matching deliveries up to ``cap``, scanning only as far as a list's first page."""
     scope = resolve_relative_times(conn, scope)
     keyset, order = lists.first_page_clauses(is_by_entry=scope.is_by_entry)
     reach = find_scan_end(conn, scope, keyset=keyset, order=order, place={})
@@ -270,7 +271,8 @@ def replay_delivery(
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(query, params).fetchone()
         if row is not None and row["obstacle"] == "moved":
-            # We lost a race, but now hold the row lock, so one retry is enough.
+            # The delivery changed while the statement waited for its row lock. This transaction now
+            # holds that lock, so one retry is enough.
             row = cur.execute(query, params).fetchone()
     if row is None:
         raise NotFoundError(f"There is no delivery {delivery_id}.")
@@ -356,7 +358,7 @@ class SearchResults:
     by_prefix: Sequence[SearchHit] = ()
     in_names: Sequence[SearchHit] = ()
     in_keys: Sequence[SearchHit] = ()
-    types: Sequence[str] = ()  # event types that contain the text
+    types: Sequence[str] = ()  # event types whose name contains the search text
     next_event: UUID | None = None  # the newest event that was not searched
     has_more_names: bool = False
 
@@ -378,11 +380,14 @@ def search_exact_or_prefix(
 def search(
     conn: Connection[Any], text: str, *, keyring: Keyring, is_bound: bool, start: UUID | None = None
 ) -> SearchResults:
-    """Search like ``find``, and without an exact match also inside names, keys and event types.
+    """Search for exact and prefix matches. If none is exact, search in names, keys and types too.
 
     ``start`` continues an earlier search at its ``next_event``, in events only.
     """
-    exact, hits = ([], []) if start else _exact_and_prefix_hits(conn, text, keyring, None)
+    exact: list[SearchHit] = []
+    hits: list[SearchHit] = []
+    if not start:
+        exact, hits = _exact_and_prefix_hits(conn, text, keyring, None)
     if exact or len(text) < MIN_SEARCH_PREFIX_LENGTH or "\0" in text:
         return SearchResults(exact)
     params = {
@@ -400,14 +405,13 @@ def search(
     if not _PRINTABLE_ASCII_PATTERN.fullmatch(text):
         return results
     events = fetch_all(conn, SearchHit, _SQL.inside_events, params)
-    return replace(
-        results,
-        in_keys=events,
-        types=[row[0] for row in conn.execute(_SQL.inside_types, params)],
-        next_event=_preceding_event_id(events[-1])
-        if len(events) == MAX_SEARCH_HITS
-        else fetch_value(conn, _SQL.first_unsearched, params),
-    )
+    types = [row[0] for row in conn.execute(_SQL.inside_types, params)]
+    next_event: UUID | None
+    if len(events) == MAX_SEARCH_HITS:
+        next_event = _preceding_event_id(events[-1])
+    else:
+        next_event = fetch_value(conn, _SQL.first_unsearched, params)
+    return replace(results, in_keys=events, types=types, next_event=next_event)
 
 
 def _preceding_event_id(hit: SearchHit) -> UUID:
@@ -434,7 +438,7 @@ def merge_search_results(parts: Sequence[SearchResults]) -> SearchResults:
 
 
 def _merge_hits(parts: Iterable[Sequence[SearchHit]]) -> list[SearchHit]:
-    """Keep the first hits of each group, in the order of the statements that find them."""
+    """Merge several nodes' hits, in the order and with the limits of a search on one node."""
     unique: dict[tuple[str, str], SearchHit] = {}
     for hit in chain(*parts):
         unique.setdefault((hit.kind, hit.id), hit)
@@ -468,7 +472,8 @@ def _exact_and_prefix_hits(
         params["hashes"] = list(hash_ref(conn, keyring, text))
         exact += fetch_all(conn, SearchHit, _SQL.by_ref, params)
     ids = _UUID_PATTERN.findall(text) if "/" in text else ()
-    if bounds := lists.id_range_of_prefix(ids[-1] if ids else text):
+    id_prefix = ids[-1] if ids else text
+    if bounds := lists.id_range_of_prefix(id_prefix):
         exact += fetch_all(
             conn, SearchHit, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]}
         )
@@ -476,15 +481,14 @@ def _exact_and_prefix_hits(
         # The text matched an encrypted reference. Stop here, because the next queries could fail on
         # characters that the database's encoding cannot represent.
         return exact, []
-    hits = (
-        fetch_all(conn, SearchHit, _SQL.by_key, params)
-        if _PRINTABLE_ASCII_PATTERN.fullmatch(text)
-        else []
-    )
+    hits: list[SearchHit] = []
+    if _PRINTABLE_ASCII_PATTERN.fullmatch(text):
+        hits += fetch_all(conn, SearchHit, _SQL.by_key, params)
     hits += fetch_all(conn, SearchHit, _SQL.by_name, params)
     exact += [hit for hit in hits if text in (hit.label, hit.id)]
     unique = {(hit.kind, hit.id): hit for hit in exact}
-    return list(unique.values()), hits if len(text) >= MIN_SEARCH_PREFIX_LENGTH else []
+    prefix_hits = hits if len(text) >= MIN_SEARCH_PREFIX_LENGTH else []
+    return list(unique.values()), prefix_hits
 
 
 # Scan limits for filters that no index covers
@@ -515,7 +519,7 @@ def find_scan_end(
 
 
 def scan_limit(scope: DeliveryFilter) -> int:
-    """Return the scan limit for one page."""
+    """Return the most rows that one page of a list with this filter may scan."""
     if scope.worker is not None or scope.counted in DURATION_STATISTICS:
         return TRAIL_SCAN_LIMIT
     if scope.is_bound or len(scope.tenant) == 1:

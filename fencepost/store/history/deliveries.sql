@@ -3,7 +3,8 @@
 -- has leased these rows, so instead of a fencing token they are guarded by the state that is read under the row lock.
 
 -- name: columns
--- Hides the lease and a discard's reason from tenants. Their view cannot do that: partial indexes and writes need the plain columns.
+-- A delivery's columns, with the lease and a discard's reason hidden from tenants. The tenants' view cannot hide them, because
+-- partial indexes and writes need the plain columns.
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
 d.budget_start, d.next_attempt_at, d.last_status, webhook_error(d.last_error, d.last_status) AS last_error,
 CASE WHEN fencepost_tenant() IS NULL THEN d.worker_id END AS worker_id,
@@ -34,7 +35,7 @@ SELECT d.*
  LIMIT %(limit)s
 
 -- name: find_reach
--- The last row within a page's scan limit.
+-- Find the last row that one page of a list may scan.
 SELECT d.id, {at} AS at
   FROM webhook_deliveries d
  WHERE {found} AND {keyset}
@@ -188,11 +189,12 @@ SELECT t.name
 SELECT (SELECT id FROM webhook_events WHERE id <= %(start)s ORDER BY id DESC OFFSET %(events)s LIMIT 1)
 
 -- name: replay_moves
--- Replays the eligible rows of "picked". "judged" lists every locked row, with the obstacle that kept it from being replayed, if any.
+-- CTEs that replay the eligible deliveries in the caller's CTE "picked". The CTE "judged" lists every locked delivery, with the
+-- obstacle that kept it from being replayed, if any.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
     SELECT l.*, p.place, l.seq <> p.seq AS has_moved
-      FROM (SELECT * FROM picked ORDER BY id) p        -- locked in id order: batches never deadlock
+      FROM (SELECT * FROM picked ORDER BY id) p        -- lock the rows in id order, so that batches cannot deadlock
      CROSS JOIN LATERAL (
            SELECT d.id, d.current_state AS from_state, d.seq, d.subscription_id, d.event_id, d.next_attempt_at
              FROM webhook_deliveries d
@@ -217,13 +219,14 @@ judged AS MATERIALIZED (
              FROM webhook_delivery_attempts a
             WHERE f.from_state = 'RETRIED' AND f.next_attempt_at <= t.now
               AND a.delivery_id = f.id AND a.seq = f.seq - 1 AND a.state = 'REPLAYED'
-           OFFSET 0) r ON true                         -- forces one index lookup per row
+           OFFSET 0) r ON true                         -- OFFSET 0 forces one index lookup per row
 ),
 moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'RETRIED', seq = d.seq + 2,
-           next_attempt_at = t.now + j.place * interval '1 microsecond',   -- preserves the order of "picked"
-           -- "Send now" keeps the retry budget and lane. A replay starts over, behind live traffic.
+           next_attempt_at = t.now + j.place * interval '1 microsecond',   -- stagger the due times to keep the order
+           -- Sending a waiting retry now keeps its remaining attempts and its lane. A finished delivery gets a new set of attempts,
+           -- in the lane for replays.
            budget_start = CASE WHEN j.from_state = 'RETRIED' THEN d.budget_start ELSE d.attempt_count END,
            first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at + greatest(t.now - d.next_attempt_at, '0') END,
            max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts ELSE j.max_attempts END,
@@ -255,11 +258,11 @@ WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliver
 SELECT j.from_state, j.obstacle, j.replayed_by, j.replayed_at FROM judged j
 
 -- name: discard_moves
--- Discards the rows of "picked" that are neither leased nor delivered.
+-- CTEs that discard the deliveries in the caller's CTE "picked" that are neither leased nor delivered.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 judged AS MATERIALIZED (
     SELECT l.*
-      FROM (SELECT id FROM picked ORDER BY id) p       -- locked in id order: batches never deadlock
+      FROM (SELECT id FROM picked ORDER BY id) p       -- lock the rows in id order, so that batches cannot deadlock
      CROSS JOIN LATERAL (
            SELECT d.id, d.current_state AS from_state,
                   CASE WHEN d.current_state NOT IN ('ENCRYPTED', 'RETRIED', 'DLQ') THEN 'state'

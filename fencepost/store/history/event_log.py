@@ -70,10 +70,11 @@ def list_events(
     given = {"tenant": _SQL.of_tenant, "since": _SQL.since, "until": _SQL.until}
     conditions: list[sql.Composable] = [sql.SQL(given[name]) for name in given if params[name]]
     if text := scope.q:
-        of_tenant = sql.SQL(_SQL.key_of_tenant if scope.tenant else _SQL.everything)
-        conditions.append(sql.SQL(_SQL.search).format(of_tenant=of_tenant))
+        of_tenant = _SQL.key_of_tenant if scope.tenant else _SQL.everything
+        conditions.append(sql.SQL(_SQL.search).format(of_tenant=sql.SQL(of_tenant)))
         params["low"], params["high"] = id_range_of_prefix(text) or (None, None)
-        # Idempotency keys are ASCII, and the database's encoding might reject other characters.
+        # Search idempotency keys only for ASCII text: all keys are ASCII, and the database's
+        # encoding might reject other characters.
         params["key"] = text if text.isascii() else None
         params["hashes"] = list(events.hash_ref(conn, keyring, text))
         params["waiting"] = events.find_in_outbox_by_ref(conn, keyring, text, scope.tenant)
@@ -118,9 +119,8 @@ def load_event_details(
     filtered = _empty_lists_by_id(ids)
     for delivery in list_of_events(conn, ids, maximum=MAX_LISTED_PER_EVENT):
         deliveries[delivery.event_id].append(delivery)
-    for id_, sub, *rest in conn.execute(
-        _SQL.list_filtered, {"ids": ids, "maximum": MAX_LISTED_PER_EVENT}
-    ):
+    params = {"ids": ids, "maximum": MAX_LISTED_PER_EVENT}
+    for id_, sub, *rest in conn.execute(_SQL.list_filtered, params):
         # A later backfill may have created a delivery for a subscription that was filtered out.
         if all(each.subscription_id != sub for each in deliveries[id_]):
             filtered[id_].append(FilteredSubscription(sub, *rest))
@@ -132,11 +132,9 @@ def load_event_details(
             return EventRoutingStatus.ROUTED
         if filtered[event.id]:
             return EventRoutingStatus.FILTERED
-        return (
-            EventRoutingStatus(reasons[event.id])
-            if event.is_fanned_out
-            else EventRoutingStatus.PENDING
-        )
+        if not event.is_fanned_out:
+            return EventRoutingStatus.PENDING
+        return EventRoutingStatus(reasons[event.id])
 
     return [
         LoggedEvent(one, refs.get(one.id, {}), deliveries[one.id], filtered[one.id], routing(one))

@@ -44,7 +44,8 @@ SELECT i.id, f.*
         WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(maximum)s) f
 
 -- name: explain_unsent
--- Why each event has no delivery. If a subscription of that time matches and the type was once private, that is taken as the reason.
+-- Return why each event has no delivery. If a matching subscription existed when the event was published, and the event type was
+-- ever private, assume that it was private then.
 SELECT e.id,
        CASE WHEN e.event_type = ANY (webhook_closed_types(e.tenant, e.event_type)) THEN 'private_type'
             WHEN s.wants_it AND (SELECT true FROM webhook_once_private_types p WHERE p.name = e.event_type) THEN 'private_type'

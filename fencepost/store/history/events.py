@@ -110,7 +110,7 @@ def read_relayed_at(conn: Connection[Any], event_id: UUID) -> datetime | None:
 
 
 def read_schema_finding(conn: Connection[Any], event_id: UUID) -> str | None:
-    """Return what the schema check found when the event was fanned out, if anything."""
+    """Return why an event's payload failed the check against its type's schema, if it did."""
     row = conn.execute(_SQL.read_finding, {"id": event_id}).fetchone()
     return None if row is None else str(row[0])
 
@@ -118,7 +118,7 @@ def read_schema_finding(conn: Connection[Any], event_id: UUID) -> str | None:
 def list_schema_findings(
     conn: Connection[Any], event_type: str, *, limit: int = 10
 ) -> list[SchemaFinding]:
-    """Return a type's findings, newest first."""
+    """Return the failed schema checks of an event type's payloads, newest first."""
     return fetch_all(conn, SchemaFinding, _SQL.list_findings, {"type": event_type, "limit": limit})
 
 
@@ -132,7 +132,8 @@ class StoredRefs:
     event_id: UUID
     clear: dict[str, str] | None = field(repr=False)
     sealed: bytes | None = field(repr=False)
-    was_missed: bool = False  # the fan-out could not index them, because its worker lacked the key
+    # True if the fan-out could not index the references, because its worker lacked their key.
+    was_missed: bool = False
 
     def open(self, keyring: Keyring) -> dict[str, str]:
         """Return the decrypted references, or raise like ``Keyring.open``."""
@@ -148,7 +149,7 @@ def read_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[s
 
 
 def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, StoredRefs]:
-    """Return the references of those events that have any, for expressions."""
+    """Return the references, not yet decrypted, of those events that have any."""
     params = {"ids": uuid_array(event_ids)}
     rows = fetch_all(conn, StoredRefs, _SQL.read_many_refs, params) if event_ids else []
     return {row.event_id: row for row in rows}
@@ -164,7 +165,7 @@ class ProducerIdentifiers:
 
     @classmethod
     def of(cls, refs: Mapping[str, str], key: str | None) -> ProducerIdentifiers:
-        """Return the label of an event that has these references."""
+        """Build the identifiers from an event's references and idempotency key."""
         names = tuple(sorted(refs))
         return cls(tuple(refs[name] for name in names), key, names)
 
@@ -178,7 +179,7 @@ class ProducerIdentifiers:
 def read_producer_identifiers(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> dict[UUID, ProducerIdentifiers]:
-    """Return the events' labels, without the references that cannot be decrypted."""
+    """Return each event's references and idempotency key. Undecryptable references are left out."""
     return {
         id_: ProducerIdentifiers.of(refs, key)
         for id_, refs, key in _decrypt_refs_of_each(conn, keyring, event_ids)
@@ -221,7 +222,8 @@ class RefsIndex:
     """
 
     key: RefHashKey | None = None
-    # The rows to update: with the new ciphertext, or with None if only the retry status changes.
+    # The reference rows to update, by event id: the new ciphertext, or None if only the row's retry
+    # time changes.
     changed: dict[UUID, bytes | None] = field(default_factory=dict)
     missed: list[UUID] = field(default_factory=list)
     hashes: list[tuple[UUID, bytes]] = field(default_factory=list)
@@ -275,11 +277,12 @@ def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID
 
 def get_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
     """Return the key for new hashes. Create one if this keyring can decrypt no stored key."""
-    return next(iter(_read_hash_keys(conn, keyring)), None) or _add_hash_key(conn, keyring)
+    keys = _read_hash_keys(conn, keyring)
+    return keys[0] if keys else _add_hash_key(conn, keyring)
 
 
 def hash_ref(conn: Connection[Any], keyring: Keyring, text: str) -> tuple[UUID, ...]:
-    """Return the hashes that ``4711`` or ``order:4711`` may be stored under."""
+    """Return the hashes that a reference, such as ``4711`` or ``order:4711``, may be stored as."""
     return tuple(
         sorted(
             UUID(bytes=_hash_search_term(key, _normalize_search_term(text)))

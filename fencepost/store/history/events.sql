@@ -1,7 +1,8 @@
 -- Events, their payloads and their references.
 
 -- name: columns
--- Fan-out deletes the outbox row in the statement that creates the deliveries.
+-- An event is fanned out exactly if it has no outbox row: the fan-out deletes that row in the statement that creates the
+-- deliveries.
 e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.node, e.sealed_by,
 e.only_subscription_id, e.traceparent, e.erased_at, e.created_at, e.tenant,
 (SELECT true FROM webhook_outboxes o WHERE o.event_id = e.id LIMIT 1) IS NULL AS is_fanned_out
@@ -21,8 +22,8 @@ SELECT e.event_type, e.content_type, e.erased_at, p.sealed, o.payload AS clear
  WHERE e.id = %(id)s
 
 -- name: erase_event
--- Locking the deliveries blocks new claims. A delivery that was claimed just before shows up as leased.
--- A trigger deletes the references.
+-- Lock the event's deliveries, so that no worker can claim one during the erasure. One that was claimed just before shows up as
+-- leased. A trigger deletes the event's references.
 WITH
 found AS MATERIALIZED (
     SELECT e.id, e.erased_at, EXISTS (SELECT FROM webhook_outboxes o WHERE o.event_id = e.id) AS is_waiting

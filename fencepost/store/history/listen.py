@@ -28,7 +28,7 @@ _SQL = load_sql_file("history/listen.sql")
 
 MAX_EVENTS_PER_POLL: Final = 100
 MAX_POLL_GAP_SECONDS: Final = 24 * 3600
-"""How many seconds after a poll new events still record their transaction (``webhook_listen``)."""
+"""The longest gap between polls. After it, new events stop recording their transaction id."""
 
 _NOTHING_READ_ID: Final = UUID(int=0)
 
@@ -73,7 +73,8 @@ class PolledEvents:
 
     def after(self, count: int) -> Position:
         """Return the position once the first ``count`` events have been read."""
-        if count == len(self.events) < MAX_EVENTS_PER_POLL:
+        is_last_page = len(self.events) < MAX_EVENTS_PER_POLL
+        if is_last_page and count == len(self.events):
             return self._position_after(self.last, {})
         if not count:
             return self.start

@@ -12,7 +12,7 @@ SELECT date_part('epoch', now()) AS now, pg_snapshot_xmax(s)::text::bigint AS xm
 SELECT webhook_listen(%(upto)s::bigint, %(xmax)s::bigint);
 
 -- name: wanted
--- The same rules as in the fan-out: an event addressed to one subscription ignores its patterns, and '*' does not match Fencepost's
+-- Match events as the fan-out does: an event addressed to one subscription ignores its patterns, and '*' does not match Fencepost's
 -- own events. IS NOT DISTINCT FROM keeps the planner off the index by tenant, which would scan the tenant's whole history.
     (%(tenant)s::text IS NOT DISTINCT FROM '*' OR e.tenant IS NOT DISTINCT FROM %(tenant)s::text)
 AND CASE WHEN e.only_subscription_id IS NOT NULL THEN e.only_subscription_id = coalesce(%(sub)s::uuid, e.only_subscription_id)

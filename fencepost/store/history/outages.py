@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from itertools import count
 from typing import Any, Final
 from uuid import UUID
 
@@ -29,7 +28,8 @@ def find_start(conn: Connection[Any], sub: UUID, nodes: EachNodeReader | None = 
     each = nodes or sequential_node_reader(conn)
     params: dict[str, object] = {"sub": sub, "sample": DELIVERY_SAMPLE_SIZE}
     params["failure"] = latest(each(lambda node: fetch_value(node, _SQL.last_failure, params)))
-    rows = [*filter(None, each(lambda node: node.execute(_SQL.last_success, params).fetchone()))]
+    node_rows = each(lambda node: node.execute(_SQL.last_success, params).fetchone())
+    rows = [row for row in node_rows if row]
     if not rows:
         raise NotFoundError("There is no such subscription.")
     success = latest(at for at, _ in rows) or min(created_at for _, created_at in rows)
@@ -42,26 +42,28 @@ def _find_backlog_start(
     # Deliveries that were still waiting at the last success may have failed later, so go back to
     # when the oldest of them was received.
     edge = success
-    samples = count()
+    is_first_sample = True
     while earlier := fetch_value(
         conn, _SQL.received_earlier, params | {"success": success, "edge": edge}
     ):
-        # If one sample did not reach the end of that backlog, double the distance each time.
-        edge = max(_EPOCH, earlier - (success - earlier)) if next(samples) else earlier
+        edge = earlier
+        if not is_first_sample:
+            # The backlog is longer than one sample, so double the distance back from the success.
+            edge = max(_EPOCH, earlier - (success - earlier))
+        is_first_sample = False
     return edge
 
 
 def find_start_of_tenant(
     conn: Connection[Any], tenant: str, nodes: EachNodeReader | None = None
 ) -> datetime:
-    """Return the earliest ``find_start`` of a tenant's failing subscriptions.
+    """Return the earliest start of an outage among a tenant's failing subscriptions.
 
     Raises InvalidInputError if none of its deliveries has failed.
     """
     params = {"tenant": tenant, "maximum": _MAX_SUBSCRIPTIONS_CHECKED}
-    suspects = (nodes or sequential_node_reader(conn))(
-        lambda node: fetch_column(node, _SQL.suspects, params)
-    )
+    read_each_node = nodes or sequential_node_reader(conn)
+    suspects = read_each_node(lambda node: fetch_column(node, _SQL.suspects, params))
     subs = {sub for some in suspects for sub in some}
     if not subs:
         raise InvalidInputError("from", "No delivery has failed. Choose another period.")

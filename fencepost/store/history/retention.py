@@ -26,7 +26,10 @@ MAX_BATCH_SIZE: Final = 500
 
 @dataclass(frozen=True, slots=True)
 class DeletedBatch:
-    """Counts for one batch. ``is_over`` means that nothing is due or another worker is deleting."""
+    """The numbers of rows that one batch of retention deleted.
+
+    ``is_over`` means that nothing is due, or that another worker is deleting.
+    """
 
     events: int
     deliveries: int

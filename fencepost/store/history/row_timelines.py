@@ -33,7 +33,7 @@ class TimelineMarker:
 
 
 def read_timeline_markers(conn: Connection[Any], ids: Sequence[UUID]) -> list[TimelineMarker]:
-    """Return the marks of these deliveries, each one's in the order of its trail."""
+    """Return the timeline markers of these deliveries, ordered by delivery and then by trail."""
     return fetch_all(
         conn, TimelineMarker, _SQL.read_marks, {"ids": list(ids), "newest": MAX_TRAIL_ROWS_DRAWN}
     )

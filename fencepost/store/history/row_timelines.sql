@@ -1,4 +1,4 @@
--- The timelines in the rows of a list.
+-- Reads the small timeline that a delivery list draws in each of its rows.
 
 -- name: read_marks
 -- The redundant ANY condition lets the planner prune partitions, if the trail is partitioned by day.

@@ -104,9 +104,8 @@ def _read_trail_page(
     rows = fetch_all(conn, TrailRow, _SQL.read_excerpt, params)
     ((origin, attempts),) = conn.execute(_SQL.read_before, params)
     is_last = bool(rows) and rows[-1].seq >= delivery.seq
-    return rows, TrailPagePosition(
-        origin or delivery.created_at, attempts=attempts, is_last=is_last
-    )
+    position = TrailPagePosition(origin or delivery.created_at, attempts=attempts, is_last=is_last)
+    return rows, position
 
 
 def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> DeliveryContext:
@@ -115,14 +114,13 @@ def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> Deliver
         "event_id": delivery.event_id,
         "id": delivery.id,
         "silent_after": WORKER_HEARTBEAT_TIMEOUT,
+        "tenant": subscription.tenant,
     }
     with conn.cursor(row_factory=dict_row) as cur:
-        row = (
-            cur.execute(_SQL.read_context, params | {"tenant": subscription.tenant}).fetchone()
-            or {}
-        )
+        row = cur.execute(_SQL.read_context, params).fetchone() or {}
     is_due = delivery.current_state in WAITING and delivery.next_attempt_at <= row["now"]
-    if is_due and (slowdown := read_slowdowns(conn, [subscription.id]).get(subscription.id)):
+    slowdowns = read_slowdowns(conn, [subscription.id]) if is_due else {}
+    if slowdown := slowdowns.get(subscription.id):
         tenant = subscription.tenant if row["is_bound"] else None
         row |= {
             "slowdown": slowdown,

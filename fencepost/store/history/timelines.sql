@@ -1,7 +1,7 @@
 -- Trails and context for delivery timelines.
 
 -- name: read_excerpt
--- Reads one extra row, which ends the last segment.
+-- Read one page of a trail, plus the next row, whose time ends the page's last timeline segment.
 SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
        a.error_message, a.detail
   FROM webhook_delivery_attempts a
@@ -15,7 +15,7 @@ SELECT min(a.created_at) FILTER (WHERE a.seq = 1) AS origin,
  WHERE a.delivery_id = %(id)s AND (a.seq = 1 OR a.seq < %(first)s)
 
 -- name: read_context
--- "behind" is the delivery that blocks this one in an ordered subscription. It takes one index lookup.
+-- The column "behind" is the delivery that blocks this one in an ordered subscription. Finding it takes one index lookup.
 SELECT fencepost_now() AS now, fencepost_tenant() IS NOT NULL AS is_bound,
        coalesce((SELECT e.erased_at IS NOT NULL FROM webhook_events e WHERE e.id = %(event_id)s), false) AS is_erased,
        w.workers, w.last_beat, w.trouble,
@@ -30,14 +30,14 @@ SELECT fencepost_now() AS now, fencepost_tenant() IS NOT NULL AS is_bound,
          WHERE d.id = %(id)s AND d.is_ordered AND head.id <> d.id) AS behind
   FROM (SELECT count(*) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') AS workers,
                max(beat_at) AS last_beat,
-               -- Report trouble only if every running worker has it.
+               -- Report the workers' trouble only if every running worker has some.
                CASE WHEN bool_and(trouble IS NOT NULL) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
                     THEN max(trouble) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') END AS trouble
           FROM webhook_workers) w
   LEFT JOIN webhook_tenants n ON n.id = %(tenant)s AND n.removed_at IS NULL
 
 -- name: read_attempt
--- ATTEMPTED directly follows LEASED, and its outcome takes one or two rows.
+-- Read an attempt's trail rows: its ATTEMPTED row, the LEASED row just before it, and the one or two outcome rows after it.
 SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status_code, a.latency_ms,
        a.error_message, a.detail
   FROM (SELECT seq FROM webhook_delivery_attempts
@@ -47,7 +47,7 @@ SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status
  ORDER BY a.seq
 
 -- name: read_address
--- Only the tenants' view has this column.
+-- Read the IP address that an attempt reached. Only the tenants' view of the trail has the column address.
 SELECT a.address FROM webhook_delivery_attempts a
  WHERE a.delivery_id = %(id)s
    AND a.seq = (SELECT min(seq) + 1 FROM webhook_delivery_attempts

@@ -26,15 +26,15 @@ from fencepost.store.queries import load_sql_file
 _SQL: Final = load_sql_file("history/verify.sql")
 
 GRACE_PERIOD: Final = timedelta(minutes=1)
-"""Allows for work in progress, such as a subscription that was uncommitted during a fan-out."""
+"""How long an edit may take to apply: a subscription may be uncommitted during a fan-out."""
 
 _MAX_ROWS_PER_GLOBAL_RULE: Final = 10_000
 
 MAX_VIOLATIONS_SHOWN: Final = 100
-"""Violations kept per rule. The rest are only counted."""
+"""The most violations that are kept for each rule. The rest are only counted."""
 
 _MAX_BATCH_SIZE: Final = 2_000
-"""Small enough for a batch to fit in the server's ``work_mem``."""
+"""The most ids in a batch: few enough for its query to fit in the server's ``work_mem``."""
 
 _TARGET_BATCH_SECONDS: Final = 0.2
 
@@ -83,7 +83,7 @@ class IdBatch(NamedTuple):
     last: UUID
     ids: Sequence[UUID]
     is_whole: bool
-    """Whether to check the entire range, which also finds orphaned rows."""
+    """Whether to check the entire id range, not only ``ids``. That also finds orphaned rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ def verify_global_rules(conn: Connection[Any], *, grace: timedelta = GRACE_PERIO
 
 
 def _union_of_rules_sql(subject: RuleTarget) -> LiteralString:
-    """Combine a subject's rules into one query, so that they share a snapshot."""
+    """Combine the rules for one kind of target into one query, so that they share a snapshot."""
     return "\nUNION ALL\n".join(
         f"SELECT '{rule.name}' AS rule, to_jsonb(r) AS row FROM (\n{rule.query}\n) r"
         for rule in RULES.values()
@@ -166,7 +166,7 @@ _BatchCheck: TypeAlias = Callable[[Connection[Any], IdBatch], list[Fault]]
 
 @dataclass(slots=True)
 class VerificationResult:
-    """The result of ``verify``.
+    """The result of checking a database's invariants.
 
     Attributes:
         there: the estimated number of ``deliveries`` and ``events``.
@@ -211,7 +211,8 @@ def verify(
     """Check all invariants, in short read-only statements on an autocommit connection.
 
     ``since`` limits the check to rows created or changed since then. Otherwise, a table with more
-    than ``maximum`` rows is sampled. ``rest`` is called after each batch with the seconds it took.
+    than ``maximum`` rows is sampled. The last argument is called after each batch, with the
+    seconds that it took.
     """
     judges: dict[str, _BatchCheck] = {
         "deliveries": verify_deliveries,
@@ -220,8 +221,12 @@ def verify(
     start = _MIN_UUID if since is None else uuid7(int(since.timestamp() * 1000), bytes(10))
     estimates = {what: _estimate_row_count(conn, what, start) for what in judges}
     is_sample = since is None and maximum is not None and max(estimates.values()) > maximum
-    extent: Literal["sample", "all"] = "sample" if is_sample else "all"
-    result = VerificationResult("since" if since else extent, estimates)
+    coverage: Literal["all", "sample", "since"] = "all"
+    if since:
+        coverage = "since"
+    elif is_sample:
+        coverage = "sample"
+    result = VerificationResult(coverage, estimates)
     for what, judge in judges.items():
         batcher = _Batcher(conn, judge, rest)
         total = estimates[what]
@@ -279,7 +284,8 @@ class _Batcher:
         try:
             faults = self._judge(self._conn, stretch)
         except psycopg.errors.QueryCanceled:
-            self._length = middle = len(stretch.ids) // 2
+            middle = len(stretch.ids) // 2
+            self._length = middle
             if middle == 0:
                 raise
             border = stretch.ids[middle - 1]

@@ -6,7 +6,7 @@
 {id} > %(after)s AND {id} <= %(last)s
 
 -- name: some_between
--- The bounds allow partition pruning.
+-- The id range is redundant, but lets the planner prune partitions.
 {id} > %(after)s AND {id} <= %(last)s AND {id} = ANY (%(ids)s::uuid[])
 
 -- name: deliveries
@@ -141,7 +141,7 @@ SELECT c.delivery_id, c.current_state, c.event_id
 SELECT DISTINCT e.event_type FROM webhook_events e WHERE {event_ids}
 
 -- name: events
--- Every table gets the same id range; otherwise the planner would scan whole tables for these events.
+-- Limit every table to the batch's range of event ids. Otherwise the planner would scan whole tables.
 WITH
 -- Match subscriptions without calling webhook_recipients, so that a bug in that function would be detected.
 without_tenant AS MATERIALIZED (
@@ -283,7 +283,7 @@ EXPLAIN (FORMAT JSON) SELECT FROM {table} d
 EXPLAIN (FORMAT JSON) SELECT FROM {table} d WHERE d.id > {after}
 
 -- name: older_that_moved
--- Uses the trail's time index, so the age of the deliveries does not matter.
+-- Find the older deliveries that changed recently. The trail's time index is used, so the age of the deliveries does not matter.
 SELECT DISTINCT a.delivery_id AS id
   FROM webhook_delivery_attempts a
  WHERE a.created_at >= %(since)s AND a.delivery_id <= %(after)s

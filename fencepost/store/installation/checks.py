@@ -102,7 +102,7 @@ def read_sealed_endpoints(conn: Connection[Any], *, maximum: int = 1000) -> list
 
 
 def list_needed_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:
-    """List the keys that a sample of the waiting deliveries needs."""
+    """List the encryption keys that the payloads of a sample of the waiting deliveries need."""
     return fetch_column(conn, _SQL.waiting_key_ids, {"maximum": maximum})
 
 
@@ -137,7 +137,7 @@ class ReplicationStatus:
 
 @dataclass(frozen=True, slots=True)
 class NetworkOutcomeCount:
-    """Deliveries with one network error (None if they got a response), and an example."""
+    """How many deliveries had one network error (None for a response), and one subscription."""
 
     error: str | None
     deliveries: int
@@ -195,7 +195,7 @@ def has_no_wal_retention_limit(conn: Connection[Any]) -> bool:
 
 
 def read_worker_key_checksums(conn: Connection[Any]) -> list[list[str]]:
-    """Return the check values of each recent worker's keys; see ``Keyring.checks``."""
+    """Return the checksums of each recent worker's encryption keys."""
     return fetch_column(conn, _SQL.read_worker_keys)
 
 

@@ -66,8 +66,8 @@ SELECT EXISTS (SELECT FROM webhook_workers
 SELECT pg_has_role('pg_read_all_stats', 'USAGE');
 
 -- name: oldest_transaction
--- Ignores autovacuum, which holds nothing back. Includes prepared transactions, which have no connection and are
--- visible without pg_read_all_stats.
+-- The age of the oldest transaction. Ignores autovacuum, which keeps no dead rows from being removed. Includes prepared
+-- transactions, which have no connection and are visible without pg_read_all_stats.
 SELECT coalesce(extract(epoch FROM clock_timestamp() - min(x.begun_at)), 0)::float8
   FROM (SELECT a.xact_start AS begun_at
           FROM pg_stat_activity a
@@ -79,7 +79,7 @@ SELECT coalesce(extract(epoch FROM clock_timestamp() - min(x.begun_at)), 0)::flo
 SELECT pg_current_wal_flush_lsn()::text;
 
 -- name: has_reached
--- A promoted standby is on its own timeline, so its position is not comparable.
+-- A promoted standby never counts as caught up: it is on its own WAL timeline, so its position is not comparable.
 SELECT pg_is_in_recovery() AND pg_last_wal_replay_lsn() >= %(position)s::pg_lsn;
 
 -- name: other_tables
@@ -93,7 +93,8 @@ SELECT format('%I.%I', n.nspname, c.relname)
  LIMIT 3;
 
 -- name: crowded_tables
--- Autovacuum starts at 1 percent dead rows for deliveries and 20 for most other tables, so half is far behind.
+-- Autovacuum starts at 1 percent dead rows for deliveries and 20 percent for most other tables, so 50 percent means that it is far
+-- behind.
 SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead, s.n_live_tup AS live
   FROM pg_stat_user_tables s
  WHERE s.schemaname = current_schema() AND s.relname LIKE 'webhook%%'

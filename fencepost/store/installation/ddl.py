@@ -69,7 +69,8 @@ def retry(conn: Connection[Any], attempt: Callable[[], T], patience: timedelta) 
             return attempt()
         except _LOCK_ERRORS as error:
             # Start the clock at the first lock timeout: an index build before it may take minutes.
-            until = until or time.monotonic() + patience.total_seconds()
+            if until is None:
+                until = time.monotonic() + patience.total_seconds()
             if time.monotonic() >= until:
                 raise BlockedError from error
         threading.Event().wait(_RETRY_DELAY_SECONDS)

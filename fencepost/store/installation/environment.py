@@ -110,6 +110,6 @@ def accept_environment(conn: Connection[Any], name: str, *, is_only: bool) -> No
 
 
 def detach_database_copy(conn: Connection[Any], name: str) -> None:
-    """Cut a copy off from the original's customers, and assign it to environment ``name``."""
+    """Stop a copied database from contacting customers, and assign it to environment ``name``."""
     conn.execute(_SQL.detach)
     accept_environment(conn, name, is_only=True)

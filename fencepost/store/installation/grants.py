@@ -28,7 +28,7 @@ _SQL: Final = load_sql_file("installation/grants.sql")
 _TENANT_VIEWS_SECTION: Final = "tenant_views"
 _PRIVILEGE_PATTERN: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
 _OWNER_CHANGE_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
-"""Functions and views run with their owner's rights, so tables change their owner last."""
+"""Tables change owner last, because functions and views access them with their owner's rights."""
 
 
 class Grant(NamedTuple):
@@ -88,7 +88,8 @@ def restore_owners(
     Each change locks its table, so each has its own transaction. Publishing works in between.
     """
     misowned = list_with_wrong_owner(objects)
-    # The version table comes last, because its owner identifies our functions.
+    # Change the version table's owner last, because list_objects uses that owner to tell
+    # Fencepost's functions from the application's.
     misowned.sort(
         key=lambda each: (_OWNER_CHANGE_ORDER.index(each.kind), each.name == VERSION_TABLE)
     )
@@ -110,16 +111,15 @@ def restore_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> in
     count = len(missing) + len(excess)
     if excess:
         _grant_or_revoke(conn, "REVOKE {} ON {} FROM {} CASCADE", excess)
-        missing = compare_with_declared(
-            conn, objects
-        ).missing  # revoking on a table revokes on its columns too
+        # Compare again, because revoking a privilege on a table also revokes it on the columns.
+        missing = compare_with_declared(conn, objects).missing
     if missing:
         _grant_or_revoke(conn, "GRANT {} ON {} TO {}", missing)
     return count
 
 
 def can_assume_tenant_role(conn: Connection[Any]) -> bool:
-    """Return whether the dashboard's role is in the tenant role, which a restore can undo."""
+    """Return whether the dashboard role is a member of the tenant role. A restore can lose that."""
     query = "SELECT pg_has_role('fencepost_dashboard', to_regrole(%(tenant)s), 'MEMBER')"
     return bool(fetch_value(conn, query, {"tenant": TENANT_ROLE}))
 

@@ -16,7 +16,7 @@ SELECT o.oid, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text 
  WHERE a.grantee <> o.owner
 
 -- name: list_logins
--- A member can take a role with SET ROLE, even if it does not inherit its rights.
+-- Count the rights of every role that a login is a member of: it can use SET ROLE even if it does not inherit them.
 SELECT l.oid::regrole::text AS name,
        bool_or(has_any_column_privilege(r.oid, %(events)s::oid, 'SELECT')) AS can_read,
        bool_or(has_function_privilege(r.oid, f.oid, 'EXECUTE')) AS can_publish

@@ -68,15 +68,15 @@ def list_name_clashes(
     conn: Connection[Any], schema: str, current: str | None, target: str
 ) -> list[str]:
     """Return the application's tables and views whose names a pending revision needs."""
-    new = _names_at_revision(target, of_functions=False) - _names_at_revision(
-        current or "", of_functions=False
-    )
+    needed_names = _names_at_revision(target, of_functions=False)
+    current_names = _names_at_revision(current or "", of_functions=False)
+    new = needed_names - current_names
     return fetch_column(conn, _SQL.list_clashes, {"schema": schema, "relations": list(new)})
 
 
 def _names_at_revision(revision: str, *, of_functions: bool) -> set[str]:
     """Return the names that were created up to a revision, and not dropped by a later one."""
-    names = set() if of_functions else {VERSION_TABLE}  # Alembic creates it
+    names = set() if of_functions else {VERSION_TABLE}  # Alembic creates the version table
     for number, is_created, kind, name in _read_creates_and_drops():
         if number > revision or (kind == "FUNCTION") != of_functions:
             continue

@@ -27,7 +27,8 @@ found AS (
       FROM pg_proc p JOIN schemas n ON n.oid = p.pronamespace
      WHERE p.proowner = to_regrole('fencepost_owner')
         OR (p.proname = ANY (%(functions)s)
-            -- Exclude another role's overload of our function's name. If we took it over, it could run with our rights.
+            -- Skip another role's function that overloads one of our names. Taking ownership of it could let it run with our
+            -- rights.
             AND (p.proowner IN (SELECT t.relowner FROM named t WHERE t.relname = 'fencepost_schema_version')
                  OR NOT EXISTS (SELECT FROM pg_proc o
                                  WHERE o.proname = p.proname AND o.pronamespace = p.pronamespace AND o.proowner <> p.proowner)))

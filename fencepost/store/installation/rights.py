@@ -38,7 +38,8 @@ _NO_CREATEROLE_ADVICE: Final = (
 )
 _REFUSAL_ERRORS: Final = (
     errors.InsufficientPrivilege,
-    errors.UndefinedObject,  # this and the next follow from an earlier refused statement
+    # A role or schema is missing if the statement that would have created it was refused.
+    errors.UndefinedObject,
     errors.InvalidSchemaName,
 )
 
@@ -52,7 +53,7 @@ class _SetupStep(NamedTuple):
     params: tuple[str, ...]
     is_required: bool = True
     is_repeated: bool = False
-    """Grant even if the role has the right, which may come from a revocable grant to PUBLIC."""
+    """Whether to grant a right that the role already has, as it may have it only through PUBLIC."""
 
 
 def prepare(conn: Connection[Any], schema: str) -> None:
@@ -61,8 +62,8 @@ def prepare(conn: Connection[Any], schema: str) -> None:
     Raises:
         SchemaError: the login lacks rights. It names them, and the statements that need them.
     """
-    # Grant to the login by name: the keyword for it crashes a Supabase server whose supautils
-    # is older than 3.2.3.
+    # Look up the login's name for use in GRANT. Granting to the keyword for the current user
+    # crashes a Supabase server whose supautils is older than 3.2.3.
     ((login,),) = conn.execute("SELECT current_user::text").fetchall()
     unmet = [
         need for need in _setup_statements(conn, login, schema) if not _ensure_step_done(conn, need)
@@ -77,11 +78,10 @@ def prepare(conn: Connection[Any], schema: str) -> None:
             f" one is to migrate, have an administrator run this in the database"
             f" {conn.info.dbname!r} first: {statements}"
         )
-    # This grant is optional: without it, our roles cannot see the age of other logins'
-    # transactions.
-    if _has_row(
-        conn, _IS_ROLE_MEMBER_SQL, (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")
-    ):
+    # Grant pg_read_all_stats if the login may. Without it, our roles cannot see the age of other
+    # logins' transactions.
+    admin_of_stats = (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")
+    if _has_row(conn, _IS_ROLE_MEMBER_SQL, admin_of_stats):
         _execute_ignoring_refusal(
             conn, _sql_with_identifiers("GRANT pg_read_all_stats TO {}, {}", *ROLES[1:3])
         )
@@ -102,12 +102,15 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
             _ROLE_EXISTS_SQL,
             (role,),
         )
-    for role, member in (*((role, login) for role in ROLES), (TENANT_ROLE, "fencepost_dashboard")):
+    memberships = [(role, login) for role in ROLES]
+    memberships.append((TENANT_ROLE, "fencepost_dashboard"))
+    for role, member in memberships:
+        right = "CREATEROLE"
+        if is_16 and role in existing:
+            right = "ADMIN OPTION on the fencepost roles, which this server already has"
         yield _SetupStep(
             _sql_with_identifiers("GRANT {} TO {}", role, member),
-            "ADMIN OPTION on the fencepost roles, which this server already has"
-            if is_16 and role in existing
-            else "CREATEROLE",
+            right,
             _IS_ROLE_MEMBER_SQL,
             (member, role, can_set),
             # The other roles are granted only so that a small installation can use a single login.
@@ -120,11 +123,9 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
         )
         # If the login owns the schema, or it is missing, a grant can fail only because an earlier
         # statement was refused. Then there is no further right to ask for.
-        right = (
-            f"ownership of the schema {name}"
-            if _has_row(conn, _SCHEMA_NOT_OWNED_SQL, (name,))
-            else ""
-        )
+        right = ""
+        if _has_row(conn, _SCHEMA_NOT_OWNED_SQL, (name,)):
+            right = f"ownership of the schema {name}"
         grant = _sql_with_identifiers("GRANT CREATE ON SCHEMA {} TO {}", name, OWNER_ROLE)
         yield _SetupStep(grant, right, _HAS_SCHEMA_PRIVILEGE_SQL, (OWNER_ROLE, name, "CREATE"))
         for role in (OWNER_ROLE, *users):
@@ -147,7 +148,8 @@ def _execute_ignoring_refusal(conn: Connection[Any], statement: sql.Composed) ->
         try:
             with suppress(*_REFUSAL_ERRORS, errors.DuplicateObject):
                 conn.execute(statement)
-        except (errors.UniqueViolation, errors.InternalError_):  # "tuple concurrently updated"
+        except (errors.UniqueViolation, errors.InternalError_):
+            # Another migration changed the same role ("tuple concurrently updated"), so try again.
             threading.Event().wait(random.uniform(0, 0.02 * attempt))  # noqa: S311
         else:
             return

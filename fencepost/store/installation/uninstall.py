@@ -82,7 +82,9 @@ def drop_schemas_and_roles(conn: Connection[Any], schema: str) -> list[str]:
     kept = []
     for name in (views_of(schema), schema):
         _try_execute(conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), roles)
-        if name != "public" and (why := _try_execute(conn, "DROP SCHEMA {}", sql.Identifier(name))):
+        if name == "public":
+            continue
+        if why := _try_execute(conn, "DROP SCHEMA {}", sql.Identifier(name)):
             kept.append(f"The schema {name} stays: {why}.")
     if why := _try_execute(conn, "DROP ROLE {}", roles):
         kept.append(f"The roles stay: {why}.")

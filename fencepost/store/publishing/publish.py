@@ -53,7 +53,7 @@ def read_settings(conn: Connection[Any]) -> PublishSettings:
 
 
 class Call(NamedTuple):
-    """An HTTP request to publish an event, from a token that was allowed to when last checked."""
+    """An HTTP request to publish an event. Its token could publish when it was last checked."""
 
     token_id: UUID
     event: NewEvent
@@ -65,7 +65,9 @@ def publish_http_batch(
 ) -> tuple[bytes, list[int]]:
     """Publish in one statement. Return the current stamp and the published events' 1-based indexes.
 
-    See the SQL function ``webhook_publish_calls``. No event may be addressed to one subscription.
+    The stamp is the version of the keys and event schemas. If ``stamp`` is stale, nothing is
+    published. See the SQL function ``webhook_publish_calls``. No event may be addressed to one
+    subscription.
     """
     params = {
         "stamp": stamp,
@@ -94,7 +96,7 @@ def _execute_via_libpq(conn: Connection[Any], params: Mapping[str, object]) -> P
         "tuple[bytes, list[bytes]]", to_positional_params(_SQL.publish_calls, params)
     )
     binary = [Format.BINARY] * len(values)
-    if conn.prepare_threshold is None:  # behind a pooler
+    if conn.prepare_threshold is None:  # behind a pooler, statements are not prepared
         result = conn.pgconn.exec_params(statement, values, param_formats=binary)
     else:
         if conn not in _PREPARED_CONNECTIONS:
@@ -109,7 +111,10 @@ def _raise_if_failed(result: PGresult) -> None:
     if result.status != ExecStatus.FATAL_ERROR:
         return
     error = error_from_result(result)
-    raise error if error.sqlstate else OperationalError(str(error))  # no SQLSTATE: from libpq
+    if error.sqlstate:
+        raise error
+    # An error without a SQLSTATE comes from libpq, not the server, such as a lost connection.
+    raise OperationalError(str(error))
 
 
 def publish_test_event(
@@ -132,13 +137,14 @@ def publish_test_event(
     if subscription.off_at:
         raise ConflictError("It is turned off, and gets no events.")
     plain = conventions.for_customer(TEST_EVENT_TYPE)
-    if event_type == TEST_EVENT_TYPE or (
+    is_default_type = event_type == TEST_EVENT_TYPE or (
         event_type == plain and not get_event_types(conn, [plain])
-    ):
-        event_type = None
-    example = (
-        None if event_type is None else _read_example_payload(conn, event_type, subscription.tenant)
     )
+    if is_default_type:
+        event_type = None
+    example: object = None
+    if event_type is not None:
+        example = _read_example_payload(conn, event_type, subscription.tenant)
     notice = {
         "type": event_type or plain,
         "message": "This is a test. Nothing happened that you need to act on.",

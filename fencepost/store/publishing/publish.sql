@@ -13,7 +13,8 @@ SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings;
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
 -- name: read_rights
--- Whether the login may call these two functions. Older schemas lack them, and some logins are only allowed to publish.
+-- Whether the login may call webhook_worker_keys and webhook_refusing_schema. Older schemas lack them, and some logins are only
+-- allowed to publish.
 SELECT has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'),
        has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_refusing_schema'), 'EXECUTE');
 
@@ -46,7 +47,7 @@ SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
            {node}) p;
 
 -- name: publish_sealed_many
--- Missing keys and MACs are sent as empty values: with array_nulls off, NULL would be parsed as a string.
+-- Missing idempotency keys and MACs are sent as empty values: with array_nulls off, NULL would be parsed as a string.
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
   FROM {schema}.webhook_publish_sealed_many(
            %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
